@@ -67,7 +67,7 @@ def test_service_waits_for_secrets_and_fails_over_without_owner():
     owner = group[0]
     group.run(5.0)
     assert group.count_serving(service) == 0 and all(not one.environment.replicas for one in group.hosts)
-    assert "PASSWORD is not set: run `colla secret set`" in why(group, service)
+    assert "PASSWORD is not set: run `colla secret set " in why(group, service)
 
     assert isinstance(set_secrets(group, service, PASSWORD="one"), ServiceWritten)
     group.run_until(lambda: all_have(group, service, PASSWORD="one"), 20.0, "it starts with its secret")

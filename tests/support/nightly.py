@@ -22,7 +22,11 @@ PARTS = {
         "tests/conformance/environments/test_unprivileged_user.py",
     ),
     "conformance": ("tests/conformance/",),
-    "deploy": ("tests/cluster/test_deploy_diagnosis.py", "tests/cluster/test_example_packages.py"),
+    "deploy": (
+        "tests/cluster/test_advice.py",
+        "tests/cluster/test_deploy_diagnosis.py",
+        "tests/cluster/test_example_packages.py",
+    ),
     "cluster": ("tests/cluster/",),
     "rest": ("",),
 }

@@ -897,6 +897,8 @@ class PortForwardRequest(msgspec.Struct, frozen=True):
     port: int = 0
     to: str = ""
     """The container port to forward to, as `[CONTAINER:]PORT[/udp]`. Defaults to the service's main port."""
+    shared: bool = False
+    """Whether to reuse one forward to the service's main port, which the caller then need not close."""
 
 
 class PortForwardResponse(msgspec.Struct, frozen=True):

@@ -123,6 +123,8 @@ class CommandContext:
         self.home = home
         self.group = group
         self.out = output
+        output.group = group
+        output.home = None if home == directories.find_data_directory() else home.absolute()
         self.clients: list[Client] = []
 
     def find_group_directory(self) -> Path:

@@ -10,6 +10,7 @@ import importlib
 import os
 import shutil
 import sys
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Any
@@ -97,16 +98,21 @@ class ContributionOptions:
         ),
     ] = None
     agents: Annotated[
-        str | None, _declare_option("--agents", "Run exactly these agents, separated by commas.")
+        str | None,
+        _declare_option(
+            "--agents", "Run exactly these agents, separated by commas. +AGENT adds one, -AGENT removes one."
+        ),
     ] = None
     cpus: Annotated[
         float | None, _declare_option("--cpus", "CPU cores for replicas, such as 1.5.", min=0.0)
     ] = None
     memory: Annotated[
-        str | None, _declare_option("--memory", "Memory for replicas, such as 2GiB.", "SIZE")
+        str | None,
+        _declare_option("--memory", "Memory for replicas, such as 2GiB, or +1GiB for more.", "SIZE"),
     ] = None
     disk: Annotated[
-        str | None, _declare_option("--disk", "Disk space for the group, such as 10GB.", "SIZE")
+        str | None,
+        _declare_option("--disk", "Disk space for the group, such as 10GB, or +5GB for more.", "SIZE"),
     ] = None
     upload: Annotated[
         str | None,
@@ -131,7 +137,8 @@ class ContributionOptions:
         str | None,
         _declare_option(
             "--environments",
-            "Allowed environments, such as static,process,wasm,container, or `none`.",
+            "Allowed environments, such as static,process,wasm,container, or `none`. "
+            "+KIND adds one, -KIND removes one.",
             "LIST",
         ),
     ] = None
@@ -293,17 +300,21 @@ def apply_contribution_options(
     Raises:
         typer.BadParameter: If a value is malformed or exceeds the resources of the computer `host`.
     """
-    _check_host_limits(options, host)
     result = _apply_preset(options.preset, base, host)
     if options.agents is not None:
-        result = _set_agents(result, parse_agents(options.agents), host)
+        result = _set_agents(
+            result, parse_agents(_edit_list(options.agents, result.agents, "--agents", ALL_AGENTS)), host
+        )
+    memory_bytes = _parse_limit(options.memory, result.memory_bytes, "--memory")
+    disk_bytes = _parse_limit(options.disk, result.disk_bytes, "--disk")
+    _check_host_limits(options.cpus, memory_bytes, disk_bytes, host)
     changes: dict[str, object] = {
         name: value
         for name, value in (
             ("cpus", options.cpus),
-            ("memory_bytes", _parse_optional_size(options.memory, "--memory")),
-            ("disk_bytes", _parse_optional_size(options.disk, "--disk")),
-            ("environments", _parse_environments(options.environments)),
+            ("memory_bytes", memory_bytes),
+            ("disk_bytes", disk_bytes),
+            ("environments", _parse_environments(options.environments, result.environments)),
             (
                 "upload_bytes_per_s",
                 0 if options.upload == NONE else _parse_optional_size(options.upload, "--upload"),
@@ -327,29 +338,23 @@ def apply_contribution_options(
     }
     if options.allowed_members is not None:
         changes["allowed_members"] = () if ANY in options.allowed_members else tuple(options.allowed_members)
-    if options.environments is not None:
+    if options.environments is not None and (
+        not options.environments.startswith(("+", "-")) or "process" in options.environments
+    ):
         changes["awaits_sandbox"] = msgspec.UNSET
     if options.label is not None:
         changes["labels"] = _merge_labels(result.labels, options.label)
     return msgspec.structs.replace(result, **changes)
 
 
-def _check_host_limits(options: ContributionOptions, host: HostResources) -> None:
+def _check_host_limits(
+    cpus: float | None, memory_bytes: int | None, disk_bytes: int | None, host: HostResources
+) -> None:
     """Reject limits above what the computer has, because services placed on that basis would starve."""
     for option, requested, available, shown in (
-        ("--cpus", options.cpus, host.cpus, format_cores(host.cpus)),
-        (
-            "--memory",
-            _parse_optional_size(options.memory, "--memory"),
-            host.memory_bytes,
-            format_size(host.memory_bytes) + " of memory",
-        ),
-        (
-            "--disk",
-            _parse_optional_size(options.disk, "--disk"),
-            host.disk_bytes,
-            format_size(host.disk_bytes) + " of disk",
-        ),
+        ("--cpus", cpus, host.cpus, format_cores(host.cpus)),
+        ("--memory", memory_bytes, host.memory_bytes, format_size(host.memory_bytes) + " of memory"),
+        ("--disk", disk_bytes, host.disk_bytes, format_size(host.disk_bytes) + " of disk"),
     ):
         # `not <=` also rejects NaN.
         if requested is not None and not requested <= available:
@@ -407,10 +412,46 @@ def _parse_optional_size(text: str | None, option: str) -> int | None:
     return None if text is None else parse_option(parse_size, text, option)
 
 
-def _parse_environments(text: str | None) -> tuple[str, ...] | None:
+def _parse_limit(text: str | None, current_bytes: int, option: str) -> int | None:
+    """Parse a size in bytes. With a leading `+`, it is added to `current_bytes`."""
+    if text is not None and text.startswith("+"):
+        return current_bytes + parse_option(parse_size, text[1:], option)
+    return _parse_optional_size(text, option)
+
+
+def _edit_list(text: str, current: Sequence[str], option: str, known: Sequence[str] = ()) -> str:
+    """Return the comma-separated list that results from edits such as `+container,-wasm` to `current`.
+
+    A list without signs replaces `current`, so it is returned unchanged.
+
+    Args:
+        known: The names that may be removed although they are not in `current`.
+    Raises:
+        typer.BadParameter: If only some entries have a sign, or an unknown entry is removed.
+    """
+    entries = [name.strip() for name in text.split(",") if name.strip()]
+    if not any(entry[0] in "+-" for entry in entries):
+        return text
+    names = dict.fromkeys(current)
+    for entry in entries:
+        if entry[0] == "+" and entry[1:] not in ("", NONE):
+            names[entry[1:]] = None
+        elif entry[0] == "-" and entry[1:] in (*current, *known):
+            names.pop(entry[1:], None)
+        else:
+            raise typer.BadParameter(
+                f"{entry!r} is not valid; write + before each name to add, and - before each of "
+                f"{format_list(list(current), NONE)} to remove",
+                param_hint=option,
+            )
+    return ",".join(names) or NONE
+
+
+def _parse_environments(text: str | None, current: tuple[str, ...]) -> tuple[str, ...] | None:
     if text is None:
         return None
-    names = tuple(dict.fromkeys(name.strip() for name in text.split(",") if name.strip()))
+    listed = _edit_list(text, current, "--environments", BUILT_IN_ENVIRONMENTS)
+    names = tuple(dict.fromkeys(name.strip() for name in listed.split(",") if name.strip()))
     if names == (NONE,):
         return ()
     if not names or not all(KIND_PATTERN.fullmatch(name) for name in names):
@@ -514,6 +555,8 @@ def describe_contribution(contribution: Contribution) -> list[tuple[str, str]]:
         ),
         ("denied labels", format_list([f"{key}={value}" for key, value in contribution.denied_labels])),
         ("minimum isolation", contribution.min_isolation or "none"),
+        ("egress", "yes" if contribution.allows_egress else "no"),
+        ("exec", "yes" if contribution.allows_exec else "no"),
         ("maximum replicas", str(contribution.replicas_max)),
         ("labels", format_list([f"{key}={value}" for key, value in contribution.labels])),
         ("gateway", gateway or "this computer only"),
@@ -522,6 +565,38 @@ def describe_contribution(contribution: Contribution) -> list[tuple[str, str]]:
         ("address", contribution.address or "detected automatically"),
         ("status", "paused" if contribution.paused else "draining" if contribution.draining else "active"),
     ]
+
+
+def report_contribution_changes(out: CommandOutput, before: Contribution, after: Contribution) -> None:
+    """Print each setting that changed with its old value, and warn about entries that left a list.
+
+    The members of both contributions must be names and not IDs.
+    """
+    for (label, old), (_, new) in zip(*map(describe_contribution, (before, after)), strict=True):
+        if old != new:
+            out.note(f"Changed {label}: {old} -> {new}")
+    old_lists, new_lists = _list_entries(before), _list_entries(after)
+    for label, entries in old_lists.items():
+        removed = [one for one in entries if one not in new_lists[label]]
+        # An empty list of allowed entries allows all.
+        if removed and (new_lists[label] or not label.startswith("allowed")):
+            edits = ",".join(f"+{one}" for one in removed)
+            undo = {
+                "environments": f" To undo that, run `colla node contribute --environments {edits}`.",
+                "agents": f" To undo that, run `colla node contribute --agents {edits}`.",
+            }
+            out.warn(f"This removed {format_list(removed)} from the {label}.{undo.get(label, '')}")
+
+
+def _list_entries(contribution: Contribution) -> dict[str, Sequence[str]]:
+    return {
+        "environments": contribution.environments,
+        "agents": contribution.agents,
+        "allowed members": contribution.allowed_members,
+        "denied members": contribution.denied_members,
+        "allowed labels": ["=".join(one) for one in contribution.allowed_labels],
+        "denied labels": ["=".join(one) for one in contribution.denied_labels],
+    }
 
 
 def _describe_forwarding(contribution: Contribution) -> str:

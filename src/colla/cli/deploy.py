@@ -454,8 +454,8 @@ def warn_if_no_dispatcher(context: CommandContext, report: ServiceInfo) -> None:
     if report.dispatcher_missing:
         context.out.warn(
             f"No online node that may run {report.name} is a dispatcher, so nothing starts or repairs it. "
-            "Run `colla node contribute --contribute all` on such a node, or allow more members with "
-            f"`colla service allow {report.name} MEMBER`."
+            "Run `colla node contribute --agents +dispatcher` here or on another such node, or allow "
+            f"more members with `colla service allow {report.name} --add MEMBER`."
         )
 
 
@@ -576,7 +576,7 @@ async def warn_about_unpersisted_files(context: CommandContext, client: Client, 
             ),
             (),
         ):
-            context.out.warn(format_unpersisted_warning(report.name, files))
+            context.out.warn(format_unpersisted_warning(report.specification, files))
 
 
 async def _revert_failed_update(client: Client, before: ServiceInfo, error: CollaError) -> CollaError:

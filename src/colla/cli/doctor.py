@@ -69,7 +69,10 @@ async def doctor(context: CommandContext) -> None:
     else:
         context.out.print_table(
             ("STATUS", "CHECK", "RESULT", "ACTION"),
-            [(line.status, line.subject, line.text, line.hint or "–") for line in lines],
+            [
+                (line.status, line.subject, line.text, context.out.complete_commands(line.hint) or "–")
+                for line in lines
+            ],
         )
     problems = dict.fromkeys(line.subject for line in lines if line.status == PROBLEM)
     if problems:
@@ -116,7 +119,7 @@ def _check_memory() -> DoctorCheck:
             WARNING,
             "memory",
             text,
-            "Close some programs, or contribute less with `colla node contribute --memory`.",
+            "Close some programs, or contribute less with `colla node contribute --memory SIZE`.",
         )
     return DoctorCheck(OK, "memory", text)
 

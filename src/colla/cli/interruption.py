@@ -51,7 +51,7 @@ CHANGES: Final = {
     f"POST {_SERVICE}/volume/failover": ChangeTexts(
         "failover of {name}",
         "Writes that only the offline nodes have are saved as a branch when those nodes return. "
-        "`colla snapshot ls {name}` lists it, and `colla snapshot restore` returns to it.",
+        "`colla snapshot ls {name}` lists it, and `colla snapshot restore {name}@BRANCH` returns to it.",
     ),
     f"POST {_SERVICE}/snapshots": ChangeTexts("snapshot of {name}", "`colla snapshot ls {name}` lists it."),
     f"DELETE {_SERVICE}/snapshots/.+": ChangeTexts("deletion of the snapshot of {name}", _PERMANENT),

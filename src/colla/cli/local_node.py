@@ -28,6 +28,7 @@ from colla.cli.contribution import (
     apply_contribution_options,
     describe_contribution,
     inspect_host,
+    report_contribution_changes,
     warn_about_sandbox,
 )
 from colla.cli.output import format_count, format_replicas
@@ -220,6 +221,7 @@ async def contribute(context: CommandContext, options: ContributionOptions) -> N
         colla node contribute
         colla node contribute --contribute all
         colla node contribute --cpus 1.5 --memory 2GiB --disk 20GB
+        colla node contribute --environments +container
         colla node contribute --environments static --allow-member ana --label site=home
     """
     async with context.open_client() as client:
@@ -235,13 +237,13 @@ async def contribute(context: CommandContext, options: ContributionOptions) -> N
         )
         await warn_about_sandbox(context.out, client, response.contribution)
         shown = await _resolve_member_names(client, response.contribution)
+        report_contribution_changes(context.out, await _resolve_member_names(client, current), shown)
     if context.out.json:
         context.out.print_json(response)
         return
     context.out.print_pairs(describe_contribution(shown))
     if response.replicas_left:
-        running = format_replicas(response.replicas_left)
-        context.out.note(f"This node runs {running}. Replicas that are no longer allowed will move or stop.")
+        context.out.note(f"{format_replicas(response.replicas_left)} on this node will move or stop.")
 
 
 async def _resolve_member_names(client: Client, contribution: Contribution) -> Contribution:

@@ -164,7 +164,7 @@ def _print_message(context: CommandContext, message: MessageInfo) -> None:
     new = "" if message.read or message.delivered_s else "new  "
     head = f"{new}{message.sender} to {format_list(message.to, 'all')}, {format_timestamp(message.at_s)}"
     context.out.print_text(f"{head}  [{message.id[:SHORT_MESSAGE_ID_LENGTH]}]", "bold")
-    context.out.print_text(_format_body(message))
+    context.out.print_quotation(_format_body(message))
     for line in _format_receipts(message):
         context.out.print_text(line, "dim")
     context.out.print_text("")

@@ -19,11 +19,13 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import cached_property
 from itertools import zip_longest
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, TextIO, TypeVar
 
 import msgspec
 
 from colla.api.types import ApiError
+from colla.cli.advice import add_global_options
 from colla.cli.wrapping import COLUMN_GAP, fit_columns, wrap_words
 from colla.model.errors import CollaError
 from colla.model.public_json import encode_public
@@ -120,10 +122,14 @@ class CommandOutput:
         json: Whether `--json` was specified.
         is_terminal: Whether results go to a terminal and are not JSON.
         shows_progress: Whether stderr is a terminal that shows progress indicators.
+        group: The value of `--group` that suggested commands need, or None.
+        home: The value of `--home` that suggested commands need, or None.
     """
 
     def __init__(self, *, json: bool = False) -> None:
         self.json = json
+        self.group: str | None = None
+        self.home: Path | None = None
         self._stdout = _OutputStream(stderr=False)
         self._stderr = _OutputStream(stderr=True)
         self.is_terminal = self._stdout.is_terminal and not json
@@ -142,6 +148,10 @@ class CommandOutput:
         """
         return self.is_terminal and not verbose
 
+    def complete_commands(self, text: str) -> str:
+        """Return `text` with this invocation's `--group` and `--home` in the commands that it suggests."""
+        return add_global_options(text, self.group, self.home)
+
     def print_json(self, value: Any) -> None:
         """Print `value` on stdout as one line of JSON."""
         sys.stdout.write(escape_json_controls(encode_public(value).decode()) + "\n")
@@ -156,6 +166,10 @@ class CommandOutput:
 
     def print_text(self, text: str, style: str = "") -> None:
         """Print `text` on stdout. Newlines are kept, and other control characters are escaped."""
+        self.print_quotation(self.complete_commands(text), style)
+
+    def print_quotation(self, text: str, style: str = "") -> None:
+        """Print what a person wrote, like `print_text` but without completing the commands in it."""
         for line in text.split("\n"):
             self._stdout.write_wrapped(line, style)
 
@@ -186,11 +200,11 @@ class CommandOutput:
     def note(self, text: str, style: str = "") -> None:
         """Print an informational message on stderr, except with `--json`."""
         if not self.json:
-            self._stderr.write_wrapped(text, style)
+            self._stderr.write_wrapped(self.complete_commands(text), style)
 
     def warn(self, text: str) -> None:
         """Print a warning on stderr, also with `--json`."""
-        self._stderr.write_labeled(("warning: ", "yellow"), text)
+        self._stderr.write_labeled(("warning: ", "yellow"), self.complete_commands(text))
 
     def print_error(self, error: CollaError) -> None:
         """Print an error's message and hint on stderr, as text or as JSON."""
@@ -199,9 +213,9 @@ class CommandOutput:
             sys.stderr.write(escape_json_controls(msgspec.json.encode(report).decode()) + "\n")
             return
         # Further lines are indented, so that untrusted text cannot pose as a separate message.
-        first, *more = error.message.split("\n")
+        first, *more = self.complete_commands(error.message).split("\n")
         self._stderr.write_labeled(("colla: ", "bold red"), first)
-        for line in [*more, error.hint] if error.hint else more:
+        for line in [*more, self.complete_commands(error.hint)] if error.hint else more:
             self._stderr.write_wrapped(" " * ERROR_INDENT + line, indent=ERROR_INDENT)
 
     def print_rows(

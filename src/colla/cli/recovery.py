@@ -6,6 +6,7 @@ Invariant: a failed export revokes its join token, so the group does not count o
 from __future__ import annotations
 
 import os
+import shlex
 import stat
 from pathlib import Path
 from typing import Annotated
@@ -155,7 +156,7 @@ async def restore_recovery_file(
         if error.code == "timeout":
             hint = (
                 "Another node must be online. If its address has changed, ask any member to run `colla "
-                f"invite`, and run `colla group recovery restore {file} --with-invite`."
+                f"invite`, and run `colla group recovery restore {shlex.quote(str(file))} --with-invite`."
             )
             raise CollaError(error.code, error.message, hint) from None
         if error.code == "join_refused":

@@ -221,7 +221,7 @@ async def _get_deployed_service(client: Client, name: str) -> ServiceInfo:
         if error.code != "not_found":
             raise
         hint = (
-            "Deploy the service first. `colla deploy --secrets FILE` sets secrets before the first "
+            "Deploy the service first. `colla deploy PATH --secrets FILE` sets secrets before the first "
             "start. You can "
             'also list them in colla.toml (`secrets = ["NAME"]`), or deploy with --inactive.'
         )

@@ -138,7 +138,7 @@ def _can_resolve(url: str) -> bool:
 
 
 async def _open_loopback_url(client: Client, name: str) -> str:
-    response = await client.open_port_forward(name)
+    response = await client.open_port_forward(name, shared=True)
     return f"http://127.0.0.1:{response.port}/"
 
 

@@ -288,19 +288,26 @@ async def scale(
 
 
 async def allow(
-    context: CommandContext, name: ServiceArgument, who: Annotated[list[str], typer.Argument(help=ALLOW_HELP)]
+    context: CommandContext,
+    name: ServiceArgument,
+    who: Annotated[list[str], typer.Argument(help=ALLOW_HELP)],
+    add: Annotated[bool, typer.Option("--add", help="Keep those who are allowed now.")] = False,
 ) -> None:
     """Choose which members and nodes may run a service.
 
     A node that runs a service can read its secrets and its requests. The owner's nodes are always allowed.
-    The new list replaces the previous one.
+    Without --add, the new list replaces the previous one.
 
     Examples:
         colla service allow shop ben node:attic
+        colla service allow shop --add carla
         colla service allow shop mine
         colla service allow blog any
     """
     async with context.open_client() as client:
+        if add:
+            both = dict.fromkeys((*(await client.get_service(name)).runs_on, *who))
+            who = ["any"] if "any" in both else [one for one in both if one != "mine"] or ["mine"]
         report = await client.get_service((await client.set_allowed_nodes(name, who)).name)
     context.out.print_result(
         report, f"Allowed to run {report.name} and read its secrets: {_format_allowed(report)}."

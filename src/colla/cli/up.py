@@ -404,6 +404,8 @@ def _print_node_ready(
     if out.json:
         out.print_json(node if node is not None else {"directory": str(directory)})
         return
+    if len(list_group_directories(directory.parent)) > 1:
+        out.group = directory.name
     if node is None:
         out.print_text(
             f"Created the group {directory.name} in {directory}. Start its node with `colla up -d`."
@@ -424,7 +426,7 @@ def _print_node_ready(
             "node contribute`."
         )
     out.note(f"The dashboard is at {build_dashboard_url(node.gateway)} (`colla dashboard`).")
-    out.note("Next, run `colla invite` or `colla deploy`.")
+    out.note("Next, run `colla invite` or `colla deploy PATH`.")
 
 
 async def up(

@@ -219,7 +219,7 @@ def find_app(apps: Sequence[CatalogApp], name: str) -> CatalogApp:
     hint = (
         f"Did you mean {' or '.join(similar)}?"
         if similar
-        else "Run `colla app ls` to list the apps, or `colla app catalog add` to add a catalog."
+        else "Run `colla app ls` to list the apps, or `colla app catalog add CATALOG` to add a catalog."
     )
     raise CollaError("not_found", f"There is no app called {name} in the app catalogs.", hint)
 
@@ -266,7 +266,7 @@ class AppCatalogStore:
             raise CollaError(
                 "bad_catalog",
                 f"The limit of {CATALOGS_MAX} app catalogs has been reached.",
-                "Remove one with `colla app catalog rm`.",
+                "Remove one with `colla app catalog rm CATALOG`.",
             )
         catalog, taken = read_catalog_with_limits(source), {app.name for one in others for app in one.apps}
         own = tuple(app for app in catalog.apps if app.name not in taken)

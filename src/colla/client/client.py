@@ -526,15 +526,19 @@ class Client:
         """
         return await self._call("POST", "qr", types.QrCodeResponse, types.QrCodeRequest(text))
 
-    async def open_port_forward(self, name: str, port: int = 0, to: str = "") -> types.PortForwardResponse:
+    async def open_port_forward(
+        self, name: str, port: int = 0, to: str = "", *, shared: bool = False
+    ) -> types.PortForwardResponse:
         """Forward a local port to the running replicas of a service, like `kubectl port-forward`.
 
         Args:
             port: The local port, or 0 for a free one.
             to: The container port, as `[CONTAINER:]PORT[/udp]`. Defaults to the service's main port.
+            shared: Reuse one forward to the service's main port, which the caller need not close. `port` and
+                `to` are then ignored.
         """
         return await self._call(
-            "POST", "forwards", types.PortForwardResponse, types.PortForwardRequest(name, port, to)
+            "POST", "forwards", types.PortForwardResponse, types.PortForwardRequest(name, port, to, shared)
         )
 
     async def close_port_forward(self, port: int | str) -> None:

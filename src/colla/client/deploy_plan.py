@@ -226,7 +226,7 @@ def stage_plan(
         raise CollaError(
             "not_built",
             "This project needs a build step, which the dashboard cannot run.",
-            "Deploy it with `colla deploy`.",
+            "Deploy it with `colla deploy PATH`.",
         )
     require_grants(plan.specification.name, _request_build(plan), plan.options.grants)
     if plan.build is not None:

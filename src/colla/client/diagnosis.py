@@ -9,11 +9,12 @@ from __future__ import annotations
 
 import posixpath
 import re
+import shlex
 from collections.abc import Sequence
 from itertools import groupby
 from typing import Final, NamedTuple
 
-from colla.client.volumes import format_volume_hint
+from colla.client.volumes import format_data_hint, suggest_volume
 from colla.model.errors import CollaError
 from colla.model.service import Specification
 
@@ -23,8 +24,11 @@ LINES_MAX: Final = 200
 """How many of the last lines are examined. Another node decides how many it sends."""
 NAME_PATTERN: Final = r"([\w@./+-]{1,100})"
 VARIABLE_PATTERN: Final = r"\b((?-i:[A-Z][A-Z0-9_]{2,47}))\b"
-SET_VARIABLE_HINT: Final = "Set it with --env {0}=… or, if it is a secret, with: colla secret set {name} {0}"
-TOML_HINT: Final = "Add this line at the top of colla.toml:"
+SET_VARIABLE_HINT: Final = (
+    "Set it with --env {0}=… or, if it is a secret, with `colla secret set {name} {0}`."
+)
+VARIABLE_IS_SET_HINT: Final = "The service already has {0}, so check whether the program accepts its value."
+TOML_HINT: Final = "Set this at the top of colla.toml:"
 
 
 class FailureDiagnosis(NamedTuple):
@@ -82,7 +86,7 @@ OUT_OF_MEMORY: Final = FailureSignature(
     r"more memory than|out of memory|MemoryError|cannot allocate memory|bad_alloc|memory size of \d+ "
     r"bytes exhausted",
     "The service exceeded its memory limit of {mib} MiB.",
-    "Deploy it with --memory {more_mib}MiB, or raise limits.memory_bytes in colla.toml.",
+    "Deploy it with --memory {more_mib}MiB.",
     compose_hint=(
         "Deploy it with --memory {more_mib}MiB, and raise the container's `mem_limit` if it has one."
     ),
@@ -100,7 +104,7 @@ DEFINITIVE_SIGNATURES: Final[tuple[FailureSignature, ...]] = (
     FailureSignature(
         r"into its scratch directory|SIGXFSZ",
         "The service wrote more data than is allowed without a volume.",
-        f"Make it write to $COLLA_DATA. {format_volume_hint('/data')}",
+        "{data}",
     ),
     FailureSignature(
         r"Python packages are for",
@@ -172,14 +176,15 @@ LOG_SIGNATURES: Final = (
         "Set each one shown with --env NAME=… or `colla secret set {name} NAME`.",
     ),
     FailureSignature(
-        r"read-only file system|readonly database|unable to open database|SQLITE_CANTOPEN",
+        r"read-only file system|readonly database|unable to open database|SQLITE_CANTOPEN|"
+        r"cannot create \S+: Directory nonexistent|mkdir\W+/\S+: no such file",
         "The service tried to write outside a volume, where its files are read-only.",
         "{keep}",
     ),
     FailureSignature(
         r"no such table|relation \S+ does not exist",
         "The service's database has no tables yet.",
-        "Make the start command create them, and put the database in a volume. {keep}",
+        "Make the start command create them.{keep_database}",
     ),
     FailureSignature(
         r"address already in use|EADDRINUSE",
@@ -201,11 +206,9 @@ LOG_SIGNATURES: Final = (
         r"unreachable|\bENOTFOUND|EAI_AGAIN|ENETUNREACH|could not (?:resolve|translate) host|no such host",
         "The service tried to reach another host, but outgoing connections are blocked unless they "
         "are declared.",
-        "Deploy it with --internet (it must then use the proxy in $HTTPS_PROXY), or list the other service "
-        "under `uses` in colla.toml.",
+        "{internet} To reach another service, list it under `uses` in colla.toml.",
         compose_hint=(
-            "Check the host name. Internet access needs --internet, and access to another service needs "
-            "`x-colla: {{uses: [NAME]}}`."
+            "Check the host name. {internet} Access to another service needs `x-colla: {{uses: [NAME]}}`."
         ),
     ),
     FailureSignature(
@@ -220,7 +223,7 @@ LOG_SIGNATURES: Final = (
     FailureSignature(
         r"authentication failed|access denied for user",
         "The service's password was rejected.",
-        "Set the right one: colla secret set {name} NAME",
+        "Set the right one with `colla secret set {name} NAME`.",
     ),
     FailureSignature(
         r"can't start new thread|can(?:no|')t fork|pthread_create|resource temporarily "
@@ -271,7 +274,7 @@ LOG_SIGNATURES: Final = (
         rf"no such file or directory\W+(?:\w+ )?'{NAME_PATTERN}'|TemplateNotFound: {NAME_PATTERN}",
         "The file {0} is missing.",
         "Put it in the deployed directory and use a relative path. A service cannot see other files on "
-        "your machine.",
+        "your machine.{keep_created}",
     ),
     FailureSignature(
         r"permission denied|operation not permitted",
@@ -352,6 +355,13 @@ ENV_VARIABLE_READ: Final = re.compile(
     rf"(?:process\.env\.|(?:process\.env\[|getenv\(|environ\.get\()[\"']){VARIABLE_PATTERN}"
 )
 PREDEFINED_VARIABLES: Final = ("PORT", "HOST", "HOME", "PATH", "TMPDIR")
+WRITTEN_PATH: Final = re.compile(
+    rf"['\"\u2018]{NAME_PATTERN}['\"\u2019]|(?<![\w/])(/[\w@./+-]{{1,100}})(?=: )"
+)
+"""A path in an error message, which is in quotes or is absolute and followed by the reason."""
+DATABASE_PATH: Final = re.compile(
+    r"(?<![\w./}])(?:sqlite:///)?(/[\w@+-][\w@./+-]{1,100}\.(?:db3?|sqlite3?))\b"
+)
 ANSI_COLORS: Final = re.compile(r"\x1b\[[0-9;]*m")
 
 
@@ -382,11 +392,12 @@ def diagnose_failure(
             if found := re.search(kind.pattern, text, re.IGNORECASE):
                 captured, facts = (
                     next(filter(None, found.groups()), ""),
-                    _template_values(specification, text),
+                    _template_values(specification, text, lines[:until]),
                 )
-                messages = (
-                    part.format(captured, **facts) for part in (kind.text, kind.select_hint(specification))
-                )
+                hint = kind.select_hint(specification)
+                if hint == SET_VARIABLE_HINT and specification.env.get(captured):
+                    hint = VARIABLE_IS_SET_HINT
+                messages = (part.format(captured, **facts) for part in (kind.text, hint))
                 return FailureDiagnosis(
                     next(messages), next(messages), _select_excerpt(lines[:until]), kind.node_specific
                 )
@@ -420,21 +431,34 @@ def _line_with_context(lines: list[str], at: int) -> str:
     return f"bind {lines[at]}" if at and ".bind(" in lines[at - 1] else lines[at]
 
 
-def _volume_hint(specification: Specification, line: str) -> str:
+def _find_written_path(specification: Specification, line: str, log_lines: Sequence[str]) -> str:
+    """Return the path that the error in `line` is about, or "" if it is unknown.
+
+    SQLite's errors name no path, so it is taken from the code that a traceback quotes or from a variable.
+    """
+    if named := WRITTEN_PATH.findall(line):
+        return posixpath.normpath("".join(named[-1]))
+    texts = (*reversed(log_lines[-3 * LINES_SHOWN :]), *specification.env.values())
+    return next((found[1] for text in texts if (found := DATABASE_PATH.search(text))), "")
+
+
+def _volume_hint(specification: Specification, path: str) -> str:
+    """Return the hint for a service that could not write `path`, which is "" if it is unknown."""
     if specification.containers:
         return "List the directory that it writes to under its `volumes`, without `:ro`."
-    named = re.search(rf"'{NAME_PATTERN}'", line)
-    path = posixpath.normpath(named[1] if named else ".")
     if specification.environment != "container":
         path = path.removeprefix("/app/")
     elif not path.startswith("/"):
-        path = "/DIRECTORY"
+        return "Find the directory that it writes to, and deploy it with --volume /DIRECTORY."
     directory = posixpath.dirname(path) or "."
-    return format_volume_hint(path if directory == "/" else directory)
+    # A volume is a directory, so it cannot take the place of a file such as /state.db.
+    return suggest_volume(specification, path if directory == "/" and "." not in path else directory)
 
 
-def _template_values(specification: Specification, line: str) -> dict[str, object]:
-    limits = specification.limits
+def _template_values(specification: Specification, line: str, log_lines: Sequence[str]) -> dict[str, object]:
+    limits, path = specification.limits, _find_written_path(specification, line, log_lines)
+    keep = _volume_hint(specification, path)
+    is_outside = path.startswith("/") and not path.startswith("/app/")
     return {
         "name": specification.name,
         "mib": limits.memory_bytes >> 20,
@@ -442,55 +466,85 @@ def _template_values(specification: Specification, line: str) -> dict[str, objec
         "processes": limits.processes,
         "more_processes": 4 * limits.processes,
         "more_s": round(max(60, 2 * specification.healthcheck.start_period_s)),
-        "keep": _volume_hint(specification, line),
+        "keep": keep,
+        "keep_database": "" if specification.volume else f" Put the database in a volume. {keep}",
+        "keep_created": f" If the program creates this file, it needs a volume. {keep}" if is_outside else "",
+        "data": format_data_hint(specification),
+        "internet": (
+            "It has Internet access, but must use the proxy in $HTTPS_PROXY."
+            if specification.needs_egress
+            else "For Internet access, deploy it with --internet (it must then use the proxy in "
+            "$HTTPS_PROXY)."
+        ),
     }
 
 
-def no_capacity_error(specification: Specification, reasons: Sequence[tuple[str, str]]) -> CollaError:
+def no_capacity_error(
+    specification: Specification, reasons: Sequence[tuple[str, str]], local_node: str = ""
+) -> CollaError:
     """Return the `no_capacity` error for a service that no node accepts, with a hint for the likely fix.
 
     Args:
         reasons: Pairs of a node's name and its reason for refusing.
+        local_node: The name of the user's node, whose fix is preferred.
     """
-    mib, kind = specification.limits.memory_bytes >> 20, specification.environment
-    steps = {
-        "memory": (
-            f"The service requests {mib} MiB. Request less with --memory, deactivate another service, or "
-            "contribute more: colla node contribute --memory SIZE"
-        ),
-        "disk": "Make the service smaller, or contribute more disk space: colla node contribute --disk SIZE",
-        "environment": (
-            f"Enable the {kind} environment on one of the nodes: colla node contribute --environments "
-            f"{','.join(dict.fromkeys(('static', kind)))}"
-        ),
-        "label": (
-            "Remove the label from [labels] in colla.toml, or add it to a node: colla node contribute "
-            "--label KEY=VALUE"
-        ),
-        "Internet": "Allow Internet access on one of the nodes: colla node contribute --egress",
-        "does not allow this node": "Allow other nodes with --allow.",
-    }
-    messages = " ".join(reason for _, reason in reasons)
-    hint = next(
-        (step for word, step in steps.items() if word in messages),
-        "Contribute more resources on one of the nodes: colla node contribute --contribute all",
+    fixes = (
+        _suggest_node_change(specification, name, reason, "" if name == local_node else f" on {name}")
+        for name, reason in sorted(reasons, key=lambda one: one[0] != local_node)
+    )
+    hint = next(filter(None, fixes), "") or (
+        "Ask the owner of one of these nodes to change that setting, which `colla node contribute` shows."
+        if reasons
+        else "Run `colla node contribute --agents all` to let this node run services."
     )
     lines = "".join(f"\n  {name}: {reason}" for name, reason in reasons)
     return CollaError("no_capacity", f"No online node has capacity for {specification.name}.{lines}", hint)
 
 
-def format_unpersisted_warning(name: str, files: Sequence[str]) -> str:
-    """Return a warning that the service `name` wrote `files` outside a volume, where they will be lost.
+def _suggest_node_change(specification: Specification, node: str, reason: str, where: str) -> str:
+    """Return the advice that removes a node's reason for refusing a service, or "" if there is none.
 
-    The text also says how to add a volume.
+    Every command only adds to the node's contribution. `where` is the text that follows the command.
+    """
+    mib, kind = specification.limits.memory_bytes >> 20, specification.environment
+    if found := re.search(r"not enough free memory(?: \((\d{1,9}) MiB)?", reason):
+        lacking_mib = max(1, mib - int(found[1] or 0))
+        return (
+            f"The service requests {mib} MiB. Request less with --memory, deactivate another service, or run "
+            f"`colla node contribute --memory +{lacking_mib}MiB`{where}."
+        )
+    if found := re.search(r"it runs (\d{1,9}) replicas", reason):
+        return f"Run `colla node contribute --replicas-max {int(found[1]) + 1}`{where}."
+    for key, value in specification.labels.items():
+        if f"lacks the label {key}={value}" in reason:
+            return (
+                "Remove the label from [labels] in colla.toml, or run "
+                f"`colla node contribute --label {shlex.quote(f'{key}={value}')}`{where}."
+            )
+    steps = {
+        "free disk": f"Make the service smaller, or run `colla node contribute --disk +SIZE`{where}.",
+        "not contribute the environment": f"Run `colla node contribute --environments +{kind}`{where}.",
+        "is not available there": f"Run `colla doctor`{where} to see why {kind} does not work.",
+        "Internet": f"Run `colla node contribute --egress`{where}.",
+        "paused": f"Run `colla node resume`{where}.",
+        "draining": f"Run `colla node drain --undo`{where}.",
+        "no CPU": f"Run `colla node contribute --cpus 1`{where}.",
+        "does not allow this node": (
+            f"Run `colla service allow {specification.name} --add {shlex.quote(f'node:{node}')}`, which also "
+            "lets that node read the service's secrets."
+        ),
+    }
+    return next((step for words, step in steps.items() if words in reason), "")
+
+
+def format_unpersisted_warning(specification: Specification, files: Sequence[str]) -> str:
+    """Return a warning that a service wrote `files` outside a volume, where they will be lost.
+
+    The text also says how to keep them.
     """
     in_home_directory = any(file.startswith("~") for file in files)
-    how = (
-        format_volume_hint("~")
-        if in_home_directory
-        else f"Make it write to $COLLA_DATA. {format_volume_hint('/data')}"
-    )
+    how = suggest_volume(specification, "~") if in_home_directory else format_data_hint(specification)
     return (
-        f"{name} wrote {', '.join(files)} outside a volume. This data is lost when the service moves or is "
-        f"updated. {how}"
+        f"{specification.name} wrote {', '.join(files)} outside a volume. This data is lost when the service "
+        f"moves or is updated. {how}"
     )

@@ -62,7 +62,7 @@ class GrantRequiredError(CollaError):
         super().__init__(
             "grant_required",
             "\n".join([*lines, *(f"- {one}" for one in self.requests)]),
-            f"Nothing was deployed. If you trust the project with them, add: {flags}",
+            f"Nothing was deployed. If you trust the project with them, deploy again with {flags}",
         )
 
 

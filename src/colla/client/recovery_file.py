@@ -45,7 +45,7 @@ def read_recovery_file(path: Path) -> RecoveryFile:
     Raises:
         CollaError: `bad_recovery_file`, or `format_too_new`.
     """
-    hint = "Name a file that `colla group recovery export` wrote."
+    hint = "Name a file that `colla group recovery export FILE` wrote."
     try:
         with path.open("rb") as stream:
             data = stream.read(FILE_BYTES_MAX)

@@ -16,7 +16,7 @@ import msgspec
 from colla.client.sizes import parse_size
 from colla.model.errors import CollaError
 from colla.model.public_json import from_public
-from colla.model.service import VolumeSpec
+from colla.model.service import Specification, VolumeSpec
 
 APP_DIRECTORY = "/app"
 """The path at which a program that is deployed from a directory sees its own files."""
@@ -58,11 +58,43 @@ class VolumeSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def format_volume_hint(directory: str) -> str:
-    """Return a hint with the CLI flag and the colla.toml line that make `directory` persistent."""
+    """Return a hint with the CLI flag and the colla.toml setting that make `directory` persistent."""
     return (
-        f"Deploy it with --volume {shlex.quote(directory)} or add this at the top of colla.toml: "
-        f'volume.paths = "{directory}"'
+        f"Deploy it with --volume {shlex.quote(directory)} or add it to this list at the top of colla.toml: "
+        f'volume.paths = ["{directory}"]'
     )
+
+
+def format_data_hint(specification: Specification) -> str:
+    """Return a hint to write to $COLLA_DATA, and to add a volume unless the service has one."""
+    if specification.volume:
+        return f"Make it write to $COLLA_DATA, which is {specification.volume.paths[0]} in its volume."
+    return f"Make it write to $COLLA_DATA. {format_volume_hint('/data')}"
+
+
+def suggest_volume(specification: Specification, directory: str) -> str:
+    """Return a hint that lets a service write to `directory`, which is named as for `--volume`.
+
+    The hint never suggests a directory that is in the volume already or that a deploy would refuse.
+    """
+    try:
+        resolved = _resolve_volume_path(directory, specification.environment)
+        from_public({"paths": [resolved]}, VolumeSpec)
+    except (CollaError, msgspec.ValidationError):
+        return f"{directory} cannot be a volume. {format_data_hint(specification)}"
+    if is_in_volume(specification, resolved):
+        return (
+            f"{resolved} is already in its volume. If the program writes there, make it create the "
+            "subdirectories that it needs. Otherwise find the directory in its settings, and deploy it with "
+            "--volume DIRECTORY."
+        )
+    return format_volume_hint(directory)
+
+
+def is_in_volume(specification: Specification, path: str) -> bool:
+    """Return whether the absolute `path`, as the program sees it, is in the service's volume."""
+    paths = specification.volume.paths if specification.volume else ()
+    return any(f"{path}/".startswith(f"{one}/") for one in paths)
 
 
 def apply_volume_options(

@@ -513,7 +513,7 @@ def _fetch(
         raise CollaError(
             "packages_missing",
             f"There is no wheel of {what}.",
-            "Use `colla deploy`, which can build one.",
+            "Use `colla deploy PATH`, which can build one.",
         )
     one = package.wheels[0]
     expected = one.hashes.get("sha256", "")

@@ -116,7 +116,7 @@ class ContributionApplied(msgspec.Struct, frozen=True):
 
     Attributes:
         contribution: The resources and functions that this node now offers to the group.
-        replicas_left: How many replicas are still on this node, including any that must now move or stop.
+        replicas_left: How many of this node's replicas must still move or stop.
     """
 
     contribution: Contribution
@@ -575,7 +575,7 @@ class Core:
         """Apply the owner's new contribution, without involving any other node."""
         self.own.configured = request.contribution
         self._dispatch(ContributionChanged, now)
-        left = len(self.executor.replicas())
+        left = self.executor.count_leaving_replicas()
         self.outbox.put(Respond(request_id, ContributionApplied(request.contribution, left)))
 
     @handles(MembershipChanged)

@@ -106,7 +106,7 @@ class AppInstaller:
                     raise CollaError(
                         "bad_request",
                         f"The catalog source is not a URL: {source!r}.",
-                        "It must start with https://. To add a local file, use `colla app catalog add`.",
+                        "It must start with https://. To add a local file, use `colla app catalog add FILE`.",
                     )
                 async with self._adding_catalog:
                     await asyncio.to_thread(self._app_catalog.add, source)

@@ -65,7 +65,9 @@ def plan_upload(
     if found := next((path for path in private if not is_excluded(path)), None):
         text = f"{found} looks like a private file, and every member of the group could read it."
         raise CollaError(
-            "looks_private", text, "Remove it from the upload. To include it on purpose, use `colla deploy`."
+            "looks_private",
+            text,
+            "Remove it from the upload. To include it on purpose, use `colla deploy PATH`.",
         )
 
     def plan_path(path: Path, options: DeployOptions) -> DeployPlan:
@@ -94,7 +96,9 @@ def plan_upload(
     names = {path.name for path in root.iterdir()}
     if names & {"Dockerfile", "Containerfile", *COMPOSE_NAMES}:
         text = "This project must be built first, which the dashboard cannot do."
-        raise CollaError("not_recognized", text, "Use `colla deploy` with a Compose file or the built image.")
+        raise CollaError(
+            "not_recognized", text, "Use `colla deploy PATH` with a Compose file or the built image."
+        )
     built = next(
         (root / each for each in BUILD_OUTPUT_DIRECTORIES if (root / each / "index.html").is_file()), None
     )

@@ -50,7 +50,7 @@ NAME_BYTES_MAX: Final = 255
 UPLOAD_TTL_S: Final = 3600.0
 """How long an idle upload is kept. A closed browser does not report that it has given up."""
 ID_PATTERN: Final = re.compile(r"[0-9a-f-]{8,64}")
-TOO_LARGE_HINT: Final = "Use `colla deploy` for larger uploads."
+TOO_LARGE_HINT: Final = "Use `colla deploy PATH` for larger uploads."
 
 
 class PendingUpload(msgspec.Struct):
@@ -181,7 +181,7 @@ class UploadManager:
                 names = [one.name for one in error.requests if not is_local(one.name)]
                 if set(names) <= set(body.grants):
                     text = f"The dashboard cannot let the project {error.requests[0].description}."
-                    raise CollaError("not_built", text, "Deploy it with `colla deploy`.") from None
+                    raise CollaError("not_built", text, "Deploy it with `colla deploy PATH`.") from None
                 if new := [one for one in await list_new_requests(error, find_service) if one.name in names]:
                     text = GrantRequiredError(error.service, new).message
                     raise CollaError(error.code, text, "Grant them below, and deploy again.") from None

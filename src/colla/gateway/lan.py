@@ -83,7 +83,7 @@ TOKEN_REQUIRED = GatewayErrorPage(
     "token_required",
     "Access token required",
     "The request has no valid access token. The token may have expired or been revoked.",
-    "A member can create one with `colla token create`. Use its password with any user name.",
+    "A member can create one with `colla token create NAME`. Use its password with any user name.",
 )
 OUTSIDE_LAN = GatewayErrorPage(
     403,

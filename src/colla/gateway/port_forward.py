@@ -66,6 +66,7 @@ CONNECTIONS_MAX = 4096
 """The most open connections per forward, if the limit of open files allows that many."""
 FILES_DIVISOR = 8
 UDP_SENDERS_MAX = 256
+SHARED_FORWARDS_MAX = 16
 FORWARDS_MAX = 256
 CONNECT_TIMEOUT_S = 10.0
 """How long a new connection keeps trying to reach a replica."""
@@ -294,7 +295,7 @@ class _BrowserRejectingStream(SocketStream):
                     raise RequestRejectedError(
                         403,
                         "not_for_browsers",
-                        "This port does not accept browsers. Use `colla open` to open the service "
+                        "This port does not accept browsers. Use `colla open SERVICE` to open the service "
                         "in a browser.",
                     )
             except RequestRejectedError as refusal:
@@ -311,6 +312,8 @@ class PortForwardManager:
         self._tunnels = tunnels
         self._balancer = ReplicaBalancer(rng)
         self._open: list[PortForward] = []
+        self._shared: dict[str, PortForward] = {}
+        self._sharing = asyncio.Lock()
 
     @property
     def all(self) -> tuple[PortForward, ...]:
@@ -357,6 +360,20 @@ class PortForwardManager:
             await forward.listen(listener)
         self._open.append(forward)
         return forward
+
+    async def open_shared(self, host_name: str) -> PortForward:
+        """Return the one forward to the service `host_name` that its callers share and never close.
+
+        Beyond `SHARED_FORWARDS_MAX` services, the forward that was requested least recently is closed, so
+        shared forwards cannot use up the limit. Raises as `open`.
+        """
+        async with self._sharing:
+            self._shared = {name: one for name, one in self._shared.items() if one in self._open}
+            forward = self._shared.pop(host_name, None)
+            self._shared[host_name] = await self.open(host_name) if forward is None else forward
+            if len(self._shared) > SHARED_FORWARDS_MAX:
+                await self._shared.pop(next(iter(self._shared))).close()
+            return self._shared[host_name]
 
     def unregister(self, forward: PortForward) -> None:
         """Remove a forward that is closing from the list of open forwards."""

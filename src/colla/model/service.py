@@ -583,7 +583,10 @@ def unset_secrets_message(service: Service) -> str:
     """Return a message that names the service's unset secrets and the command that sets them."""
     one = len(service.unset_secrets) == 1
     names = ", ".join(service.unset_secrets)
-    return f"its secret{'' if one else 's'} {names} {'is' if one else 'are'} not set: run `colla secret set`"
+    return (
+        f"its secret{'' if one else 's'} {names} {'is' if one else 'are'} not set: run "
+        f"`colla secret set {service.name} {' '.join(service.unset_secrets)}`"
+    )
 
 
 def check_kind(kind: str) -> str:

@@ -145,7 +145,10 @@ def parse_unset(names: Collection[str]) -> tuple[str, ...]:
     found = []
     for name in (one.removeprefix("--") for one in names):
         if paths.get(name) == VOLUME_PATHS:
-            hint = "To start without it, save the data with `colla volume export`, then run `colla rm`."
+            hint = (
+                "To start without it, save the data with `colla volume export SERVICE`, then run "
+                "`colla rm SERVICE`."
+            )
             raise CollaError("bad_option", "A volume cannot be unset, because its data would be lost.", hint)
         if name not in paths and not name.startswith((ENV_PREFIX, SECRET_PREFIX)):
             hint = "Name a flag, as in `--unset domain`, or a variable, as in `--unset env.MODE`."

@@ -93,7 +93,7 @@ class CustomEnvironments:
         if len(programs) == len(attached):
             hint = (
                 "`colla environment ls` lists the environments. To disable a built-in one, use `colla node "
-                "contribute --environments`."
+                "contribute --environments -KIND`."
             )
             raise CollaError("not_found", f"This node has no custom environment {kind!r}.", hint)
         environments = tuple(each for each in current.environments if each != kind)

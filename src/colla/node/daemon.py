@@ -447,7 +447,7 @@ class NodeDaemon:
             The contribution now in effect, and the number of replicas that must still move or stop.
         Raises:
             CollaError: `bad_contribution`, `bad_gateway`, `bad_relay`, `port_in_use` or `disk_full`. The
-                stored contribution is then unchanged.
+                stored contribution, the gateway and the relay are then as before.
         """
         contribution = self._resolve_member_names(contribution)
         for name in contribution.unresolved_names:
@@ -456,14 +456,31 @@ class NodeDaemon:
                 raise CollaError("bad_contribution", f"There is no member named {name!r}.", hint)
         check_contribution(contribution)
         self.custom_environments.check_contributed_kinds(contribution)
-        await self.gateway.contribute(contribution.gateway)
-        await self.relaying.set_relay_url(contribution.relay)
+        before = self.settings.current.contribution
+        try:
+            # The relay goes first, because a refused relay changes nothing, so no connection is dropped.
+            await self.relaying.set_relay_url(contribution.relay)
+            await self.gateway.contribute(contribution.gateway)
+            self.settings.update(contribution=contribution)
+        except CollaError:
+            await self._restore_listeners(before)
+            raise
         self.links.set_public_address(contribution.address)
-        self.settings.update(contribution=contribution)
         self.objects.quota_bytes = contribution.disk_bytes + OWN_OBJECTS_BYTES
         result: ContributionApplied = await self.core_client.submit(SetContribution(contribution))
         await self.replicas.set_kinds(contribution.environments)
         return result
+
+    async def _restore_listeners(self, contribution: Contribution) -> None:
+        """Reopen the gateway and the relay of `contribution` after a change that failed halfway."""
+        for what, restore, address in (
+            ("gateway", self.gateway.contribute, contribution.gateway),
+            ("relay", self.relaying.set_relay_url, contribution.relay),
+        ):
+            try:
+                await restore(address)
+            except CollaError as error:
+                log.warning("the previous %s could not be reopened: %s", what, error)
 
     def _resolve_member_names(self, contribution: Contribution) -> Contribution:
         return contribution.map_members({one.name: one.id.hex() for one in self.core.membership.members()})
@@ -480,7 +497,7 @@ class NodeDaemon:
                     await self.contribute(contributed)
                 elif waited_s >= NAMES_WAIT_S:
                     hint = (
-                        "Set the members again with `colla node contribute --allow-member` or "
+                        "Set the members again with `colla node contribute --allow-member NAME` or "
                         "`--deny-member`."
                     )
                     raise CollaError("bad_contribution", "The group has no such member.", hint)

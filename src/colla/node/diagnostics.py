@@ -213,9 +213,13 @@ def list_name_conflicts(core: Core, only: ServiceId | None = None) -> list[str]:
                 if holder
                 else "several services claim it, and no witness shows which was first"
             )
-            command = f"release {name} {lost}" if is_domain else f"rename {name} NEW_NAME"
+            command = (
+                f"`colla service release {name} {lost}`"
+                if is_domain
+                else f"`colla service rename {name} NEW_NAME`"
+            )
             warnings.append(
                 f"{name} cannot be reached as {lost}: {reason}. To withdraw this claim, its owner or an "
-                f"administrator runs `colla service {command}`."
+                f"administrator runs {command}."
             )
     return warnings

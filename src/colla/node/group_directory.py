@@ -297,7 +297,7 @@ def reconcile_founding_records(
                 "records_lost",
                 f"{path} is corrupt, and the database has no copy of its records.",
                 "Restore the file from a backup. If the group has other nodes, you can instead move it and "
-                "group.db away, start the node, and run `colla node connect` with the address of "
+                "group.db away, start the node, and run `colla node connect ADDRESS` with the address of "
                 "another node.",
             )
         replace_file(path, msgspec.msgpack.encode(records))

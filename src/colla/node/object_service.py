@@ -535,7 +535,7 @@ class ObjectService:
             raise CollaError(
                 "not_a_file",
                 f"{name!r} is a directory, not a single file.",
-                "Download it to a directory with `colla object get`.",
+                "Download it to a directory with `colla object get NAME`.",
             )
         with self._objects.pinned(version.object):
             await self._fetch_version(version, ObjectTransfer("", "get", name, FETCHING))
@@ -768,7 +768,7 @@ def no_capacity_error(placed: ObjectPlaced) -> CollaError:
     return CollaError(
         "no_capacity",
         f"No node in the group could store the object: {reason}.",
-        "Contribute more disk space on a node with `colla node contribute --disk`.",
+        "Contribute more disk space on a node with `colla node contribute --disk +SIZE`.",
     )
 
 

@@ -84,7 +84,7 @@ class ReplicaRpcRequest(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class ReplicaRpcFrame(msgspec.Struct, frozen=True, omit_defaults=True):
-    """One JSON line of a node's response about its replicas. Exactly one field is set.
+    """One JSON line of a node's response about its replicas. Apart from `error_code`, one field is set.
 
     Attributes:
         output: A chunk of the output of an `exec` command.
@@ -93,6 +93,7 @@ class ReplicaRpcFrame(msgspec.Struct, frozen=True, omit_defaults=True):
         failure: A recent failure of a replica.
         capacity: The node's free resources for a new version of the service.
         readiness: Which services the node could take over.
+        error_code: The `CollaError.code` of `error`. Older nodes omit it.
     """
 
     log: ServiceLogLine | None = None
@@ -103,6 +104,7 @@ class ReplicaRpcFrame(msgspec.Struct, frozen=True, omit_defaults=True):
     failure: ReplicaFailureRecord | None = msgspec.field(name="ending", default=None)
     capacity: ExecutorCapacity | None = msgspec.field(name="room", default=None)
     readiness: ReadinessReport | None = None
+    error_code: str = ""
 
 
 class ReplicaRpc:
@@ -377,7 +379,7 @@ class ReplicaRpc:
             async for raw in _lines(stream, LINE_BYTES_MAX):
                 line = msgspec.json.decode(raw, type=ReplicaRpcFrame)
                 if line.error:
-                    raise CollaError("not_allowed", line.error)
+                    raise CollaError(line.error_code or "failed", line.error)
                 yield line
         except (LinkError, ValueError, *DECODE_ERRORS) as error:
             raise CollaError(
@@ -426,7 +428,8 @@ class ReplicaRpc:
                     async for line in self._handle_locally(peer, rpc_request):
                         await stream.write(msgspec.json.encode(line) + b"\n")
             except CollaError as error:
-                await stream.write(msgspec.json.encode(ReplicaRpcFrame(error=str(error))) + b"\n")
+                frame = ReplicaRpcFrame(error=str(error), error_code=error.code)
+                await stream.write(msgspec.json.encode(frame) + b"\n")
             await stream.finish()
             # Wait for the peer to read everything and disconnect, which cancels this task.
             await asyncio.sleep(RESPONSE_TIMEOUT_S)
@@ -453,7 +456,7 @@ class ReplicaRpc:
         slot = self._pools[method].acquire((self._core().membership.owner_of(peer),), task.cancel)
         if slot is None:
             what = "is running too many commands" if method == "exec" else "is handling too many requests"
-            raise CollaError("not_allowed", f"This node {what} at once. Try again later.")
+            raise CollaError("busy", f"This node {what} at once. Try again later.")
         try:
             yield
         finally:
@@ -489,7 +492,7 @@ class ReplicaRpc:
             raise CollaError(
                 "not_supported",
                 "The service's execution environment does not support exec.",
-                "Use `colla logs` to inspect the service instead.",
+                "Use `colla logs SERVICE` to inspect the service instead.",
             )
         for replica, client in capable:
             match rpc_request.method:

@@ -108,7 +108,7 @@ def read_settings(directory: Path) -> NodeSettings:
         raise CollaError(
             "no_group",
             f"There is no group in {directory}.",
-            "Run `colla group create` or `colla join` first.",
+            "Run `colla group create NAME` or `colla join` first.",
         ) from None
     except OSError as error:
         raise CollaError(

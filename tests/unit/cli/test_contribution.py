@@ -177,3 +177,20 @@ def test_a_contribution_is_described() -> None:
     assert words["allowed members"] == "only you" and words["status"] == "draining"
     assert "dangerous" in words["unsandboxed"]
     assert dict(describe_contribution(NO_CONTRIBUTION))["environments"] == "–"
+
+
+def test_signs_edit_lists_and_raise_limits() -> None:
+    base = msgspec.structs.replace(build_default_contribution(BIG), awaits_sandbox=True)
+    options = ContributionOptions(
+        environments="+container,-static", agents="-group", memory="+1GiB", disk="+1GB"
+    )
+    assert apply_contribution_options(options, base, BIG) == msgspec.structs.replace(
+        base,
+        environments=("process", "container"),
+        agents=tuple(one for one in ALL_AGENTS if one != AgentKind.GROUP),
+        memory_bytes=5 << 30,
+        disk_bytes=11 * 10**9,
+    )
+    for wrong in ({"environments": "+wasm,static"}, {"environments": "-proces"}, {"memory": "+13GiB"}):
+        with pytest.raises(typer.BadParameter):
+            apply_contribution_options(ContributionOptions(**wrong), base, BIG)

@@ -142,6 +142,7 @@ def test_open_prints_the_address(
     monkeypatch.setattr("colla.cli.service_access._can_resolve", lambda url: False)
     result = colla("open", "blog")
     assert result.stdout == "http://blog.localhost:8642/\n" and "http://127.0.0.1:20123/" in result.stderr
+    assert node.bodies("POST forwards")[0]["shared"]
     monkeypatch.setattr("colla.cli.service_access._can_resolve", lambda url: True)
     assert json.loads(colla("open", "blog", "--json").stdout)["loopback_url"] == ""
 

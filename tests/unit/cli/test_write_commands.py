@@ -183,7 +183,7 @@ def test_contribute_shows_and_changes(colla: RunColla, node: Any, samples: Any) 
         "--label",
         "site=home",
     )
-    assert result.exit_code == 0 and "This node runs 2 replicas" in result.stderr
+    assert result.exit_code == 0 and "2 replicas on this node will move or stop" in result.stderr
     assert "allowed members\tana" in result.stdout
     (body,) = node.bodies("POST contribute")
     sent = body["contribution"]

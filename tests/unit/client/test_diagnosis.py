@@ -11,7 +11,7 @@ from colla.client.deploy_plan import plan_deploy
 from colla.client.diagnosis import diagnose_failure
 from colla.client.file_diagnosis import EXAMPLE_LINES, refine_exec_failure
 from colla.model.errors import CollaError
-from colla.model.service import ContainerSpec, Specification
+from colla.model.service import EGRESS_USE, ContainerSpec, Specification, VolumeSpec
 
 
 @pytest.mark.parametrize(
@@ -101,3 +101,25 @@ def test_containers_get_advice_that_they_can_follow(line: str, of_image: str, of
     for programs, step in (((), of_image), ((ContainerSpec("web"),), of_compose)):
         specification = Specification(name="a", environment="container", containers=programs)
         assert step in diagnose_failure("It exited with code 1.", [line], specification).hint
+
+
+@pytest.mark.parametrize(
+    ("line", "expected"),
+    [
+        ("sqlite3.OperationalError: unable to open database file", "--volume DIRECTORY."),
+        ("OSError: [Errno 30] Read-only file system: '/etc/x/a'", "/etc/x cannot be a volume"),
+        ("OSError: [Errno 30] Read-only file system: '/state.db'", "write to $COLLA_DATA, which is /app"),
+        ("mkdir: cannot create directory \u2018/var\u2019: Read-only file system", "--volume /var "),
+        ("open /var/lib/x/a: read-only file system", "--volume /var/lib/x "),
+        ("no such table: users", "create them."),
+        ("no such host", "It has Internet access"),
+        ("API_KEY is required", "already has API_KEY"),
+    ],
+)
+def test_advice_does_not_repeat_what_the_service_has(line: str, expected: str) -> None:
+    specification = Specification(
+        "a", "process", env={"API_KEY": "1"}, uses=(EGRESS_USE,), volume=VolumeSpec(("/app",))
+    )
+    hint = diagnose_failure("It exited with code 1.", [line], specification).hint
+    assert expected in hint
+    assert not any(flag in hint for flag in ("--volume . ", "--internet", "--env API_KEY"))

@@ -213,3 +213,13 @@ async def test_rejected_requests_do_not_count_against_the_owner(group: FakeClust
     for stream in streams:
         await stream.abort()
     assert len(found) == 1
+
+
+async def test_remote_errors_keep_their_code(group: FakeCluster) -> None:
+    group.add("a", ANNA)
+    group.add("b", ANNA)
+    group.add("c", BEN)
+    for asker, code in (("a", "not_running"), ("c", "not_allowed")):
+        with pytest.raises(CollaError) as raised:
+            await anext(group.asking[asker]._call(NodeId(b"b"), ReplicaRpcRequest(SERVICE, "exec")))
+        assert raised.value.code == code

@@ -306,7 +306,7 @@ class ComposeVariables:
             if value and self._stored[key] not in (None, value):
                 text = (
                     f"{key} keeps its original value, because a database may have been created with it. Use "
-                    "`colla secret set` to change it."
+                    "`colla secret set SERVICE {key}` to change it."
                 )
                 self._compose_context.warnings[text] = None
             value = self._stored[key]

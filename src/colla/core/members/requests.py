@@ -300,7 +300,8 @@ class MemberRequests:
             raise CollaError(
                 "not_allowed",
                 "Only an administrator can write a recovery file.",
-                "If you lose your nodes, an administrator can invite a new one with `colla invite --member`.",
+                "If you lose your nodes, an administrator can invite a new one with "
+                "`colla invite --member NAME`.",
             )
         # This node will be gone when the token is used, so it comes last.
         contacts = list_contacts(context.me, self._membership, presence)

@@ -330,7 +330,8 @@ class Mailbox:
             raise CollaError("empty_message", "The message is empty.", "Add some text.")
         if len(text.encode()) > self._config.text_bytes_max:
             limit = (
-                f"The limit is {self._config.text_bytes_max // 1024} KiB; use `colla object put` to share "
+                f"The limit is {self._config.text_bytes_max // 1024} KiB; use `colla object put FILE` "
+                "to share "
                 "larger files."
             )
             raise CollaError("too_large", "The message is too long.", limit)

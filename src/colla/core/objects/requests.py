@@ -220,7 +220,7 @@ class ObjectRequests:
                 raise CollaError(
                     "not_encrypted",
                     "A service's objects must be encrypted.",
-                    "Store it again with `colla object put`.",
+                    "Store it again with `colla object put FILE`.",
                 )
             items, binding = self._service_objects.encrypt_content_key(
                 service, binding, bytes.fromhex(request.content_key.text)

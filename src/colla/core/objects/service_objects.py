@@ -111,7 +111,9 @@ class ServiceObjects:
                 f"The services of the member who created {known.name} have reached their key quota "
                 "on this node."
             )
-            raise CollaError("quota_reached", text, "Remove a service that is not needed with `colla rm`.")
+            raise CollaError(
+                "quota_reached", text, "Remove a service that is not needed with `colla rm SERVICE`."
+            )
 
     def _is_over_quota(self, service: Service) -> bool:
         """Return whether the services of this service's creator have used up their quota on this member's

@@ -22,7 +22,7 @@ from colla.model.ids import NodeId, short_id
 
 DUPLICATE_KEY_HINT = (
     "Stop one of them with `colla down` and join it as a new node (`colla invite --my-node`). If nobody "
-    "copied its data directory, the key was stolen: run `colla node rm`."
+    "copied its data directory, the key was stolen: run `colla node rm NODE`."
 )
 CLOCK_HINT = (
     "Correct the wrong clock, preferably with NTP: invite expiry and the order of changes depend on it."

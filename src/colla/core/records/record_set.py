@@ -54,7 +54,7 @@ from colla.core.records.topic import (
     parse_and_check_bounds,
     undominated,
 )
-from colla.model.errors import CollaError, InvariantViolationError
+from colla.model.errors import CollaError, InvariantViolationError, disk_full_error
 from colla.model.ids import RANDOM_ID_BYTES, LogId, NodeId, digest, random_id, short_id
 from colla.model.keys import verify
 from colla.model.record import LogName, Record, RecordKey, RecordPayload, SignedRecord, sign_record
@@ -332,9 +332,11 @@ class RecordSet:
         Returns:
             The new records, and the id of their `Persist` effect.
         Raises:
-            CollaError: `not_ready` if the topic is not writable yet, `too_large` for an oversized body, or
-                `quota_reached`.
+            CollaError: `disk_full`, `not_ready` if the topic is not writable yet, `too_large` for an
+                oversized body, or `quota_reached`.
         """
+        if self._outbox.disk_full:
+            raise disk_full_error()
         if not self.is_writable(topic):
             raise CollaError(
                 "not_ready",

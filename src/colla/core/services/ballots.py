@@ -199,7 +199,10 @@ class ServiceReactivator:
             text += f"; the service could not be reactivated yet: {error}"
             context.outbox.notify("peer_misbehaved", text, service=service.id, node=ballot.node)
         else:
-            text += "; the service was reactivated. Use `colla service allow` to exclude a misbehaving node"
+            text += (
+                "; the service was reactivated. To exclude a misbehaving node, list the others with "
+                f"`colla service allow {service.name} WHO`"
+            )
             context.outbox.notify("reactivated", text, service=service.id, node=ballot.node)
 
     def _is_credible(self, peer: NodeId, service: Service, ballot: Ballot) -> bool:

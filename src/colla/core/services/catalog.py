@@ -680,7 +680,9 @@ class ServiceCatalog:
         entry = self._require_changeable_entry(service, author)
         if author != entry.service.owner:
             message = f"Only the owner of {entry.service.name} can choose which nodes may run it."
-            raise CollaError("not_owner", message, "Ask the owner, whom `colla inspect` shows.")
+            raise CollaError(
+                "not_owner", message, f"Run `colla inspect {entry.service.name}` to see whom to ask."
+            )
         items = [
             (
                 RecordKey(KIND_RUNS_ON, service),
@@ -811,7 +813,7 @@ class ServiceCatalog:
         existing = self._require_changeable_entry(service, author).service
         if not may_change(self._membership, author, existing.owner):
             message = f"Only the owner of {existing.name} or an administrator can choose its delegates."
-            raise CollaError("not_owner", message, "Ask the owner, whom `colla inspect` shows.")
+            raise CollaError("not_owner", message, f"Run `colla inspect {existing.name}` to see whom to ask.")
         if len(delegates) > DELEGATES_MAX:
             raise CollaError(
                 "too_many_delegates",
@@ -1116,7 +1118,7 @@ class ServiceCatalog:
             raise CollaError(
                 "not_owner",
                 "You cannot create a service for another member.",
-                "Deploy it yourself, then run `colla service transfer`.",
+                "Deploy it yourself, then run `colla service transfer SERVICE --to MEMBER`.",
             )
         check_specification(specification)
         claimed = self._entries[service].names if service is not None else ()
@@ -1190,7 +1192,7 @@ def _check_replicas(replicas: int) -> None:
         raise CollaError(
             "bad_replicas",
             "A service needs at least one replica.",
-            "To stop the service, run `colla deactivate`.",
+            "To stop the service, run `colla deactivate SERVICE`.",
         )
     if replicas > REPLICAS_MAX:
         message = f"{replicas} replicas exceed the limit."

@@ -788,6 +788,11 @@ class Executor:
         """Return the current state of this node's replicas, oldest first."""
         return tuple(self._lifecycle.to_report(local) for local in self._lifecycle.table.all())
 
+    def count_leaving_replicas(self) -> int:
+        """Return how many local replicas are stopping or, if the node is draining, must still move."""
+        draining = self._context.own.contribution.draining
+        return sum(draining or local.is_stopping for local in self._lifecycle.table.all())
+
     def cpus_for(self, member: MemberId) -> float:
         """Return the most CPU cores that a replica of this member's service may use on this node."""
         contribution = self._owner_policy().contribution
@@ -1056,13 +1061,13 @@ class Executor:
     def on_write_outside_volume(self, replica: ReplicaId, directory: str, now: Instant) -> None:
         """Warn the service's owner that the replica writes data to a directory that is not in a volume."""
         if (local := self._lifecycle.table.by_id(replica)) is not None:
-            first, volume_path = (
-                ("", directory) if directory.startswith("~") else ("write to $COLLA_DATA and ", "/data")
-            )
-            text = (
-                f"files written to {directory} are lost on every deploy or move. To persist them, "
-                f'{first}add paths = ["{volume_path}"] under [volume] in colla.toml.'
-            )
+            if directory.startswith("~"):
+                fix = f"deploy it with --volume '{directory}'"
+            elif local.specification.volume:
+                fix = "make it write to $COLLA_DATA"
+            else:
+                fix = "make it write to $COLLA_DATA and deploy it with --volume /data"
+            text = f"files written to {directory} are lost on every deploy or move. To persist them, {fix}."
             self._context.outbox.notify("unkept", text, service=local.service)
 
     @handles(ReplicaExited)

@@ -325,7 +325,7 @@ class SecretWriter:
         items = []
         for name in dict.fromkeys(names):
             if name not in have:
-                hint = "Run `colla secret ls` to list the secrets that are set."
+                hint = f"Run `colla secret ls {existing.name}` to list the secrets that are set."
                 raise CollaError("not_found", f"{existing.name} has no secret {name}.", hint)
             revision = self._catalog.next_secret_revision(service, name)
             items.append((secret_key(service, name), encode_body(SecretBody(revision))))
@@ -352,7 +352,7 @@ class SecretWriter:
             raise CollaError(
                 "too_many_secrets",
                 f"A service can have at most {SECRETS_MAX} secrets.",
-                "Remove unused secrets with `colla secret rm`.",
+                "Remove unused secrets with `colla secret rm SERVICE NAME`.",
             )
         if sum(sizes.values()) > self._config.service_bytes_max:
             text = (

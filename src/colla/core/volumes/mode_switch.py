@@ -111,7 +111,7 @@ class ModeSwitch:
             return (
                 f"every node that has stored it must acknowledge the change (offline: "
                 f"{format_node_names(context, offline)}). Start each of them, or remove a lost one with "
-                "`colla node rm`"
+                "`colla node rm NODE`"
             )
         old = [node for node in holders if node in self._acks and self._acks[node].former_replicas is None]
         old = old if service.consistency == "available" else []  # They do follow a mode that the owner chose.

@@ -201,7 +201,7 @@ class PodContainer:
                 raise make_error(
                     "not_started",
                     f"{program.name} depends on {name}. {other.describe_exit().message}",
-                    f"Find out with `colla logs` why {name} failed, and deploy the service again.",
+                    f"Find out with `colla logs SERVICE` why {name} failed, and deploy the service again.",
                 )
         failures, pause_s = 0, 0.25
         while not pod.ending.is_set():

@@ -190,7 +190,7 @@ async def _explain_placement(call: ApiCall[types.WhyQuery]) -> types.WhyResponse
         raise CollaError(
             "inactive",
             "The service is not active, so it has no replicas.",
-            "Run `colla activate` to start it.",
+            f"Run `colla activate {call.core.display_name(service)}` to start it.",
         )
     core = call.core
     status: VolumeStatus | None = (
@@ -320,7 +320,9 @@ async def check_placement(call: ApiCall[types.PlacementCheckRequest]) -> types.E
         return types.EmptyResponse()
     reasons = await asyncio.gather(*map(reason, nodes))
     if all(reasons):
-        raise no_capacity_error(wanted, list(zip(map(core.node_name, nodes), reasons, strict=True)))
+        raise no_capacity_error(
+            wanted, list(zip(map(core.node_name, nodes), reasons, strict=True)), core.node_name(context.me)
+        )
     return types.EmptyResponse()
 
 
@@ -581,7 +583,10 @@ async def _create_login_link(call: ApiCall[None]) -> types.LoginLinkResponse:
 @routes.post("forwards", "service_unknown", "port_unknown", "port_in_use", "too_many_forwards")
 async def _open_forward(call: ApiCall[types.PortForwardRequest]) -> types.PortForwardResponse:
     """Forward a local port to the running replicas of a service."""
-    forward = await call.node.forwards.open(call.body.service, call.body.port or None, to=call.body.to)
+    if call.body.shared:
+        forward = await call.node.forwards.open_shared(call.body.service)
+    else:
+        forward = await call.node.forwards.open(call.body.service, call.body.port or None, to=call.body.to)
     return types.PortForwardResponse(call.body.service, forward.port, forward.udp)
 
 

@@ -84,7 +84,7 @@ class ObjectIncompleteError(CollaError):
     """Some chunks of the object are not stored on this node (error code `object_incomplete`)."""
 
     def __init__(self, object_id: ObjectId) -> None:
-        hint = "Fetch it first, for example with `colla object get`."
+        hint = "Fetch it first, for example with `colla object get NAME`."
         super().__init__(
             "object_incomplete",
             f"The object {short_id(object_id)} is not completely stored on this node.",
@@ -105,7 +105,7 @@ class QuotaExceededError(CollaError):
         super().__init__(
             "quota_exceeded",
             message,
-            "Raise the quota with `colla node contribute --disk`, or remove objects.",
+            "Raise the quota with `colla node contribute --disk +SIZE`, or remove objects.",
         )
         self.quota_bytes = quota_bytes
 

@@ -750,7 +750,7 @@ class ObjectStore:
                 raise CollaError(
                     "not_a_file",
                     "The object is a directory, not a single file.",
-                    "Download it to a directory with `colla object get`.",
+                    "Download it to a directory with `colla object get NAME`.",
                 )
             return reader, reader.read(reader.index.entries[0].size)
 

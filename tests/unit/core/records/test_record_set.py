@@ -57,6 +57,13 @@ def test_overwrite_replaces_and_references_previous_record(lab: ModuleType) -> N
     assert frontier(book) == [2]
 
 
+def test_write_on_a_full_disk_says_so(lab: ModuleType) -> None:
+    book = lab.make_book()
+    book._outbox.disk_full = True
+    with pytest.raises(CollaError, match="disk is full"):
+        book.write(NOTES, [(lab.key("a"), b"")], lab.instant())
+
+
 def test_write_before_open_is_rejected(lab: ModuleType) -> None:
     fresh = lab.Lab(1, opened=False).boxes[0].book
     with pytest.raises(CollaError) as caught:

@@ -1,0 +1,38 @@
+"""Adds `--group` and `--home` to the commands that a message suggests, so that they work when pasted.
+
+Messages come from the node, which does not know how the user selected it. They put each command in backticks.
+"""
+
+from __future__ import annotations
+
+import re
+import shlex
+from pathlib import Path
+
+COMMAND = re.compile(r"`colla ([a-z][^`\n]*)`")
+WITHOUT_GROUP = ("join", "group join", "group create", "group ls", "app catalog")
+"""The commands that do not act on the selected group."""
+OTHER_PERSON = re.compile(r"\b(?:Ask|Their|their|on a node)\b[^.]*$")
+"""Matches the start of a sentence whose command is for another person or computer."""
+
+
+def add_global_options(text: str, group: str | None, home: Path | None) -> str:
+    """Return `text` with `--group` and `--home` in each command that it suggests.
+
+    A command for another computer, as in "Run `colla doctor` on attic", gets no `--home`.
+
+    Args:
+        group: The group's name, or None if commands find it without the option.
+        home: The data directory, or None if it is the default one.
+    """
+
+    def complete(found: re.Match[str]) -> str:
+        command, separator, program = found[1].partition(" -- ")
+        is_local = not (text.startswith(" on ", found.end()) or OTHER_PERSON.search(text[: found.start()]))
+        if group is not None and not command.startswith(WITHOUT_GROUP) and " --group " not in command:
+            command += f" --group {shlex.quote(group)}"
+        if home is not None and is_local and " --home " not in command:
+            command += f" --home {shlex.quote(str(home))}"
+        return f"`colla {command}{separator}{program}`"
+
+    return text if group is None and home is None else COMMAND.sub(complete, text)

@@ -1,0 +1,467 @@
+"""Printed advice works: each case provokes a problem, runs the printed command, and checks the result.
+
+The tests select their node with `--home` and `--group`. A printed command runs exactly as it was printed,
+apart from placeholders, so it reaches the node only if it contains those options.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shlex
+import shutil
+import socket
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+from advice import Suggestion, find_commands, find_deploy_flags, list_suggestions
+from real_nodes import NODE_MARKER_ENV, RealNode, fetch_front_page, make_group
+from typer.testing import CliRunner, Result
+from waiting import eventually
+
+from colla.cli.app import build_cli
+from colla.model.contribution import NO_CONTRIBUTION, Contribution
+
+SERVER = """
+import os, wsgiref.simple_server
+def answer(environ, begin):
+    begin("200 OK", [])
+    return [b"good"]
+wsgiref.simple_server.make_server("", int(os.environ["PORT"]), answer).serve_forever()
+"""
+SITE = {"index.html": "good"}
+
+
+class AdviceUser:
+    """A member who runs commands on one node of a group of two, and follows the advice that they print.
+
+    Attributes:
+        peer: The other node, which belongs to another member and contributes nothing.
+        followed: The forms of the printed commands that were run.
+    """
+
+    def __init__(self, node: RealNode, peer: RealNode, directory: Path) -> None:
+        self.node, self.peer, self.directory = node, peer, directory
+        self.name = directory.name
+        self.followed: set[str] = set()
+
+    def invoke(self, words: list[str], stdin: str = "") -> Result:
+        marker = {NODE_MARKER_ENV: str(self.node.home)}
+        result = CliRunner().invoke(build_cli(*words[:3]), words, input=stdin, env=marker)
+        print("$ colla", shlex.join(words), "\n" + result.output)
+        return result
+
+    def run(self, line: str, code: int | None = 0, node: RealNode | None = None) -> str:
+        """Run a command line, check its exit code unless `code` is None, and return all its output."""
+        result = self.invoke([*shlex.split(line), "--home", str((node or self.node).home), "-g", "circle"])
+        assert code in (None, result.exit_code)
+        return result.output
+
+    def deploy(self, files: dict[str, str], flags: str = "", code: int | None = 0) -> str:
+        settings = "healthcheck.start_period_s = 300\n" + files.get("colla.toml", "")
+        for name, text in (files | {"colla.toml": settings}).items():
+            (self.directory / name).parent.mkdir(parents=True, exist_ok=True)
+            (self.directory / name).write_text(text)
+        return self.run(f"deploy {self.directory} --replicas 1 --timeout 300 {flags}", code)
+
+    def follow(self, output: str, start: str, stdin: str = "", **placeholders: str) -> str:
+        """Run the first command in `output` that begins with `start`, confirming it if it asks."""
+        line = next(one for one in find_commands(output) if one.startswith(start))
+        suggestion = Suggestion("", line)
+        words = [placeholders.get(word, word) for word in suggestion.words]
+        result = self.invoke([*words, *["--yes"] * ("yes" in suggestion.parse())], stdin)
+        assert result.exit_code == 0
+        self.followed.add(suggestion.form.replace(" --group", "").replace(" --home", ""))
+        return result.output
+
+    def follow_flags(self, output: str, files: dict[str, str], code: int | None = 0) -> str:
+        """Deploy again with the flags that `output` suggests."""
+        flags = find_deploy_flags(output)[-1]
+        self.followed.add(Suggestion("", f"deploy PATH {flags}").form)
+        return self.deploy(files, flags, code)
+
+    def execute(self, script: str) -> str:
+        return self.invoke(
+            ["exec", self.name, "--home", str(self.node.home), "--", "sh", "-c", script]
+        ).stdout
+
+    def write_data(self, text: str) -> None:
+        self.execute(f"printf {text} > /data/a")
+        self.run(f"restart {self.name}")  # A write by `exec` is certain to be captured only after a stop.
+
+    def read_data(self) -> str:
+        self.wait_for_page()
+        return self.execute("cat /data/a")
+
+    def ask(self, operation: Callable[[Any], Any]) -> Any:
+        return asyncio.run(self.node.ask(operation))
+
+    def get_contribution(self) -> Contribution:
+        return self.ask(lambda client: client.get_node()).contribution
+
+    def wait_for_page(self) -> None:
+        assert asyncio.run(eventually(lambda: fetch_front_page(self.node, self.name))) == "good"
+
+    def wait_for_output(self, line: str, text: str) -> str:
+        async def find() -> str:
+            output = await asyncio.to_thread(self.run, line, None)
+            return output if text in output else ""
+
+        return asyncio.run(eventually(find, f"`colla {line}` prints {text!r}"))
+
+
+Case = Callable[[AdviceUser], None]
+CASES: dict[str, tuple[Case, tuple[str, ...]]] = {}
+"""The name of each case -> its function, and the forms of the printed commands that it must run."""
+
+
+def covers(*forms: str) -> Callable[[Case], Case]:
+    def register(case: Case) -> Case:
+        CASES[case.__name__] = case, forms
+        return case
+
+    return register
+
+
+def assert_nothing_lost(before: Contribution, after: Contribution) -> None:
+    for name, old in msgspec.structs.asdict(before).items():
+        new = getattr(after, name)
+        if isinstance(old, tuple):
+            assert set(old) <= set(new), name
+        elif name in ("cpus", "memory_bytes", "disk_bytes", "replicas_max"):
+            assert new >= old, name
+        elif old and name not in ("paused", "draining"):
+            assert new == old, name
+
+
+# -- A node refuses a service.
+
+OWNER_SETTINGS = "--label room=attic --deny-label kind=mining --share 50 --exec --upload 900MB"
+REFUSALS = {
+    "environment": ("node contribute --environments process", "", "", "node contribute --environments"),
+    "memory": ("node contribute --memory 100MiB", "--memory 300MiB", "", "node contribute --memory"),
+    "replicas": ("node contribute --replicas-max 0", "", "", "node contribute --replicas-max"),
+    "cpus": ("node contribute --cpus 0", "", "", "node contribute --cpus"),
+    "label": ("node contribute", "", 'labels.site = "my-home"', "node contribute --label"),
+    "egress": ("node contribute --no-egress", "--internet", "", "node contribute --egress"),
+    "paused": ("node pause", "", "", "node resume"),
+    "draining": ("node drain --no-wait", "", "", "node drain --undo"),
+    "no-executor": ("node contribute --agents -executor", "", "", "node contribute --agents"),
+    "no-dispatcher": ("node contribute --agents -dispatcher", "", "", "node contribute --agents"),
+}
+"""The command that causes the refusal, the deploy's flags and colla.toml, and the form of the advice."""
+
+
+def build_refusal_case(cause: str, flags: str, settings: str) -> Case:
+    def check(user: AdviceUser) -> None:
+        files = ({"app.py": SERVER} if flags else SITE) | {"colla.toml": settings}
+        user.run(f"node contribute {OWNER_SETTINGS}")
+        user.run(cause)
+        before = user.get_contribution()
+        output = user.deploy(files, flags, None)
+        assert asyncio.run(fetch_front_page(user.node, user.name)) is None
+        user.follow(output, "node ")
+        assert_nothing_lost(before, user.get_contribution())
+        assert "warning" not in user.deploy(files, flags)
+        user.wait_for_page()
+
+    return check
+
+
+CASES |= {f"refused-{name}": (build_refusal_case(*row[:3]), row[3:]) for name, row in REFUSALS.items()}
+
+
+@covers("node contribute --environments")
+def removed_environment_is_reported(user: AdviceUser) -> None:
+    output = user.run("node contribute --environments static,wasm")
+    assert "warning: This removed process from the environments." in output
+    assert "warning: This removed" not in user.follow(output, "node contribute")
+    assert user.get_contribution().environments == ("static", "wasm", "process")
+
+
+@covers("service allow --add")
+def no_allowed_node_is_a_dispatcher(user: AdviceUser) -> None:
+    user.run("node contribute --agents all", node=user.peer)
+    user.run("node contribute --agents -dispatcher")
+    output = user.deploy(SITE, "--allow node:home1")
+    user.follow(output, "service allow", MEMBER="member-of-home2")
+    user.wait_for_page()
+    assert "node:home1" in user.ask(lambda client: client.get_service(user.name)).runs_on
+
+
+# -- A program fails.
+
+DATABASE = "import sqlite3\nsqlite3.connect({}).execute('create table if not exists a(b)')"
+FAILURES = {
+    "database-in-project": (DATABASE.format("'a.db'"), "", "--volume"),
+    "database-in-var": (DATABASE.format("'/var/lib/x/a.db'"), "", "--volume"),
+    "database-beside-volume": (DATABASE.format("'/var/lib/x/a.db'"), "--volume .", "--volume"),
+    "database-in-variable": (
+        "import os\n" + DATABASE.format("os.environ['DB']"),
+        "--env DB=/srv/x/a.db",
+        "--volume",
+    ),
+    "file-in-var": ("open('/var/lib/x/state', 'w')", "--volume .", "--volume"),
+    "directory-in-var": ("import os; os.makedirs('/var/lib/x', exist_ok=True)", "--volume .", "--volume"),
+    "shell-in-var": ("import os; os.system('date > /var/lib/x/state') and exit(1)", "", "--volume"),
+    "memory": ("import time; x = b'x' * (300 << 20); time.sleep(3)", "", "--memory"),
+    "variable": ("import os; os.environ['API_KEY']", "", "--env"),
+}
+"""The first lines of the program, the flags of its first deploy, and the flag that must be suggested."""
+
+
+def build_failure_case(code: str, flags: str) -> Case:
+    def check(user: AdviceUser) -> None:
+        files = {"app.py": code + SERVER}
+        output = user.deploy(files, flags, 1)
+        before = user.ask(lambda client: client.get_service(user.name)).specification
+        assert not find_deploy_flags(user.follow_flags(output, files))
+        user.wait_for_page()
+        after = user.ask(lambda client: client.get_service(user.name)).specification
+        assert before.env.items() <= after.env.items()
+        assert not before.volume or after.volume.paths[:1] == before.volume.paths
+
+    return check
+
+
+CASES |= {
+    f"failed-{name}": (build_failure_case(*row[:2]), (f"service deploy {row[2]}",))
+    for name, row in FAILURES.items()
+}
+
+
+@covers("service deploy --volume")
+def writes_to_home_directory(user: AdviceUser) -> None:
+    files = {"app.py": "import pathlib; (pathlib.Path.home() / 'notes').write_text('a')" + SERVER}
+    user.follow_flags(user.deploy(files), files)
+    assert "outside a volume" not in user.run(f"why {user.name}")
+
+
+@covers("service deploy --volume")
+def writes_beside_the_volume(user: AdviceUser) -> None:
+    code = "import os, threading\nopen('media/a', 'a').write('a')\n"
+    code += "def write(): open('notes', 'w').write('b'); threading.Timer(0.5, write).start()\nwrite()"
+    files = {"app.py": code + SERVER, "media/seed": ""}
+    user.deploy(files, "--volume media")
+    user.follow_flags(user.wait_for_output(f"volume inspect {user.name}", "outside its volume"), files)
+    user.run(f"restart {user.name}")
+    assert "outside its volume" not in user.run(f"volume inspect {user.name}")
+    assert user.execute("cat media/a").startswith("aaa")
+
+
+@covers("secret set")
+def variable_is_a_secret(user: AdviceUser) -> None:
+    output = user.deploy({"app.py": "import os; os.environ['API_KEY']" + SERVER}, code=1)
+    user.follow(output, "secret set", stdin="value")
+    user.wait_for_page()
+
+
+@covers("secret set")
+def declared_secret_is_missing(user: AdviceUser) -> None:
+    user.deploy({"app.py": SERVER, "colla.toml": 'secrets = ["TOKEN"]'})
+    user.follow(user.run("status", 1), "secret set", stdin="value")
+    user.wait_for_page()
+    assert "secret set" not in user.run("status")
+
+
+@covers("service deploy --grant")
+def project_requests_a_privilege(user: AdviceUser) -> None:
+    files = SITE | {"colla.toml": "public = true"}
+    user.follow_flags(user.deploy(files, code=1), files)
+    assert user.ask(lambda client: client.get_service(user.name)).specification.public
+
+
+@covers("service release")
+def domain_belongs_to_another_service(user: AdviceUser) -> None:
+    user.deploy(SITE, "--name holder --domain a.example.org --domain b.example.org")
+    user.follow(user.deploy(SITE, "--domain a.example.org", 1), "service release")
+    user.deploy(SITE, "--domain a.example.org")
+    assert user.ask(lambda client: client.get_service("holder")).specification.domains == ("b.example.org",)
+    user.run("rm holder --yes")
+
+
+# -- The group is at risk.
+
+
+@covers("member role", "group recovery export", "invite revoke")
+def group_has_one_administrator(user: AdviceUser) -> None:
+    warning = "the only administrator"
+    user.follow(user.wait_for_output("status", warning), "member role", NAME="member-of-home2")
+    assert warning not in user.run("status")
+    user.run("member role member-of-home2 member")
+    file = str(user.directory.with_name("circle.recovery"))
+    output = user.follow(user.wait_for_output("doctor", warning), "group recovery export", FILE=file)
+    assert warning not in user.run("status")
+    user.follow(output, "invite revoke")
+    assert warning in user.run("status")
+
+
+# -- Undoing a command.
+
+
+@covers("service activate")
+def service_is_inactive(user: AdviceUser) -> None:
+    user.deploy(SITE, "--inactive")
+    user.follow(user.run(f"open {user.name}", 1), "start")
+    user.wait_for_page()
+
+
+@covers("snapshot create", "snapshot restore", "volume scale", "trash restore", "service rm --purge")
+def volume_commands(user: AdviceUser) -> None:
+    user.deploy({"app.py": SERVER}, "--volume /data")
+    user.write_data("old")
+    output = user.follow(user.run(f"snapshot ls {user.name}"), "snapshot create")
+    snapshot = output.partition("Created snapshot ")[2].split()[0]
+    user.write_data("new")
+    output = user.run(f"snapshot restore {user.name}@{snapshot} --yes")
+    assert user.read_data() == "old"
+    user.follow(output, "snapshot restore")
+    assert user.read_data() == "new"
+    user.follow(user.run(f"scale {user.name} 2", 1), "volume scale")
+    assert user.ask(lambda client: client.get_service(user.name)).specification.volume.replicas == 2
+    user.follow(user.run(f"rm {user.name} --yes"), "trash restore")
+    assert user.read_data() == "new"
+    user.follow(user.run(f"rm {user.name} --yes"), "rm")
+    assert user.name not in user.run("trash ls")
+
+
+@covers("service rollback --with-volume")
+def failed_update_damaged_the_volume(user: AdviceUser) -> None:
+    user.deploy({"app.py": SERVER}, "--volume /data")
+    user.write_data("old")
+    output = user.deploy({"app.py": "open('/data/a', 'w').write('damaged'); exit(1)"}, code=1)
+    user.wait_for_page()
+    user.follow(output, "rollback")
+    assert user.read_data() == "old"
+
+
+@covers("service scale", "service rollback")
+def failed_update_left_the_old_version_running(user: AdviceUser) -> None:
+    user.run("node contribute --agents all", node=user.peer)
+    user.deploy({"app.py": SERVER})
+    before = user.ask(lambda client: client.get_service(user.name))
+    user.follow(user.deploy({"app.py": "exit(1)"}, code=1), "rollback")
+    assert user.ask(lambda client: client.get_service(user.name)).object == before.object
+    user.follow(user.run(f"volume scale {user.name} 2", 1), "scale")
+    assert len(user.ask(lambda client: client.get_service(user.name)).locations) == 2
+
+
+@covers("up")
+def node_is_stopped(user: AdviceUser) -> None:
+    user.follow(user.run("down"), "up")
+    user.node.process.wait()
+    user.run("status")
+
+
+# -- Running the cases.
+
+
+@pytest.fixture(scope="module")
+def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[RealNode]]:
+    made = asyncio.run(make_group(tmp_path_factory.mktemp("advice"), "hashing", 2, ("static", "process")))
+    asyncio.run(made[1].ask(lambda client: client.contribute(NO_CONTRIBUTION)))
+    yield made
+    for node in made:
+        node.cut_power()
+
+
+@pytest.fixture
+def user(nodes: list[RealNode], tmp_path: Path) -> Iterator[AdviceUser]:
+    made = AdviceUser(*nodes, tmp_path / f"s{os.urandom(3).hex()}")
+    contribution = made.get_contribution()
+    yield made
+    made.run(f"rm {made.name} --purge --yes", None)
+    made.ask(lambda client: client.contribute(contribution))
+    asyncio.run(made.peer.ask(lambda client: client.contribute(NO_CONTRIBUTION)))
+
+
+def on_real_nodes(test: Any) -> Any:
+    needs_sandbox = pytest.mark.skipif(shutil.which("bwrap") is None, reason="bubblewrap is not installed")
+    return pytest.mark.nightly(pytest.mark.cluster(pytest.mark.timeout(900)(needs_sandbox(test))))
+
+
+@on_real_nodes
+@pytest.mark.parametrize("name", CASES)
+def test_printed_advice_removes_the_problem(user: AdviceUser, name: str) -> None:
+    case, forms = CASES[name]
+    case(user)
+    assert user.followed == set(forms)
+
+
+@on_real_nodes
+def test_refused_contribution_leaves_the_listeners(user: AdviceUser) -> None:
+    with socket.create_server(("0.0.0.0", 0)) as taken:
+        with (
+            socket.create_server(("127.0.0.1", 0)) as first,
+            socket.create_server(("127.0.0.1", 0)) as second,
+        ):
+            old, new, used = (one.getsockname()[1] for one in (first, second, taken))
+        user.run(f"node contribute --gateway 127.0.0.1:{old}")
+        before = user.get_contribution()
+        for gateway, relay in ((new, used), (used, new)):
+            user.run(f"node contribute --gateway 127.0.0.1:{gateway} --relay http://127.0.0.1:{relay}", 1)
+            assert user.get_contribution() == before
+            socket.create_connection(("127.0.0.1", old)).close()
+            with pytest.raises(ConnectionRefusedError):
+                socket.create_connection(("127.0.0.1", new))
+
+
+@on_real_nodes
+def test_contribute_counts_only_replicas_that_must_leave(user: AdviceUser) -> None:
+    user.deploy(SITE)
+    assert "will move or stop" not in user.run("node contribute --label site=home")
+    assert "1 replica on this node will move or stop" in user.run("node contribute --environments -static")
+
+
+READ_ONLY = (
+    "app ls", "dashboard", "doctor", "environment check", "environment ls", "events", "invite ls",
+    "member ls", "message ls", "node logs", "node ls", "object get", "object inspect", "object ls",
+    "secret ls", "secret show", "service inspect", "service logs", "service ls", "service open",
+    "service port-forward", "service ps", "service why", "snapshot ls", "status", "token ls", "trash ls",
+    "volume export", "volume inspect",
+)  # fmt: skip
+"""The commands that change nothing in the group, so they cannot claim to fix a problem."""
+WITHOUT_CASE = {
+    "It is the next step of a task, and fixes no problem.": (
+        "app catalog add", "environment add", "group create", "group join", "invite create",
+        "invite create --file", "invite create --my-node", "node contribute", "object put", "service deploy",
+        "service deploy --inactive", "service deploy --secrets", "service exec", "snapshot clone",
+        "token create", "up --verbose",
+    ),
+    "The user must choose what to remove or stop, and the command does only that.": (
+        "app catalog rm", "down", "environment rm", "group leave", "node autostart --remove", "node pause",
+        "node rm", "secret rm", "service allow", "service deactivate", "service rm", "snapshot rm",
+    ),
+    "The problem needs routers, a LAN or a domain, which this group does not have.": (
+        "group join --external-relay", "invite create --external-relay", "node connect",
+        "node contribute --address", "node contribute --forwarding", "node contribute --gateway",
+        "node contribute --relay", "service deploy --internet", "service deploy --public --domain",
+    ),
+    "The problem needs a full disk, a missing sandbox, a compiler or edited settings.": (
+        "node contribute --allow-member", "node contribute --disk", "node contribute --unsandboxed",
+        "service deploy --name --command",
+    ),
+    "The problem needs a third node, or a lost node, member or volume, which would spoil the shared group.": (
+        "group recovery restore", "group recovery restore --with-invite", "invite create --member",
+        "node drain", "service deploy --consistency", "service transfer", "service transfer --to",
+        "snapshot restore --at", "volume failover --force", "volume restore --from",
+    ),
+    "The problem needs two services that claimed one name during a partition.": ("service rename",),
+}  # fmt: skip
+"""Each reason for having no case -> the forms of the suggested commands to which it applies."""
+
+
+def test_all_advice_has_a_case_or_a_reason() -> None:
+    covered = {form for _, forms in CASES.values() for form in forms}
+    excused = {form for forms in WITHOUT_CASE.values() for form in forms}
+    suggested = {
+        one.form
+        for one in list_suggestions()
+        if one.file != "client/bundle.py" and one.command not in ("", *READ_ONLY)
+    }
+    missing, stale = suggested - covered - excused, excused - (suggested - covered)
+    assert not missing, f"add a case or a reason for {sorted(missing)}"
+    assert not stale, f"remove the reasons for {sorted(stale)}"
