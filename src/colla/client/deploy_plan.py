@@ -28,7 +28,7 @@ import msgspec
 from colla.api.types import DeployRequest
 from colla.client.compose import COMPOSE_NAMES
 from colla.client.frameworks import MIB, BuildSteps, RunRecipe, detect_persistent_writes, detect_recipes
-from colla.client.grants import GrantRequest, request_build, request_privileges, require_grants
+from colla.client.grants import GrantRequest, request_build, require_grants
 from colla.client.images import SUFFIXES as IMAGE_SUFFIXES
 from colla.client.images import read_image_volumes, unpack_image
 from colla.client.php_router import ROUTER_NAME, SERVER_WITHOUT_ROUTER, render_router
@@ -578,6 +578,29 @@ def _read_healthcheck(settings: CollaTomlSettings, options: DeployOptions) -> He
             "Choose one of path, tcp and command. To drop an earlier flag, pass --unset healthcheck.",
         )
     return health
+
+
+def request_privileges(plan: DeployPlan) -> Iterator[GrantRequest]:
+    """Yield a request for each privilege of the planned service that the user's own options did not give."""
+    specification, options = plan.specification, plan.options
+    if specification.public and options.public is None:
+        yield GrantRequest("public", "let anyone on the Internet use the service")
+    for domain in () if options.domains else specification.domains:
+        yield GrantRequest(f"domain:{domain}", "serve this domain")
+    if specification.needs_egress and options.internet is None:
+        yield GrantRequest("internet", "let the service connect to the Internet")
+    for name in (one for one in specification.uses if one != EGRESS_USE):
+        yield GrantRequest(f"uses:{name}", "let the service call this other service")
+    for name in specification.used_by or ():
+        yield GrantRequest(f"used-by:{name}", "let this other service call the service")
+    for origin in specification.allowed_origins:
+        if not re.fullmatch(rf"http://(\d+\.)?{specification.name}\.localhost", origin):
+            yield GrantRequest(f"origin:{origin}", "let this site's pages use the service as their visitor")
+    for who in () if options.runs_on else plan.runs_on:
+        if who != "mine":  # The owner's nodes are always allowed.
+            yield GrantRequest(
+                f"runs-on:{who}", "let these nodes run the service, and read its data and secrets"
+            )
 
 
 def _request_build(plan: DeployPlan) -> Iterator[GrantRequest]:

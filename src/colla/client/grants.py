@@ -19,18 +19,13 @@ Invariant: the functions that plan and stage a deploy refuse by default. A calle
 from __future__ import annotations
 
 import os
-import re
 import shlex
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from colla.api.types import ServiceInfo
 from colla.model.errors import CollaError
-from colla.model.service import EGRESS_USE
-
-if TYPE_CHECKING:
-    from colla.client.deploy_plan import DeployPlan
 
 BUILD: Final = "build"
 ServiceFinder = Callable[[str], Awaitable[ServiceInfo | None]]
@@ -113,29 +108,6 @@ def request_name(name: str, path_name: str) -> Iterator[GrantRequest]:
     """Yield a request if a file names the service `name`, and the project's path would give another name."""
     if name != path_name:
         yield GrantRequest(f"replace:{name}", f"replace the service {name}, and get its data and secrets")
-
-
-def request_privileges(plan: DeployPlan) -> Iterator[GrantRequest]:
-    """Yield a request for each privilege of the planned service that the user's own options did not give."""
-    specification, options = plan.specification, plan.options
-    if specification.public and options.public is None:
-        yield GrantRequest("public", "let anyone on the Internet use the service")
-    for domain in () if options.domains else specification.domains:
-        yield GrantRequest(f"domain:{domain}", "serve this domain")
-    if specification.needs_egress and options.internet is None:
-        yield GrantRequest("internet", "let the service connect to the Internet")
-    for name in (one for one in specification.uses if one != EGRESS_USE):
-        yield GrantRequest(f"uses:{name}", "let the service call this other service")
-    for name in specification.used_by or ():
-        yield GrantRequest(f"used-by:{name}", "let this other service call the service")
-    for origin in specification.allowed_origins:
-        if not re.fullmatch(rf"http://(\d+\.)?{specification.name}\.localhost", origin):
-            yield GrantRequest(f"origin:{origin}", "let this site's pages use the service as their visitor")
-    for who in () if options.runs_on else plan.runs_on:
-        if who != "mine":  # The owner's nodes are always allowed.
-            yield GrantRequest(
-                f"runs-on:{who}", "let these nodes run the service, and read its data and secrets"
-            )
 
 
 async def list_new_requests(error: GrantRequiredError, find_service: ServiceFinder) -> list[GrantRequest]:

@@ -45,8 +45,8 @@ from colla.client.compose.mounts import PRIVATE_FILE, ComposeMounts
 from colla.client.compose.nested_keys import note_ignored_keys
 from colla.client.compose.ports import COMMON_HTTP_PORTS, NON_HTTP_PORTS, ComposePorts
 from colla.client.compose.variables import ADDRESS_VARIABLE, ComposeVariables
-from colla.client.deploy_plan import CONTAINER, SETTINGS_NAME, DeployPlan, to_dns_label
-from colla.client.grants import request_privileges, require_grants
+from colla.client.deploy_plan import CONTAINER, SETTINGS_NAME, DeployPlan, request_privileges, to_dns_label
+from colla.client.grants import require_grants
 from colla.client.images import read_exposed_ports, read_image_volumes
 from colla.client.volumes import VolumeSettings, build_volume_spec
 from colla.model import legacy_names

@@ -1087,7 +1087,7 @@ class ServiceCatalog:
         bodies = [decode_transfer(one.body) for one in chain]
         editors = (*([creator] if any(one.accepted is None for one in bodies) else []), *owners)
         accepted = frozenset(found for one in bodies for found in one.accepted or ())
-        spent = frozenset((*replaced, *(one.digest for one in chain)))
+        spent = frozenset(one.digest for one in chain) | replaced
         authority = _Authority(chain[-1] if chain else None, owners[-1], (), editors, accepted, spent)
         delegations = self._valid(KIND_DELEGATES, service, authority)
         delegates = decode_delegates(delegations[0].body).members if delegations else ()
