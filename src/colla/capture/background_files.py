@@ -93,6 +93,11 @@ class BackgroundFiles:
         return True
 
     @property
+    def is_idle(self) -> bool:
+        """Whether no background path has changes that the node lacks."""
+        return not (self._changing or self._closed or self._copying)
+
+    @property
     def next_step_in_s(self) -> float:
         """The seconds until `step` has something to do, unless the node or the program acts first."""
         if (self._round or self._closed) and not self.awaits_ack:

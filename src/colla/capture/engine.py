@@ -26,6 +26,7 @@ from functools import cached_property, partial
 from typing import Final
 
 from .background_files import BackgroundFiles
+from .block_comparison import compare_blocks
 from .file_tree import (
     MISSING_ERRNOS,
     SQLITE_MAGIC,
@@ -33,6 +34,7 @@ from .file_tree import (
     FileTree,
     LedgerEntry,
     VolumeScope,
+    find_data_blocks,
     format_path,
     ignore_missing,
     is_racy,
@@ -56,8 +58,6 @@ from .protocol import (
     FileEntry,
     PageWrite,
     PathDeletion,
-    count_blocks,
-    hash_block,
     is_valid_path,
 )
 from .sqlite_wal import (
@@ -69,6 +69,7 @@ from .sqlite_wal import (
     WalTailer,
     page_bytes,
 )
+from .stat_cache import StampVerifier
 from .supervisor import FREEZE_S_MAX
 
 DATABASE_POLL_S, LONG_WAL_POLL_S = 0.05, 0.01
@@ -86,7 +87,6 @@ LARGE_BYTES: Final = 4 << 20
 STAGING_STEP_BYTES, STAGING_RETAINED_BYTES = 8 << 20, 64 << 20
 FREEZE_TIMEOUTS_MAX, FAILED_FREEZES_MAX = 5, 100
 """How many consecutive freezes may time out, and may fail for any reason, before barriers fail."""
-ZEROS: Final = bytes(BLOCK_BYTES)
 
 
 @dataclasses.dataclass
@@ -129,6 +129,7 @@ class CaptureEngine:
         self.watcher = InotifyWatcher()
         self.dirty = {b"": SUSPECT}
         self.background = BackgroundFiles(tree, scope, ledger, send, self)
+        self._verifier = StampVerifier(tree, ledger, self.list_open_inodes, lambda: self._mmap_updates_ctime)
         self._open_inodes: dict[int, int] = {}
         self._open_inodes_read_s = 0.0
         self._journaled: set[bytes] = set()
@@ -257,6 +258,7 @@ class CaptureEngine:
             True if a consistency point was reached or nothing had changed. False if the caller must try
             again, because a suspension was not allowed yet or failed, or the volume is over its size limit.
         """
+        self._verifier.begin(is_last=workload_exited)
         self._detect_all_writes()
         for number in range(PASSES_MAX):
             began, touched = time.monotonic(), set(self.dirty)
@@ -272,6 +274,19 @@ class CaptureEngine:
             if not (workload_exited or worth_it or (self._over_quota and not number)):
                 break
         return not self._over_quota and time.monotonic() >= pause_from and self._capture_while_frozen()
+
+    @property
+    def should_verify_stamps(self) -> bool:
+        """Whether a batch would verify further stamps now, and cost next to nothing."""
+        has_work = self.dirty or self._batch_open or self._over_quota or self.watcher.incomplete
+        return self._verifier.is_due and not has_work and MAPPED not in self._open_inodes.values()
+
+    def _is_captured(self, known: LedgerEntry) -> bool:
+        """Return whether a consistency point proves that the entry's hashes belong to its stamp."""
+        path = known.entry.path
+        if path in self.databases or (self._unreadable and known.racy):
+            return False
+        return self.background.is_idle or not (known.racy and self._scope.is_background(path))
 
     def _capture_while_frozen(self) -> bool:
         began = time.monotonic()
@@ -314,6 +329,7 @@ class CaptureEngine:
             self._send(ConsistencyPoint(round(pause_s * 1e6)))
         self._batch_open = self._needs_freeze = False
         self._freeze_timeouts = self._failed_freezes = 0
+        self._verifier.finish(self._is_captured)
         return True
 
     def _emit_change(self, change: FileChange) -> None:
@@ -443,10 +459,21 @@ class CaptureEngine:
     def _scan_directory(self, path: bytes) -> list[tuple[bytes, int]]:
         with self._tree.open(path, os.O_DIRECTORY) as directory:
             self.watcher.add(path, directory)
-        return [
-            (each, SUSPECT)
-            for each in (*self._tree.list_directory(path), *self._ledger.children.get(path, ()))
-        ]
+            children = {*self._tree.list_directory(path), *self._ledger.children.get(path, ())}
+            return [(each, SUSPECT) for each in children if not self._is_unchanged_file(each, directory)]
+
+    def _is_unchanged_file(self, path: bytes, directory: int) -> bool:
+        """Return whether a scan can skip a child of the open `directory`. This is its fast path."""
+        known = self._ledger.entries.get(path)
+        if known is None or known.racy or known.entry.kind != FILE:
+            return False
+        if path.endswith((b"-wal", b"-shm")) or path in self._unreadable:
+            return False
+        try:
+            found = os.stat(path.rpartition(b"/")[2], dir_fd=directory, follow_symlinks=False)
+        except OSError:
+            return False  # `_compare` meets the same error and handles it.
+        return known.stamp == make_stamp(found)
 
     def _compare(self, path: bytes, suspicion: int) -> list[tuple[bytes, int]]:
         found = self._tree.stat(path) if self._scope.includes(path) else None
@@ -521,46 +548,52 @@ class CaptureEngine:
             ):
                 os.fdatasync(file)
                 new.synced = True
-            self._send_file(new, file, 0, self._poll_databases_if_due)
+            blocks = find_data_blocks(file, entry.size)
+            self._send_file(
+                new, file, [(one, one.start * BLOCK_BYTES) for one in blocks], self._poll_databases_if_due
+            )
 
     def _stage_file(self, new: LedgerEntry, file: int, pause: FreezeWindow) -> None:
         """Copy a file into the staging file, which is reused because overwriting beats allocating pages."""
-        staging, size, done = self._staging.fileno(), new.entry.size, 0
+        staging, extents = self._staging.fileno(), []
         self._largest_staged = max(self._largest_staged, new.entry, key=lambda entry: entry.size)
-        os.lseek(staging, pause.staged_bytes, os.SEEK_SET)
-        while done < size:
-            count = os.sendfile(staging, file, done, min(STAGING_STEP_BYTES, size - done))
-            if not count or time.monotonic() > pause.deadline_s:
-                self._mark_dirty(new.entry.path, WRITTEN)
-                return
-            done += count
-        pause.deferred.append(partial(self._send_file, new, staging, pause.staged_bytes, lambda: None))
-        pause.staged_bytes += -(-size // PAGE_BYTES) * PAGE_BYTES
+        for blocks in find_data_blocks(file, new.entry.size):
+            start, end = blocks.start * BLOCK_BYTES, min(new.entry.size, blocks.stop * BLOCK_BYTES)
+            extents.append((blocks, os.lseek(staging, pause.staged_bytes, os.SEEK_SET)))
+            while start < end:
+                count = os.sendfile(staging, file, start, min(STAGING_STEP_BYTES, end - start))
+                if not count or time.monotonic() > pause.deadline_s:
+                    self._mark_dirty(new.entry.path, WRITTEN)
+                    return
+                start, pause.staged_bytes = start + count, pause.staged_bytes + count
+            pause.staged_bytes += -pause.staged_bytes % PAGE_BYTES
+        pause.deferred.append(partial(self._send_file, new, staging, extents, lambda: None))
 
-    def _send_file(self, new: LedgerEntry, file: int, start: int, after_block: Callable[[], None]) -> None:
-        """Send the blocks of a file whose hashes differ from those that the node has."""
+    def _send_file(
+        self, new: LedgerEntry, file: int, extents: list[tuple[range, int]], after_block: Callable[[], None]
+    ) -> None:
+        """Send the blocks of a file whose hashes differ from those that the node has.
+
+        Args:
+            extents: The ranges of blocks that are not holes, each with the offset of its data in `file`.
+        """
         entry, old = new.entry, self._ledger.entries.get(new.entry.path)
         if not self._check_quota(entry):
             return
-        old_hashes, old_bytes = (old.hashes, old.entry.size) if old else (bytearray(), 0)
         self._ledger.put(new)
         if entry_sent := old is None or old.entry != entry:
             self._emit_change(entry)
-        for block in range(count_blocks(entry.size)):
-            offset = block * BLOCK_BYTES
-            count = min(BLOCK_BYTES, entry.size - offset)
-            data = os.pread(file, count, start + offset).ljust(count, b"\0")
-            new.hashes += (found := hash_block(data))
-            if found != old_hashes[block * HASH_BYTES : (block + 1) * HASH_BYTES] and (
-                offset < old_bytes or data != ZEROS
-            ):
+        for block, data in compare_blocks(old, new, file, extents):
+            if data:
                 if not entry_sent:
                     entry_sent = True
                     self._emit_change(entry)
-                self._emit_change(PageWrite(entry.path, offset // PAGE_BYTES, data))
-            if entry_sent and not block and data.startswith(SQLITE_MAGIC):
-                self._record_untailed_reason(entry.path, data)
+                self._emit_change(PageWrite(entry.path, block * BLOCK_BYTES // PAGE_BYTES, data))
             after_block()
+        if entry_sent and extents and 0 in extents[0][0]:
+            header = os.pread(file, min(entry.size, PAGE_BYTES), extents[0][1])
+            if header.startswith(SQLITE_MAGIC):
+                self._record_untailed_reason(entry.path, header)
 
     # --- databases ---------------------------------------------------------------------------------------
 

@@ -22,11 +22,16 @@ from .protocol import (
     BLOCK_BYTES,
     DIRECTORY,
     FILE,
+    HASH_BYTES,
     METADATA_DIR,
+    PAGE_BYTES,
     SYMLINK,
     FileEntry,
+    count_blocks,
     hash_block,
+    hash_zeros,
     is_valid_path,
+    locate_hash,
 )
 
 MISSING_ERRNOS: Final = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ENXIO)
@@ -36,6 +41,9 @@ SQLITE_SUFFIX: Final = re.compile(rb"(?<=[^/])-(wal|shm|journal)\Z")
 SQLITE_MAGIC: Final = b"SQLite format 3\0"
 RACY_WINDOW_NS: Final = 100_000_000
 """File timestamps are coarse, so a file modified this recently may change again without a new timestamp."""
+
+UNKNOWN_HASH: Final = bytes(HASH_BYTES)
+"""A block hash that matches no content."""
 
 FileStamp = tuple[int, int, int, int]
 
@@ -73,6 +81,26 @@ def ignore_missing() -> Iterator[None]:
     except OSError as error:
         if error.errno not in MISSING_ERRNOS:
             raise
+
+
+def find_data_blocks(file: int, size: int) -> list[range]:
+    """Return the ascending, disjoint ranges of a file's 64 KiB blocks that are not entirely within holes."""
+    if size <= BLOCK_BYTES:
+        return [range(count_blocks(size))]
+    ranges, offset = [], 0
+    while offset < size:
+        try:
+            start = os.lseek(file, offset, os.SEEK_DATA)
+            end = count_blocks(min(size, max(start + 1, os.lseek(file, start, os.SEEK_HOLE))))
+        except OSError as error:
+            if error.errno == errno.ENXIO:  # Only a hole follows.
+                break
+            if error.errno != errno.EINVAL:
+                raise
+            start, end = offset, count_blocks(size)  # The file system does not report holes.
+        ranges.append(range(start // BLOCK_BYTES, end))
+        offset = end * BLOCK_BYTES
+    return ranges
 
 
 class FileTree:
@@ -168,26 +196,43 @@ class FileTree:
         walk descends into a directory only if `enter` returns True for it, and only after yielding it, so the
         caller may change or delete it first.
         """
-        pending = [path]
-        while pending:
-            if (stat_result := self.stat(path := pending.pop())) is None:
-                continue
-            if path:
-                yield path, stat_result
-            if stat.S_ISDIR(stat_result.st_mode) and (not path or enter(path)):
-                with ignore_missing():
-                    pending += sorted(self.list_directory(path), reverse=True)
+        pending, above, directory = [path], None, -1
+        with contextlib.ExitStack() as opened:
+            while pending:
+                parent, _, name = (path := pending.pop()).rpartition(b"/")
+                try:
+                    if parent != above:  # Siblings share one descriptor, which makes a walk much faster.
+                        above = None
+                        opened.close()
+                        directory, above = opened.enter_context(self.open_parent(path))[0], parent
+                    stat_result = os.stat(name or b".", dir_fd=directory, follow_symlinks=False)
+                except OSError as error:
+                    if error.errno not in MISSING_ERRNOS:
+                        raise
+                    continue
+                if path:
+                    yield path, stat_result
+                if stat.S_ISDIR(stat_result.st_mode) and (not path or enter(path)):
+                    with ignore_missing():
+                        pending += sorted(self.list_directory(path), reverse=True)
 
-    def hash_blocks(self, path: bytes, on_block: Callable[[], None] = lambda: None) -> bytearray:
+    def hash_blocks(
+        self, path: bytes, on_block: Callable[[], None] = lambda: None, known: bytes | bytearray = b""
+    ) -> bytearray:
         """Return the 16-byte hashes of a file's 64 KiB blocks, concatenated in file order.
 
-        `on_block` is called after each block.
+        Holes are not read, nor are blocks whose hashes in `known` are not `UNKNOWN_HASH`. `on_block` is
+        called after each block that was read.
         """
-        hashes = bytearray()
         with self.open(path) as file:
-            while block := os.read(file, BLOCK_BYTES):
-                hashes += hash_block(block)
-                on_block()
+            size = os.fstat(file).st_size
+            hashes = bytearray(hash_zeros(size))
+            for blocks in find_data_blocks(file, size):
+                for block in blocks:
+                    if (found := known[locate_hash(block)] or UNKNOWN_HASH) == UNKNOWN_HASH:
+                        found = hash_block(os.pread(file, BLOCK_BYTES, block * BLOCK_BYTES))
+                        on_block()
+                    hashes[locate_hash(block)] = found
         return hashes
 
     def read_sqlite_header(self, path: bytes) -> bytes:
@@ -285,6 +330,9 @@ class LedgerEntry:
     """Whether the file had changed too recently at that time for the stamp to be trusted."""
     synced: bool = False
     """Whether the file was synced to disk at that time, so that a later mmap write changes the stamp."""
+    verified: bool = False
+    """Whether a file with this stamp always has these hashes (see `stat_cache`), and the node had them at
+    this path at the last consistency point."""
 
 
 class CaptureLedger:
@@ -296,9 +344,15 @@ class CaptureLedger:
     def __init__(self) -> None:
         self.entries: dict[bytes, LedgerEntry] = {}
         self.children: dict[bytes, set[bytes]] = {}
-        self.paths_by_inode: dict[int, list[bytes]] = {}
+        self.paths_by_inode: dict[int, tuple[bytes, ...]] = {}
         """The paths (hard links) of each inode."""
         self.size_bytes = 0
+        self.unverified: dict[bytes, LedgerEntry] = {}
+        """The entries that have a stamp and are not verified."""
+        self.has_recent_stamps = False
+        """Whether some of those only need time to become verified."""
+        self.unsaved_bytes = 0
+        """The cost of reading the verified files that the stat cache lacks."""
 
     def put(self, ledger_entry: LedgerEntry) -> None:
         """Record the metadata and hashes that the node now has for one file path, replacing any
@@ -310,7 +364,16 @@ class CaptureLedger:
         self.children.setdefault(parent_path(path), set()).add(path)
         self.size_bytes += ledger_entry.entry.size
         if ledger_entry.stamp is not None:
-            self.paths_by_inode.setdefault(ledger_entry.stamp[0], []).append(path)
+            inode = ledger_entry.stamp[0]
+            self.paths_by_inode[inode] = (*self.paths_by_inode.get(inode, ()), path)
+            if not ledger_entry.verified:
+                self.unverified[path], self.has_recent_stamps = ledger_entry, True
+
+    def mark_verified(self, known: LedgerEntry) -> None:
+        """Record that the stamp of one of the `unverified` entries can be trusted from now on."""
+        del self.unverified[known.entry.path]
+        known.verified, known.racy = True, False
+        self.unsaved_bytes += known.entry.size + PAGE_BYTES
 
     def drop(self, path: bytes) -> None:
         """Forget a file path and everything below it in this in-memory index.
@@ -336,6 +399,8 @@ class CaptureLedger:
             return
         self.size_bytes -= old.entry.size
         if old.stamp is not None:
-            self.paths_by_inode[old.stamp[0]].remove(path)
-            if not self.paths_by_inode[old.stamp[0]]:
-                del self.paths_by_inode[old.stamp[0]]
+            self.unverified.pop(path, None)
+            names = self.paths_by_inode.pop(old.stamp[0])
+            if len(names) > 1:
+                at = names.index(path)
+                self.paths_by_inode[old.stamp[0]] = names[:at] + names[at + 1 :]

@@ -1,7 +1,8 @@
 """Writes a volume's state into the workload's directories before it starts, then adds the deployed files.
 
 Nothing else runs at the same time, and nothing is synced: whatever a crash leaves behind is compared by hash
-at the next start. This module uses only the standard library.
+at the next start, which takes the hashes of unchanged files from the `stat_cache`. This module uses only the
+standard library.
 
 If a program persists data inside its own directory, code and data are mixed. `DEPLOY_MANIFEST`, which is part
 of the volume, records the files that deployments installed. Each file is then merged the way dpkg treats
@@ -24,12 +25,13 @@ import json
 import os
 import stat
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Final
 
 from .file_tree import (
     RACY_WINDOW_NS,
+    UNKNOWN_HASH,
     CaptureLedger,
     FileTree,
     LedgerEntry,
@@ -43,23 +45,29 @@ from .file_tree import (
 from .protocol import (
     APP,
     BLOCK_BYTES,
+    DATA_BYTES_MAX,
     DIRECTORY,
     FILE,
+    HASH_BYTES,
     METADATA_DIR,
     PAGE_BYTES,
-    READY_DIR,
+    STAT_CACHE,
     SYMLINK,
+    WARM_MARKER,
     BlockHashes,
+    CaptureMessage,
     FileChange,
     FileEntry,
+    InventoryEnd,
     MalformedMessageError,
     PageWrite,
     PathDeletion,
-    VolumeInventory,
+    count_blocks,
+    hash_block,
     is_valid_path,
-    ready_file_name,
 )
 from .sqlite_wal import JOURNAL_MODE_BYTES, ROLLBACK, WAL, page_bytes
+from .stat_cache import StatCache
 
 DEPLOY_MANIFEST: Final = METADATA_DIR + b"/deployed"
 JOURNAL_MARKER_PREFIX: Final = METADATA_DIR + b"/journalled-"
@@ -69,7 +77,7 @@ DEPLOY_MANIFEST_BYTES_MAX: Final = 64 << 20
 RACY_WAIT_BYTES_MIN: Final = 64 << 20
 APP_PREFIX: Final = APP.encode() + b"/"
 SCAN_PROGRESS_BLOCKS: Final = 256
-"""A scan reports progress after this many blocks, which is at most 16 MiB."""
+"""A scan reports progress after this many files or blocks, which is at most 16 MiB."""
 
 
 class VolumeMaterializer:
@@ -78,8 +86,11 @@ class VolumeMaterializer:
     This happens before the workload starts. All methods raise `OSError` on disk errors.
     """
 
-    def __init__(self, tree: FileTree, scope: VolumeScope) -> None:
-        self._tree, self._scope = tree, scope
+    def __init__(self, tree: FileTree, scope: VolumeScope, boot: str = "") -> None:
+        """`boot` is the ID of the current boot, for the stat cache."""
+        self._tree, self._scope, self._boot = tree, scope, boot
+        self._is_warm = False
+        """Whether the files come from the warm cache, so that the node knows their hashes."""
         self.ledger = CaptureLedger()
         self._pending_metadata: dict[bytes, FileEntry] = {}
         """Entries whose mode, owner and time are set at the end.
@@ -94,21 +105,27 @@ class VolumeMaterializer:
 
     # --- the volume's state ---
 
-    def scan(self, on_progress: Callable[[FileEntry], None] = lambda entry: None) -> VolumeInventory:
-        """Return a listing of the volume's files on disk, with block hashes, so that the node sends only
+    def scan(self, on_progress: Callable[[FileEntry], None] = lambda entry: None) -> Iterator[CaptureMessage]:
+        """Return the messages that list the files on disk, with block hashes, so that the node sends only
         changes.
 
         This is the first step before the service starts. It also deletes what cannot be replicated: sockets,
         pipes, devices, invalid paths and hard-linked files. The node sends the latter again as separate
-        files. `on_progress` gets the current file after every `SCAN_PROGRESS_BLOCKS` blocks.
+        files. `on_progress` gets the current file after every `SCAN_PROGRESS_BLOCKS` files or blocks.
         """
-        inventory, blocks = VolumeInventory(), itertools.count(1)
+        cache, blocks = StatCache.load(self._tree, self._boot), itertools.count(1)
+        self._is_warm = self._changed = self._tree.stat(WARM_MARKER) is not None
+        self._remove(WARM_MARKER)
+        if not cache.is_loaded:
+            self._remove(STAT_CACHE)
 
         def on_block(entry: FileEntry) -> None:
             if next(blocks) % SCAN_PROGRESS_BLOCKS == 0:
                 on_progress(entry)
 
         for path, found in self._tree.walk(enter=self._scope.includes):
+            if path == STAT_CACHE:
+                continue
             entry = self._tree.make_entry(path, found)
             # A write would change all hard links at once, so remove them. The node resends each as its own
             # file.
@@ -118,20 +135,28 @@ class VolumeMaterializer:
                 self._untracked.append(path)
             else:
                 self._grant_owner_access(entry, 0o700 if entry.kind == DIRECTORY else 0o400)
-                hashes = (
-                    self._tree.hash_blocks(path, partial(on_block, entry))
-                    if entry.kind == FILE
-                    else bytearray()
-                )
-                self.ledger.put(LedgerEntry(entry, hashes, make_stamp(found), is_racy(found)))
-                inventory.entries[path], inventory.hashes[path] = entry, bytes(hashes)
-        return inventory
+                known = LedgerEntry(entry, stamp=make_stamp(found), racy=is_racy(found))
+                if entry.kind == FILE and not self._is_warm:
+                    if (cached := cache.get_hashes(make_stamp(found))) is None:
+                        known.hashes = self._tree.hash_blocks(path, partial(on_block, entry))
+                    else:
+                        known.hashes, known.verified = bytearray(cached), True
+                self.ledger.put(known)
+                on_block(entry)
+        return self._list_inventory()
+
+    def _list_inventory(self) -> Iterator[CaptureMessage]:
+        for path, known in self.ledger.entries.items():
+            yield known.entry
+            for at in range(0, len(known.hashes), DATA_BYTES_MAX):
+                yield BlockHashes(path, bytes(known.hashes[at : at + DATA_BYTES_MAX]))
+        yield InventoryEnd()
 
     def apply(self, change: FileChange | BlockHashes) -> None:
         """Apply one of the node's changes to the volume's files on disk, before the service starts.
 
-        A change creates, writes or deletes a path. `BlockHashes` moves a copy of the file that was prepared
-        in advance into place. Changes outside the service's persistent directories are ignored. Modes, owners
+        A change creates, writes or deletes a path. `BlockHashes` gives the hashes of a file from the warm
+        cache. Changes outside the service's persistent directories are ignored. Modes, owners
         and times are set later, by `finish`.
 
         Raises:
@@ -145,12 +170,12 @@ class VolumeMaterializer:
             self.ledger.drop(path)
             self._remove(path)
         elif isinstance(change, BlockHashes):
-            self._adopt_ready_file(change)
+            self._adopt_hashes(change)
         elif isinstance(change, PageWrite):
             if self.ledger.get_kind(path) != FILE:
                 raise MalformedMessageError("received pages for a path that is not a file")
             self._changed = True
-            self.ledger.entries[path].hashes.clear()
+            _update_hashes(self.ledger.entries[path], change)
             with self._tree.open(path, os.O_WRONLY) as file:
                 _write(file, change.data, change.first_page * PAGE_BYTES)
         else:
@@ -162,19 +187,16 @@ class VolumeMaterializer:
                     "directory instead"
                 )
             self._create_entry(change)
-            self.ledger.put(LedgerEntry(change))
+            # The hashes stay valid if only the metadata changes, except from the block whose length changes.
+            old = self.ledger.entries.get(path) or LedgerEntry(change)
+            if old.entry.size != change.size:
+                del old.hashes[min(old.entry.size, change.size) // BLOCK_BYTES * HASH_BYTES :]
+            self.ledger.put(LedgerEntry(change, old.hashes))
 
-    def _adopt_ready_file(self, hashes: BlockHashes) -> None:
-        if self.ledger.get_kind(hashes.path) != FILE:
-            raise MalformedMessageError("received hashes for a path that is not a file")
-        known, self._changed = self.ledger.entries[hashes.path], True
-        if not known.hashes:
-            ready = READY_DIR + b"/" + ready_file_name(hashes.path).encode()
-            with (
-                self._tree.open_parent(ready) as (source, old),
-                self._tree.open_parent(hashes.path) as (directory, name),
-            ):
-                os.rename(old, name, src_dir_fd=source, dst_dir_fd=directory)
+    def _adopt_hashes(self, hashes: BlockHashes) -> None:
+        known = self.ledger.entries.get(hashes.path)
+        if not self._is_warm or known is None or known.entry.kind != FILE or known.stamp is None:
+            raise MalformedMessageError("received hashes for a path that is not a file of the warm cache")
         known.hashes += hashes.data
 
     def clear(self) -> None:
@@ -197,8 +219,11 @@ class VolumeMaterializer:
             The deployed paths that were not installed because the program has changed them.
         """
         for path, known in self.ledger.entries.items():
-            if known.stamp is None and known.entry.kind == FILE and not known.hashes:
-                known.hashes = self._tree.hash_blocks(path)
+            if (
+                len(known.hashes) != count_blocks(known.entry.size) * HASH_BYTES
+                or UNKNOWN_HASH in known.hashes
+            ):
+                known.hashes = self._tree.hash_blocks(path, known=known.hashes)
         materialized = dict(self._pending_metadata)
         for path in self._untracked:
             # Excluded files (an index, a cache) may describe another state. Deployed files are handled below.
@@ -445,7 +470,18 @@ def mark_for_wal_switch(tree: FileTree, database: bytes) -> None:
 
 
 def _journal_marker_path(database: bytes) -> bytes:
-    return JOURNAL_MARKER_PREFIX + ready_file_name(database).encode()
+    return JOURNAL_MARKER_PREFIX + hashlib.sha256(database).hexdigest().encode()
+
+
+def _update_hashes(known: LedgerEntry, pages: PageWrite) -> None:
+    """Replace the hashes of the blocks that `pages` changes. A partly written block is read at the end."""
+    start = pages.first_page * PAGE_BYTES
+    first, end = start // BLOCK_BYTES, count_blocks(start + len(pages.data))
+    is_block = not start % BLOCK_BYTES and len(pages.data) == min(BLOCK_BYTES, known.entry.size - start)
+    known.hashes += bytes(max(0, end * HASH_BYTES - len(known.hashes)))
+    known.hashes[first * HASH_BYTES : end * HASH_BYTES] = (
+        hash_block(pages.data) if is_block else UNKNOWN_HASH * (end - first)
+    )
 
 
 def _write(file: int, data: bytes, offset: int) -> None:

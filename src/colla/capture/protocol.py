@@ -27,9 +27,9 @@ whenever the status changes. The first batch is sent unprompted, even if it is e
 `FlushBarrier(n)` at any time, and the sidecar replies with `FlushBarrierAck(n)`. After the workload exits,
 the sidecar sends a final batch and `WorkloadExited`.
 
-A node that has recreated the root may place files in `READY_DIR`, each under its `ready_file_name`. Before
-`StartWorkload`, `BlockHashes` after a `FileEntry` mean that such a file exists and has these hashes. The
-sidecar renames it into place without copying or reading it.
+A node that has filled the root from its warm cache creates the file `WARM_MARKER` in it. The sidecar may then
+list files without reading them, and so without hashes. Before `StartWorkload`, the node either sends the
+`BlockHashes` of such a file, or all of its content.
 
 The node keeps reading while it stops the workload, because the replica ends only after `WorkloadExited`. The
 sidecar waits `LINGER_S` for a node that is not connected. If a connection ends without `WorkloadExited`, the
@@ -71,7 +71,9 @@ LINGER_S: Final = 2.0
 FILE, DIRECTORY, SYMLINK = 0, 1, 2
 """The kinds of entries. Sockets, pipes and devices are not captured; hard links become separate files."""
 METADATA_DIR: Final = b".colla"
-READY_DIR: Final = b".colla-ready"
+LOCAL_PREFIX: Final = b".colla-"
+"""Names in the root that begin with this belong to one node's copy, and are never replicated."""
+WARM_MARKER, STAT_CACHE = LOCAL_PREFIX + b"warm", LOCAL_PREFIX + b"stat-cache"
 APP, HOME = "app", "home"
 
 
@@ -90,15 +92,6 @@ def to_volume_path(directory: str) -> str:
     if directory.startswith("/"):
         return "/".join(names)
     return "/".join([HOME, *names[1:]] if names[:1] == ["~"] else [APP, *names])
-
-
-def ready_file_name(path: bytes) -> str:
-    """Return the name for a prepared copy of the volume's file `path`: the SHA-256 of the path, in hex.
-
-    A standby node writes such copies to the directory `READY_DIR` in advance. After a failover they only have
-    to be renamed into place, so the service starts sooner.
-    """
-    return hashlib.sha256(path).hexdigest()
 
 
 # -- changes -------------------------------------------------------------------------------------------------
@@ -187,8 +180,8 @@ class BlockHashes:
     """A message with the 16-byte hashes of the next 64 KiB blocks of the file `path`, concatenated in `data`.
 
     It follows the file's `FileEntry` in a listing of a volume's files, so that only blocks that differ need
-    to be transferred. Sent by the node before the program starts, it instead means that a prepared copy of
-    the file with these hashes is on disk and can be renamed into place.
+    to be transferred. Sent by the node before the program starts, it instead gives the hashes of a
+    file from the warm cache that the sidecar has listed without reading it.
     """
 
     path: bytes
@@ -435,6 +428,22 @@ def count_blocks(size: int) -> int:
     return -(-size // BLOCK_BYTES)
 
 
+_ZERO_BLOCKS: Final = [
+    hash_block(bytes(size)) if size else b"" for size in range(0, BLOCK_BYTES + 1, PAGE_BYTES)
+]
+
+
+def hash_zeros(size: int) -> bytes:
+    """Return the concatenated block hashes of a file of `size` bytes that holds only zeros."""
+    blocks, pages = divmod(-(-size // PAGE_BYTES), BLOCK_BYTES // PAGE_BYTES)
+    return _ZERO_BLOCKS[-1] * blocks + _ZERO_BLOCKS[pages]
+
+
+def locate_hash(block: int) -> slice:
+    """Return where the hash of a block is in a file's concatenated block hashes."""
+    return slice(block * HASH_BYTES, (block + 1) * HASH_BYTES)
+
+
 class VolumeInventory:
     """A listing of a volume's files, directories and symlinks, with a hash for each 64 KiB block of a file.
 
@@ -463,7 +472,7 @@ class VolumeInventory:
         """Add one message of a file listing that the peer is sending, and return True if the listing is
         complete.
 
-        The block hashes become available only at that point.
+        The block hashes are complete only at that point.
 
         Raises:
             MalformedMessageError: The message does not belong in a listing, or the listing is too large.
@@ -472,7 +481,12 @@ class VolumeInventory:
             self.entries[message.path] = message
             self._received_bytes += len(message.path) + len(message.target)
         elif isinstance(message, BlockHashes) and message.path in self.entries:
-            self._pending_hashes.setdefault(message.path, bytearray()).extend(message.data)
+            path = self.entries[message.path].path  # Sharing this object saves memory.
+            if path in self.hashes or path in self._pending_hashes:
+                first = bytearray(self.hashes.pop(path, b""))
+                self._pending_hashes.setdefault(path, first).extend(message.data)
+            else:
+                self.hashes[path] = message.data
             self._received_bytes += len(message.data)
         elif isinstance(message, InventoryEnd):
             while self._pending_hashes:
@@ -483,6 +497,24 @@ class VolumeInventory:
         if len(self.entries) > ENTRIES_MAX or self._received_bytes > INVENTORY_BYTES_MAX:
             raise MalformedMessageError("inventory is too large")
         return isinstance(message, InventoryEnd)
+
+
+def vouch_for_unread_files(current: VolumeInventory, target: VolumeInventory) -> Iterator[BlockHashes]:
+    """Yield the hashes of the warm cache's files that a sidecar listed unread, and add them to `current`.
+
+    The warm cache must have been at the state `target`. A file whose size or mtime differs has been changed
+    by someone else. It gets no hashes, so it is written again.
+    """
+    for path, hashes in target.hashes.items():
+        found, wanted = current.entries.get(path), target.entries[path]
+        if (
+            found
+            and path not in current.hashes
+            and (found.size, found.mtime_ns) == (wanted.size, wanted.mtime_ns)
+        ):
+            current.hashes[path] = hashes
+            for at in range(0, len(hashes), DATA_BYTES_MAX):
+                yield BlockHashes(path, hashes[at : at + DATA_BYTES_MAX])
 
 
 def diff_inventories(

@@ -2,8 +2,8 @@
 
 It is the only colla process that touches the workload's files. It speaks `protocol` to the node and a line
 protocol to its `supervisor`. It first writes the volume to disk (`materialize`) and then captures changes
-(`engine`); this module schedules both. The sidecar keeps no state between connections, and it neither reads
-nor locks files while no node is connected. It uses only the standard library.
+(`engine`); this module schedules both. The sidecar keeps only its `stat_cache` between connections, and it
+neither reads nor locks files while no node is connected. It uses only the standard library.
 """
 
 from __future__ import annotations
@@ -16,10 +16,11 @@ import socket
 import sys
 import time
 from collections import deque
+from collections.abc import Callable
 from typing import Final
 
 from .engine import CaptureEngine
-from .file_tree import CaptureLedger, FileTree, LedgerEntry, VolumeScope, format_path
+from .file_tree import CaptureLedger, FileTree, LedgerEntry, VolumeScope, format_path, make_stamp
 from .landlock import apply_landlock, apply_seccomp
 from .materialize import VolumeMaterializer
 from .protocol import (
@@ -42,6 +43,7 @@ from .protocol import (
     WorkloadExited,
     encode,
 )
+from .stat_cache import StatCache, StatCacheWriter
 from .supervisor import SidecarConfig
 
 WORKLOAD_EXIT_FD: Final = 0
@@ -164,7 +166,8 @@ class CaptureSidecar:
         self._supervisor = socket.socket(fileno=supervisor).makefile("rwb")
         self._tree = FileTree(config["root"], config.get("owners", False))
         self._scope = VolumeScope(config["folders"], config["ignore"], config.get("background", ()))
-        self._conflict_remark = ""
+        self._conflict_remark, self._boot = "", config.get("boot", "")
+        self._cache_writer = StatCacheWriter(self._tree, self._boot)
 
     def call_supervisor(self, command: str) -> str:
         """Send a one-line command, such as `freeze` or `thaw`, to the parent process, and return its reply.
@@ -231,14 +234,14 @@ class CaptureSidecar:
         select.select([WORKLOAD_EXIT_FD], [], [], FAILURE_BACKOFF_S)
 
     def _materialize(self, connection: SidecarConnection) -> CaptureLedger:
-        materializer = VolumeMaterializer(self._tree, self._scope)
+        materializer = VolumeMaterializer(self._tree, self._scope, self._boot)
 
         def report_progress(entry: FileEntry) -> None:
             # An entry may be listed twice, so an early one can show the node that a long scan is advancing.
             connection.send(entry)
             connection.flush()
 
-        for message in materializer.scan(report_progress).to_messages():
+        for message in materializer.scan(report_progress):
             connection.send(message)
         while isinstance(
             message := connection.receive(wait_after_exit=False),
@@ -263,19 +266,37 @@ class CaptureSidecar:
         inventory, ledger = VolumeInventory(), CaptureLedger()
         while not inventory.receive(connection.receive(wait_after_exit=True)):
             pass
-        for path, entry in inventory.entries.items():
+        while inventory.entries:
+            path, entry = inventory.entries.popitem()
             if self._scope.covers(path):
-                ledger.put(LedgerEntry(entry, bytearray(inventory.hashes.get(path, b""))))
+                ledger.put(LedgerEntry(entry, bytearray(inventory.hashes.pop(path, b""))))
+        self._restore_stamps(ledger)
         return ledger
+
+    def _restore_stamps(self, ledger: CaptureLedger) -> None:
+        """Give a stamp to each entry whose file has the node's hashes according to the stat cache."""
+        cache = StatCache.load(self._tree, self._boot)
+        # The engine reads the files that this misses, and reports those that it cannot read.
+        with contextlib.suppress(PermissionError):
+            for path, found in self._tree.walk(enter=self._scope.includes) if cache.is_loaded else ():
+                known, stamp = ledger.entries.get(path), make_stamp(found)
+                if (
+                    known is not None
+                    and cache.get_hashes(stamp) == bytes(known.hashes)
+                    and self._scope.includes(path)
+                    and self._tree.make_entry(path, found) == known.entry
+                ):
+                    ledger.put(LedgerEntry(known.entry, known.hashes, stamp, verified=True))
 
     def _capture_changes(self, connection: SidecarConnection, ledger: CaptureLedger) -> None:
         capture = CaptureEngine(
             self._tree, self._scope, ledger, self._config["bytes_max"], connection.send, self.call_supervisor
         )
         with contextlib.closing(capture):
-            scheduler = CaptureScheduler(capture, connection, self._conflict_remark)
+            scheduler = CaptureScheduler(capture, connection, self._get_remark)
             while not has_workload_exited():
                 scheduler.step()
+                self._cache_writer.save_if_due(ledger)
             # Standard input also closes if the supervisor dies while the workload is still writing.
             self.call_supervisor("ended")
             capture.background.finish()
@@ -284,6 +305,13 @@ class CaptureSidecar:
             if complete:
                 connection.send(WorkloadExited())
             connection.flush()
+        self._cache_writer.save_last(ledger)
+
+    def _get_remark(self) -> str:
+        error = self._cache_writer.error
+        return self._conflict_remark + (
+            error and f"; starts are slow because no stat cache is saved: {error}"
+        )
 
 
 class CaptureScheduler:
@@ -293,8 +321,10 @@ class CaptureScheduler:
     need to suspend the service, so that they take only a small share of its time.
     """
 
-    def __init__(self, capture: CaptureEngine, connection: SidecarConnection, remark: str) -> None:
-        self._capture, self._connection, self._remark = capture, connection, remark
+    def __init__(
+        self, capture: CaptureEngine, connection: SidecarConnection, get_remark: Callable[[], str]
+    ) -> None:
+        self._capture, self._connection, self._get_remark = capture, connection, get_remark
         self._barrier: int | None = None
         self._barrier_due_s = self._background_due_s = 0.0
         self._last_status: CaptureStatus | None = None
@@ -315,7 +345,7 @@ class CaptureScheduler:
                 self._barrier = message.number
             else:
                 raise MalformedMessageError(f"expected a flush barrier, got {type(message).__name__}")
-        if time.monotonic() >= self._due:
+        if time.monotonic() >= self._due or capture.should_verify_stamps:
             self._capture_batch()
         else:
             capture.poll_databases()
@@ -365,11 +395,11 @@ class CaptureScheduler:
 
     def send_status(self) -> None:
         """Tell the node how file changes are being captured and of any error, unless it already knows."""
-        if (condition := self._capture.status) != self._last_status:
-            self._last_status = condition
-            self._connection.send(
-                CaptureStatus(condition.mode, condition.reason + self._remark, condition.error)
-            )
+        status = self._capture.status
+        status = CaptureStatus(status.mode, status.reason + self._get_remark(), status.error)
+        if status != self._last_status:
+            self._last_status = status
+            self._connection.send(status)
 
 
 def main() -> None:

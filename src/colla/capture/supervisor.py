@@ -65,6 +65,8 @@ class SidecarConfig(TypedDict):
     bytes_max: int
     background: NotRequired[list[str]]
     """The patterns of files for which no flush barrier waits (`VolumeSpec.background`)."""
+    boot: NotRequired[str]
+    """The ID of the current boot, for the stat cache. The supervisor fills it in."""
     owners: NotRequired[bool]
     """Whether file owners are captured. If so, the sidecar runs as root of the workload's user namespace."""
     seeds: NotRequired[dict[str, str]]
@@ -75,6 +77,14 @@ class SidecarConfig(TypedDict):
     """A seccomp filter, in hexadecimal, that the sidecar applies to itself."""
     fence: NotRequired[dict[str, Any]]
     """The Landlock rules that the sidecar applies to itself (see `landlock.apply_landlock`)."""
+
+
+def _read_boot_id() -> str:
+    try:
+        with open("/proc/sys/kernel/random/boot_id") as file:  # noqa: PTH123
+            return file.read().strip()
+    except OSError:
+        return ""  # The stat cache is then used only after the workload has exited.
 
 
 class SupervisedWorkload(Protocol):
@@ -184,7 +194,9 @@ class CaptureSupervisor:
             with theirs:
                 passed = [self._listener, theirs.fileno()]
                 package_parent = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
-                arguments = json.dumps([self._config, self._materialized, *passed])
+                arguments = json.dumps(
+                    [{"boot": _read_boot_id(), **self._config}, self._materialized, *passed]
+                )
                 command = [
                     *self._command_prefix,
                     sys.executable,

@@ -31,8 +31,8 @@ ROOT, DEPLOYED = "/run/colla/kept", "/run/colla/deployed"
 """The sandbox paths at which the capture sidecar finds the volume and the deployed files."""
 SANDBOX_PATHS: Final = {APP: sandbox.APP, HOME: f"{sandbox.SCRATCH}/home"}
 RESERVED_PATHS: Final = (
-    "/usr", "/etc", "/proc", "/sys", "/dev", "/run", "/tmp", "/.colla", "/.colla-ready", sandbox.SCRATCH,
-    sandbox.PACKAGES, *sandbox.SYSTEM_DIRECTORIES,
+    "/usr", "/etc", "/proc", "/sys", "/dev", "/run", "/tmp", "/.colla", "/.colla-warm", "/.colla-stat-cache",
+    sandbox.SCRATCH, sandbox.PACKAGES, *sandbox.SYSTEM_DIRECTORIES,
 )  # fmt: skip
 SIDECAR_MEMORY_BYTES: Final = 128 << 20
 SIDECAR_PROCESSES: Final = 3

@@ -36,7 +36,7 @@ class InMemoryCaptureReceiver:
         self._timeout_s = timeout_s
         self._barrier_count = 0
 
-    def connect(self, path: str, *, ready: bool = False) -> None:
+    def connect(self, path: str, *, warm: bool = False) -> None:
         """Connect to the process that captures a volume's changes, at the Unix socket `path`, as a node
         would.
 
@@ -45,8 +45,7 @@ class InMemoryCaptureReceiver:
         it holds no files.
 
         Args:
-            ready: Whether copies of the files were already placed in `READY_DIR`, so that only their hashes
-                are sent.
+            warm: Whether the files on disk come from a warm cache, so that only their hashes are sent.
         """
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         self._socket.settimeout(self._timeout_s)
@@ -61,9 +60,8 @@ class InMemoryCaptureReceiver:
             return
         while not theirs.receive(self._receive()):
             pass
-        initial_changes = (
-            list(ours.to_messages())[:-1] if ready else protocol.diff_inventories(theirs, ours, self._read)
-        )
+        hashes = protocol.vouch_for_unread_files(theirs, ours) if warm else ()
+        initial_changes = [*hashes, *protocol.diff_inventories(theirs, ours, self._read)]
         for change in initial_changes if self.entries else ():
             self._socket.sendall(protocol.encode(change))
         self._socket.sendall(protocol.encode(protocol.StartWorkload(fresh=not self.entries)))

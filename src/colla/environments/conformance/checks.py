@@ -24,11 +24,10 @@ import psutil
 from colla.capture.protocol import (
     DIRECTORY,
     FILE,
-    READY_DIR,
+    WARM_MARKER,
     FileEntry,
     PageWrite,
     WorkloadExited,
-    ready_file_name,
 )
 from colla.environments.conformance.capture_receiver import InMemoryCaptureReceiver
 from colla.environments.conformance.subject import (
@@ -494,8 +493,11 @@ async def change_capture(subject: EnvironmentUnderTest) -> None:
     notice of its exit. The volume's directory outlives the replica unless its deletion is requested.
     """
     volume_dir, note = subject.base / "kept", b"data/note"
-    (volume_dir / READY_DIR.decode()).mkdir(mode=0o700, parents=True)
-    (volume_dir / READY_DIR.decode() / ready_file_name(note)).write_bytes(b"here")
+    volume_dir.mkdir(mode=0o700)
+    (volume_dir / "data").mkdir()
+    (volume_dir / note.decode()).write_bytes(b"here")
+    os.utime(volume_dir / note.decode(), ns=(0, 0))
+    (volume_dir / WARM_MARKER.decode()).touch()
     for delete_data in (False, True):
         node = InMemoryCaptureReceiver(OPERATION_TIMEOUT_S)
         node.apply(
@@ -508,7 +510,7 @@ async def change_capture(subject: EnvironmentUnderTest) -> None:
             (await subject.client.wait(spec.replica_id, SHORT_WAIT_S)).phase, "starting", "its phase before"
         )
         with closing(node):
-            await asyncio.to_thread(node.connect, socket, ready=not delete_data)
+            await asyncio.to_thread(node.connect, socket, warm=not delete_data)
             await subject.wait_for_event(spec.replica, ReplicaReadyEvent)
             expect(await asyncio.to_thread(node.flush), "", "the error of a flush barrier")
             expect(node.pages_bytes, 4, "the changed bytes, including the initial content")

@@ -29,7 +29,7 @@ import msgspec
 
 from colla.atomic_file import write_atomically
 from colla.capture.freezer import Freezer
-from colla.capture.protocol import READY_DIR, to_volume_path
+from colla.capture.protocol import WARM_MARKER, to_volume_path
 from colla.capture.supervisor import CaptureSupervisor, SidecarConfig
 from colla.environments.container import jail, mounts, network, plan, processes, rootfs
 from colla.environments.container.engine import (
@@ -821,15 +821,11 @@ class Pod:
 
         root = Path(self.spec.volume_dir)
         root.mkdir(mode=0o700, parents=True, exist_ok=True)
-        ready = root / READY_DIR.decode()
         # While the root is still owned by this user, as the node created it, no container can modify it.
-        if (
-            root.stat().st_uid == os.getuid() != self.root_host_id
-            and ready.is_dir()
-            and not ready.is_symlink()
-        ):
-            for path in (*ready.iterdir(), ready):
-                os.chown(path, self.root_host_id, self.root_host_id, follow_symlinks=False)
+        if root.stat().st_uid == os.getuid() != self.root_host_id and (root / WARM_MARKER.decode()).exists():
+            for _, directories, files, parent in os.fwalk(root):
+                for name in (*directories, *files):
+                    os.chown(name, self.root_host_id, self.root_host_id, dir_fd=parent, follow_symlinks=False)
         os.chown(root, self.root_host_id, self.root_host_id)
         sidecar_config = SidecarConfig(
             root=jail.VOLUME_ROOT,

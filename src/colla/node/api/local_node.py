@@ -23,6 +23,7 @@ from colla.node.api.nat_traversal import (
 )
 from colla.node.api.routes import ApiCall, NodeComponents, RouteTable
 from colla.node.diagnostics import diagnose_core, diagnose_engines, diagnose_tasks
+from colla.node.volumes.watch_limit import check_watch_limit
 from colla.version import build_version
 
 BUILD_VERSION = build_version()
@@ -89,6 +90,7 @@ async def _run_doctor(call: ApiCall[None]) -> tuple[types.DoctorCheck, ...]:
     return (
         *_collect_doctor_checks(call.node),
         *await diagnose_tasks(call.node.task_failures, call.node.replicas),
+        *await check_watch_limit([*map(call.node.volumes.get_volume_replica, call.node.volumes.services())]),
     )
 
 

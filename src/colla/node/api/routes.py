@@ -62,6 +62,7 @@ from colla.node.replicas import ReplicaManager
 from colla.node.runner import CoreClient, CoreRunner
 from colla.node.service_access import GatewayListeners
 from colla.node.settings import SettingsStore
+from colla.node.volumes import VolumeManager
 from colla.node.volumes.snapshots.service import SnapshotService
 from colla.tasks import TaskFailureLog, spawn_awaited
 
@@ -121,6 +122,7 @@ class NodeComponents(Protocol):
     task_failures: TaskFailureLog
     files: ObjectService
     snapshot_service: SnapshotService
+    volumes: VolumeManager
     forwards: PortForwardManager
     gateway: GatewayListeners
     relaying: RelayManager

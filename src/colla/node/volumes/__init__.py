@@ -10,7 +10,8 @@ The core (`colla.core.volumes`) decides which node may write. This package perfo
 | `chunk_transfer.py` | bulk content outside the log: fetching by hash, pre-copy, cascading between standbys |
 | `request_bodies.py` | large request bodies: spooling, pre-copy, relaxed reads and the 507 response |
 | `volume_replica.py` | one volume replica on the event loop: fencing, syncing, branches, maintenance |
-| `warm_cache.py` | plain-file copies of large volumes, for fast failover |
+| `warm_cache.py`, `warm_tree.py` | plain-file copies of large volumes, for fast failover |
+| `scrub_schedule.py`, `watch_limit.py` | the weekly schedule of scrubs; the check of the inotify limit |
 | `progress_meter.py` | progress reports that extend the deadlines of slow operations |
 | `store.py`, `chunks.py` | the multi-version SQLite file of a volume replica, and its shared chunks |
 | `snapshots/` | snapshots, export and restore |

@@ -21,7 +21,6 @@ import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
-from itertools import chain
 
 from colla.capture import protocol
 from colla.capture.protocol import CaptureStatus, FileChange, MalformedMessageError, VolumeInventory, encode
@@ -422,17 +421,19 @@ class ChangeIngest:
             ),
             VolumeInventory(),
         )
-        while not existing.receive(await connection.receive()):
+        while True:
+            message = await connection.receive()
+            if (
+                isinstance(message, protocol.FileEntry)
+                and (same := wanted.entries.get(message.path)) == message
+            ):
+                message = same or message  # Most entries are equal, and sharing them saves much memory.
+            if existing.receive(message):
+                break
             self._meter.advance()
         if from_warm_cache:
-            gone = map(
-                protocol.PathDeletion, sorted(existing.entries.keys() - wanted.entries.keys(), reverse=True)
-            )
-            await self._send(
-                connection,
-                chain(gone, (one for one in wanted.to_messages() if one != protocol.InventoryEnd())),
-            )
-        elif head.position.number:
+            await self._send(connection, protocol.vouch_for_unread_files(existing, wanted))
+        if head.position.number:
             async for portion in self.volume_replica.read(head, diff_inventories(existing, wanted)):
                 await connection.send(b"".join(map(encode, portion)))
                 self._meter.advance()

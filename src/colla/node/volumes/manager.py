@@ -53,7 +53,12 @@ from colla.node.volumes.chunk_transfer import ChunkTransfer
 from colla.node.volumes.ingest import ChangeIngest, wait_at_gate
 from colla.node.volumes.store import VolumeStore, VolumeVersion, diff_inventories
 from colla.node.volumes.volume_replica import CORRUPT_STORE_FILE, SESSION_ERRORS, VolumeContext, VolumeReplica
-from colla.node.volumes.warm_cache import LIVE_DIRECTORY, WarmCache
+from colla.node.volumes.warm_cache import (
+    LIVE_DIRECTORY,
+    WarmCache,
+    remove_untrusted_caches,
+    revoke_stat_cache,
+)
 
 log = logging.getLogger(__name__)
 
@@ -263,6 +268,8 @@ class VolumeManager:
                         "Check this node's disk.",
                     )
                 _salvage_live_directory(volume_replica)
+                if volume_replica.head.position.ballot.node != self._context.node:
+                    revoke_stat_cache(volume_replica.directory)
                 await volume_replica.run(volume_replica.store.discard)
                 await volume_replica.run(
                     partial(
@@ -397,6 +404,10 @@ class VolumeManager:
         """
         volume_replica, warm_cache = self.get_volume_replica(service), self._warm_caches.get(service)
         volume_replica.cached_version = await warm_cache.promote(on_progress) if warm_cache else None
+        if volume_replica.cached_version is None:
+            await volume_replica.run(
+                partial(remove_untrusted_caches, volume_replica.directory, self._delete_in_background)
+            )
         return volume_replica.directory / LIVE_DIRECTORY
 
     def attach(
@@ -687,6 +698,7 @@ async def _replace(
     if volume_replica.role != "writes":
         raise _fenced_error()
     volume_replica.generation += 1
+    await volume_replica.run(partial(revoke_stat_cache, volume_replica.directory))
     await volume_replica.run(volume_replica.store.discard)
     await volume_replica.refresh_and_sync()
     current, wanted = (

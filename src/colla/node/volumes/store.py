@@ -5,7 +5,7 @@ possibly the version that replaced it (`died`), so versions share unchanged page
 a number. The replication log is the newest versions, and a branch is a named version. Changes of any size
 accumulate in the *open* version, which stays invisible until one small write commits it. Rows that no
 retained version can see are garbage collected. File names, links, modes and owners are only database values
-and never reach the host's file system.
+here.
 
 A 64 KiB block that is written whole is one row that names a shared chunk (see `chunks.py`). When part of it
 changes later, it is split into one row per page, so a database keeps its small deltas. The form is each
@@ -55,6 +55,8 @@ from colla.capture.protocol import (
     combine_page_hashes,
     count_blocks,
     hash_page,
+    hash_zeros,
+    locate_hash,
 )
 from colla.model.errors import DECODE_ERRORS, CollaError, disk_full_error
 from colla.model.formats import check_format_version
@@ -669,6 +671,12 @@ class VolumeStore:
         value = self._row(version, path, ENTRY_PAGE)[1]
         return None if value is None else _decode_entry(path, value)
 
+    def count_directories(self) -> int:
+        """Return the number of directories in the newest version. This scans all rows."""
+        # The kind is the first element of the MessagePack array that holds an entry.
+        query = "SELECT count(*) FROM items WHERE page = ? AND died IS NULL AND substr(value, 2, 1) = ?"
+        return int(self._query_value(query, ENTRY_PAGE, bytes([DIRECTORY])))
+
     def get_chunk_name(self, version: int, path: bytes, first: int) -> bytes:
         """Return the hash of the chunk that starts at page `first` of a file, or `b""` if there is none."""
         value = self._row(version, path, first)[1]
@@ -826,10 +834,10 @@ class VolumeStore:
                     entry = into.entries[path] = _decode_entry(path, values.get(ENTRY_PAGE, b""))
                     if not 0 <= entry.size <= version.totals.size_bytes:
                         raise CorruptStoreError("a file is larger than the whole volume")
-                    pages, hashes = -(-entry.size // PAGE_BYTES), bytearray(_hashes_of_zeros(entry.size))
+                    pages, hashes = -(-entry.size // PAGE_BYTES), bytearray(hash_zeros(entry.size))
                 elif _is_chunk_row(value := values.get(block * BLOCK_PAGES), block):
                     is_corrupt = (path, block) in corrupt_blocks
-                    hashes[_hash_at(block)] = bytes(HASH_BYTES) if is_corrupt else value[:HASH_BYTES]
+                    hashes[locate_hash(block)] = bytes(HASH_BYTES) if is_corrupt else value[:HASH_BYTES]
                 else:
                     if invalidate_corrupt and self.corrupt_pages:
                         values = {
@@ -837,7 +845,7 @@ class VolumeStore:
                             for at, one in values.items()
                         }
                     within = range(block * BLOCK_PAGES, min(pages, (block + 1) * BLOCK_PAGES))
-                    hashes[_hash_at(block)] = combine_page_hashes(
+                    hashes[locate_hash(block)] = combine_page_hashes(
                         [values.get(page, ZERO_PAGE_HASH) for page in within]
                     )
                 if (count := count + len(values)) >= BATCH_ROWS:
@@ -920,9 +928,9 @@ def diff_inventories(existing: VolumeInventory, wanted: VolumeInventory) -> Iter
         if (before, old) == (entry, new):
             continue
         yield entry
-        zeros, existing_blocks = _hashes_of_zeros(entry.size), count_blocks(before.size) if before else 0
+        zeros, existing_blocks = hash_zeros(entry.size), count_blocks(before.size) if before else 0
         for block in range(count_blocks(entry.size)):
-            if new[_hash_at(block)] != (old if block < existing_blocks else zeros)[_hash_at(block)]:
+            if new[locate_hash(block)] != (old if block < existing_blocks else zeros)[locate_hash(block)]:
                 yield PageSpan(path, block * BLOCK_PAGES, min(BLOCK_BYTES, entry.size - block * BLOCK_BYTES))
 
 
@@ -997,15 +1005,3 @@ def _expand_chunk_rows(rows: Iterable[tuple[Any, ...]]) -> Iterator[int]:
 
 def _digest(total: int) -> bytes:
     return (total % (1 << 8 * DIGEST_BYTES)).to_bytes(DIGEST_BYTES)
-
-
-def _hash_at(block: int) -> slice:
-    return slice(block * HASH_BYTES, (block + 1) * HASH_BYTES)
-
-
-_ZERO_BLOCKS = [b"", *(combine_page_hashes([ZERO_PAGE_HASH] * (pages + 1)) for pages in range(BLOCK_PAGES))]
-
-
-def _hashes_of_zeros(size_bytes: int) -> bytes:
-    blocks, pages = divmod(-(-size_bytes // PAGE_BYTES), BLOCK_PAGES)
-    return _ZERO_BLOCKS[BLOCK_PAGES] * blocks + _ZERO_BLOCKS[pages]

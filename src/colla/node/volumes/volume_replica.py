@@ -42,6 +42,7 @@ from colla.model.volume import (
 from colla.node.background import BackgroundTasks
 from colla.node.links import LinkStream
 from colla.node.volumes import wire
+from colla.node.volumes.scrub_schedule import SCRUB_INTERVAL_S, compute_scrub_delay_s
 from colla.node.volumes.store import (
     EMPTY_VERSION,
     CorruptPageError,
@@ -66,7 +67,8 @@ BRANCHES_MAX = 256
 MAINTENANCE_INTERVAL_S = 1.0
 EXPIRE_INTERVAL_S = 600.0
 """How often a volume without writes deletes its expired staged chunks."""
-VERIFY_AFTER_S, VERIFY_INTERVAL_S = 30.0, 7 * 86400.0
+SCRUB_MARKER = "scrubbed"
+VERIFY_AFTER_S = 30.0
 VERIFY_SHARE = 0.1
 """The fraction of time that a background scrub may spend reading."""
 REPAIR_TIMEOUT_S = 5.0
@@ -606,12 +608,14 @@ class VolumeReplica:
             log.warning("volume of %s: cannot convert to chunks: %s", short_id(self.service), error)
 
     async def _scrub_loop(self) -> None:
-        pause_s = VERIFY_AFTER_S
+        marker = self.directory / SCRUB_MARKER
+        pause_s = max(VERIFY_AFTER_S, compute_scrub_delay_s(marker))
         while True:
             await asyncio.sleep(pause_s)
             try:
                 await self.verify()
-                pause_s = VERIFY_INTERVAL_S
+                await self.run(marker.touch)
+                pause_s = SCRUB_INTERVAL_S
             except CollaError as error:
                 log.warning("volume of %s: scrubbing failed: %s", short_id(self.service), error)
                 pause_s = 10 * VERIFY_AFTER_S

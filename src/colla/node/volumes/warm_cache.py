@@ -1,45 +1,37 @@
-"""A plain-file copy of a large volume on a standby, so that after a failover the sidecar only renames files.
+"""A plain-file copy of a large volume on a standby, so that a failover only renames one directory.
 
-The files are stored flat in one directory, named by the hashes of their paths. Only the node's owner can read
-them, and no workload has ever had access to them.
-
-They are only a cache: they are created when there is spare disk space, deleted when that space is needed, and
-never synced. What they contain is tracked only in memory, so they are verified by hash after every node
-restart, and once a week.
+The files (see `warm_tree.py`) are only a cache: they are created when there is spare disk space, and deleted
+when that space is needed. After a node restart, their stat cache tells which of them must be read. All of
+them are verified by hash once a week. Neither that nor saving the stat cache holds up a promotion for long.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import os
 import shutil
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from colla.capture.protocol import (
-    BLOCK_BYTES,
-    FILE,
-    PAGE_BYTES,
-    READY_DIR,
-    FileChange,
-    FileEntry,
-    PageWrite,
-    VolumeInventory,
-    hash_block,
-    ready_file_name,
-)
+from colla.capture import stat_cache
+from colla.capture.protocol import FILE, STAT_CACHE, WARM_MARKER, FileEntry
 from colla.model.errors import CollaError
 from colla.model.ids import short_id
-from colla.node.durable_files import write_all
 from colla.node.volumes.progress_meter import ProgressMeter
-from colla.node.volumes.store import VolumeStore, VolumeVersion, diff_inventories
-from colla.node.volumes.volume_replica import VERIFY_INTERVAL_S, VolumeReplica
+from colla.node.volumes.scrub_schedule import compute_scrub_delay_s
+from colla.node.volumes.store import PlannedChange, VolumeStore, VolumeVersion, diff_inventories
+from colla.node.volumes.volume_replica import VolumeReplica
+from colla.node.volumes.warm_tree import WarmTree
 
 log = logging.getLogger(__name__)
 
 LIVE_DIRECTORY, CACHE_DIRECTORY = "live", "standby"
+SCRUB_MARKER = "standby-scrubbed"
+REVOKED_MARKER = "stat-cache-revoked"
+"""This file means that the volume has changed to a state that the live directories' program did not write."""
 BYTES_MIN = 32 << 20
 """Smaller volumes are not cached, because they materialize quickly anyway."""
 HEADROOM_BYTES = 256 << 20
@@ -47,7 +39,7 @@ HEADROOM_BYTES = 256 << 20
 
 Creating a cache requires twice as much.
 """
-REFRESH_INTERVAL_S, AFTER_FAILURE_S = 5.0, 600.0
+REFRESH_INTERVAL_S, SAVE_INTERVAL_S, AFTER_FAILURE_S = 5.0, 30.0, 600.0
 
 
 class WarmCache:
@@ -76,15 +68,10 @@ class WarmCache:
             delete_in_background,
         )
         self._root = volume_replica.directory / CACHE_DIRECTORY
-        self._directory = self._root / READY_DIR.decode()
+        self._tree = WarmTree(self._root)
         self._cached: tuple[VolumeStore, VolumeVersion] | None = None
         """The store and version that the files match. The version is pinned."""
-        self._compared_s = 0.0
-        self._directory_mtime_ns = 0
-        """The directory's mtime after the last update.
-
-        It reveals whether someone has deleted files to free space.
-        """
+        self._save_due_s = 0.0
         self._lock = asyncio.Lock()
         self._meter = ProgressMeter(lambda: None)
         self.size_bytes = 0
@@ -100,6 +87,9 @@ class WarmCache:
             try:
                 async with self._lock:
                     await self._refresh()
+                await self._maintain()
+            except InterruptedError as error:
+                log.debug("an update of a warm cache has stopped: %s", error)
             except (OSError, CollaError) as error:
                 log.warning(
                     "volume of %s: cannot update the warm cache: %s",
@@ -110,8 +100,12 @@ class WarmCache:
 
     async def _refresh(self) -> None:
         volume_replica, tally = self._volume_replica, self._volume_replica.head.totals
-        size_bytes = tally.size_bytes + tally.entries * PAGE_BYTES
-        needed = size_bytes - self.size_bytes + HEADROOM_BYTES * (1 if self._cached else 2)
+        size_bytes = stat_cache.measure_read_cost(tally.size_bytes, tally.entries)
+        if not self.size_bytes and self._tree.has_stat_cache:
+            self.size_bytes = (
+                size_bytes  # The files have survived a restart, and already take up their space.
+            )
+        needed = size_bytes - self.size_bytes + HEADROOM_BYTES * (1 if self.size_bytes else 2)
         if (
             not self._is_idle()
             or size_bytes < BYTES_MIN
@@ -120,15 +114,13 @@ class WarmCache:
             self._discard()
         elif volume_replica.role == "follows":
             self.size_bytes = size_bytes
-            if time.monotonic() - self._compared_s > VERIFY_INTERVAL_S:
-                self._set_cached(None)
             await self._catch_up()
-            if self._is_idle():
+            if self._is_idle() and volume_replica.role == "follows":
                 self._delete_in_background(volume_replica.directory / LIVE_DIRECTORY)
 
     def _discard(self) -> None:
         self._set_cached(None)
-        self.size_bytes = 0
+        self.size_bytes, self._tree = 0, WarmTree(self._root)
         self._delete_in_background(self._root)
 
     async def promote(self, on_progress: Callable[[], None] = lambda: None) -> VolumeVersion | None:
@@ -141,6 +133,9 @@ class WarmCache:
             The volume version that the files match. None if there is no copy, the service is already running
             here, or an error occurred. The volume must then be unpacked in full.
         """
+        is_complete = self._cached is not None or self._tree.has_stat_cache
+        if not is_complete and (self._volume_replica.directory / LIVE_DIRECTORY).exists():
+            return None  # Comparing the live directories is faster than waiting for a new cache.
         self._meter = ProgressMeter(on_progress)
         try:
             return await self._promote()
@@ -149,11 +144,13 @@ class WarmCache:
 
     async def _promote(self) -> VolumeVersion | None:
         async with self._lock:
-            if self._cached is None or not self._is_idle():
+            if (self._cached is None and not self._tree.has_stat_cache) or not self._is_idle():
                 return None
             try:
                 version = await self._catch_up()
+                (self._root / WARM_MARKER.decode()).touch()
                 self._delete_in_background(self._volume_replica.directory / LIVE_DIRECTORY)
+                (self._volume_replica.directory / REVOKED_MARKER).unlink(missing_ok=True)
                 self._root.rename(self._volume_replica.directory / LIVE_DIRECTORY)
             except (OSError, CollaError) as error:
                 log.warning(
@@ -173,61 +170,111 @@ class WarmCache:
 
     async def _catch_up(self) -> VolumeVersion:
         volume_replica, store = self._volume_replica, self._volume_replica.store
-        with volume_replica.pinned(volume_replica.head) as head:
-            try:
-                if (
-                    self._cached is not None
-                    and self._cached[0] is store
-                    and self._directory.stat().st_mtime_ns == self._directory_mtime_ns
-                ):
-                    plan = store.plan_changes(self._cached[1].number, head.number)
-                else:
-                    wanted = await volume_replica.build_inventory(head, invalidate_corrupt=False)
-                    plan = diff_inventories(await asyncio.to_thread(self._scan, wanted), wanted)
-                    self._compared_s = time.monotonic()
-                async for batch in volume_replica.read(head, plan, store):
-                    await asyncio.to_thread(self._write, batch)
-                    self._meter.advance()
-                self._directory_mtime_ns = self._directory.stat().st_mtime_ns
-            except (OSError, CollaError):
-                self._discard()
-                raise
+        with volume_replica.pinned(volume_replica.head) as head, self._discard_on_error():
+            if self._cached is not None and self._cached[0] is store:
+                plan = self._plan_changes(store, self._cached[1].number, head.number)
+            else:
+                if not self._root.exists():
+                    self._root.mkdir(mode=0o700)
+                    (volume_replica.directory / SCRUB_MARKER).touch()
+                wanted = await volume_replica.build_inventory(
+                    head, invalidate_corrupt=False, on_progress=self._advance
+                )
+                on_block = self._make_scan_callback(self._cached)
+                plan = diff_inventories(
+                    await asyncio.to_thread(self._tree.scan, wanted, on_block, scrub=False), wanted
+                )
+            await self._write(store, head, plan)
             self._set_cached((store, head))
             return head
 
-    def _scan(self, wanted: VolumeInventory) -> VolumeInventory:
-        for directory in (self._root, self._directory):
-            directory.mkdir(mode=0o700, exist_ok=True)
-        existing, paths = (
-            VolumeInventory(),
-            {ready_file_name(path): path for path, entry in wanted.entries.items() if entry.size},
-        )
-        for found in self._directory.iterdir():
-            if (path := paths.get(found.name)) is None:
-                found.unlink()
-                continue
-            hashes = bytearray()
-            with found.open("rb") as file:
-                while (block := file.read(BLOCK_BYTES)) and self._volume_replica.exists:
-                    hashes += hash_block(block)
-            existing.entries[path], existing.hashes[path] = (
-                FileEntry(path, FILE, size=found.stat().st_size),
-                bytes(hashes),
-            )
-        return existing
+    @contextlib.contextmanager
+    def _discard_on_error(self) -> Iterator[None]:
+        try:
+            yield
+        except (OSError, CollaError):
+            self._discard()
+            raise
+        except asyncio.CancelledError:
+            self._set_cached(None)  # The files are between two versions, and must be compared again.
+            raise
 
-    def _write(self, batch: list[FileChange]) -> None:
-        for change in batch:
-            path = self._directory / ready_file_name(change.path)
-            if not isinstance(change, PageWrite) and not (isinstance(change, FileEntry) and change.size):
-                path.unlink(missing_ok=True)
-                continue
-            file = os.open(path, os.O_WRONLY | os.O_CREAT, 0o600)
-            try:
-                if isinstance(change, PageWrite):
-                    os.lseek(file, change.first_page * PAGE_BYTES, os.SEEK_SET)
-                    write_all(file, change.data)
-                else:
-                    os.ftruncate(file, change.size)
-            finally:
-                os.close(file)
+    def _advance(self) -> None:
+        self._meter.advance()
+
+    def _make_scan_callback(self, cached: tuple[VolumeStore, VolumeVersion] | None) -> Callable[[], None]:
+        """Return a function for a scan's thread that reports progress, and ends a scan that is obsolete."""
+        loop = asyncio.get_running_loop()
+
+        def on_block() -> None:
+            if self._cached is not cached or not self._volume_replica.exists:
+                raise InterruptedError("the volume replica was promoted or closed")
+            loop.call_soon_threadsafe(self._advance)
+
+        return on_block
+
+    def _plan_changes(self, store: VolumeStore, base: int, version: int) -> Iterator[PlannedChange]:
+        """Yield the changes since `base`. Fail if they would patch a file that someone has deleted."""
+        for change in store.plan_changes(base, version):
+            old = store.get_entry(base, change.path) if isinstance(change, FileEntry) else None
+            if old is not None and old.kind == FILE and not self._tree.is_intact(old):
+                raise CollaError("bad_volume_data", "Another program has changed the warm cache's files.")
+            yield change
+
+    async def _write(self, store: VolumeStore, version: VolumeVersion, plan: Iterator[PlannedChange]) -> None:
+        async for batch in self._volume_replica.read(version, plan, store):
+            if not self._is_idle():
+                raise InterruptedError("the service has started on this node")
+            await asyncio.to_thread(self._tree.write, batch)
+            self._advance()
+
+    async def _maintain(self) -> None:
+        """Scrub the files and save their stat cache, if that is due. The slow parts run without the lock."""
+        volume_replica, cached, tree = self._volume_replica, self._cached, self._tree
+        scrub = not compute_scrub_delay_s(marker := volume_replica.directory / SCRUB_MARKER)
+        has_unsaved = tree.unsaved_bytes >= stat_cache.UNSAVED_BYTES_MAX
+        is_due = not tree.has_stat_cache or (has_unsaved and time.monotonic() >= self._save_due_s)
+        if cached is None or not (scrub or is_due):
+            return
+        (store, version), began_s, on_block = cached, time.monotonic(), self._make_scan_callback(cached)
+        try:
+            with volume_replica.pinned(version):
+                wanted = await volume_replica.build_inventory(version, invalidate_corrupt=False, store=store)
+            existing = await asyncio.to_thread(tree.scan, wanted, on_block, scrub=True) if scrub else wanted
+            clock_ns = await asyncio.to_thread(tree.sync)
+        except OSError:
+            if self._cached is not cached:
+                return  # A promotion has moved the files away.
+            raise
+        async with self._lock:
+            if self._cached is not cached:
+                return
+            with self._discard_on_error():
+                if scrub:
+                    await self._write(store, version, diff_inventories(existing, wanted))
+                    marker.touch()
+                await asyncio.to_thread(tree.save_stat_cache, wanted, clock_ns)
+        if not scrub:
+            pause_s = max(SAVE_INTERVAL_S, stat_cache.SAVE_SPACING * (time.monotonic() - began_s))
+            self._save_due_s = time.monotonic() + pause_s
+
+
+def revoke_stat_cache(volume_directory: Path) -> None:
+    """Make the next start read all files in the live directories. Raises `OSError`.
+
+    A program can forge its stat cache. Without this, it could keep a file through the restore of a snapshot.
+    """
+    (volume_directory / REVOKED_MARKER).touch()
+
+
+def remove_untrusted_caches(volume_directory: Path, delete_in_background: Callable[[Path], None]) -> None:
+    """Delete a revoked stat cache and a stale `WARM_MARKER` from live directories that no program uses."""
+    live, marker = volume_directory / LIVE_DIRECTORY, volume_directory / REVOKED_MARKER
+    # A root that belongs to a pod's user is closed to this process, and no container can reach it either.
+    if live.exists() and live.stat().st_uid == os.getuid():
+        try:
+            for name in (WARM_MARKER, STAT_CACHE) if marker.exists() else (WARM_MARKER,):
+                (live / name.decode()).unlink(missing_ok=True)
+        except OSError:
+            delete_in_background(live)
+    marker.unlink(missing_ok=True)

@@ -55,10 +55,10 @@ def test_scan_of_one_large_file_reports_progress_that_the_node_accepts(
 ) -> None:
     monkeypatch.setattr(materialize, "SCAN_PROGRESS_BLOCKS", 2)
     (tmp_path / "data").mkdir()
-    (tmp_path / "data" / "video").write_bytes(bytes(6 * BLOCK_BYTES))
+    (tmp_path / "data" / "video").write_bytes(randbytes(6 * BLOCK_BYTES))
     early: list[FileEntry] = []
     materializer = materialize.VolumeMaterializer(FileTree(str(tmp_path)), VolumeScope(["data"], []))
-    listed, received = materializer.scan(early.append), VolumeInventory()
-    assert len(early) == 3
-    assert [received.receive(message) for message in (*early, *listed.to_messages())][-1]
-    assert list(received.to_messages()) == list(listed.to_messages())
+    listed, received = list(materializer.scan(early.append)), VolumeInventory()
+    assert len(early) == 4
+    assert [received.receive(message) for message in (*early, *listed)][-1]
+    assert list(received.to_messages()) == listed

@@ -393,12 +393,7 @@ async def test_failover_uses_warm_cache_which_is_verified_and_evictable(
         monkeypatch.setattr(warm_cache, name, value)
 
     def photo(host: VolumeHost) -> Path:
-        return (
-            host.volume_replica.directory
-            / warm_cache.CACHE_DIRECTORY
-            / protocol.READY_DIR.decode()
-            / protocol.ready_file_name(b"data/photo")
-        )
+        return host.volume_replica.directory / warm_cache.CACHE_DIRECTORY / "data/photo"
 
     async with three_hosts(tmp_path) as (a, b, c):
         await a.become_primary(b, c)
