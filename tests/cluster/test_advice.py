@@ -90,7 +90,6 @@ class AdviceUser:
 
     def write_data(self, text: str) -> None:
         self.execute(f"printf {text} > /data/a")
-        self.run(f"restart {self.name}")  # A write by `exec` is certain to be captured only after a stop.
 
     def read_data(self) -> str:
         self.wait_for_page()

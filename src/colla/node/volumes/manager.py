@@ -71,7 +71,7 @@ ENDED_REPLICAS_MAX = 1024
 OPEN_TIMEOUT_S = 10.0
 STREAMS_MAX = 48
 """How many streams one volume replica serves concurrently."""
-COMMIT_WAIT_S = 3.0
+COMMIT_WAIT_S, CAPTURE_WAIT_S = 3.0, 10.0
 SUSPEND_S = 600.0
 
 T = TypeVar("T")
@@ -487,6 +487,21 @@ class VolumeManager:
         """
         if ingest := self.get_ingest(service, replica):
             await ingest.wait_replicated()
+
+    async def capture_pending_writes(self, service: ServiceId) -> None:
+        """Store what the service's program on this node has written so far, before its volume is read.
+
+        A write that no response followed, such as one by `colla exec`, is otherwise captured only after a
+        delay. If the writes cannot be captured in ten seconds, this logs a warning and returns.
+        """
+        ingest = self._latest_ingest.get(service)
+        if ingest is None or ingest.capture_status is None or ingest.finished or ingest.gate_closed_reason():
+            return
+        try:
+            async with asyncio.timeout(CAPTURE_WAIT_S):
+                await ingest.wait_captured()
+        except (CollaError, TimeoutError) as error:
+            log.warning("volume of %s: reading it without the latest writes: %r", short_id(service), error)
 
     def capture_status(self, service: ServiceId) -> CaptureStatus | None:
         """Return the latest report, with any error, on how the service's file writes are being detected.

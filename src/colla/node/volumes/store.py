@@ -383,7 +383,7 @@ class VolumeStore:
 
     def _check_capacity(self, capacity_bytes: int) -> None:
         if self._used_bytes() > capacity_bytes:
-            hint = "The node's owner can raise the limit with `colla node contribute --disk`."
+            hint = "The node's owner can raise the limit with `colla node contribute --disk +SIZE`."
             raise CollaError("disk_full", "The disk space that this node contributes is used up.", hint)
         if shutil.disk_usage(self.path).free < RESERVE_BYTES:
             raise disk_full_error()

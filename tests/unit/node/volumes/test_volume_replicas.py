@@ -355,6 +355,16 @@ async def test_waiting_for_replication_fails_when_commit_is_impossible(
         await held
 
 
+async def test_write_that_no_response_followed_is_captured_before_a_snapshot(tmp_path: Path) -> None:
+    async with three_hosts(tmp_path) as (a, b, _):
+        await a.become_primary(b)
+        async with real_capture(a) as (directory, confirmed):
+            await confirmed()
+            (directory / "by exec").write_bytes(b"new")
+            await a.data.capture_pending_writes(SERVICE)
+            assert b"data/by exec" in await a.tree()
+
+
 async def test_read_view_is_stable_and_can_be_restored(group: Group) -> None:
     a, b, _, program = group
     before = program.tree

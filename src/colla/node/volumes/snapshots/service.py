@@ -231,6 +231,7 @@ class SnapshotService:
             raise CollaError(
                 "busy", f"Earlier snapshots of {service.name} are still being stored.", "Try again later."
             )
+        await self._volumes.capture_pending_writes(service.id)
         view_scope = contextlib.AsyncExitStack()
         view = await view_scope.enter_async_context(self._volumes.read_view(service.id))
         metadata = SnapshotMetadata(time.time(), trigger, service.specification.version, view.position)
@@ -343,6 +344,7 @@ class SnapshotService:
     async def _read_tree(self, service: ServiceId, snapshot_name: str) -> AsyncIterator[FileChange]:
         snapshot = next((one for one in self.list_snapshots(service) if one.name == snapshot_name), None)
         if snapshot is None:
+            await self._volumes.capture_pending_writes(service)
             async with self._volumes.read_view(service, snapshot_name) as view:
                 async for change in view.changes():
                     yield change
