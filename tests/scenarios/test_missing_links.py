@@ -12,6 +12,7 @@ from colla.core.contract.views import ElectionKind
 from colla.core.services.discovery import ExplainService
 from colla.core.services.messages import PlacementExplanation
 from colla.model.volume import Consistency
+from lab.chaos import SeedCase, run_seed
 from sim import scenario_actions as acts
 from sim.missing_links import MissingLinksCheck
 
@@ -77,6 +78,13 @@ def test_service_runs_at_the_far_end_of_a_line(election: ElectionKind, seed: int
     services = [group.deploy(f"web{number}", 1, group[4]) for number in range(3)]
     MissingLinksCheck(group).run(120.0, 15.0)
     assert all(group[4].is_serving(service) for service in services)
+
+
+@EXTENDED
+def test_higher_ballot_of_an_unreachable_former_master_does_not_block_the_handover() -> None:
+    outcome = run_seed(SeedCase(550))
+    assert outcome.actions["missing-link"]
+    assert not outcome.failed, outcome.report
 
 
 def test_explanation_names_the_node_that_the_master_cannot_reach() -> None:

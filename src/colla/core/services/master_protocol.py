@@ -265,7 +265,8 @@ class MasterProtocol:
             return False
         other = ballot.node
         gone = other == self._context.me or other not in self._context.dispatchers_for(mine.service)
-        if gone or has_resigned or other in mine.denied:
+        # An unreachable node can neither confirm nor deny, and its ballot would block every handover.
+        if gone or has_resigned or other in mine.denied or not self._context.can_reach(other):
             if now.boot_s - mine.reclaimed_s < self._config.reclaim_interval_s:
                 return False
             mine.reclaimed_s = now.boot_s
