@@ -416,7 +416,8 @@ def test_contribute_counts_only_replicas_that_must_leave(user: AdviceUser) -> No
 
 
 READ_ONLY = (
-    "app ls", "dashboard", "doctor", "environment check", "environment ls", "events", "invite ls",
+    "app ls", "backup ls", "dashboard", "doctor", "environment check", "environment ls", "events",
+    "invite ls",
     "member ls", "message ls", "node logs", "node ls", "object get", "object inspect", "object ls",
     "secret ls", "secret show", "service inspect", "service logs", "service ls", "service open",
     "service port-forward", "service ps", "service why", "snapshot ls", "status", "token ls", "trash ls",
@@ -447,6 +448,9 @@ WITHOUT_CASE = {
         "group recovery restore", "group recovery restore --with-invite", "invite create --member",
         "node drain", "service deploy --consistency", "service transfer", "service transfer --to",
         "snapshot restore --at", "volume failover --force", "volume restore --from",
+    ),
+    "The problem needs restic and a schedule. `test_backups.py` runs these commands.": (
+        "backup disable", "backup enable --to", "backup run",
     ),
     "The problem needs two services that claimed one name during a partition.": ("service rename",),
 }  # fmt: skip

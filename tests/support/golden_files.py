@@ -38,6 +38,8 @@ from colla.model.manifest import Manifest
 from colla.model.record import RecordPayload, SignedRecord
 from colla.model.service import VolumeOrigin
 from colla.node import replica_rpc
+from colla.node.backups.backup_tree import BackupManifest
+from colla.node.backups.schedule import BackupPlan, BackupRunStatus
 from colla.node.links import discovery
 from colla.node.object_store import materializer, transfer
 from colla.node.origin_file import StoredOrigins
@@ -88,6 +90,9 @@ _TYPES: dict[str, Any] = {
     "json/replica-request": replica_rpc.ReplicaRpcRequest,
     "json/replica-response": replica_rpc.ReplicaRpcFrame,
     "json/app-catalog": AppCatalog,
+    "json/backup-plan": BackupPlan,
+    "json/backup-manifest": BackupManifest,
+    "backup/run-status": BackupRunStatus,
     "json/origins": StoredOrigins,
     "json/recovery-file": RecoveryFile,
 }

@@ -55,6 +55,16 @@ CHANGES: Final = {
     ),
     f"POST {_SERVICE}/snapshots": ChangeTexts("snapshot of {name}", "`colla snapshot ls {name}` lists it."),
     f"DELETE {_SERVICE}/snapshots/.+": ChangeTexts("deletion of the snapshot of {name}", _PERMANENT),
+    f"(POST|DELETE) {_SERVICE}/backup-schedule": ChangeTexts(
+        "change to the backups of {name}",
+        "`colla backup ls` shows the result. Enabling backups again prints the recovery key.",
+    ),
+    f"POST {_SERVICE}/backups": ChangeTexts("backup of {name}", "`colla backup ls` shows when it is done."),
+    "POST backups/restore": ChangeTexts(
+        "restore of the backup",
+        "The service starts when it is complete. To undo it, run `colla rm SERVICE --purge`.",
+        "No service was created.",
+    ),
     f"POST {_SERVICE}/rollback": ChangeTexts(
         "rollback of {name}", "To undo it, run `colla rollback {name}`."
     ),
@@ -104,7 +114,7 @@ CHANGES: Final = {
 OTHER_CHANGE: Final = ChangeTexts("change", "Check it with `colla status` or `colla events`.")
 HARMLESS: Final = re.compile(
     r"\w+ (placement-check|qr|connect|connect-back|objects/check|messages/read|(forwards|transfers|operations"
-    r"|subscribers)(/.*)?|.*/(login-link|secret-values))"
+    r"|subscribers)(/.*)?|backups/list|.*/(login-link|secret-values))"
 )
 """Requests that leave nothing behind that the user would want to undo."""
 

@@ -224,7 +224,7 @@ async def create_snapshot(context: CommandContext, name: ServiceArgument) -> Non
     """Create a snapshot of a service's volume while the service keeps running.
 
     The five newest manual snapshots are kept for up to four weeks, as far as the size limit for snapshots
-    allows. Use `colla volume export` for a permanent backup.
+    allows. Use `colla backup enable` for backups outside the group.
 
     Examples:
         colla snapshot create wiki

@@ -34,6 +34,8 @@ T = TypeVar("T")
 REQUEST_TIMEOUT_S = 60.0
 ADD_ENVIRONMENT_TIMEOUT_S = 120.0
 TRANSFER_TIMEOUT_S = 24 * 3600.0
+BACKUP_TIMEOUT_S = 30 * TRANSFER_TIMEOUT_S
+"""A backup of 200 GB takes two days at 10 Mbit/s. The node itself ends a transfer that stalls."""
 ACK_EVERY_EVENTS = 64
 """A subscription acknowledges after this many events, which limits redelivery after a crash."""
 SOCKET_PATH_BYTES_MAX = 100
@@ -804,6 +806,51 @@ class Client:
         path = f"services/{_quote_segment(name)}/volume/export"
         body = types.VolumeExportRequest(_absolute_path(target), snapshot)
         return await self._call("POST", path, types.VolumeExportResponse, body, timeout_s=TRANSFER_TIMEOUT_S)
+
+    async def enable_backups(
+        self, name: str, request: types.BackupEnableRequest
+    ) -> types.BackupEnableResponse:
+        """Schedule backups of the service `name` to a restic repository, which is created if necessary.
+
+        Raises:
+            CollaError: `not_owner`, `restic_missing`, `wrong_key` or `backup_failed`, among others.
+        """
+        path = f"services/{_quote_segment(name)}/backup-schedule"
+        return await self._call(
+            "POST", path, types.BackupEnableResponse, request, timeout_s=TRANSFER_TIMEOUT_S
+        )
+
+    async def disable_backups(self, name: str) -> types.BackupScheduleInfo:
+        """Stop the backups of the service `name`. The repository is not changed."""
+        path = f"services/{_quote_segment(name)}/backup-schedule"
+        return await self._call("DELETE", path, types.BackupScheduleInfo, timeout_s=TRANSFER_TIMEOUT_S)
+
+    async def list_backup_schedules(self) -> tuple[types.BackupScheduleInfo, ...]:
+        """Return the backup schedules of the local member's services."""
+        return await self._call("GET", "backup-schedules", tuple[types.BackupScheduleInfo, ...])
+
+    async def run_backup(self, name: str) -> types.BackupRunResponse:
+        """Back up the service `name` now, with every write that has been acknowledged so far.
+
+        Raises:
+            CollaError: `no_backup` if backups are not enabled, or `backup_failed`, among others.
+        """
+        path = f"services/{_quote_segment(name)}/backups"
+        return await self._call("POST", path, types.BackupRunResponse, timeout_s=BACKUP_TIMEOUT_S)
+
+    async def list_backups(self, request: types.BackupListRequest) -> tuple[types.BackupInfo, ...]:
+        """Return the backups of a service or in a repository, newest first."""
+        kind = tuple[types.BackupInfo, ...]
+        return await self._call("POST", "backups/list", kind, request, timeout_s=TRANSFER_TIMEOUT_S)
+
+    async def restore_backup(self, request: types.BackupRestoreRequest) -> types.BackupRestoreResponse:
+        """Create and start a service from a backup.
+
+        Raises:
+            CollaError: `name_taken`, `wrong_key`, `no_repository` or `bad_backup`, among others.
+        """
+        kind = types.BackupRestoreResponse
+        return await self._call("POST", "backups/restore", kind, request, timeout_s=BACKUP_TIMEOUT_S)
 
     async def clone_volume(self, name: str, snapshot: str, new_name: str = "") -> types.ServiceChangeResponse:
         """Start a copy of the service `name` as a new service, with an earlier state of its volume.

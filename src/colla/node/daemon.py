@@ -48,6 +48,8 @@ from colla.node import shutdown
 from colla.node.api import ROUTES
 from colla.node.api.routes import LocalApiServer
 from colla.node.background import BackgroundTasks
+from colla.node.backups.committed_state import BACKUP_STREAM, CommittedStateReader
+from colla.node.backups.service import BackupService
 from colla.node.custom_environments import CustomEnvironments
 from colla.node.diagnostics import DISK_FULL, CorruptionMonitor
 from colla.node.durable_files import has_free_space, ignore_disk_full
@@ -141,6 +143,7 @@ class NodeDaemon:
             await node._open_disk(stack)
             await node._open_core(stack)
             node._create_servers(stack)
+            node._create_backup_service(stack)
             node._opened = True
             node._stack = stack.pop_all()
         return node
@@ -291,6 +294,22 @@ class NodeDaemon:
         for part in (self.files, self.snapshot_service, self.installer_server, *servers):
             stack.push_async_callback(part.close)
 
+    def _create_backup_service(self, stack: contextlib.AsyncExitStack) -> None:
+        def core() -> Core:
+            return self.core
+
+        reader = CommittedStateReader(core, self.volumes, self.snapshot_service, self.links, self.core_client)
+        self.backups = BackupService(
+            self.directory / "backups",
+            core,
+            reader,
+            self.objects,
+            self.files,
+            self.core_client,
+            self.node_events.publish,
+        )
+        stack.push_async_callback(self.backups.close)
+
     def _make_core(self, *, disk_full: bool = False, start_before: int = 0) -> Core:
         listed = self.objects.list_objects()
         durable = self.store.load()
@@ -375,6 +394,7 @@ class NodeDaemon:
             spawn(self._dial_bootstrap_peers)
             spawn(self._discover)
             spawn(self.snapshot_service.run)
+            spawn(self.backups.run)
             spawn(self._watch_disk_space)
             spawn(partial(hand_over_on_sleep, lambda: bool(self.core.volumes.controllers), self._hand_over))
             spawn(partial(self.corruption.verify_periodically, self.replicas))
@@ -700,6 +720,8 @@ class NodeDaemon:
             self._tasks.spawn(self.volumes.serve(peer, stream), abort)
         elif kind == SNAPSHOT_STREAM:
             self._tasks.spawn(self.snapshot_service.serve(peer, stream), abort)
+        elif kind == BACKUP_STREAM:
+            self._tasks.spawn(self.backups.reader.serve(peer, stream), abort)
         elif kind == BUNDLE_STREAM:
             self._tasks.spawn(self.installer_server.serve(stream), abort)
         elif kind == REPLICA_RPC_STREAM:

@@ -12,6 +12,7 @@ from colla.node.api.routes import STATUS_OF_CODE, WRITE_ERRORS, ApiRoute, build_
 WRITES_NO_RECORD = (
     "connect-back",
     "connect",
+    "backups/list",
     "contribute",
     "/login-link",
     "environments",

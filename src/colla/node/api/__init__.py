@@ -7,6 +7,7 @@ from typing import Any, Final
 
 from colla.node.api import (
     audit,
+    backups,
     dashboard,
     fault_tolerance,
     local_node,
@@ -29,6 +30,7 @@ ROUTES: Final[tuple[ApiRoute[Any, Any], ...]] = (
     *services.routes,
     *fault_tolerance.routes,
     *volumes.routes,
+    *backups.routes,
     *objects.routes,
     *messaging.routes,
     *dashboard.routes,

@@ -94,6 +94,7 @@ async def _get_group_status(call: ApiCall[None]) -> types.GroupStatusResponse:
             ][:1]
     warnings += secret_rotation_warnings(core)
     warnings += list_name_conflicts(core)
+    warnings += [f"{one.service}: {one.warning}" for one in node.backups.list_schedules() if one.warning]
     alone = len(core.membership.nodes()) == 1
     for service in services:
         running = len(service.locations)

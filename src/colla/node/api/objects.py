@@ -20,6 +20,7 @@ from colla.model.errors import CollaError
 from colla.model.ids import ObjectId
 from colla.model.manifest import is_excluded
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, RouteTable, parse_object_id
+from colla.node.backups.plan_store import BACKUP_NAMES
 from colla.node.object_service import GetOptions, ObjectTransfer, PutOptions
 
 routes = RouteTable()
@@ -88,7 +89,8 @@ async def _list_objects(call: ApiCall[types.ObjectListQuery]) -> tuple[types.Nam
     body = call.body
     entries: list[ObjectNameEntry] = []
     for entry in call.core.names.entries(body.prefix):
-        if entry.path > body.after and not is_snapshot_path(entry.path):
+        is_hidden = is_snapshot_path(entry.path) or (entry.path.startswith(BACKUP_NAMES) and not body.prefix)
+        if entry.path > body.after and not is_hidden:
             entries.append(entry)
         if len(entries) >= body.limit:
             break

@@ -44,6 +44,7 @@ from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.ids import KEY_BYTES, MemberId, NodeId, ObjectId, parse_hex
 from colla.model.public_json import decode_public, encode_public, public_schemas
 from colla.model.service import Service
+from colla.node.backups.service import BackupService
 from colla.node.custom_environments import CustomEnvironments
 from colla.node.diagnostics import CorruptionMonitor
 from colla.node.durable_files import replace_file
@@ -123,6 +124,7 @@ class NodeComponents(Protocol):
     files: ObjectService
     snapshot_service: SnapshotService
     volumes: VolumeManager
+    backups: BackupService
     forwards: PortForwardManager
     gateway: GatewayListeners
     relaying: RelayManager

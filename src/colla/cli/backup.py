@@ -1,0 +1,229 @@
+"""`colla backup`: scheduled, encrypted backups outside the group, and the restore of a service from one."""
+
+from __future__ import annotations
+
+import os
+import sys
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from colla.api import types
+from colla.cli.command import CommandContext, ServiceArgument, parse_option
+from colla.cli.output import format_count, format_duration, format_size, format_time, parse_duration
+from colla.cli.snapshots import wait_until_serving
+from colla.model.errors import CollaError
+
+ID_CHARS = 8
+REPOSITORY_HELP = "A directory, sftp:USER@HOST:/PATH, or s3:https://HOST/BUCKET."
+FromOption = Annotated[
+    str, typer.Option("--from", metavar="REPOSITORY", help=f"{REPOSITORY_HELP} Default: that of SERVICE.")
+]
+KeyFileOption = Annotated[
+    str, typer.Option("--key-file", metavar="FILE", help="A file with the recovery key, or - for stdin.")
+]
+OptionalServiceArgument = Annotated[str, typer.Argument(metavar="[SERVICE]", help="The name of the service.")]
+
+
+def _read_key(key_file: str) -> str:
+    key = (sys.stdin.readline() if key_file == "-" else Path(key_file).read_text(errors="replace")).strip()
+    if not key:
+        raise CollaError("bad_usage", "The recovery key is empty.", "Check the value of --key-file.")
+    return key
+
+
+def _describe_repository(address: str, key: str) -> types.BackupRepository:
+    """Make a directory's path absolute, and take the credentials for S3 from the environment."""
+    if not address:
+        raise CollaError("bad_usage", "The address of the repository is empty.", REPOSITORY_HELP)
+    if ":" not in address.partition("/")[0]:
+        address = os.path.abspath(Path(address).expanduser())  # noqa: PTH100
+    names = types.BACKUP_CREDENTIALS if address.startswith("s3:") else ()
+    return types.BackupRepository(
+        address, key, {name: os.environ[name] for name in names if name in os.environ}
+    )
+
+
+def _select_source(
+    context: CommandContext, name: str, address: str, key_file: str
+) -> types.BackupListRequest:
+    if not address:
+        if key_file or not name:
+            raise CollaError("bad_usage", "No repository is specified.", "Pass `--from REPOSITORY`.")
+        return types.BackupListRequest(name)
+    if key_file:
+        key = _read_key(key_file)
+    elif context.out.can_ask:
+        import getpass
+
+        key = getpass.getpass("Recovery key: ", stream=sys.stderr).strip()
+    else:
+        raise CollaError("bad_usage", "The recovery key is missing.", "Pass it with `--key-file FILE`.")
+    return types.BackupListRequest(name, _describe_repository(address, key))
+
+
+def _parse_interval(text: str) -> float:
+    if not types.BACKUP_INTERVAL_S_MIN <= (interval_s := parse_duration(text)) <= types.BACKUP_INTERVAL_S_MAX:
+        raise ValueError("the interval must be between 1m and 365d")
+    return interval_s
+
+
+async def enable_backups(
+    context: CommandContext,
+    name: ServiceArgument,
+    address: Annotated[str, typer.Option("--to", metavar="REPOSITORY", help=REPOSITORY_HELP)],
+    every: Annotated[
+        str, typer.Option("--every", metavar="DURATION", help="The time between backups.")
+    ] = "1d",
+    key_file: KeyFileOption = "",
+) -> None:
+    """Schedule encrypted backups of a service, and print the recovery key.
+
+    Each backup holds the volume, the program, the settings and the secrets. Your own nodes make them with
+    restic. For S3, set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. The repository is created if it does not
+    exist; pass the key of an existing one with --key-file. Repeat the command to change the settings or to
+    see the key again.
+
+    Examples:
+        colla backup enable wiki --to /mnt/disk/wiki
+        colla backup enable photos --to s3:https://s3.example.org/photos --every 12h
+    """
+    interval_s = parse_option(_parse_interval, every, "--every")
+    repository = _describe_repository(address, _read_key(key_file) if key_file else "")
+    async with context.open_client() as client:
+        with context.out.show_progress(f"{name}: opening the repository"):
+            enabled = await client.enable_backups(name, types.BackupEnableRequest(repository, interval_s))
+    if enabled.schedule.warning:
+        context.out.warn(enabled.schedule.warning)
+    if context.out.json:
+        context.out.print_json(enabled)
+        return
+    first = "" if enabled.schedule.last_backup_s else " The first backup starts now."
+    context.out.note(
+        f"{name} is backed up to {repository.address} every {format_duration(interval_s)}.{first} Keep this "
+        "recovery key outside the group. If your nodes are lost, nobody can read the backups without it:"
+    )
+    context.out.print_verbatim(enabled.recovery_key)
+
+
+async def disable_backups(context: CommandContext, name: ServiceArgument) -> None:
+    """Stop the backups of a service. The existing backups stay in the repository.
+
+    Examples:
+        colla backup disable wiki
+    """
+    async with context.open_client() as client:
+        schedule = await client.disable_backups(name)
+    if schedule.warning:
+        context.out.warn(schedule.warning)
+    context.out.print_result(schedule, f"Disabled the backups of {name}. {schedule.repository} is unchanged.")
+
+
+async def run_backup(context: CommandContext, name: ServiceArgument) -> None:
+    """Back up a service now, and wait until the backup is complete.
+
+    Examples:
+        colla backup run wiki
+    """
+    async with context.open_client() as client:
+        with context.out.show_progress(f"{name}: backing up"):
+            run = await client.run_backup(name)
+    if run.warning:
+        context.out.warn(run.warning)
+    context.out.print_result(
+        run,
+        f"Created backup {run.id[:ID_CHARS]} of {name}. It read {run.files_read} of "
+        f"{format_count(run.files, 'file')} and added {format_size(run.added_bytes)}.",
+    )
+
+
+def _format_state(schedule: types.BackupScheduleInfo) -> str:
+    if schedule.running_on:
+        return f"running on {schedule.running_on}"
+    return "problem" if schedule.error or schedule.warning else "ok" if schedule.last_backup_s else "waiting"
+
+
+async def list_backups(
+    context: CommandContext,
+    name: OptionalServiceArgument = "",
+    address: FromOption = "",
+    key_file: KeyFileOption = "",
+) -> None:
+    """List your backup schedules, or the backups of a service or in a repository.
+
+    Examples:
+        colla backup ls
+        colla backup ls wiki
+        colla backup ls --from /mnt/disk/wiki
+    """
+    if name or address or key_file:
+        source = _select_source(context, name, address, key_file)
+        async with context.open_client() as client:
+            backups = await client.list_backups(source)
+        if not backups:
+            context.out.note("There are no backups yet.")
+        context.out.print_rows(
+            backups,
+            ("BACKUP", "SERVICE", "CREATED"),
+            lambda one: (one.id[:ID_CHARS], one.service, format_time(one.at_s)),
+        )
+        return
+    async with context.open_client() as client:
+        schedules = await client.list_backup_schedules()
+    if not schedules:
+        context.out.note(
+            "You have no backups. Enable them with `colla backup enable SERVICE --to REPOSITORY`."
+        )
+    context.out.print_rows(
+        schedules,
+        ("SERVICE", "REPOSITORY", "EVERY", "LAST BACKUP", "LAST CHECK", "STATUS"),
+        lambda one: (
+            one.service,
+            one.repository,
+            format_duration(one.interval_s) if one.interval_s else "-",
+            f"{format_time(one.last_backup_s)} on {one.last_node}" if one.last_backup_s else "never",
+            format_time(one.last_check_s) if one.last_check_s else "never",
+            _format_state(one),
+        ),
+    )
+    for one in schedules:
+        if (one.warning or one.error) and not context.out.json:
+            context.out.warn(f"{one.service}: {one.warning or one.error}")
+
+
+async def restore_backup(
+    context: CommandContext,
+    name: OptionalServiceArgument = "",
+    address: FromOption = "",
+    key_file: KeyFileOption = "",
+    backup_id: Annotated[
+        str, typer.Option("--id", metavar="BACKUP", help="Default: the newest backup.")
+    ] = "",
+    new_name: Annotated[str, typer.Option("--name", help="The name of the restored service.")] = "",
+) -> None:
+    """Create a service from a backup, in any group. No existing service is changed.
+
+    With --from, you need only the repository's address, its credentials and the recovery key. SERVICE is
+    needed if the repository holds several services.
+
+    Examples:
+        colla backup restore --from s3:https://s3.example.org/photos
+        colla backup restore wiki --id 4f9a1c07 --name wiki-old
+    """
+    request = types.BackupRestoreRequest(
+        _select_source(context, name, address, key_file), backup_id, new_name
+    )
+    async with context.open_client() as client:
+        with context.out.show_progress("Restoring the backup"):
+            restored = await client.restore_backup(request)
+            service = await client.get_service(restored.service)
+            await wait_until_serving(context, client, service, require_new=False)
+    for warning in restored.warnings:
+        context.out.warn(warning)
+    context.out.note(
+        f"Restored {service.name} from backup {restored.backup.id[:ID_CHARS]} "
+        f"({format_time(restored.backup.at_s)}). It has no backups of its own until you run "
+        f"`colla backup enable {service.name} --to REPOSITORY`."
+    )
+    context.out.print_result(restored, service.url)

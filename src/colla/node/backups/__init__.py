@@ -1,0 +1,11 @@
+"""Scheduled backups of stateful services to restic repositories outside the group (decision 0073).
+
+| file | owns |
+| --- | --- |
+| `schedule.py` | the backup plan, the status of runs, which node runs when, and the warnings |
+| `plan_store.py` | sharing plans and statuses among the owner's nodes, encrypted |
+| `committed_state.py` | reading a committed state of a volume as a difference, here or from the primary |
+| `backup_tree.py` | the plain files that restic reads and restores |
+| `restic.py` | running restic |
+| `service.py` | `BackupService`: enabling, scheduling and running backups |
+"""

@@ -1,0 +1,179 @@
+"""Shares backup plans and the status of runs among the nodes of one member.
+
+A plan is a named object that is encrypted for its member, so nodes of every version store it, and only that
+member's nodes can read it. The status of each node is an encrypted note on a name beside it.
+
+Every member can overwrite or remove any name. Therefore only names that the member wrote count, each node
+keeps the newest plan that it has seen in a file, and a node publishes its plan again if the group has lost
+it. Disabling backups is a newer plan, never a removal.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from colla.core.node import Core
+from colla.core.objects.names import NOTE_BYTES_MAX, ObjectNameBody
+from colla.core.objects.requests import NameObject
+from colla.model.encryption import ContentCipher, DecryptionError
+from colla.model.errors import DECODE_ERRORS, CollaError
+from colla.model.formats import FormatHeader, check_format_version
+from colla.model.ids import NodeId, ObjectId, ServiceId
+from colla.node.backups.schedule import PLAN_VERSION, BackupPlan, BackupRunStatus
+from colla.node.durable_files import replace_file, translate_disk_errors
+from colla.node.object_service import ObjectService, PutOptions
+from colla.node.runner import CoreClient
+
+log = logging.getLogger(__name__)
+
+BACKUP_NAMES: Final = ".backups/"
+PLAN_FILE: Final = "plan.json"
+PLAN_BYTES_MAX: Final = 64 << 10
+PROBLEM_BYTES_MAX: Final = NOTE_BYTES_MAX - 80
+
+
+class BackupPlanStore:
+    """The backup plans of the local member, and the statuses of its nodes. Methods raise `CollaError`."""
+
+    def __init__(
+        self, directory: Path, core: Callable[[], Core], files: ObjectService, requests: CoreClient
+    ) -> None:
+        """Load the plans that are stored below `directory`. A damaged one is fetched from the group again."""
+        self._directory, self._core, self._files, self._submit = directory, core, files, requests.submit
+        self.plans: dict[ServiceId, BackupPlan] = {}
+        self._published: dict[ServiceId, tuple[ObjectId, BackupPlan]] = {}
+        self._own_runs: dict[ServiceId, tuple[bytes, BackupRunStatus]] = {}
+        self._lock = asyncio.Lock()
+        for path in directory.glob(f"*/{PLAN_FILE}"):
+            try:
+                self.plans[ServiceId(bytes.fromhex(path.parent.name))] = _decode_plan(path.read_bytes())
+            except (OSError, ValueError, CollaError) as error:
+                log.warning("cannot read the backup plan %s: %s", path, error)
+
+    def _make_name(self, service: ServiceId, leaf: str) -> str:
+        return f"{BACKUP_NAMES}{service.hex()}/{self._core().context.require_member().hex()}/{leaf}"
+
+    def _find_own_binding(self, service: ServiceId, leaf: str) -> ObjectNameBody | None:
+        entry = self._core().names.find(self._make_name(service, leaf))
+        is_own = entry is not None and entry.current.member == self._core().context.require_member()
+        return entry.current.binding if entry and is_own else None
+
+    def has_plan(self, service: ServiceId) -> bool:
+        """Return whether the member has set a plan for the service, even one that this node cannot read."""
+        return service in self.plans or self._find_own_binding(service, "plan") is not None
+
+    def list_own_nodes(self) -> list[NodeId]:
+        """Return the nodes of the local member."""
+        me = self._core().context.require_member()
+        return [one.id for one in self._core().membership.nodes() if one.member == me]
+
+    async def save(self, service: ServiceId, plan: BackupPlan) -> None:
+        """Make `plan` this node's plan for the service, durably. `synchronize` then publishes it."""
+        async with self._lock:
+            await self._save(service, plan)
+
+    async def _save(self, service: ServiceId, plan: BackupPlan) -> None:
+        path = self._directory / service.hex() / PLAN_FILE
+        with translate_disk_errors(path):
+            for directory in (self._directory, path.parent):
+                directory.mkdir(mode=0o700, exist_ok=True)
+        await asyncio.to_thread(replace_file, path, msgspec.json.encode(plan))
+        self.plans[service] = plan
+
+    async def synchronize(self, service: ServiceId) -> None:
+        """Adopt the group's plan if it is newer, and publish this node's if another node would lack it."""
+        async with self._lock:
+            binding, plan = self._find_own_binding(service, "plan"), self.plans.get(service)
+            published = await self._fetch(service, binding) if binding else None
+            if published and (plan is None or _order_plan(published) > _order_plan(plan)):
+                await self._save(service, plan := published)
+            readers = [one.node for one in binding.encryption.keys] if binding and binding.encryption else []
+            if plan is None or not plan.changed_ms:
+                return
+            if plan != published or not all(node in readers for node in self.list_own_nodes()):
+                member = self._core().member_name(self._core().context.require_member())
+                path, name = self._directory / service.hex() / PLAN_FILE, self._make_name(service, "plan")
+                await self._files.put(PutOptions(path, name, (member,), replace=True))
+
+    async def _fetch(self, service: ServiceId, binding: ObjectNameBody) -> BackupPlan | None:
+        if service not in self._published or self._published[service][0] != binding.object:
+            if binding.size_bytes > PLAN_BYTES_MAX:
+                raise _bad_plan_error()
+            try:
+                text = b"".join([piece async for piece in self._files.read(binding.path, binding.object)])
+            except CollaError:
+                # A plan that was published before this node's was set can be replaced without reading it.
+                entry, plan = self._core().names.find(binding.path), self.plans.get(service)
+                if entry and plan and entry.current.written_s * 1000 < plan.changed_ms:
+                    return None
+                raise
+            self._published[service] = binding.object, _decode_plan(text)
+        return self._published[service][1]
+
+    async def remove(self, service: ServiceId) -> None:
+        """Remove the names that belong to a service that no longer exists, and forget its plan."""
+        for entry in list(self._core().names.entries(self._make_name(service, ""))):
+            await self._files.remove(entry.path, replace=True)
+        for known in (self.plans, self._published, self._own_runs):
+            known.pop(service, None)
+
+    def list_runs(self, service: ServiceId) -> dict[NodeId, BackupRunStatus]:
+        """Return the status of each node that has run a backup to the repository of the current plan."""
+        me, key = self._core().identity.node, self.plans[service].status_key
+        runs: dict[NodeId, BackupRunStatus] = {}
+        prefix = self._make_name(service, "runs/")
+        for entry in self._core().names.entries(prefix):
+            if binding := self._find_own_binding(service, f"runs/{entry.current.node.hex()}"):
+                # A note that cannot be decrypted is about an earlier repository.
+                with contextlib.suppress(DecryptionError, *DECODE_ERRORS):
+                    note = ContentCipher(key).decrypt(0, True, binding.note)
+                    runs[entry.current.node] = msgspec.msgpack.decode(note, type=BackupRunStatus)
+        if service in self._own_runs and self._own_runs[service][0] == key:
+            runs[me] = self._own_runs[service][1]
+        elif me in runs:
+            runs[me] = replace(runs[me], is_running=False)  # That run ended with an earlier process.
+        return runs
+
+    def set_own_run(self, service: ServiceId, plan: BackupPlan, status: BackupRunStatus) -> None:
+        """Record this node's status under `plan`. `publish_own_run` tells the other nodes."""
+        problem = status.problem.encode(errors="replace")[:PROBLEM_BYTES_MAX].decode(errors="ignore")
+        self._own_runs[service] = plan.status_key, replace(status, problem=problem)
+
+    async def publish_own_run(self, service: ServiceId) -> None:
+        """Write this node's status to the group, unless the group has it already."""
+        me, plan = self._core().identity.node, self._find_own_binding(service, "plan")
+        if plan is None or service not in self.plans or (status := self.list_runs(service).get(me)) is None:
+            return
+        key, leaf = self.plans[service].status_key, f"runs/{me.hex()}"
+        # With a fixed nonce, AES-GCM-SIV reveals only whether two notes are equal.
+        note = ContentCipher(key).encrypt(0, True, msgspec.msgpack.encode(status))
+        if (binding := self._find_own_binding(service, leaf)) is None or binding.note != note:
+            # A name needs an object. Without a wrapped key, nobody can read the plan through this name.
+            binding = replace(plan, path=self._make_name(service, leaf), encryption=None, note=note)
+            await self._submit(NameObject(binding, replace=True))
+
+
+def _order_plan(plan: BackupPlan) -> tuple[int, NodeId]:
+    return plan.changed_ms, plan.node
+
+
+def _decode_plan(text: bytes) -> BackupPlan:
+    try:
+        found = msgspec.json.decode(text, type=FormatHeader).format_version
+        check_format_version("The backup plan", found, PLAN_VERSION)
+        return msgspec.json.decode(text, type=BackupPlan)
+    except DECODE_ERRORS:
+        raise _bad_plan_error() from None
+
+
+def _bad_plan_error() -> CollaError:
+    hint = "Run `colla backup enable SERVICE --to REPOSITORY` again."
+    return CollaError("bad_backup", "The backup plan cannot be decoded.", hint)

@@ -1,0 +1,245 @@
+"""Runs restic, version 0.14 or newer, on one repository.
+
+Invariants: the recovery key and the credentials reach restic only through its environment, and never appear
+in an error. restic does not outlive the call that started it, unless the node is killed.
+
+Source: https://restic.readthedocs.io/en/stable/075_scripting.html
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import re
+import secrets
+import shutil
+import signal
+from collections.abc import Sequence
+from datetime import datetime
+from pathlib import Path
+from subprocess import DEVNULL, PIPE
+from typing import Final
+
+import msgspec
+import psutil
+
+from colla.api.types import BACKUP_CREDENTIALS, BackupInfo
+from colla.model.errors import DECODE_ERRORS, CollaError
+from colla.model.ids import ServiceId
+from colla.model.text import escape_controls
+from colla.node.backups.schedule import BackupTarget
+from colla.tasks import spawn_awaited
+
+RETENTION: Final = ("--keep-within=24h", "--keep-daily=7", "--keep-weekly=4", "--keep-monthly=12")
+CHECK_SUBSETS: Final = 10
+"""Each check reads one of this many parts of the data."""
+HOST_PREFIX, NAME_TAG = "colla-", "service="
+INHERITED_VARIABLES: Final = (
+    "PATH", "HOME", "USER", "TMPDIR", "TZ", "SSH_AUTH_SOCK", "SSL_CERT_FILE", "SSL_CERT_DIR",
+    "HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY", "http_proxy", "https_proxy", "no_proxy",
+)  # fmt: skip
+STALL_S, STALL_BYTES = 1800.0, 256 << 10
+"""restic is stopped if it reads and writes fewer bytes than this in this time."""
+OPEN_TIMEOUT_S: Final = 60.0
+"""The time limit for opening or creating a repository. restic itself retries for up to 15 minutes."""
+STOP_GRACE_S: Final = 2.0
+ADDRESS_PATTERN: Final = re.compile(r"(/|s3:\w|sftp:(//)?[\w\[])[^\0\n]{0,1024}")
+KEY_ALPHABET: Final = "0123456789abcdefghjkmnpqrstvwxyz"
+"""Crockford's Base32, which leaves out letters that are confused on paper."""
+
+
+class ResticSummary(msgspec.Struct, frozen=True):
+    """The last line of `restic backup --json`. `data_added` is in bytes, before compression."""
+
+    snapshot_id: str
+    files_new: int
+    files_changed: int
+    files_unmodified: int
+    data_added: int
+
+
+class _ResticSnapshot(msgspec.Struct, frozen=True):
+    id: str
+    time: datetime
+    hostname: str = ""
+    tags: tuple[str, ...] | None = None
+
+
+def generate_recovery_key() -> str:
+    """Return a new repository password of 160 random bits, in groups that are easy to copy by hand."""
+    return "-".join("".join(secrets.choice(KEY_ALPHABET) for _ in range(4)) for _ in range(8))
+
+
+def check_target(target: BackupTarget) -> BackupTarget:
+    """Return `target` if colla supports its address and credentials. Raises `CollaError` (`bad_option`)."""
+    if not ADDRESS_PATTERN.fullmatch(target.repository):
+        hint = "Use a directory, sftp:USER@HOST:/PATH or s3:https://HOST/BUCKET."
+        raise CollaError("bad_option", f"{target.repository!r} is not the address of a repository.", hint)
+    texts = (target.recovery_key, *target.credentials.values())
+    if any(name not in BACKUP_CREDENTIALS for name in target.credentials) or "\0" in "".join(texts):
+        hint = f"Pass only {', '.join(BACKUP_CREDENTIALS)}, without NUL characters."
+        raise CollaError("bad_option", "The credentials or the recovery key are invalid.", hint)
+    if not target.recovery_key:
+        raise CollaError("bad_option", "The recovery key is empty.", "Pass it with `--key-file`.")
+    return target
+
+
+class ResticRepository:
+    """A restic repository.
+
+    Methods raise `CollaError`: `restic_missing`, `no_repository`, `wrong_key` or `backup_failed`.
+    """
+
+    def __init__(self, target: BackupTarget, cache: Path) -> None:
+        """`cache` is the directory for restic's encrypted copy of the repository's metadata."""
+        self._target, self._cache = target, cache
+
+    async def open(self, *, create: bool = False) -> bool:
+        """Verify that the key opens the repository. With `create`, create it if there is none.
+
+        Returns:
+            Whether it was created.
+        """
+        try:
+            async with asyncio.timeout(OPEN_TIMEOUT_S):
+                try:
+                    await self._run("cat", "config", "--no-lock")
+                except CollaError as error:
+                    if error.code != "no_repository" or not create:
+                        raise
+                    await self._run("init")
+                    return True
+                return False
+        except TimeoutError:
+            raise self._make_error("it does not respond") from None
+
+    async def back_up(
+        self, service: ServiceId, name: str, directory: Path, members: Sequence[str], lock: int
+    ) -> ResticSummary:
+        """Store the `members` of `directory` as a backup of the service. A file that is unreadable fails it.
+
+        Args:
+            lock: The descriptor of the lock on `directory`, which restic holds for as long as it runs.
+        """
+        # A commit to a database may change neither size nor mtime, so restic must keep comparing ctimes.
+        # That rules out --ignore-inode and --ignore-ctime.
+        options = ("--json", "--quiet", f"--host={HOST_PREFIX}{service.hex()}", f"--tag={NAME_TAG}{name}")
+        output = await self._run("backup", *options, *members, directory=directory, inherited=(lock,))
+        try:
+            return msgspec.json.decode(output.strip().rpartition(b"\n")[2], type=ResticSummary)
+        except DECODE_ERRORS:
+            raise self._make_error("restic did not report a snapshot") from None
+
+    async def forget_expired(self, service: ServiceId) -> None:
+        """Remove the service's backups that the retention policy does not keep. `prune` frees their space."""
+        await self._run("forget", f"--host={HOST_PREFIX}{service.hex()}", "--group-by=host", *RETENTION)
+
+    async def check(self, number: int) -> None:
+        """Verify the repository's structure and a part of its data. Consecutive numbers cover all data."""
+        await self._run("check", f"--read-data-subset={number % CHECK_SUBSETS + 1}/{CHECK_SUBSETS}")
+
+    async def prune(self) -> None:
+        """Delete the data that no backup needs."""
+        await self._run("prune")
+
+    async def list_backups(self) -> list[BackupInfo]:
+        """Return the backups that colla made, of all services, newest first."""
+        await self.open()
+        try:
+            output = await self._run("snapshots", "--json", "--no-lock")
+            snapshots = msgspec.json.decode(output, type=list[_ResticSnapshot] | None) or []
+        except DECODE_ERRORS:
+            raise self._make_error("restic did not list its snapshots") from None
+        found = [
+            BackupInfo(
+                one.id, tag.removeprefix(NAME_TAG), one.hostname[len(HOST_PREFIX) :], one.time.timestamp()
+            )
+            for one in snapshots
+            for tag in one.tags or ()
+            if one.hostname.startswith(HOST_PREFIX) and tag.startswith(NAME_TAG)
+        ]
+        return sorted(found, key=lambda one: -one.at_s)
+
+    async def read_file(self, backup: str, name: str) -> bytes:
+        """Return the content of one top-level file of a backup."""
+        return await self._run("dump", "--no-lock", backup, f"/{name}")
+
+    async def restore(self, backup: str, directory: Path) -> None:
+        """Write the files of a backup to `directory`. This needs no permission to write to the repository."""
+        await self._run("restore", "--no-lock", backup, f"--target={directory}")
+
+    async def _run(
+        self, *arguments: str, directory: Path | None = None, inherited: Sequence[int] = ()
+    ) -> bytes:
+        code, output, errors = await self._execute(arguments, directory, inherited)
+        if code and "already locked" in errors:
+            # This removes only the locks of processes that have ended, as after a power failure.
+            await self._execute(("unlock",), None, ())
+            code, output, errors = await self._execute(arguments, directory, inherited)
+        if not code:
+            return output
+        address = self._target.repository
+        if "wrong password" in errors:
+            hint = "Pass the key that was printed when its backups were enabled, with `--key-file`."
+            raise CollaError("wrong_key", f"The recovery key does not open the repository {address}.", hint)
+        for secret in filter(None, (self._target.recovery_key, *self._target.credentials.values())):
+            errors = errors.replace(secret, "…") if len(secret) >= 8 else errors
+        lines = [line.strip() for line in errors.splitlines() if line.strip()]
+        fatal = [line.removeprefix("Fatal: ") for line in lines if line.startswith("Fatal: ")]
+        causes = [line for line in lines if line.startswith("subprocess ssh: ")][:1] + (fatal or lines)[:1]
+        reason = escape_controls("; ".join(causes))[:300].rstrip(".") or f"restic ended with status {code}"
+        if "Is there a repository at" in errors:
+            hint = "Check the address and the credentials, and that its disk is mounted."
+            raise CollaError("no_repository", f"No repository can be opened at {address} ({reason}).", hint)
+        raise self._make_error(f"restic {arguments[0]}: {reason}")
+
+    def _make_error(self, reason: str) -> CollaError:
+        text = f"The repository {self._target.repository} cannot be used ({reason})."
+        return CollaError("backup_failed", text, "Check its address, credentials and free space.")
+
+    async def _execute(
+        self, arguments: Sequence[str], directory: Path | None, inherited: Sequence[int]
+    ) -> tuple[int, bytes, str]:
+        if (program := shutil.which("restic")) is None:
+            hint = "Install restic 0.14 or newer, as with `apt install restic`, in the node's PATH."
+            raise CollaError("restic_missing", "Backups need restic, which this node cannot find.", hint)
+        environment = {name: os.environ[name] for name in INHERITED_VARIABLES if name in os.environ} | {
+            **self._target.credentials,
+            "RESTIC_REPOSITORY": self._target.repository,
+            "RESTIC_PASSWORD": self._target.recovery_key,
+            "RESTIC_CACHE_DIR": str(self._cache),
+        }
+        try:
+            # In a session of its own, ssh has no terminal on which to wait for a password.
+            process = await asyncio.create_subprocess_exec(
+                program, *arguments, stdin=DEVNULL, stdout=PIPE, stderr=PIPE,
+                cwd=directory, env=environment, pass_fds=inherited, start_new_session=True,
+            )  # fmt: skip
+        except OSError as error:
+            raise self._make_error(f"restic cannot be started: {error.strerror}") from error
+        running, moved_bytes = spawn_awaited(process.communicate()), 0
+        try:
+            while not (await asyncio.wait([running], timeout=STALL_S))[0]:
+                before, moved_bytes = moved_bytes, _count_moved_bytes(process.pid, moved_bytes)
+                if moved_bytes - before < STALL_BYTES:
+                    raise self._make_error(f"restic {arguments[0]} makes no progress")
+        finally:
+            # After SIGINT, restic removes its lock from the repository.
+            for number in (signal.SIGINT, signal.SIGKILL):
+                if process.returncode is None:
+                    with contextlib.suppress(ProcessLookupError):
+                        os.killpg(process.pid, number)
+                    await asyncio.wait([running], timeout=STOP_GRACE_S)
+            running.cancel()
+        output, errors = running.result()
+        return await process.wait(), output, errors.decode(errors="replace")
+
+
+def _count_moved_bytes(pid: int, before: int) -> int:
+    """Return how many bytes a process has read and written. If that is unknown, assume progress."""
+    try:
+        counters = psutil.Process(pid).io_counters()
+        return int(counters.read_chars + counters.write_chars)
+    except (psutil.Error, AttributeError):
+        return before + STALL_BYTES

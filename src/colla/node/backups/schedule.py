@@ -1,0 +1,141 @@
+"""The plan of a service's backups, and the rules for when each of the owner's nodes runs one.
+
+This module does no I/O. All times are Unix times in seconds, so a run that was due while a computer was off
+or asleep is made up for. The nodes need no agreement: if two of them run at once, there is one backup more.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Annotated, Final
+
+import msgspec
+
+from colla.model.encryption import CONTENT_KEY_BYTES
+from colla.model.ids import NodeId
+
+PLAN_VERSION: Final = 1
+RETRY_S: Final = 900.0
+"""The longest pause after a failed run."""
+TAKEOVER_S: Final = 3600.0
+"""The longest time that a node leaves to the one before it. A node's first run copies the whole volume."""
+CHECK_INTERVAL_S: Final = 7 * 86400.0
+CLOCK_SKEW_S: Final = 3600.0
+"""A time that is further in the future came from a wrong clock, and must not put off the next run."""
+MISSED_RUNS_WARNED: Final = 2
+
+
+class BackupTarget(msgspec.Struct, frozen=True):
+    """A restic repository and all that opens it. Its `repr` shows only the address.
+
+    Attributes:
+        repository: An absolute path, or an address that starts with `s3:` or `sftp:`.
+        recovery_key: The repository's password.
+        credentials: The environment variables with which restic logs in to the storage.
+    """
+
+    repository: str
+    recovery_key: str
+    credentials: dict[str, str] = {}
+
+    def __repr__(self) -> str:
+        return f"BackupTarget({self.repository})"
+
+
+class BackupPlan(msgspec.Struct, frozen=True):
+    """Where and how often a service is backed up. Of two plans, the one with the later `changed_ms` holds.
+
+    Attributes:
+        interval_s: The time between backups, or 0 if they are disabled.
+        changed_ms: When the plan was set, as Unix time in milliseconds. With 0, the plan only keeps the
+            recovery key of a repository that is being created, and is not published.
+        node: The node on which it was set, which makes the first backup.
+        status_key: The random key that encrypts the statuses of runs. It changes with the repository.
+    """
+
+    target: BackupTarget
+    interval_s: float
+    changed_ms: int
+    node: NodeId
+    status_key: Annotated[bytes, msgspec.Meta(min_length=CONTENT_KEY_BYTES, max_length=CONTENT_KEY_BYTES)]
+    format_version: int = PLAN_VERSION
+
+
+class BackupRunStatus(msgspec.Struct, frozen=True, array_like=True):
+    """What one node has done under a plan. A time of 0 means never.
+
+    Attributes:
+        succeeded_s: When its latest successful run started.
+        failed_s: When its latest run failed, or 0 if it succeeded.
+        checked_s: When it last checked the repository successfully.
+        checks: How many checks all nodes had passed by then, which selects the data that the next one reads.
+        problem: Why the latest run failed, or what was wrong after a successful one.
+    """
+
+    is_running: bool = False
+    succeeded_s: float = 0.0
+    failed_s: float = 0.0
+    checked_s: float = 0.0
+    checks: int = 0
+    problem: str = ""
+
+
+RunStatuses = Mapping[NodeId, BackupRunStatus]
+
+
+def _if_past(at_s: float, now_s: float) -> float:
+    return at_s if at_s <= now_s + CLOCK_SKEW_S else 0.0
+
+
+def find_last_success(runs: RunStatuses, now_s: float) -> tuple[float, NodeId]:
+    """Return the time and the node of the latest backup. The time is 0 if there is none."""
+    found = ((_if_past(one.succeeded_s, now_s), node) for node, one in runs.items())
+    return max(found, default=(0.0, NodeId(b"")))
+
+
+def find_due_s(plan: BackupPlan, runs: RunStatuses, now_s: float) -> float:
+    """Return when the next backup is or was due. The first one is due when the plan is set."""
+    succeeded_s = find_last_success(runs, now_s)[0]
+    return succeeded_s + plan.interval_s if succeeded_s else _if_past(plan.changed_ms / 1000, now_s)
+
+
+def find_last_check_s(runs: RunStatuses, now_s: float) -> float:
+    """Return when a node last checked the repository successfully, or 0."""
+    return max((_if_past(one.checked_s, now_s) for one in runs.values()), default=0.0)
+
+
+def rank_nodes(plan: BackupPlan, runs: RunStatuses, nodes: Sequence[NodeId], now_s: float) -> list[NodeId]:
+    """Sort the owner's nodes by their turn. The node that made the latest backup has the files already."""
+    succeeded_s, latest = find_last_success(runs, now_s)
+    first = latest if succeeded_s else plan.node
+    return sorted(nodes, key=lambda node: (node != first, node))
+
+
+def is_run_due(
+    plan: BackupPlan, runs: RunStatuses, me: NodeId, rank: int, online: Sequence[NodeId], now_s: float
+) -> bool:
+    """Return whether the node `me` should start a backup now.
+
+    Args:
+        rank: Its index in the result of `rank_nodes`. It waits for each earlier node, whether that is
+            offline, fails, or runs a version of colla without backups.
+        online: The owner's other nodes that are online.
+    """
+    if not plan.interval_s or any(runs[node].is_running for node in online if node in runs):
+        return False
+    failed_s = _if_past(runs.get(me, BackupRunStatus()).failed_s, now_s)
+    turn_s = find_due_s(plan, runs, now_s) + rank * min(TAKEOVER_S, plan.interval_s / 4)
+    return now_s >= max(turn_s, failed_s + min(RETRY_S, plan.interval_s))
+
+
+def count_missed_runs(plan: BackupPlan, runs: RunStatuses, now_s: float) -> int:
+    """Return how many scheduled times have passed since the latest backup."""
+    late_s = now_s - find_due_s(plan, runs, now_s)
+    return int(late_s // plan.interval_s) + 1 if plan.interval_s and late_s >= 0 else 0
+
+
+def find_problem(runs: RunStatuses, now_s: float) -> tuple[NodeId, BackupRunStatus] | None:
+    """Return the node and the status of the latest run, if that run had a problem."""
+    finished_s = {node: _if_past(one.failed_s or one.succeeded_s, now_s) for node, one in runs.items()}
+    node = max(finished_s, key=finished_s.__getitem__, default=None)
+    return (node, runs[node]) if node is not None and runs[node].problem else None

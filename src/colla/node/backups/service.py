@@ -1,0 +1,412 @@
+"""Enables, schedules and runs the backups of the local member's services.
+
+Invariants:
+- A node backs up only services that its member owns, and only to a repository that this member chose.
+- Only `enable` creates a repository. A run on a disk that is not mounted fails.
+- A run counts as a backup only after restic has stored all of its files.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import os
+import tempfile
+import time
+from collections import Counter, defaultdict
+from collections.abc import AsyncIterator, Callable
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from msgspec.structs import replace
+
+from colla.api import types
+from colla.core.contract.effects import LocalEvent
+from colla.core.node import Core
+from colla.model.encryption import CONTENT_KEY_BYTES
+from colla.model.errors import CollaError
+from colla.model.ids import ServiceId
+from colla.model.service import Service
+from colla.node.background import BackgroundTasks
+from colla.node.backups import schedule
+from colla.node.backups.backup_tree import (
+    HEADROOM_BYTES,
+    MEMBERS,
+    PROGRAM,
+    BackupManifest,
+    BackupTree,
+    remove_directory,
+)
+from colla.node.backups.committed_state import CommittedStateReader
+from colla.node.backups.plan_store import BackupPlanStore
+from colla.node.backups.restic import ResticRepository, ResticSummary, check_target, generate_recovery_key
+from colla.node.backups.schedule import BackupPlan, BackupRunStatus, BackupTarget
+from colla.node.durable_files import translate_disk_errors
+from colla.node.object_service import ObjectService
+from colla.node.object_store import ObjectStore
+from colla.node.runner import CoreClient
+
+log = logging.getLogger(__name__)
+
+TICK_S: Final = 5.0
+SETTLE_TICKS: Final = 4
+"""For each node before it, a node sees a run as due this many times before it starts. After a start or a
+sleep, it thereby first learns what the others have done."""
+SHARING_RETRY_TICKS: Final = 12
+RESTORE_PREFIX: Final = "restore-"
+
+RunOutcome = types.BackupRunResponse | CollaError
+
+
+def _is_inside(repository: str, directory: Path) -> bool:
+    return repository.startswith("/") and Path(repository).resolve().is_relative_to(directory.resolve())
+
+
+class BackupService:
+    """Backs up the local member's services with restic. Methods raise `CollaError`."""
+
+    def __init__(
+        self,
+        directory: Path,
+        core: Callable[[], Core],
+        reader: CommittedStateReader,
+        objects: ObjectStore,
+        files: ObjectService,
+        requests: CoreClient,
+        notify: Callable[[LocalEvent], None],
+    ) -> None:
+        """`directory` holds restic's cache, and the plan and the plain files of each service."""
+        self.reader, self._directory, self._core = reader, directory.absolute(), core
+        self._objects, self._files, self._notify = objects, files, notify
+        self._store = BackupPlanStore(self._directory, core, files, requests)
+        self._background = BackgroundTasks()
+        self._running: dict[ServiceId, tuple[BackupPlan, asyncio.Task[RunOutcome]]] = {}
+        self._repository_locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._ticks: Counter[ServiceId] = Counter()
+        self._due_ticks: Counter[ServiceId] = Counter()
+        self._sharing_errors: dict[ServiceId, str] = {}
+        self._abandoned = list(self._directory.glob(f"{RESTORE_PREFIX}*"))
+
+    async def close(self) -> None:
+        """Stop the running backups. They are due again after the next start."""
+        await self._background.cancel_and_wait()
+
+    def open_repository(self, target: BackupTarget) -> ResticRepository:
+        """Return the repository that `target` describes, without contacting it."""
+        return ResticRepository(check_target(target), self._directory / "cache")
+
+    @contextlib.asynccontextmanager
+    async def make_restore_directory(self) -> AsyncIterator[Path]:
+        """Provide an empty, private directory for the files of a restore."""
+        with translate_disk_errors(self._directory):
+            self._directory.mkdir(mode=0o700, exist_ok=True)
+            directory = Path(tempfile.mkdtemp(prefix=RESTORE_PREFIX, dir=self._directory))
+        try:
+            yield directory
+        finally:
+            await asyncio.to_thread(remove_directory, directory)
+
+    # -- plans ----------------------------------------------------------------------------------------------
+
+    async def load_plan(self, service: Service) -> BackupPlan:
+        """Return the local member's newest plan for the service that this node can get, even if disabled."""
+        await self._synchronize(service.id)
+        if (plan := self._store.plans.get(service.id)) and plan.changed_ms:
+            return plan
+        text = self._sharing_errors.get(service.id) or f"You have not enabled backups of {service.name}."
+        raise CollaError("no_backup", text, f"Run `colla backup enable {service.name} --to REPOSITORY`.")
+
+    async def enable(self, service: Service, target: BackupTarget, interval_s: float) -> BackupPlan:
+        """Open or create the repository, and schedule backups to it.
+
+        Args:
+            target: If its recovery key is empty, the service's previous key or a new one is used. If it has
+                no credentials and the repository is unchanged, the previous ones are used.
+        """
+        self._require_owner(service)
+        await self._synchronize(service.id)
+        before = self._store.plans.get(service.id)
+        key = target.recovery_key or (before.target.recovery_key if before else generate_recovery_key())
+        target = replace(target, recovery_key=key)
+        if before and before.target.repository == target.repository and not target.credentials:
+            target = replace(target, credentials=before.target.credentials)
+        repository = self.open_repository(target)
+        if _is_inside(target.repository, self._directory.parent):
+            text = f"{target.repository} is inside this node's data directory, and would be lost with it."
+            raise CollaError("bad_option", text, "Choose a directory on another disk.")
+        if before is None:
+            # The key is stored first, so that no failure leaves a repository that nobody can open.
+            draft = self._make_plan(service.id, replace(target, credentials={}), 0.0)
+            await self._store.save(service.id, replace(draft, changed_ms=0))
+        is_new = await repository.open(create=True)
+        plan = self._make_plan(service.id, target, interval_s)
+        # Earlier runs count only if their backups are still there, and were not followed by a pause.
+        before = self._store.plans[service.id]
+        if not is_new and before.interval_s and before.target.repository == target.repository:
+            plan = replace(plan, status_key=before.status_key)
+        await self._set_plan(service.id, plan)
+        return plan
+
+    async def disable(self, service: Service) -> BackupPlan:
+        """Stop the service's backups, and forget the credentials. The repository and the key are kept."""
+        target = replace((await self.load_plan(service)).target, credentials={})
+        await self._set_plan(service.id, plan := self._make_plan(service.id, target, 0.0))
+        return plan
+
+    def _make_plan(self, service: ServiceId, target: BackupTarget, interval_s: float) -> BackupPlan:
+        before, status_key = self._store.plans.get(service), os.urandom(CONTENT_KEY_BYTES)
+        changed_ms = max(int(time.time() * 1000), before.changed_ms + 1 if before else 0)
+        return BackupPlan(target, interval_s, changed_ms, self._core().identity.node, status_key)
+
+    async def _set_plan(self, service: ServiceId, plan: BackupPlan) -> None:
+        await self._store.save(service, plan)
+        await self._stop_outdated_run(service)
+        await self._synchronize(service)
+
+    async def _synchronize(self, service: ServiceId) -> None:
+        """Exchange the plan and the status with the group. After a failure, this node's plan still holds."""
+        try:
+            await self._store.synchronize(service)
+            await self._store.publish_own_run(service)
+        except CollaError as error:
+            self._sharing_errors[service] = f"Your nodes cannot share the backup settings. {error}"
+        else:
+            self._sharing_errors.pop(service, None)
+
+    def _is_owned(self, service: Service) -> bool:
+        return service.owner == self._core().membership.owner_of(self._core().identity.node)
+
+    def _require_owner(self, service: Service) -> None:
+        if not self._is_owned(service):
+            owner = self._core().member_name(service.owner)
+            text = f"Only the owner of {service.name} can back it up."
+            raise CollaError("not_owner", text, f"Ask {owner} to do it.")
+        if service.specification.volume is None:
+            hint = "Deploy it with `--volume DIRECTORY` to add one."
+            raise CollaError("no_volume", f"{service.name} has no volume.", hint)
+
+    # -- the schedule ---------------------------------------------------------------------------------------
+
+    async def run(self) -> None:
+        """Keep the plans current and start the backups that are due. Runs until canceled."""
+        while self._abandoned:
+            await asyncio.to_thread(remove_directory, self._abandoned.pop())
+        while True:
+            await asyncio.sleep(TICK_S)
+            core = self._core()
+            planned = [one.id for one in self._list_planned_services()]
+            for service in dict.fromkeys([*planned, *self._store.plans]) if core.joined else ():
+                try:
+                    await self._tend(service, time.time())
+                except CollaError as error:
+                    log.warning("cannot maintain the backups of %s: %s", service.hex(), error)
+
+    def _list_planned_services(self) -> list[Service]:
+        core = self._core()
+        if core.membership.owner_of(core.identity.node) is None:
+            return []
+        stateful = (one for one in core.catalog.services() if one.specification.volume)
+        return [one for one in stateful if self._store.has_plan(one.id)]
+
+    async def _tend(self, service_id: ServiceId, now_s: float) -> None:
+        core = self._core()
+        if core.catalog.is_removed(service_id):
+            await self._stop_outdated_run(service_id)
+            await self._store.remove(service_id)
+            await asyncio.to_thread(remove_directory, self._directory / service_id.hex())
+            return
+        self._ticks[service_id] += 1
+        if service_id not in self._sharing_errors or not self._ticks[service_id] % SHARING_RETRY_TICKS:
+            await self._synchronize(service_id)
+        await self._stop_outdated_run(service_id)
+        service, plan = core.catalog.service(service_id), self._store.plans.get(service_id)
+        if service is None or plan is None or service_id in self._running:
+            return
+        if not plan.interval_s or not self._is_owned(service):
+            await self._free_files(service_id)
+            return
+        me, runs, nodes = core.identity.node, self._store.list_runs(service_id), self._store.list_own_nodes()
+        rank = schedule.rank_nodes(plan, runs, nodes, now_s).index(me)
+        online = [node for node in nodes if node != me and core.presence.is_present(node)]
+        is_due = not service.trashed_ms and schedule.is_run_due(plan, runs, me, rank, online, now_s)
+        self._due_ticks[service_id] = self._due_ticks[service_id] + 1 if is_due else 0
+        if self._due_ticks[service_id] > rank * SETTLE_TICKS:
+            self._start_run(service, plan)
+
+    async def _stop_outdated_run(self, service_id: ServiceId) -> None:
+        if service_id in self._running:
+            (started_under, task), plan = self._running[service_id], self._store.plans[service_id]
+            service = self._core().catalog.service(service_id)
+            if not (service and self._is_owned(service)) or plan.status_key != started_under.status_key:
+                task.cancel()
+                await asyncio.wait([task])
+
+    async def _free_files(self, service: ServiceId) -> None:
+        tree = BackupTree(self._directory / service.hex())
+        if tree.files.exists():
+            with tree.locked():
+                await tree.remove_files()
+
+    # -- runs -----------------------------------------------------------------------------------------------
+
+    async def back_up_now(self, service: Service) -> types.BackupRunResponse:
+        """Make a backup that holds every write acknowledged so far, after any run that is under way."""
+        self._require_owner(service)
+        await self.load_plan(service)
+        if service.id in self._running:
+            await asyncio.wait([self._running[service.id][1]])
+        if not (plan := self._store.plans[service.id]).interval_s:
+            hint = f"Run `colla backup enable {service.name} --to REPOSITORY`."
+            raise CollaError("no_backup", f"Backups of {service.name} are disabled.", hint)
+        task = self._running[service.id][1] if service.id in self._running else self._start_run(service, plan)
+        await asyncio.wait([task])
+        if task.cancelled():
+            text = "The backup was stopped, because its settings changed or the node is stopping."
+            raise CollaError("stopped", text, "Run `colla backup ls` to see the settings.")
+        if isinstance(outcome := task.result(), CollaError):
+            raise outcome
+        return outcome
+
+    def _start_run(self, service: Service, plan: BackupPlan) -> asyncio.Task[RunOutcome]:
+        task = self._background.spawn(self._run_and_record(service, plan))
+        self._running[service.id], self._due_ticks[service.id] = (plan, task), 0
+        task.add_done_callback(lambda _: self._running.pop(service.id))
+        return task
+
+    async def _run_and_record(self, service: Service, plan: BackupPlan) -> RunOutcome:
+        record = partial(self._store.set_own_run, service.id, plan)
+        status = self._store.list_runs(service.id).get(self._core().identity.node, BackupRunStatus())
+        record(replace(status, is_running=True))
+        status, outcome = replace(status, failed_s=time.time(), problem="The run was interrupted."), None
+        try:
+            await self._synchronize(service.id)
+            repository = self.open_repository(plan.target)
+            # Retention and checks lock the whole repository, which several services may share.
+            async with self._repository_locks[plan.target.repository]:
+                started_s = time.time()
+                summary, problem = await self._back_up(service, repository)
+                status = replace(status, succeeded_s=started_s, failed_s=0.0, problem=problem)
+                record(replace(status, is_running=True))
+                status = await self._maintain(service.id, repository, status)
+        except CollaError as error:
+            status, outcome = replace(status, failed_s=time.time(), problem=str(error)), error
+        finally:
+            record(status)
+        if status.problem:
+            text = (
+                f"The backup of {service.name} {'failed' if outcome else 'has a problem'}. {status.problem}"
+            )
+            self._notify(LocalEvent("backup_failed", text, service.id))
+        await self._synchronize(service.id)
+        return outcome or types.BackupRunResponse(
+            self._core().display_name(service),
+            summary.snapshot_id,
+            summary.files_new + summary.files_changed + summary.files_unmodified,
+            summary.files_new + summary.files_changed,
+            summary.data_added,
+            status.problem,
+        )
+
+    async def _back_up(self, service: Service, repository: ResticRepository) -> tuple[ResticSummary, str]:
+        """Update the plain files and store them. Return restic's summary, and what the backup lacks."""
+        await repository.open()  # A node that cannot use the repository must not copy the volume in vain.
+        tree, status = (
+            BackupTree(self._directory / service.id.hex()),
+            await self.reader.wait_for_primary(service),
+        )
+        stored = [one.contents for one in status.replicas if one.node == status.primary and one.contents]
+        size_bytes = max((one.size_bytes for one in stored), default=0)
+        volume = service.specification.volume
+        with tree.locked() as lock:
+            try:
+                await tree.update_volume(
+                    partial(self.reader.read_changes, status),
+                    min((size_bytes, *(one.disk_bytes for one in stored))),
+                    2 * max(size_bytes, volume.max_size_bytes if volume else 0) + HEADROOM_BYTES,
+                )
+            except CollaError as error:
+                if error.code == "disk_full":
+                    await tree.remove_files()  # The volume replicas need the space more.
+                raise
+            # The program is read after the data, because an older program may not understand newer data.
+            core = self._core()
+            service = core.catalog.service(service.id) or service
+            values = {name: value.text for name, value in core.keyring.decrypt_all(service.id)}
+            missing = tuple(one.name for one in service.secrets if one.name not in values)
+            await tree.update_manifest(
+                BackupManifest(service.id.hex(), service.specification, service.origins, values, missing)
+            )
+            with self._objects.pinned(program := service.specification.object):
+                await self._files.ensure_local(program, status.primary)
+                await self._objects.export(program, tree.files / PROGRAM, replace=True)
+            summary = await repository.back_up(service.id, service.name, tree.files, MEMBERS, lock)
+        problem = (
+            f"It lacks the secrets {', '.join(missing)}, which were set before this node joined. Set them "
+            f"again with `colla secret set {service.name} {' '.join(missing)}`."
+        )
+        return summary, problem if missing else ""
+
+    async def _maintain(
+        self, service: ServiceId, repository: ResticRepository, status: BackupRunStatus
+    ) -> BackupRunStatus:
+        """Check the repository if that is due, and apply the retention policy. Return the new status.
+
+        A failed check is repeated with the same data after each run, and nothing is deleted until it passes.
+        """
+        runs, now_s = self._store.list_runs(service), time.time()
+        is_check_due = now_s - schedule.find_last_check_s(runs, now_s) >= schedule.CHECK_INTERVAL_S
+        checks = max((one.checks for one in runs.values()), default=0)
+        try:
+            if is_check_due:
+                await repository.check(checks)
+            await repository.forget_expired(service)
+            if is_check_due:
+                await repository.prune()
+        except CollaError as error:
+            text = f"Checking and pruning failed. {error.message} Examine it with `restic check`."
+            return replace(status, problem=f"{status.problem} {text}".strip())
+        return replace(status, checked_s=now_s, checks=checks + 1) if is_check_due else status
+
+    # -- status ---------------------------------------------------------------------------------------------
+
+    def list_schedules(self) -> list[types.BackupScheduleInfo]:
+        """Describe the enabled backups of the local member, except those of services in the trash."""
+        found = [self.describe_schedule(one) for one in self._list_planned_services() if not one.trashed_ms]
+        return sorted((one for one in found if one.interval_s or one.warning), key=lambda one: one.service)
+
+    def describe_schedule(self, service: Service) -> types.BackupScheduleInfo:
+        """Describe the backups of a service for which the local member has set a plan."""
+        core, now_s, plan = self._core(), time.time(), self._store.plans.get(service.id)
+        name, warning = core.display_name(service), self._sharing_errors.get(service.id, "")
+        if plan is None or not plan.interval_s:
+            return types.BackupScheduleInfo(name, plan.target.repository if plan else "", warning=warning)
+        runs = self._store.list_runs(service.id)
+        succeeded_s, node = schedule.find_last_success(runs, now_s)
+        running = [one for one, status in runs.items() if status.is_running and core.presence.is_present(one)]
+        missed, problem = schedule.count_missed_runs(plan, runs, now_s), schedule.find_problem(runs, now_s)
+        error = f"On {core.node_name(problem[0])}: {problem[1].problem}" if problem else ""
+        if not self._is_owned(service):
+            warning = (
+                f"Its backups have stopped, because you no longer own it. Run `colla backup disable {name}`."
+            )
+        elif missed >= schedule.MISSED_RUNS_WARNED:
+            cause = error or f"Run `colla backup run {name}`."
+            cause = f"One is running on {core.node_name(running[0])}." if running else cause
+            warning = f"{missed} scheduled backups were missed. {cause}"
+        elif problem and not (succeeded_s and problem[1].failed_s):
+            # A single failure can wait for the retry, unless there is no backup at all.
+            warning = f"Its backup {'failed' if problem[1].failed_s else 'has a problem'}. {error}"
+        return types.BackupScheduleInfo(
+            name,
+            plan.target.repository,
+            plan.interval_s,
+            succeeded_s,
+            core.node_name(node) if succeeded_s else "",
+            schedule.find_due_s(plan, runs, now_s),
+            schedule.find_last_check_s(runs, now_s),
+            core.node_name(running[0]) if running else "",
+            error,
+            warning,
+        )

@@ -1,0 +1,294 @@
+"""Backups outside the group on real nodes, with real restic and a real S3 server.
+
+Anna owns the wiki and the nodes `laptop` and `desk`. The node `attic` belongs to her friend Ben.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import json
+import os
+import shutil
+import socket
+import sqlite3
+import subprocess
+import sys
+import time
+from collections.abc import AsyncIterator, Iterator
+from pathlib import Path
+from subprocess import PIPE, STDOUT
+
+import aiohttp
+import pytest
+from earlier_version import install_earlier_version, prepare_earlier_node
+from real_nodes import RealNode, everything, sees_nodes
+from waiting import eventually
+
+from colla.api import types
+from colla.model.contribution import NO_CONTRIBUTION, Contribution
+from demo import wiki
+
+RCLONE = Path(sys.prefix) / "rclone" / "bin" / "rclone"
+CREDENTIALS = {"AWS_ACCESS_KEY_ID": "anna-access", "AWS_SECRET_ACCESS_KEY": "anna-secret-for-the-bucket"}
+PROGRAM = Path(wiki.__file__).read_bytes()
+SECRET = "the password of the wiki"
+pytestmark = [
+    pytest.mark.cluster,
+    pytest.mark.nightly,
+    pytest.mark.skipif(not shutil.which("restic"), reason="restic is not installed"),
+]
+
+
+async def run(*command: object, code: int = 0, stdin: str = "", **variables: str) -> str:
+    process = await asyncio.create_subprocess_exec(
+        *map(str, command), stdin=PIPE, stdout=PIPE, stderr=STDOUT, env=os.environ | variables
+    )
+    output = (await process.communicate(stdin.encode()))[0].decode()
+    print("$", *command, f"\n{output}")
+    assert process.returncode == code, output
+    return output
+
+
+async def colla(node: RealNode, line: str, **options: object) -> str:
+    return await run(sys.executable, "-m", "colla", *line.split(), COLLA_HOME=str(node.home), **options)
+
+
+class BackupCluster:
+    """Nodes on loopback, and the sentences that the wiki has acknowledged."""
+
+    def __init__(self, base: Path, stack: contextlib.ExitStack) -> None:
+        self.base, self.stack = base, stack
+        self.acknowledged: list[str] = []
+        self._numbers = itertools.count()
+
+    def add(self, name: str) -> RealNode:
+        node = RealNode(self.base, name)
+        self.stack.callback(lambda: print(node.log_tail(15)))
+        self.stack.callback(node.cut_power)
+        return node
+
+    async def found(self, name: str, contribution: Contribution, member: str = "anna") -> RealNode:
+        (node := self.add(name)).create_group(f"group-of-{name}", "hashing", contribution, member)
+        await node.up()
+        return node
+
+    async def join(
+        self, name: str, inviter: RealNode, contribution: Contribution, member: str = ""
+    ) -> RealNode:
+        invited = await inviter.ask(
+            lambda client: client.create_invite(types.InviteRequest(own_node=not member))
+        )
+        (node := self.add(name)).prepare_to_join(invited.join_token, contribution, member or "anna")
+        await node.up()
+        return node
+
+    async def deploy(self, node: RealNode) -> None:
+        (directory := self.base / "wiki").mkdir()
+        shutil.copy(wiki.__file__, directory / "app.py")
+        await colla(node, f"deploy {directory} --volume /data --env MODE=club")
+        await node.ask(lambda client: client.set_secrets("wiki", {"PASSWORD": SECRET}))
+        await eventually(lambda: self.write(node))
+
+    async def request(self, node: RealNode, text: str | None, name: str = "wiki") -> list[str] | None:
+        gateway = (await node.ask(lambda client: client.get_node())).gateway
+        method, headers = "POST" if text else "GET", {"Host": f"{name}.localhost"}
+        async with aiohttp.request(
+            method, f"http://{gateway}/sentences", headers=headers, data=text
+        ) as answer:
+            return (await answer.text()).split() if answer.status == 200 else None
+
+    async def write(self, node: RealNode) -> bool:
+        if is_acknowledged := bool(await self.request(node, text := f"row-{next(self._numbers)}")):
+            self.acknowledged.append(text)
+        return is_acknowledged
+
+    async def back_up_under_load(self, node: RealNode) -> tuple[types.BackupRunResponse, list[str]]:
+        """Return a backup that was made during writes, and the rows that were acknowledged before it."""
+
+        async def write_until_done() -> None:
+            while not backup.done():
+                await self.write(node)
+                await asyncio.wait([backup], timeout=0.05)
+
+        await eventually(lambda: self.write(node))
+        before = list(self.acknowledged)
+        backup = asyncio.ensure_future(colla(node, "backup run wiki --json"))
+        await write_until_done()
+        assert len(self.acknowledged) > len(before), "the backup ran under write load"
+        return types.BackupRunResponse(**json.loads(await backup)), before
+
+
+@pytest.fixture
+async def cluster(tmp_path: Path) -> AsyncIterator[BackupCluster]:
+    with contextlib.ExitStack() as stack:
+        yield BackupCluster(tmp_path, stack)
+
+
+@pytest.fixture
+def s3_port(tmp_path: Path) -> Iterator[int]:
+    if not RCLONE.exists():
+        pytest.skip("rclone from conda-forge is not installed")
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        port = probe.getsockname()[1]
+    (tmp_path / "s3").mkdir()
+    options = (f"--addr=127.0.0.1:{port}", f"--auth-key={','.join(CREDENTIALS.values())}", "--config=")
+    with subprocess.Popen([RCLONE, "serve", "s3", *options, tmp_path / "s3"]) as server:
+        yield port
+        server.kill()
+
+
+async def get_schedule(node: RealNode) -> types.BackupScheduleInfo:
+    found = await node.ask(lambda client: client.list_backup_schedules())
+    return found[0] if found else types.BackupScheduleInfo("", "")
+
+
+async def wait_for_schedule(node: RealNode, condition) -> types.BackupScheduleInfo:
+    async def probe() -> types.BackupScheduleInfo | None:
+        return schedule if condition(schedule := await get_schedule(node)) else None
+
+    return await eventually(probe, "the schedule has the expected state")
+
+
+def find_files_with(directory: Path, *texts: str) -> list[Path]:
+    files = (path for path in directory.rglob("*") if path.is_file())
+    return [path for path in files if any(text.encode() in path.read_bytes() for text in texts)]
+
+
+def read_rows(database: Path) -> list[str]:
+    with contextlib.closing(sqlite3.connect(database)) as opened:
+        assert opened.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
+        return [text for (text,) in opened.execute("SELECT text FROM sentences")]
+
+
+async def test_a_backup_under_write_load_is_restored_from_s3_into_a_new_group(
+    cluster: BackupCluster, s3_port: int
+) -> None:
+    address, base = f"s3:http://127.0.0.1:{s3_port}/club/wiki", cluster.base
+    attic = await cluster.found("attic", everything(("process",)), "ben")
+    laptop = await cluster.join("laptop", attic, NO_CONTRIBUTION, "anna")
+    await eventually(lambda: sees_nodes(laptop, 2))
+    await cluster.deploy(laptop)
+    assert "Only the owner" in await colla(attic, f"backup enable wiki --to {base}/stolen", code=1)
+    key = (await colla(laptop, f"backup enable wiki --to {address}", **CREDENTIALS)).split()[-1]
+    await wait_for_schedule(laptop, lambda one: one.last_check_s and not one.running_on)
+    backup, before = await cluster.back_up_under_load(laptop)
+    assert 0 < backup.files_read < backup.files and not backup.warning
+    await colla(laptop, "backup ls")
+    assert not find_files_with(attic.home, key, CREDENTIALS["AWS_SECRET_ACCESS_KEY"])
+    assert not find_files_with(base / "s3", SECRET, before[0])
+    (plan,) = [one.name for one in await list_backup_names(attic) if one.name.endswith("/plan")]
+    assert "not one of its recipients" in await colla(attic, f"object get {plan} {base}/plan", code=1)
+    for node in (laptop, attic):
+        node.cut_power()
+        shutil.rmtree(node.home)
+    shutil.rmtree(base / "wiki")
+
+    new = await cluster.found("new", everything(("process",)), "carla")
+    restore = f"backup restore --from {address} --key-file -"
+    assert "does not open" in await colla(new, restore, code=1, stdin="a wrong key", **CREDENTIALS)
+    await colla(new, restore, stdin=key, **CREDENTIALS)
+    rows = await eventually(lambda: cluster.request(new, None))
+    assert set(before) <= set(rows)
+    assert (await new.ask(lambda client: client.get_service("wiki"))).specification.env["MODE"] == "club"
+    assert SECRET in await colla(new, "secret show wiki")
+    await colla(new, f"volume export wiki {base}/restored.tar")
+    shutil.unpack_archive(base / "restored.tar", base / "exported", filter="data")
+    assert read_rows(base / "exported" / "data" / "wiki.db") == rows
+    assert "--name" in await colla(new, restore, code=1, stdin=key, **CREDENTIALS)
+
+    plain = ("restic", "--no-cache", "-r", address, "restore", "latest", "--target", base / "plain")
+    await run(*plain, RESTIC_PASSWORD=key, **CREDENTIALS)
+    assert read_rows(base / "plain" / "volume" / "data" / "wiki.db") == rows
+    assert (base / "plain" / "program" / "app.py").read_bytes() == PROGRAM
+    assert json.loads((base / "plain" / "service.json").read_text())["secrets"] == {"PASSWORD": SECRET}
+
+
+async def list_backup_names(node: RealNode) -> tuple[types.NamedObjectInfo, ...]:
+    return await node.ask(lambda client: client.list_objects(prefix=".backups/"))
+
+
+@pytest.mark.timeout(600)
+async def test_the_schedule_survives_a_restart_another_member_and_the_loss_of_a_node(
+    cluster: BackupCluster,
+) -> None:
+    repository = cluster.base / "disk" / "wiki"
+    desk = await cluster.found("desk", everything(("process",)))
+    attic = await cluster.join("attic", desk, NO_CONTRIBUTION, "ben")
+    laptop = await cluster.join("laptop", desk, NO_CONTRIBUTION)
+    await eventually(lambda: sees_nodes(desk, 3))
+    await cluster.deploy(desk)
+    enable = f"backup enable wiki --to {repository} --every 1m"
+    key = (await colla(laptop, enable)).split()[-1]
+    first = await wait_for_schedule(desk, lambda one: one.last_node == "laptop" and not one.running_on)
+    laptop.cut_power()
+
+    (cluster.base / "forged").write_text("{}")
+    (plan,) = [one.name for one in await list_backup_names(attic) if one.name.endswith("/plan")]
+    await desk.stop()
+    await desk.up()
+    await eventually(lambda: sees_nodes(attic, 2))
+    await colla(attic, f"object put {cluster.base}/forged {plan} --replace")
+    await eventually(lambda: cluster.write(desk))
+    second = await wait_for_schedule(desk, lambda one: one.last_node == "desk" and not one.running_on)
+    assert second.last_backup_s >= first.last_backup_s + 60 and not second.warning
+    assert {one.owner for one in await list_backup_names(attic)} == {"anna"}
+    assert (await colla(desk, enable)).split()[-1] == key
+    await colla(desk, "backup ls wiki")
+    await colla(desk, "backup restore wiki --name wiki-old")
+    assert set(cluster.acknowledged) <= set(await eventually(lambda: cluster.request(desk, None, "wiki-old")))
+
+    repository.parent.rename(cluster.base / "unmounted")
+    assert "No repository" in await colla(desk, "backup run wiki", code=1)
+    await wait_for_schedule(desk, lambda one: one.due_s < time.time())
+    await wait_for_schedule(desk, lambda one: one.warning)
+    assert "wiki: 2 scheduled backups were missed" in await colla(desk, "status")
+    assert not repository.exists()
+    await colla(desk, "backup disable wiki")
+    assert "backup" not in str((await desk.ask(lambda client: client.get_status())).warnings)
+    await eventually(lambda: not list((desk.directory / "backups").glob("*/files")))
+
+
+async def test_a_stopped_service_is_backed_up_from_a_primary_of_an_earlier_version(
+    cluster: BackupCluster,
+) -> None:
+    prepare_earlier_node(old := cluster.add("old"), install_earlier_version(cluster.base / "earlier"))
+    await old.up()
+    laptop = await cluster.join("laptop", old, NO_CONTRIBUTION)
+    await eventually(lambda: sees_nodes(laptop, 2))
+    await cluster.deploy(laptop)
+    key = (await colla(laptop, f"backup enable wiki --to {cluster.base}/disk")).split()[-1]
+    await wait_for_schedule(laptop, lambda one: one.last_backup_s)
+    await eventually(lambda: cluster.write(laptop))
+    await colla(laptop, "stop wiki")
+    await colla(laptop, "backup run wiki")
+    plain = ("restic", "--no-cache", "-r", cluster.base / "disk", "restore", "latest", "--target")
+    await run(*plain, cluster.base / "plain", RESTIC_PASSWORD=key)
+    assert set(cluster.acknowledged) <= set(read_rows(cluster.base / "plain" / "volume" / "data" / "wiki.db"))
+
+
+async def test_a_standby_backs_up_every_acknowledged_row_and_a_restore_keeps_its_restrictions(
+    cluster: BackupCluster,
+) -> None:
+    desk = await cluster.found("desk", everything(("process",)))
+    nodes = [desk, await cluster.join("laptop", desk, everything(("process",)))]
+    await eventually(lambda: sees_nodes(desk, 2))
+    await cluster.deploy(desk)
+    await colla(desk, "service allow wiki node:laptop")
+
+    async def find_standby() -> RealNode | None:
+        volume = await desk.ask(lambda client: client.get_volume("wiki"))
+        is_settled = volume.primary and sum(one.has_data for one in volume.replicas) == 2
+        return next(one for one in nodes if one.name != volume.primary) if is_settled else None
+
+    standby, disk = await eventually(find_standby), cluster.base / "disk"
+    key = (await colla(standby, f"backup enable wiki --to {disk}")).split()[-1]
+    _, before = await cluster.back_up_under_load(standby)
+    for node in nodes:
+        node.cut_power()
+
+    new = await cluster.found("new", everything(("process",)), "carla")
+    assert "Your own nodes" in await colla(new, f"backup restore --from {disk} --key-file -", stdin=key)
+    assert (await new.ask(lambda client: client.get_service("wiki"))).runs_on == ("carla",)
+    assert set(before) <= set(await eventually(lambda: cluster.request(new, None)))

@@ -1,0 +1,303 @@
+"""The plain files of a backup follow a real volume store, and real restic stores only what changed."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import os
+import shutil
+import subprocess
+from collections.abc import AsyncIterator, Iterator, Sequence
+from pathlib import Path
+from random import Random
+
+import pytest
+from msgspec.structs import replace
+
+from colla.capture.protocol import (
+    DIRECTORY,
+    FILE,
+    SYMLINK,
+    FileChange,
+    FileEntry,
+    PageWrite,
+    PathDeletion,
+    VolumeInventory,
+)
+from colla.model.errors import CollaError
+from colla.model.ids import ServiceId
+from colla.model.volume import NO_POSITION
+from colla.node.backups import backup_tree
+from colla.node.backups.backup_tree import ENTRIES, VOLUME, BackupTree
+from colla.node.backups.restic import ResticRepository, ResticSummary, check_target
+from colla.node.backups.schedule import BackupTarget
+from colla.node.volumes.store import VolumeStore, diff_inventories
+
+needs_restic = pytest.mark.skipif(not shutil.which("restic"), reason="restic is not installed")
+SERVICE, LIMIT_BYTES = ServiceId(bytes(16)), 1 << 30
+SFTP_SERVER = Path("/usr/lib/openssh/sftp-server")
+
+
+class BackedUpVolume:
+    """A volume's store, and the files that a backup of it reads."""
+
+    def __init__(self, base: Path, store: VolumeStore) -> None:
+        self.directory, self.store = base / "service", store
+        self.files = self.directory / "files"
+
+    def commit(self, *changes: FileChange) -> None:
+        self.store.write(changes, LIMIT_BYTES)
+        self.store.commit(NO_POSITION)
+
+    def list_inventory(self, store: VolumeStore | None = None) -> VolumeInventory:
+        store, inventory = store or self.store, VolumeInventory()
+        list(store.fill_inventory(store.metadata.head, inventory, invalidate_corrupt=False))
+        return inventory
+
+    async def update(self, fail_after: int | None = None) -> list[FileChange]:
+        """Update the files as a newly started node would, and return the changes that this took."""
+        sent: list[FileChange] = []
+
+        async def read_changes(existing: VolumeInventory) -> AsyncIterator[Sequence[FileChange]]:
+            plan = diff_inventories(existing, self.list_inventory())
+            sent.extend(self.store.load_changes(self.store.metadata.head.number, plan))
+            yield sent[:fail_after]
+            if fail_after is not None:
+                raise CollaError("unreachable", "The primary is gone.")
+
+        await BackupTree(self.directory).update_volume(read_changes, 0, LIMIT_BYTES)
+        return sent
+
+    async def assert_restores(self, files: Path, scratch: Path) -> None:
+        entries = await backup_tree.read_restored_entries(files)
+        with contextlib.closing(VolumeStore(scratch / "restored" / "store.db")) as restored:
+            restored.write(
+                [one async for one in backup_tree.read_restored_volume(files, entries)], LIMIT_BYTES
+            )
+            assert restored.commit(NO_POSITION).totals == self.store.metadata.head.totals
+        shutil.rmtree(scratch / "restored")
+        found = [path.relative_to(files / VOLUME) for path in list_below(files / VOLUME)]
+        assert sorted(map(os.fsencode, found)) == sorted(self.list_inventory().entries)
+
+
+def list_below(directory: Path) -> list[Path]:
+    return [Path(top, name) for top, inner, names in os.walk(directory) for name in (*inner, *names)]
+
+
+@pytest.fixture
+def volume(tmp_path: Path) -> Iterator[BackedUpVolume]:
+    with contextlib.closing(VolumeStore(tmp_path / "store" / "store.db")) as store:
+        made = BackedUpVolume(tmp_path, store)
+        made.commit(FileEntry(b"data", DIRECTORY, 0o755))
+        yield made
+
+
+def make_file(path: bytes, data: bytes, mode: int = 0o644) -> list[FileChange]:
+    return [
+        FileEntry(path, FILE, mode, 33, 33, 10**18, len(data)),
+        *([PageWrite(path, 0, data)] if data else []),
+    ]
+
+
+async def test_random_changes_and_interruptions_end_in_the_exact_state(
+    volume: BackedUpVolume, tmp_path: Path
+) -> None:
+    rng = Random(1)
+    for _ in range(25):
+        for _ in range(4):
+            entries = volume.list_inventory().entries
+            parent = rng.choice([path for path, one in entries.items() if one.kind == DIRECTORY])
+            path = parent + b"/" + rng.choice([b"a", b"b", b"\xff\n*"])
+            data = rng.choice([b"x", b"\0"]) * rng.choice([0, 5, 4096, 70_000]) + rng.randbytes(
+                rng.randrange(2)
+            )
+            changes: list[list[FileChange]] = [
+                make_file(path, data, rng.choice([0, 0o444, 0o4755])),
+                make_file(path, data),
+                [FileEntry(path, DIRECTORY, rng.choice([0, 0o500, 0o2755]), 70, 70)],
+                [FileEntry(path, SYMLINK, 0o777, target=rng.choice([b"/etc", b"..", b"a"]))],
+                [PathDeletion(path)],
+            ]
+            volume.commit(*rng.choice(changes))
+        if rng.random() < 0.3:
+            with pytest.raises(CollaError, match="gone"):
+                await volume.update(fail_after=rng.randrange(4))
+        else:
+            await volume.update()
+            await volume.assert_restores(volume.files, tmp_path)
+
+
+async def test_files_that_someone_changed_on_disk_are_repaired(
+    volume: BackedUpVolume, tmp_path: Path
+) -> None:
+    volume.commit(*make_file(b"data/a", b"one"), *make_file(b"data/b", b"two"), *make_file(b"data/c", b"3"))
+    await volume.update()
+    data = volume.files / VOLUME / "data"
+    (data / "a").write_bytes(b"ONE")
+    (data / "b").unlink()
+    (data / "stray").write_bytes(b"?")
+    os.mkfifo(data / "pipe")
+    assert [one.path for one in await volume.update() if isinstance(one, PageWrite)] == [b"data/a", b"data/b"]
+    await volume.assert_restores(volume.files, tmp_path)
+
+
+async def test_no_file_on_disk_is_setuid(volume: BackedUpVolume) -> None:
+    volume.commit(*make_file(b"data/shell", b"#!", 0o6755))
+    await volume.update()
+    assert (volume.files / VOLUME / "data" / "shell").stat().st_mode & 0o7777 == 0o755
+
+
+@pytest.mark.parametrize(
+    "attack",
+    [
+        make_file(b"link/victim", b"evil"),
+        [PageWrite(b"link/victim", 0, b"evil")],
+        [PageWrite(b"direct", 0, b"evil")],
+        make_file(b"../../../outside/victim", b"evil"),
+        [PathDeletion(b"../../../outside")],
+        [FileEntry(b"huge", FILE, size=1 << 40)],
+    ],
+)
+async def test_a_malicious_primary_cannot_leave_the_directory(
+    tmp_path: Path, attack: list[FileChange]
+) -> None:
+    victim = tmp_path / "outside" / "victim"
+    victim.parent.mkdir()
+    victim.write_text("safe")
+    before = victim.stat()
+    links = [
+        FileEntry(b"link", SYMLINK, target=bytes(victim.parent)),
+        FileEntry(b"direct", SYMLINK, target=bytes(victim)),
+    ]
+
+    async def update(*changes: FileChange) -> None:
+        async def read_changes(_: VolumeInventory) -> AsyncIterator[Sequence[FileChange]]:
+            yield changes
+
+        await BackupTree(tmp_path / "service").update_volume(read_changes, 0, LIMIT_BYTES)
+
+    with pytest.raises(CollaError, match="cannot be backed up"):
+        await update(*links, *attack)
+    await update(PathDeletion(b"link/victim"), *make_file(b"direct", b"evil", 0o777), PathDeletion(b"link"))
+    assert victim.stat() == before and victim.read_text() == "safe"
+
+
+async def test_a_restore_does_not_follow_links_or_accept_a_short_file(
+    volume: BackedUpVolume, tmp_path: Path
+) -> None:
+    volume.commit(*make_file(b"data/a", b"data"))
+    await volume.update()
+    (tmp_path / "secret").write_text("keys")
+    file = volume.files / VOLUME / "data" / "a"
+    for damage in (lambda: file.symlink_to(tmp_path / "secret"), lambda: file.write_text("da")):
+        file.unlink()
+        damage()
+        with pytest.raises(CollaError, match="cannot be restored"):
+            await volume.assert_restores(volume.files, tmp_path)
+
+
+async def test_a_volume_that_does_not_fit_is_refused_before_it_is_read(tmp_path: Path) -> None:
+    with pytest.raises(CollaError, match="one more copy"):
+        await BackupTree(tmp_path).update_volume(lambda _: pytest.fail("it was read"), 1 << 60, 1 << 61)
+
+
+def test_the_files_stay_locked_while_a_restic_outlives_its_node(tmp_path: Path) -> None:
+    with BackupTree(tmp_path).locked() as lock:
+        orphan = subprocess.Popen(["cat"], stdin=subprocess.PIPE, pass_fds=[lock])
+    with orphan, pytest.raises(CollaError, match="still backing up"), BackupTree(tmp_path).locked():
+        pass
+    with BackupTree(tmp_path).locked():
+        pass
+
+
+@pytest.mark.parametrize("address", ["relative", "rclone:remote:", "sftp:-oProxyCommand=x:/a", "s3:", "/a\0"])
+def test_unsupported_addresses_are_refused(address: str) -> None:
+    with pytest.raises(CollaError, match="not the address"):
+        check_target(BackupTarget(address, "key"))
+
+
+def test_credentials_cannot_set_other_variables() -> None:
+    with pytest.raises(CollaError, match="invalid"):
+        check_target(BackupTarget("s3:host/bucket", "key", {"RESTIC_PASSWORD_COMMAND": "id"}))
+
+
+async def test_a_missing_restic_is_explained(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PATH", str(tmp_path))
+    with pytest.raises(CollaError, match="apt install restic"):
+        await ResticRepository(BackupTarget(str(tmp_path), "key"), tmp_path).open(create=True)
+
+
+async def back_up(volume: BackedUpVolume, repository: ResticRepository) -> ResticSummary:
+    await volume.update()
+    with BackupTree(volume.directory).locked() as lock:
+        return await repository.back_up(SERVICE, "photos", volume.files, (VOLUME, ENTRIES), lock)
+
+
+@needs_restic
+@pytest.mark.extended
+async def test_a_second_backup_reads_one_photo_and_a_commit_that_keeps_size_and_mtime(
+    volume: BackedUpVolume, tmp_path: Path
+) -> None:
+    target, rng = BackupTarget(str(tmp_path / "repository"), "the key"), Random(2)
+    repository = ResticRepository(target, tmp_path / "cache")
+    with pytest.raises(CollaError, match="No repository"):
+        await repository.open()
+    assert await repository.open(create=True)
+    photos = [
+        change for number in range(50) for change in make_file(b"data/%d.jpg" % number, rng.randbytes(999))
+    ]
+    volume.commit(*photos, *make_file(b"data/library.db", rng.randbytes(200_000)))
+    assert (await back_up(volume, repository)).files_new == 52
+    volume.commit(
+        *make_file(b"data/new.jpg", b"photo"), PageWrite(b"data/library.db", 20, rng.randbytes(4096))
+    )
+    second = await back_up(volume, repository)
+    # The list of entries is the other changed file.
+    assert (second.files_new, second.files_changed, second.files_unmodified) == (1, 2, 50)
+    await repository.restore(second.snapshot_id, tmp_path / "out")
+    await volume.assert_restores(tmp_path / "out", tmp_path)
+    with pytest.raises(CollaError, match="does not open"):
+        await ResticRepository(replace(target, recovery_key="other"), tmp_path / "cache").open(create=True)
+
+
+@needs_restic
+@pytest.mark.skipif(not SFTP_SERVER.exists(), reason="openssh-sftp-server is not installed")
+@pytest.mark.nightly
+async def test_retention_and_checks_over_sftp(
+    volume: BackedUpVolume, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "ssh").write_text(f"#!/bin/sh\nexec {SFTP_SERVER}\n")
+    (tmp_path / "ssh").chmod(0o755)
+    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+    stored = tmp_path / "repository"
+    repository = ResticRepository(
+        check_target(BackupTarget(f"sftp:me@nas:{stored}", "key")), tmp_path / "cache"
+    )
+    await repository.open(create=True)
+    volume.commit(*make_file(b"data/a", Random(3).randbytes(50_000)))
+    newest = await back_up(volume, repository)
+
+    def run_restic(*arguments: str) -> bytes:
+        environment = os.environ | {"RESTIC_PASSWORD": "key"}
+        return subprocess.check_output(["restic", "-r", stored, "--no-cache", *arguments], env=environment)
+
+    for host in (f"colla-{SERVICE.hex()}", "laptop"):
+        for hour in (10, 11):
+            options = (f"--host={host}", f"--time=2020-01-01 {hour}:00:00", str(tmp_path / "ssh"))
+            await asyncio.to_thread(run_restic, "backup", *options)
+    await repository.forget_expired(SERVICE)
+    left = json.loads(await asyncio.to_thread(run_restic, "snapshots", "--json"))
+    hours = sorted((one["hostname"][:5], one["time"][11:13]) for one in left if one["time"] < "2021")
+    # restic 0.17 and newer also keep the oldest snapshot while a rule is not used up.
+    assert hours[-3:] == [("colla", "11"), ("lapto", "10"), ("lapto", "11")]
+    assert len(hours) == 3 or b"restic 0.14" not in await asyncio.to_thread(run_restic, "version")
+    assert [one.id[:8] for one in await repository.list_backups()] == [newest.snapshot_id[:8]]
+    pack = max((path for path in list_below(stored / "data") if path.is_file()), key=os.path.getsize)
+    subset = int(pack.name[:2], 16)
+    await repository.check(subset)
+    pack.chmod(0o600)
+    with pack.open("r+b") as file:
+        file.write(bytes(16))
+    with pytest.raises(CollaError, match="restic check"):
+        await repository.check(subset)
