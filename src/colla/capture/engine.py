@@ -31,6 +31,7 @@ from .file_tree import (
     MISSING_ERRNOS,
     SQLITE_MAGIC,
     CaptureLedger,
+    FileStamp,
     FileTree,
     LedgerEntry,
     VolumeScope,
@@ -42,6 +43,7 @@ from .file_tree import (
     parent_path,
     strip_sqlite_suffix,
 )
+from .growing_files import GrowthMonitor
 from .inotify import MAPPED, OPEN, SUSPECT, WRITTEN, InotifyWatcher, probe_mmap_updates_ctime
 from .materialize import APP_PREFIX, mark_for_wal_switch
 from .protocol import (
@@ -51,10 +53,11 @@ from .protocol import (
     FILE,
     HASH_BYTES,
     PAGE_BYTES,
+    CapturedChange,
     CaptureMessage,
     CaptureStatus,
     ConsistencyPoint,
-    FileChange,
+    FileCopy,
     FileEntry,
     PageWrite,
     PathDeletion,
@@ -130,6 +133,10 @@ class CaptureEngine:
         self.dirty = {b"": SUSPECT}
         self.background = BackgroundFiles(tree, scope, ledger, send, self)
         self._verifier = StampVerifier(tree, ledger, self.list_open_inodes, lambda: self._mmap_updates_ctime)
+        self._growth = GrowthMonitor(tree, ledger)
+        self._copied: list[LedgerEntry] = []
+        """The files of the open batch that the node was told to copy from their earlier paths."""
+        ledger.replaced.clear()  # These entries describe the disk before the volume was materialized.
         self._open_inodes: dict[int, int] = {}
         self._open_inodes_read_s = 0.0
         self._journaled: set[bytes] = set()
@@ -281,6 +288,11 @@ class CaptureEngine:
         has_work = self.dirty or self._batch_open or self._over_quota or self.watcher.incomplete
         return self._verifier.is_due and not has_work and MAPPED not in self._open_inodes.values()
 
+    def should_wait_for_growth(self, *, for_barrier: bool) -> bool:
+        """Return whether the next batch should be postponed because a large file is still growing."""
+        self._drain_inotify()
+        return self._growth.should_wait(self.dirty, for_barrier=for_barrier)
+
     def _is_captured(self, known: LedgerEntry) -> bool:
         """Return whether a consistency point proves that the entry's hashes belong to its stamp."""
         path = known.entry.path
@@ -316,10 +328,12 @@ class CaptureEngine:
             step()
         if os.fstat(self._staging.fileno()).st_size > max(STAGING_RETAINED_BYTES, 4 * pause.staged_bytes):
             self._staging.truncate(STAGING_RETAINED_BYTES)
+        timed_out = self.pause_s >= FREEZE_S_MAX or not stayed_frozen
+        self._growth.on_freeze(self._largest_staged.path, pause.staged_bytes, timed_out=timed_out)
         if complete and stayed_frozen and len(heads) == len(self.databases) and not self._over_quota:
             return self._end_batch(self.pause_s)
         self._failed_freezes += 1
-        self._freeze_timeouts += self.pause_s >= FREEZE_S_MAX or not stayed_frozen
+        self._freeze_timeouts += timed_out
         return False
 
     def _end_batch(self, pause_s: float) -> bool:
@@ -329,10 +343,15 @@ class CaptureEngine:
             self._send(ConsistencyPoint(round(pause_s * 1e6)))
         self._batch_open = self._needs_freeze = False
         self._freeze_timeouts = self._failed_freezes = 0
+        self._growth.on_consistency_point()
+        self._ledger.replaced.clear()
+        while self._copied:
+            if self._ledger.unverified.get((copied := self._copied.pop()).entry.path) is copied:
+                self._ledger.mark_verified(copied)
         self._verifier.finish(self._is_captured)
         return True
 
-    def _emit_change(self, change: FileChange) -> None:
+    def _emit_change(self, change: CapturedChange) -> None:
         self._batch_open = self._needs_freeze = True
         if self._pause is None:
             self._send(change)
@@ -496,11 +515,10 @@ class CaptureEngine:
         if entry is None or found is None or not self._check_quota(entry):
             return others
         if entry.kind == FILE:
-            if (
-                known is None
-                or known.stamp != make_stamp(found)
-                or suspicion > (OPEN if known.racy else SUSPECT)
-            ):
+            if known is None or known.stamp != make_stamp(found):
+                if suspicion > SUSPECT or not self._copy_renamed(entry, make_stamp(found)):
+                    self._read(path)
+            elif suspicion > (OPEN if known.racy else SUSPECT):
                 self._read(path)
             return others
         if known is None or known.entry != entry:
@@ -508,6 +526,20 @@ class CaptureEngine:
             self._emit_change(entry)
             suspicion = WRITTEN
         return others + (self._scan_directory(path) if entry.kind == DIRECTORY and suspicion > OPEN else [])
+
+    def _copy_renamed(self, entry: FileEntry, stamp: FileStamp) -> bool:
+        """If the node has this file under another path, tell it to copy that, and return True.
+
+        Renaming a directory leaves the stamps of its files unchanged. Renaming a file changes its ctime,
+        which could hide a write, so such a file is read.
+        """
+        if (source := self._ledger.find_verified(stamp)) is None:
+            return False
+        self._copied.append(LedgerEntry(entry, bytearray(source.hashes), stamp))
+        self._ledger.put(self._copied[-1])
+        self._emit_change(entry)
+        self._emit_change(FileCopy(entry.path, source.entry.path))
+        return True
 
     def _drop(self, path: bytes) -> None:
         for database in [each for name, each in self.databases.items() if name.startswith(path + b"/")]:
@@ -671,7 +703,7 @@ class CaptureEngine:
         if not self._check_quota(entry):
             raise WalPositionLostError
         known = self._ledger.entries[database.path]
-        hashes = known.hashes
+        hashes = bytearray(known.hashes) if known.verified else known.hashes  # Verified hashes never change.
         del hashes[min(size, known.entry.size) // BLOCK_BYTES * HASH_BYTES :]
         self._ledger.put(LedgerEntry(entry, hashes))
         self._batch_open = True

@@ -333,6 +333,8 @@ class LedgerEntry:
     verified: bool = False
     """Whether a file with this stamp always has these hashes (see `stat_cache`), and the node had them at
     this path at the last consistency point."""
+    extent_hashes: bytes = b""
+    """A hash of each whole MiB of a file that was read more than once, with zeros where it is unknown."""
 
 
 class CaptureLedger:
@@ -351,6 +353,8 @@ class CaptureLedger:
         """The entries that have a stamp and are not verified."""
         self.has_recent_stamps = False
         """Whether some of those only need time to become verified."""
+        self.replaced: dict[FileStamp, LedgerEntry] = {}
+        """The verified entries that were dropped or replaced since the last consistency point."""
         self.unsaved_bytes = 0
         """The cost of reading the verified files that the stat cache lacks."""
 
@@ -374,6 +378,11 @@ class CaptureLedger:
         del self.unverified[known.entry.path]
         known.verified, known.racy = True, False
         self.unsaved_bytes += known.entry.size + PAGE_BYTES
+
+    def find_verified(self, stamp: FileStamp) -> LedgerEntry | None:
+        """Return an entry with this stamp that was verified at the last consistency point, under any path."""
+        entries = (self.entries[path] for path in self.paths_by_inode.get(stamp[0], ()))
+        return next((one for one in entries if one.verified and one.stamp == stamp), self.replaced.get(stamp))
 
     def drop(self, path: bytes) -> None:
         """Forget a file path and everything below it in this in-memory index.
@@ -400,6 +409,8 @@ class CaptureLedger:
         self.size_bytes -= old.entry.size
         if old.stamp is not None:
             self.unverified.pop(path, None)
+            if old.verified:
+                self.replaced[old.stamp] = old
             names = self.paths_by_inode.pop(old.stamp[0])
             if len(names) > 1:
                 at = names.index(path)

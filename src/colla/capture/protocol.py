@@ -4,11 +4,11 @@
 maps a persistent directory to its path in the tree. The sidecar stores its own metadata below `METADATA_DIR`,
 which is replicated like the rest.
 
-**Changes** (`FileEntry`, `PageWrite`, `PathDeletion`) are applied in order. A *batch* is all changes up to a
-`ConsistencyPoint`, and only there is the tree crash-consistent. A batch may have any size, stay open for a
-minute, and write a page several times (the last write wins). It may also contain unchanged pages, because the
-sidecar compares whole blocks; the node drops those before it replicates. An incomplete batch is discarded
-when the connection ends.
+**Changes** (`FileEntry`, `PageWrite`, `PathDeletion`, and from the sidecar also `FileCopy`) are applied in
+order. A *batch* is all changes up to a `ConsistencyPoint`, and only there is the tree crash-consistent. A
+batch may have any size, stay open for a minute, and write a page several times (the last write wins). It may
+also contain unchanged pages, because the sidecar compares whole blocks; the node drops those before it
+replicates. An incomplete batch is discarded when the connection ends.
 
 **Connections.** The node connects to the socket that the environment's `follow` call returns. A new
 connection replaces the previous one. If the workload has not started yet:
@@ -157,7 +157,19 @@ class ConsistencyPoint:
     """How long the workload was frozen for this batch, in microseconds."""
 
 
+@dataclass(frozen=True, slots=True)
+class FileCopy:
+    """A change that gives the file `path` the content that `source` had at the last consistency point.
+
+    The sidecar sends it for the files of a renamed directory, after a `FileEntry` with the size of `source`.
+    """
+
+    path: bytes
+    source: bytes
+
+
 FileChange = FileEntry | PageWrite | PathDeletion
+CapturedChange = FileChange | FileCopy
 
 
 # -- control messages --
@@ -273,7 +285,7 @@ class PrecopyDone:
 
 
 CaptureMessage = (
-    FileChange
+    CapturedChange
     | ConsistencyPoint
     | SidecarHello
     | BlockHashes
@@ -293,7 +305,7 @@ LENGTH: Final = struct.Struct("<I")
 _FIELDS: Final[dict[type[CaptureMessage], str]] = {
     FileEntry: "yBHIIqQy", PageWrite: "yQy", PathDeletion: "y", ConsistencyPoint: "Q", SidecarHello: "?",
     BlockHashes: "yy", InventoryEnd: "", StartWorkload: "?", FlushBarrier: "Q", FlushBarrierAck: "Qt",
-    CaptureStatus: "ttt", WorkloadExited: "", PrecopyData: "y", PrecopyDone: "",
+    CaptureStatus: "ttt", WorkloadExited: "", PrecopyData: "y", PrecopyDone: "", FileCopy: "yy",
 }  # fmt: skip
 """Each message's field formats: `struct` codes, `y` for bytes, `t` for text. Add new kinds at the end."""
 _KINDS: Final = list(_FIELDS)
@@ -370,6 +382,8 @@ def _is_well_formed(message: CaptureMessage) -> bool:
             and len(message.target) <= TEXT_BYTES_MAX
             and b"\0" not in message.target
         )
+    if isinstance(message, FileCopy):
+        return is_valid_path(message.path) and is_valid_path(message.source)
     if isinstance(message, PageWrite):
         return bool(message.data) and message.first_page * PAGE_BYTES < FILE_BYTES_MAX
     return not isinstance(message, BlockHashes) or len(message.data) % HASH_BYTES == 0

@@ -9,6 +9,7 @@ neither reads nor locks files while no node is connected. It uses only the stand
 from __future__ import annotations
 
 import contextlib
+import gc
 import json
 import resource
 import select
@@ -60,6 +61,8 @@ ACTIVE_WINDOW_S, IDLE_POLL_S = 1.0, 2.0
 STALLED_S_MAX: Final = 20.0
 """The final batch is abandoned if the node reads nothing for this many seconds."""
 FAILURE_BACKOFF_S: Final = 1.0
+BARRIER_GROWTH_POLL_S, BACKGROUND_GROWTH_POLL_S = 0.05, 0.5
+"""How often a postponed batch checks whether a large file is still growing."""
 SEND_BYTES: Final = 256 << 10
 
 
@@ -167,6 +170,8 @@ class CaptureSidecar:
         self._tree = FileTree(config["root"], config.get("owners", False))
         self._scope = VolumeScope(config["folders"], config["ignore"], config.get("background", ()))
         self._conflict_remark, self._boot = "", config.get("boot", "")
+        self._ledger: CaptureLedger | None = None
+        """The ledger of the last connection, whose verified stamps are saved when the workload has exited."""
         self._cache_writer = StatCacheWriter(self._tree, self._boot)
 
     def call_supervisor(self, command: str) -> str:
@@ -218,6 +223,9 @@ class CaptureSidecar:
                     )
                     if has_workload_exited():
                         break
+        if self._ledger is not None:
+            self.call_supervisor("ended")  # This exits if the workload has only lost its supervisor.
+            self._cache_writer.save_last(self._ledger)
         self.call_supervisor("done")
 
     def _wait_for_node(self) -> bool:
@@ -263,6 +271,8 @@ class CaptureSidecar:
         return materializer.ledger
 
     def _receive_inventory(self, connection: SidecarConnection) -> CaptureLedger:
+        self._ledger = None
+        gc.collect()  # Reference cycles of the previous engine would keep a second ledger in memory.
         inventory, ledger = VolumeInventory(), CaptureLedger()
         while not inventory.receive(connection.receive(wait_after_exit=True)):
             pass
@@ -289,6 +299,7 @@ class CaptureSidecar:
                     ledger.put(LedgerEntry(known.entry, known.hashes, stamp, verified=True))
 
     def _capture_changes(self, connection: SidecarConnection, ledger: CaptureLedger) -> None:
+        self._ledger = ledger
         capture = CaptureEngine(
             self._tree, self._scope, ledger, self._config["bytes_max"], connection.send, self.call_supervisor
         )
@@ -305,7 +316,6 @@ class CaptureSidecar:
             if complete:
                 connection.send(WorkloadExited())
             connection.flush()
-        self._cache_writer.save_last(ledger)
 
     def _get_remark(self) -> str:
         error = self._cache_writer.error
@@ -377,6 +387,11 @@ class CaptureScheduler:
 
     def _capture_batch(self) -> None:
         capture, began_s = self._capture, time.process_time()
+        if capture.should_wait_for_growth(for_barrier=self._barrier is not None):
+            self._background_due_s = time.monotonic() + BACKGROUND_GROWTH_POLL_S
+            if self._barrier is not None:
+                self._barrier_due_s = time.monotonic() + BARRIER_GROWTH_POLL_S
+            return
         complete = capture.capture_batch(self._pause_from)
         self.send_status()
         self._barrier_due_s = 0.0 if complete else self._pause_from

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import socket
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from colla.capture import protocol
 from colla.capture.protocol import (
@@ -13,7 +13,6 @@ from colla.capture.protocol import (
     FILE,
     PAGE_BYTES,
     CaptureMessage,
-    FileChange,
     FileEntry,
 )
 
@@ -52,7 +51,7 @@ class InMemoryCaptureReceiver:
         self._socket.connect(path)
         self._frames = protocol.CaptureFrameDecoder()
         self._received: deque[CaptureMessage] = deque()
-        self._batch: list[FileChange] = []
+        self._batch: list[protocol.CapturedChange] = []
         hello, ours, theirs = self._receive(), self._inventory(), protocol.VolumeInventory()
         assert isinstance(hello, protocol.SidecarHello), f"expected a hello, got {hello}"
         if hello.materialized:
@@ -89,7 +88,7 @@ class InMemoryCaptureReceiver:
         """
         while True:
             message = self._receive()
-            if isinstance(message, FileEntry | protocol.PageWrite | protocol.PathDeletion):
+            if isinstance(message, protocol.CapturedChange):
                 self._batch.append(message)
             elif isinstance(message, protocol.CaptureStatus):
                 self.status = message
@@ -101,9 +100,14 @@ class InMemoryCaptureReceiver:
             if isinstance(message, message_type):
                 return message
 
-    def apply(self, batch: list[FileChange]) -> None:
+    def apply(self, batch: Sequence[protocol.CapturedChange]) -> None:
         """Apply one batch of changes to the stored state, asserting that each change is valid."""
         named = set()
+        sources = {
+            one.source: bytes(self.contents[one.source])
+            for one in batch
+            if isinstance(one, protocol.FileCopy)
+        }
         for change in batch:
             path = change.path
             if isinstance(change, protocol.PageWrite):
@@ -115,6 +119,9 @@ class InMemoryCaptureReceiver:
                 )
                 content[at:end] = change.data
                 self.pages_bytes += len(change.data)
+            elif isinstance(change, protocol.FileCopy):
+                assert len(self.contents[path]) == len(sources[change.source]), f"{path!r} has another size"
+                self.contents[path][:] = sources[change.source]
             elif isinstance(change, FileEntry):
                 named.add(path)
                 self._put(change)

@@ -23,7 +23,13 @@ from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 
 from colla.capture import protocol
-from colla.capture.protocol import CaptureStatus, FileChange, MalformedMessageError, VolumeInventory, encode
+from colla.capture.protocol import (
+    CapturedChange,
+    CaptureStatus,
+    MalformedMessageError,
+    VolumeInventory,
+    encode,
+)
 from colla.core.contract.effects import LocalEvent
 from colla.core.contract.events import ReplicaMaterialized, ReplicaProgressed, WriteAcknowledged
 from colla.model.errors import CollaError
@@ -443,12 +449,12 @@ class ChangeIngest:
         volume_replica = self.volume_replica
         while not self._ended:
             message = await connection.receive()
-            if isinstance(message, FileChange | protocol.ConsistencyPoint):
+            if isinstance(message, CapturedChange | protocol.ConsistencyPoint):
                 batch = [message]
                 while (
                     connection.pending
-                    and isinstance(batch[-1], FileChange)
-                    and isinstance(connection.pending[0], FileChange | protocol.ConsistencyPoint)
+                    and isinstance(batch[-1], CapturedChange)
+                    and isinstance(connection.pending[0], CapturedChange | protocol.ConsistencyPoint)
                 ):
                     batch.append(connection.pending[0])
                     connection.pending.popleft()
@@ -469,7 +475,7 @@ class ChangeIngest:
 
     def _store_batch(
         self,
-        batch: list[FileChange | protocol.ConsistencyPoint],
+        batch: list[CapturedChange | protocol.ConsistencyPoint],
         ballot: VolumeBallot,
         bytes_max: int,
         capacity_bytes: int,
@@ -480,14 +486,16 @@ class ChangeIngest:
         if self.volume_replica.ballot != ballot:
             return head  # Fenced: the start of this batch may have been discarded.
         with store.transaction():
-            store.write([one for one in batch if isinstance(one, FileChange)], capacity_bytes)
+            store.write([one for one in batch if isinstance(one, CapturedChange)], capacity_bytes)
             tally = store.open_version.totals
             # A correct sidecar stops at the limit, but within a batch a new file may arrive before the file
             # that it replaces is deleted.
-            allowed = max(bytes_max, head.totals.size_bytes) * (2 if isinstance(batch[-1], FileChange) else 1)
+            allowed = max(bytes_max, head.totals.size_bytes) * (
+                2 if isinstance(batch[-1], CapturedChange) else 1
+            )
             if bytes_max and tally.size_bytes > allowed:
                 raise MalformedMessageError("the data exceeds the `size` limit in [volume]")
-            if isinstance(batch[-1], FileChange):
+            if isinstance(batch[-1], CapturedChange):
                 return head
             if tally == head.totals:
                 store.discard()

@@ -46,7 +46,9 @@ from colla.capture.protocol import (
     HASH_BYTES,
     INVENTORY_BYTES_MAX,
     PAGE_BYTES,
+    CapturedChange,
     FileChange,
+    FileCopy,
     FileEntry,
     MalformedMessageError,
     PageWrite,
@@ -85,6 +87,8 @@ STAGED_S = 86400
 """How long a staged chunk is kept if no version comes to need it."""
 STAGING_RESERVE_BYTES = 16 << 20
 """Contributed disk space that staged chunks leave free for writes."""
+COPY_CHECK_ROWS = 64
+"""After how many rows of one copied file the free space is checked."""
 CONVERT_BLOCKS = 16
 """How many blocks of a version 1 store one step converts to chunks."""
 
@@ -319,7 +323,7 @@ class VolumeStore:
 
     def write(
         self,
-        changes: Iterable[FileChange | ChunkWrite],
+        changes: Iterable[CapturedChange | ChunkWrite],
         capacity_bytes: int,
         supplied: Sequence[VolumeChunk] = (),
     ) -> None:
@@ -351,6 +355,8 @@ class VolumeStore:
                     self._write_entry(change)
                 elif isinstance(change, ChunkWrite):
                     self._write_named_chunk(change)
+                elif isinstance(change, FileCopy):
+                    self._copy_file(change, capacity_bytes)
                 else:
                     self._write_pages(change)
             if self._entries > ENTRIES_MAX or self._listed > INVENTORY_BYTES_MAX:
@@ -500,6 +506,28 @@ class VolumeStore:
             raise MalformedMessageError("a chunk does not fit its block")
         self._put_chunk_row(change.path, change.first, page_hashes)
 
+    def _copy_file(self, copy: FileCopy, capacity_bytes: int) -> None:
+        """Give a file the rows that another one has in the newest committed version. Chunks are not read."""
+        head, path = self.metadata.head.number, copy.path
+        source, entry = self.get_entry(head, copy.source), self.get_entry(head + 1, path)
+        if not (source and entry and source.kind == entry.kind == FILE and source.size == entry.size):
+            raise MalformedMessageError("a copy does not match its source")
+        self._end_rows("path = ?2 AND page >= 0", path)
+        query = f"SELECT page, value, content FROM items WHERE path = ?2 AND page >= 0 AND {_VISIBLE}"
+        rows = self._db.execute(query, (head, copy.source)).fetchall()
+        for count, (page, value, content) in enumerate(rows, 1):
+            if not _is_chunk_row(value, page):
+                data = self._query_value("SELECT CAST(data AS BLOB) FROM contents WHERE id = ?", content)
+                self._put(path, page, value, data or b"")
+            elif (page_hashes := self.chunks.get_page_hashes(value[:HASH_BYTES])) is None:
+                raise CorruptStoreError("a chunk is missing")
+            else:
+                self.chunks.add_reference(value[:HASH_BYTES])
+                self._insert_chunk_row(path, page, _encode_chunk_row(path, page, page_hashes))
+            # A short message can ask for many rows, so the check at the end of the batch would be too late.
+            if count % COPY_CHECK_ROWS == 0:
+                self._check_capacity(capacity_bytes)
+
     def _put_chunk(self, chunk: VolumeChunk, expires_s: int = 0) -> None:
         self.chunks.put(chunk, expires_s)
         for name in [name for name in self.corrupt_pages if name[2] in chunk.page_hashes]:
@@ -512,6 +540,10 @@ class VolumeStore:
         # The reference comes first, so that the count does not pass through zero if the old row has one too.
         self.chunks.add_reference(value[:HASH_BYTES])
         self._end_rows("path = ?2 AND page >= ?3 AND page < ?4", path, start, start + BLOCK_PAGES)
+        self._insert_chunk_row(path, start, value)
+
+    def _insert_chunk_row(self, path: bytes, start: int, value: bytes) -> None:
+        version = self.metadata.head.number + 1
         self._update_totals(path, start, value, 1)
         self._db.execute("INSERT INTO items VALUES (?, ?, ?, NULL, ?, NULL)", (path, start, version, value))
 

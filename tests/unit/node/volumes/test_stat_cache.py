@@ -390,3 +390,21 @@ async def test_doctor_names_the_inotify_setting_if_directories_exceed_it(
     await program.commit(*(FileEntry(b"album%d" % number, DIRECTORY) for number in range(20)))
     (check,) = await watch_limit.check_watch_limit([b.volume_replica])
     assert "sudo sysctl fs.inotify.max_user_watches=64" in check.hint
+
+
+async def test_copied_file_replicates_and_a_false_copy_is_rejected(hosts: list[VolumeHost]) -> None:
+    a, b, _ = hosts
+    await a.become_primary(b)
+    program = await a.launch()
+    await program.commit(*file(b"photo", PHOTO), *file(b"other", OTHER))
+    await program.commit(protocol.PageWrite(b"photo", 17, OTHER[:4096]))  # This block now has page rows.
+    before = await a.tree()
+    swap = [protocol.FileCopy(b"photo", b"other"), protocol.FileCopy(b"other", b"photo")]
+    await program.send(*swap, protocol.ConsistencyPoint())
+    await program.commit()
+    await a.wait_replicated_to(b)
+    after = await b.tree()
+    assert (after[b"photo"][1], after[b"other"][1]) == (before[b"other"][1], before[b"photo"][1])
+    assert await a.tree() == after
+    await program.send(FileEntry(b"short", protocol.FILE, size=1), protocol.FileCopy(b"short", b"photo"))
+    assert (await program.reconnect()).entries.keys() == after.keys()
