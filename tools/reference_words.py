@@ -207,7 +207,10 @@ VOLUME = {
         "`relaxed`: responses to GET and HEAD do not wait for replication while the volume is lagging behind "
         "a bulk write. `strict`: every response waits. See the guarantees of volumes."
     ),
-    "size": ('The size limit of the volume, such as `"10G"` (units are powers of 1024). Default: 10 GiB.'),
+    "size": (
+        'The size limit of the volume, such as `"10G"` (units are powers of 1024). Default: '
+        "the current limit, or at first half of the smallest disk contribution among its nodes."
+    ),
 }
 
 PYTHON = {

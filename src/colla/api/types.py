@@ -443,6 +443,8 @@ class FaultToleranceInfo(msgspec.Struct, frozen=True):
     uncertain_nodes: tuple[str, ...] = ()
     forecasts: dict[str, FailureForecastInfo] = {}
     guarantee_warning: str = ""
+    volume_warning: str = ""
+    """A warning that the volume is at least 80 % full or over its limit, or empty."""
 
 
 class LogsQuery(msgspec.Struct, frozen=True):
@@ -545,7 +547,8 @@ class DeployRequest(msgspec.Struct, frozen=True):
     volume_unspecified: tuple[str, ...] = ()
     """The volume settings that keep their current values: any of `consistency`, `replicas` and
     `max_size_bytes`. For a new service, an unspecified `consistency` is chosen from the number of nodes that
-    can vote. Existing volume paths stay persistent even if the request omits them.
+    can vote, and an unspecified size from their contributions.
+    Existing volume paths stay persistent even if the request omits them.
     """
     after_failure: bool = False
     """Whether the version being replaced failed to start.
@@ -960,6 +963,20 @@ class BackupRestoreResponse(msgspec.Struct, frozen=True):
     service: str
     backup: BackupInfo
     durable_nodes: int
+    warnings: tuple[str, ...] = ()
+
+
+class VolumeResizeRequest(msgspec.Struct, frozen=True):
+    """A request to set the size limit of a volume."""
+
+    size_bytes: int
+
+
+class VolumeResizeResponse(msgspec.Struct, frozen=True):
+    """A volume's new size limit, with warnings if it is not in force yet or the nodes cannot hold it."""
+
+    service: str
+    size_bytes: int
     warnings: tuple[str, ...] = ()
 
 

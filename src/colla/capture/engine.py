@@ -52,6 +52,7 @@ from .protocol import (
     ENTRIES_MAX,
     FILE,
     HASH_BYTES,
+    OVER_LIMIT_ERROR,
     PAGE_BYTES,
     CapturedChange,
     CaptureMessage,
@@ -127,7 +128,7 @@ class CaptureEngine:
         """Create an engine. `call_supervisor` sends a command to the capture supervisor and returns its
         reply.
         """
-        self._tree, self._scope, self._ledger, self._bytes_max = tree, scope, ledger, bytes_max
+        self._tree, self._scope, self._ledger, self.bytes_max = tree, scope, ledger, bytes_max
         self._send, self._call_supervisor = send, call_supervisor
         self.watcher = InotifyWatcher()
         self.dirty = {b"": SUSPECT}
@@ -176,8 +177,10 @@ class CaptureEngine:
         """
         if self._over_quota:
             return (
-                f"The volume exceeds its limit ({self._bytes_max:,} bytes or {ENTRIES_MAX:,} files), so new "
-                "writes are not saved. Raise `size` in [volume], or list unneeded files in `exclude`."
+                f"{OVER_LIMIT_ERROR} ({self.bytes_max:,} bytes with its reserve, or {ENTRIES_MAX:,} files), "
+                "so new writes are not saved, and only GET, HEAD and DELETE requests reach the service. Run "
+                "`colla volume resize SERVICE SIZE`, delete files with `colla exec SERVICE`, or discard the "
+                "unsaved writes with `colla restart SERVICE`."
             )
         if self._freeze_timeouts >= FREEZE_TIMEOUTS_MAX or self._failed_freezes >= FAILED_FREEZES_MAX:
             most = (
@@ -218,8 +221,8 @@ class CaptureEngine:
             )
         if self.background.without_room and not trouble:
             trouble = (
-                f"{format_path(self.background.without_room)} is not saved because the volume is full. Raise "
-                "`size` in [volume], or delete some data."
+                f"{format_path(self.background.without_room)} is not saved because the volume is full. Run "
+                "`colla volume resize SERVICE SIZE`, or delete some data."
             )
         if self._written_outside and not trouble:
             trouble = (
@@ -552,7 +555,7 @@ class CaptureEngine:
         known = self._ledger.entries.get(entry.path)
         more_bytes = entry.size - (known.entry.size if known else 0)
         full = known is None and len(self._ledger.entries) >= ENTRIES_MAX
-        if full or (more_bytes > 0 and self._ledger.size_bytes + more_bytes > self._bytes_max):
+        if full or (more_bytes > 0 and self._ledger.size_bytes + more_bytes > self.bytes_max):
             self._over_quota.add(entry.path if len(self._over_quota) < DIRTY_PATHS_MAX else b"")
             return False
         return True

@@ -75,6 +75,10 @@ LOCAL_PREFIX: Final = b".colla-"
 """Names in the root that begin with this belong to one node's copy, and are never replicated."""
 WARM_MARKER, STAT_CACHE = LOCAL_PREFIX + b"warm", LOCAL_PREFIX + b"stat-cache"
 APP, HOME = "app", "home"
+OVER_LIMIT_ERROR: Final = "The volume exceeds its limit"  # pinned
+"""How a sidecar's error starts while the files exceed the size limit and its reserve."""
+SIZE_LIMIT_FILE: Final = "size-limit"
+"""A file beside the volume's root, out of the workload's reach, with the current `SizeLimit` in decimal."""
 
 
 class MalformedMessageError(ValueError):
@@ -284,6 +288,17 @@ class PrecopyDone:
     """The node's reply to `PrecopyData`. It only paces the sidecar and promises nothing."""
 
 
+@dataclass(frozen=True, slots=True)
+class SizeLimit:
+    """The limit on the total size of the replicated files, including the volume's reserve.
+
+    The sidecar reports its limit when it starts to capture and after each change. The node sends a new limit
+    only after such a report, because older sidecars do not know this message.
+    """
+
+    bytes_max: int
+
+
 CaptureMessage = (
     CapturedChange
     | ConsistencyPoint
@@ -297,6 +312,7 @@ CaptureMessage = (
     | WorkloadExited
     | PrecopyData
     | PrecopyDone
+    | SizeLimit
 )
 
 # -- wire format: frame length, kind number, numeric fields and lengths of byte strings, then those strings --
@@ -306,6 +322,7 @@ _FIELDS: Final[dict[type[CaptureMessage], str]] = {
     FileEntry: "yBHIIqQy", PageWrite: "yQy", PathDeletion: "y", ConsistencyPoint: "Q", SidecarHello: "?",
     BlockHashes: "yy", InventoryEnd: "", StartWorkload: "?", FlushBarrier: "Q", FlushBarrierAck: "Qt",
     CaptureStatus: "ttt", WorkloadExited: "", PrecopyData: "y", PrecopyDone: "", FileCopy: "yy",
+    SizeLimit: "Q",
 }  # fmt: skip
 """Each message's field formats: `struct` codes, `y` for bytes, `t` for text. Add new kinds at the end."""
 _KINDS: Final = list(_FIELDS)

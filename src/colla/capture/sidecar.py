@@ -39,6 +39,7 @@ from .protocol import (
     PathDeletion,
     PrecopyDone,
     SidecarHello,
+    SizeLimit,
     StartWorkload,
     VolumeInventory,
     WorkloadExited,
@@ -304,9 +305,12 @@ class CaptureSidecar:
             self._tree, self._scope, ledger, self._config["bytes_max"], connection.send, self.call_supervisor
         )
         with contextlib.closing(capture):
+            connection.send(SizeLimit(capture.bytes_max))
+            connection.flush()
             scheduler = CaptureScheduler(capture, connection, self._get_remark)
             while not has_workload_exited():
                 scheduler.step()
+                self._config["bytes_max"] = capture.bytes_max  # The next connection starts with it.
                 self._cache_writer.save_if_due(ledger)
             # Standard input also closes if the supervisor dies while the workload is still writing.
             self.call_supervisor("ended")
@@ -351,6 +355,9 @@ class CaptureScheduler:
             message = connection.received.popleft()
             if isinstance(message, PrecopyDone):
                 capture.background.awaits_ack = False
+            elif isinstance(message, SizeLimit):
+                capture.bytes_max, self._background_due_s = message.bytes_max, 0.0
+                connection.send(message)
             elif isinstance(message, FlushBarrier):
                 self._barrier = message.number
             else:

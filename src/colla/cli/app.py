@@ -80,6 +80,7 @@ COMMANDS = {
     "volume ls": "volumes.list_volumes",
     "volume inspect": "volumes.inspect_volume",
     "volume scale": "volumes.scale_volume",
+    "volume resize": "volumes.resize_volume",
     "volume export": "volumes.export_volume",
     "volume restore": "volumes.restore_volume",
     "volume failover": "volumes.force_failover",

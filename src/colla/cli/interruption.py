@@ -45,6 +45,7 @@ CHANGES: Final = {
     f"POST {_SERVICE}/volume/export": ChangeTexts(
         "export of {name}", "It creates a new file and overwrites none.", "No file was created."
     ),
+    f"POST {_SERVICE}/volume/resize": ChangeTexts("resize of {name}", "To undo it, resize {name} again."),
     f"POST {_SERVICE}/volume/clone": ChangeTexts(
         "cloning of {name}", "Find the clone with `colla ls`, and remove it with `colla rm CLONE --purge`."
     ),

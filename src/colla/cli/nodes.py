@@ -151,7 +151,9 @@ async def status(context: CommandContext) -> None:
         failures, tolerance = await asyncio.gather(
             _find_recent_failures(client, report), fetch_fault_tolerance(client)
         )
-    pending = filter(None, (one.guarantee_warning for one in tolerance))
+    pending = filter(
+        None, (text for one in tolerance for text in (one.volume_warning, one.guarantee_warning))
+    )
     warnings = (*report.warnings, *failures, *pending)
     report = msgspec.structs.replace(report, warnings=warnings, fault_tolerance=tolerance)
     down = [item.name for item in report.services if item.active and not item.locations]

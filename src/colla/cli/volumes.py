@@ -12,7 +12,7 @@ import typer
 from colla.api.types import VolumeReplicaInfo, VolumeStatusResponse
 from colla.cli.command import WAIT_S, CommandContext, ServiceArgument, YesOption, poll_until
 from colla.cli.completion import complete_nodes
-from colla.cli.output import format_count, format_duration, format_list, format_size, format_time
+from colla.cli.output import format_count, format_duration, format_list, format_size, format_time, parse_size
 from colla.cli.snapshots import (
     AtOption,
     confirm_and_restore,
@@ -137,6 +137,32 @@ async def scale_volume(
         change,
         f"Scaled {name} to {format_count(replicas, 'volume replica')}. "
         f"Run `colla volume inspect {name}` to see the progress.",
+    )
+
+
+async def resize_volume(
+    context: CommandContext,
+    name: ServiceArgument,
+    size: Annotated[str, typer.Argument(help="The new size limit, such as 200G.")],
+) -> None:
+    """Set the size limit of a service's volume, without a restart.
+
+    Later deploys keep this size, even if colla.toml has another one. A volume cannot shrink below the size of
+    its data.
+
+    Examples:
+        colla volume resize photos 200G
+    """
+    try:
+        size_bytes = parse_size(size)
+    except ValueError:
+        raise CollaError("bad_usage", f"{size!r} is not a valid size.", "Use a size such as 200G.") from None
+    async with context.open_client() as client:
+        outcome = await client.resize_volume(name, size_bytes)
+    for text in outcome.warnings:
+        context.out.warn(text)
+    context.out.print_result(
+        outcome, f"The size limit of the volume of {name} is now {format_size(size_bytes)}."
     )
 
 

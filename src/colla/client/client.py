@@ -852,6 +852,17 @@ class Client:
         kind = types.BackupRestoreResponse
         return await self._call("POST", "backups/restore", kind, request, timeout_s=BACKUP_TIMEOUT_S)
 
+    async def resize_volume(self, name: str, size_bytes: int) -> types.VolumeResizeResponse:
+        """Set the size limit of the volume of the service `name`, without restarting the service.
+
+        Raises:
+            CollaError: `bad_volume` if the volume holds more than that, among others.
+        """
+        path = f"services/{_quote_segment(name)}/volume/resize"
+        return await self._call(
+            "POST", path, types.VolumeResizeResponse, types.VolumeResizeRequest(size_bytes)
+        )
+
     async def clone_volume(self, name: str, snapshot: str, new_name: str = "") -> types.ServiceChangeResponse:
         """Start a copy of the service `name` as a new service, with an earlier state of its volume.
 

@@ -476,7 +476,8 @@ class DeployPlan(msgspec.Struct, frozen=True):
             1 if has_volume else self.replicas if self.replicas_specified else None,
             self.activate,
             self.runs_on,
-            () if self.volume_settings.consistency else ("consistency",),
+            ("consistency",) * (not self.volume_settings.consistency)
+            + ("max_size_bytes",) * (self.volume_settings.size is None),
             origins=SettingOrigins(FILES, tuple(flags), self.defaults),
             unset=self.options.unset,
         )

@@ -221,7 +221,7 @@ class ShimDescriptors(msgspec.Struct, frozen=True):
     group: dict[str, Any] | None
     """The cgroup freezer's descriptors and values, from `ReplicaCgroup.open_freezer`."""
     volume_fds: tuple[int, ...] = ()
-    """The capture sidecar's listening socket and the lock on the volume directory."""
+    """The capture sidecar's listening socket, the lock on the volume directory, and its size limit file."""
 
 
 def build_shim_config(
@@ -288,7 +288,7 @@ def _add_volume_config(config: dict[str, Any], directories: VolumeMounts, inheri
     if HOME in directories.mount_roots:
         config["env"]["HOME"] = config["kept_home"] = directories.to_program_path(HOME)
     if "RLIMIT_FSIZE" in config["rlimits"]:
-        config["rlimits"]["RLIMIT_FSIZE"] += directories.volume.max_size_bytes
+        config["rlimits"]["RLIMIT_FSIZE"] += config["kept"]["bytes_max"]
     if "fence" in config:
         config["fence"]["write"] += map(directories.to_program_path, directories.mount_roots)
         config["kept"]["fence"] = Landlock.build_sidecar_policy(config["fence"], config["kept"]["root"])
@@ -896,6 +896,7 @@ class ProcessDriver:
                 (
                     stack.enter_context(listen_on(paths.capture_socket)).fileno(),
                     directories.create_and_lock(stack),
+                    *directories.open_size_limit(stack),
                 )
                 if directories
                 else ()

@@ -14,18 +14,19 @@ from __future__ import annotations
 
 import fcntl
 import os
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Final
 
 import msgspec
 
-from colla.capture.protocol import APP, HOME, to_volume_path
+from colla.capture.protocol import APP, HOME, SIZE_LIMIT_FILE, to_volume_path
 from colla.capture.supervisor import SidecarConfig
 from colla.environments import sandbox
 from colla.environments.protocol import ReplicaSpec
 from colla.environments.runtime import check_artifact, make_error, make_private_directory
 from colla.model.service import ResourceLimits, VolumeSpec
+from colla.model.volume import add_reserve
 
 ROOT, DEPLOYED = "/run/colla/kept", "/run/colla/deployed"
 """The sandbox paths at which the capture sidecar finds the volume and the deployed files."""
@@ -142,6 +143,12 @@ class VolumeMounts:
         own = [("--bind", self._root, ROOT), ("--ro-bind", self._artifact, DEPLOYED)]
         return own + [("--bind", self._root / top, self.to_program_path(top)) for top in self.mount_roots]
 
+    def open_size_limit(self, stack: ExitStack) -> tuple[int, ...]:
+        """Return the descriptor of the file in which the node publishes the size limit, if there is one."""
+        with suppress(FileNotFoundError):
+            return (stack.enter_context(self._root.with_name(SIZE_LIMIT_FILE).open("rb")).fileno(),)
+        return ()
+
     @property
     def sidecar_config(self) -> SidecarConfig:
         """The settings of the capture sidecar, the process that reports the volume's file changes to the
@@ -161,7 +168,7 @@ class VolumeMounts:
             folders=self.volume_paths,
             ignore=list(self.volume.exclude),
             background=list(self.volume.background),
-            bytes_max=self.volume.max_size_bytes,
+            bytes_max=add_reserve(self.volume.max_size_bytes),
             seeds={top: f"{deployed}/{top}" for top in seeded},
         )
         if APP in self.mount_roots:

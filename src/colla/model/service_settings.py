@@ -35,6 +35,7 @@ API: Final = "api"
 ENV_PREFIX: Final = "env."
 SECRET_PREFIX: Final = "secret."
 VOLUME_PATHS: Final = "volume.paths"
+VOLUME_SIZE: Final = "volume.max_size_bytes"
 OWN_RECORD_SETTINGS: Final = ("replicas", "runs_on")
 """The settings that are stored, with their origins, in records of their own."""
 SITE_REPLICAS: Final = 3

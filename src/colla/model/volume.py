@@ -5,6 +5,7 @@ It holds no volume data.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Annotated, Literal
 
 import msgspec
@@ -18,18 +19,38 @@ BRANCHES_REPORTED_MAX = 32
 """The most branches, newest first, that a volume replica reports to other nodes."""
 NEARLY_FULL = 0.8
 """The fraction of a volume's size limit at which users are warned."""
+VOLUME_RESERVE_BYTES = 256 << 20
 
 Count = Annotated[int, Meta(ge=0, le=COUNT_MAX)]
 ReasonText = Annotated[str, Meta(max_length=REASON_CHARS_MAX)]
 Consistency = Literal["consistent", "available"]
 
 
-def nearly_full_warning(share: float) -> str:
+def nearly_full_warning(share: float, service_name: str = "SERVICE") -> str:
     """Return the warning for a volume that uses the fraction `share` of its size limit."""
     return (
-        f"the volume is {share * 100:.0f}% full: delete some data, or raise `size` under [volume] and "
-        "deploy again"
+        f"the volume is {share * 100:.0f}% full{' and refuses uploads' if share >= 1 else ''}: delete some "
+        f"data, or run `colla volume resize {service_name} SIZE`"
     )
+
+
+def add_reserve(size_bytes: int) -> int:
+    """Return how many bytes are replicated for a volume with the size limit `size_bytes`.
+
+    Uploads stop at the limit. The reserve beyond it keeps logins and deletions working. It is 5 % of the
+    limit and at least 256 MiB, but never more than the limit itself.
+    """
+    return size_bytes + max(size_bytes // 20, min(size_bytes, VOLUME_RESERVE_BYTES))
+
+
+def choose_default_size(contributed_bytes: Iterable[int], replicas: int) -> int:
+    """Return the size limit of a new volume in bytes, or 0 if no node contributes disk space.
+
+    It is half of what the smallest of the `replicas` largest contributions holds, in whole MiB. The other
+    half is for the reserve, snapshots and other services, so that the volume is full before its nodes are.
+    """
+    largest = sorted(filter(None, contributed_bytes), reverse=True)[:replicas]
+    return max(1, largest[-1] // 2 >> 20) << 20 if largest else 0
 
 
 class VolumeBallot(msgspec.Struct, frozen=True, array_like=True, order=True):

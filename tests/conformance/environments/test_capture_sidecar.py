@@ -153,7 +153,7 @@ def test_capture_survives_inotify_overflow(followed):
 
 
 def test_writes_over_the_size_limit_are_not_acknowledged(followed):
-    followed.start(max_size_bytes=100_000)
+    followed.start(max_size_bytes=50_000)  # The reserve doubles this.
     followed.confirm('(data / "z").write_bytes(os.urandom(60_000))')
     followed.confirm('(data / "z").rename(data / "a")')
     followed.do('(data / "b").write_bytes(os.urandom(60_000))')

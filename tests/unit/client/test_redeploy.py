@@ -210,7 +210,7 @@ def test_other_commands_outlast_the_file_and_a_rollback(shop: DeployedProject) -
 
 def test_volume_settings_follow_the_rule(shop: DeployedProject) -> None:
     shop.deploy('volume.size = "50G"', replicas=5, consistency="available")
-    shop.deploy("[volume]")
+    shop.deploy('volume.size = "10G"')
     volume = shop.service.specification.volume
     assert (volume.replicas, volume.consistency, volume.max_size_bytes) == (5, "available", 10 << 30)
     shop.roll_back()

@@ -25,13 +25,13 @@ def test_options_add_paths_and_override_colla_toml(tmp_path: Path) -> None:
     request = planned(tmp_path, settings, said).build_request("00", 1)
     directories = ("/data", "/app/instance", "/app/.state")
     assert request.specification.volume == VolumeSpec(directories, "available", 5, ("logs",))
-    assert (request.replicas, request.volume_unspecified) == (1, ())
+    assert (request.replicas, request.volume_unspecified) == (1, ("max_size_bytes",))
 
 
 def test_unspecified_settings_are_left_to_the_group(tmp_path: Path) -> None:
     plan = planned(tmp_path, "", DeployOptions(volume_paths=(".", "~/.node-red")))
     assert plan.specification.volume == VolumeSpec(("/app", "/home/.node-red"))
-    assert plan.build_request("00", 1).volume_unspecified == ("consistency",)
+    assert plan.build_request("00", 1).volume_unspecified == ("consistency", "max_size_bytes")
 
 
 @pytest.mark.parametrize(
@@ -58,7 +58,7 @@ def test_options_apply_to_image_volumes(tmp_path: Path) -> None:
     plan = plan_deploy(tmp_path, DeployOptions(consistency="available", replicas=2))
     request = plan.with_image_volumes(("/db",)).build_request("00", 1)
     assert request.specification.volume == VolumeSpec(("/db",), "available", 2)
-    assert (request.replicas, request.volume_unspecified) == (1, ())
+    assert (request.replicas, request.volume_unspecified) == (1, ("max_size_bytes",))
     with pytest.raises(CollaError, match="--consistency applies only"):
         plan.with_image_volumes(())
 

@@ -74,7 +74,14 @@ from colla.model.service import (
     check_secret_name,
     is_secret_name,
 )
-from colla.model.service_settings import FLAG, ServiceSettings, UpdateOutcome, revert_update
+from colla.model.service_settings import (
+    FLAG,
+    VOLUME_SIZE,
+    ServiceSettings,
+    UpdateOutcome,
+    revert_update,
+    with_setting,
+)
 
 KIND_SPEC = "spec"
 KIND_BEFORE = "before"
@@ -665,6 +672,23 @@ class ServiceCatalog:
             body = SpecificationBody(entry.nonce, entry.claimed, same, origins)
             items.append((RecordKey(KIND_SPEC, service), encode_body(body)))
         return items
+
+    def resize_volume(self, service: ServiceId, size_bytes: int, author: MemberId) -> RecordItems:
+        """Return the records that set the size limit of the service's volume, as a flag that deploys keep.
+
+        The version stays the same, so the replica is not replaced.
+
+        Raises:
+            CollaError: Any error of `modify`.
+        """
+        entry, replace = self._require_changeable_entry(service, author), msgspec.structs.replace
+        resized = with_setting(entry.service.specification, VOLUME_SIZE, size_bytes)
+        resized = replace(resized, version=entry.version, runs_on=AllowedNodes())
+        self._check_change(resized, author, service)
+        origins = entry.service.origins
+        origins = replace(origins, flags=tuple(sorted({*origins.flags, VOLUME_SIZE})))
+        body = SpecificationBody(entry.nonce, entry.claimed, resized, origins)
+        return [(RecordKey(KIND_SPEC, service), encode_body(body))]
 
     def set_allowed_nodes(
         self, service: ServiceId, runs_on: AllowedNodes, author: MemberId, origin: str = FLAG

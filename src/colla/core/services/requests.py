@@ -96,6 +96,13 @@ class SetReplicas(WriteRequest, frozen=True):
     replicas: int
 
 
+class ResizeVolume(WriteRequest, frozen=True):
+    """A request to set the size limit of a service's volume, in bytes. Response: `ServiceWritten`."""
+
+    service: ServiceId
+    size_bytes: int
+
+
 class SetSecrets(WriteRequest, frozen=True):
     """A request to set secrets of a service, given as (name, value) pairs. Response: `ServiceWritten`."""
 
@@ -151,6 +158,7 @@ ServiceChangeRequest = (
     | UpdateService
     | SetActive
     | SetReplicas
+    | ResizeVolume
     | SetSecrets
     | RemoveSecrets
     | RemoveService
@@ -228,6 +236,8 @@ class ServiceRequests:
                 return self._catalog.deactivate(service, me, trashed_ms)
             case SetReplicas(replicas=replicas):
                 return self._catalog.scale(service, replicas, me)
+            case ResizeVolume(size_bytes=size_bytes):
+                return self._catalog.resize_volume(service, size_bytes, me)
             case SetSecrets(values=values):
                 return self._secrets.set(service, values, me, request.by_command)
             case RemoveSecrets(names=names):

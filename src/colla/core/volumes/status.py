@@ -337,7 +337,7 @@ class VolumeStatusCollector:
         share = primary_response.status.contents.size_bytes / max(
             1, service.specification.volume.max_size_bytes
         )
-        advice += [nearly_full_warning(share)] if share >= NEARLY_FULL else []
+        advice += [nearly_full_warning(share, service.name)] if share >= NEARLY_FULL else []
         required = quorum.required_voter_sets(configuration) if configuration else []
         in_force = configuration is not None and mode_switch.is_in_force(service, configuration)
         warning = (

@@ -13,6 +13,7 @@ database responds.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import functools
 import os
 import signal
@@ -29,7 +30,7 @@ import msgspec
 
 from colla.atomic_file import write_atomically
 from colla.capture.freezer import Freezer
-from colla.capture.protocol import WARM_MARKER, to_volume_path
+from colla.capture.protocol import SIZE_LIMIT_FILE, WARM_MARKER, to_volume_path
 from colla.capture.supervisor import CaptureSupervisor, SidecarConfig
 from colla.environments.container import jail, mounts, network, plan, processes, rootfs
 from colla.environments.container.engine import (
@@ -52,6 +53,7 @@ from colla.environments.runtime import (
     wait_for_process_exit,
 )
 from colla.model.service import VOLUMES, Condition, ContainerPort, ContainerSpec, HealthCheck, VolumeSpec
+from colla.model.volume import add_reserve
 from colla.process_identity import ProcessIdentity
 from colla.tasks import describe_failure, spawn
 
@@ -804,15 +806,22 @@ class Pod:
                 "volume for that data"
             )
         # The sidecar enforces the size of captured files. This check also covers excluded files.
-        bytes_max = (
-            self.spec.specification.volume or VolumeSpec()
-        ).max_size_bytes + self.plan.written_bytes_max
+        bytes_max = self._read_size_limit() + self.plan.written_bytes_max
         if (
             self.spec.volume_dir
             and mounts.measure_disk_usage([Path(self.spec.volume_dir)], bytes_max) > bytes_max
         ):
             return f"its volumes exceed {bytes_max >> 20} MiB"
         return ""
+
+    def _read_size_limit(self) -> int:
+        """Return the volume's limit with its reserve, which a resize may have raised since the start."""
+        bytes_max = add_reserve((self.spec.specification.volume or VolumeSpec()).max_size_bytes)
+        if self.spec.volume_dir:
+            with contextlib.suppress(FileNotFoundError):
+                resized = Path(self.spec.volume_dir).with_name(SIZE_LIMIT_FILE).read_bytes()
+                return max(bytes_max, int(resized or 0))
+        return bytes_max
 
     # --- change capture ---
 
@@ -834,7 +843,7 @@ class Pod:
             ],
             ignore=list(volume.exclude),
             background=list(volume.background),
-            bytes_max=volume.max_size_bytes,
+            bytes_max=add_reserve(volume.max_size_bytes),
             owners=True,
             filter=(sandbox.build_seccomp_filter(os.uname().machine) or b"").hex(),
         )

@@ -748,6 +748,9 @@ class ShimVolumeWorkload:
         try:
             while not (found := monitor.step())[1]:
                 time.sleep(found[0] or 0.0)
+                for file in self.shim.config["kept_files"][2:]:  # The volume may have been resized.
+                    resized_bytes = int(os.pread(file, 32, 0) or 0) + self.shim.scratch_quota.bytes_max
+                    monitor.bytes_max = max(bytes_max, resized_bytes)
         except Exception as error:
             self.abort(f"the size of its volume could not be monitored ({type(error).__name__})")
         else:

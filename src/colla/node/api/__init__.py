@@ -17,6 +17,7 @@ from colla.node.api import (
     objects,
     services,
     tokens,
+    volume_size,
     volumes,
 )
 from colla.node.api.routes import ApiRoute
@@ -31,6 +32,7 @@ ROUTES: Final[tuple[ApiRoute[Any, Any], ...]] = (
     *fault_tolerance.routes,
     *volumes.routes,
     *backups.routes,
+    *volume_size.routes,
     *objects.routes,
     *messaging.routes,
     *dashboard.routes,

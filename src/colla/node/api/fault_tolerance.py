@@ -18,6 +18,7 @@ from colla.model.ids import NodeId
 from colla.model.service import Service
 from colla.model.volume import VolumeStatus
 from colla.node.api.routes import ApiCall, RouteTable
+from colla.node.api.volume_size import describe_fullness
 
 NODES_ASKED_MAX: Final = 32
 """In a larger group, the other nodes count as silent, so no service is assumed to move there."""
@@ -58,11 +59,13 @@ async def assess_fault_tolerance(call: ApiCall[Any]) -> tuple[types.FaultToleran
         for forecast in forecast_failure(core.context, observed, node):
             by_service.setdefault(forecast.service, {})[node] = forecast
         await asyncio.sleep(0)  # A large group must not stall the node.
-    reports = [
-        _describe_tolerance(call, observed, service, by_service[service.id])
-        for service in core.catalog.services()
-        if service.id in by_service
-    ]
+    reports = await asyncio.gather(
+        *(
+            _describe_tolerance(call, observed, service, by_service[service.id])
+            for service in core.catalog.services()
+            if service.id in by_service
+        )
+    )
     return tuple(sorted(reports, key=lambda report: report.service))
 
 
@@ -105,7 +108,7 @@ async def _observe_group(call: ApiCall[Any]) -> GroupObservation:
     )
 
 
-def _describe_tolerance(
+async def _describe_tolerance(
     call: ApiCall[Any], observed: GroupObservation, service: Service, forecasts: dict[NodeId, ServiceForecast]
 ) -> types.FaultToleranceInfo:
     name, node_name = call.core.display_name(service), call.core.node_name
@@ -144,6 +147,7 @@ def _describe_tolerance(
         tuple(uncertain),
         infos,
         f"{name}: {volume.guarantee_warning}." if volume and volume.guarantee_warning else "",
+        await describe_fullness(call, service, volume) if volume else "",
     )
 
 

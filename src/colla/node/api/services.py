@@ -56,7 +56,7 @@ from colla.model.service_settings import (
     SettingChange,
     format_setting,
 )
-from colla.model.volume import VolumeStatus
+from colla.model.volume import VolumeStatus, choose_default_size
 from colla.node.api.deploy_settings import (
     ANY,
     MEMBER_PREFIX,
@@ -68,7 +68,8 @@ from colla.node.api.deploy_settings import (
 )
 from colla.node.api.fault_tolerance import assess_fault_tolerance
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, NodeComponents, RouteTable, parse_object_id
-from colla.node.api.volumes import snapshot_before_change
+from colla.node.api.volume_size import list_contributed_disks
+from colla.node.api.volumes import fetch_capture_report, snapshot_before_change
 from colla.node.diagnostics import list_name_conflicts
 from colla.node.runner import now
 from colla.node.volumes.snapshots.service import purge_at_s
@@ -218,6 +219,7 @@ async def _explain_placement(call: ApiCall[types.WhyQuery]) -> types.WhyResponse
         for line in found.lines
     )
     assessed = await assess_fault_tolerance(call) if call.body.advice else ()
+    capture_problem = (await fetch_capture_report(call, service, status)).problem if status else ""
     return types.WhyResponse(
         service=core.display_name(service),
         master=core.node_name(found.master),
@@ -226,7 +228,12 @@ async def _explain_placement(call: ApiCall[types.WhyQuery]) -> types.WhyResponse
         running_replicas=found.running,
         nodes=lines,
         history=found.history,
-        volume_warnings=tuple(filter(None, (status.trouble, *status.advice, status.guarantee_warning)))
+        volume_warnings=tuple(
+            filter(
+                None,
+                (status.trouble, capture_problem.removesuffix("."), *status.advice, status.guarantee_warning),
+            )
+        )
         if status
         else (),
         failures=await _collect_failures(call, service, found),
@@ -493,6 +500,9 @@ def _merge_volume_spec(
             else requested.max_size_bytes,
             consistency_source=before.consistency_source if "consistency" in unspecified else source,
         )
+    default_bytes = choose_default_size(list_contributed_disks(call, specification), requested.replicas)
+    if "max_size_bytes" in unspecified and default_bytes:
+        requested = msgspec.structs.replace(requested, max_size_bytes=default_bytes)
     consistency = None if "consistency" in unspecified else requested.consistency
     return msgspec.structs.replace(requested, consistency=consistency, consistency_source=source)
 

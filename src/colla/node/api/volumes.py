@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
+import re
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from typing import Any, Final, NamedTuple
@@ -34,7 +35,7 @@ from colla.model.encryption import DecryptionKey
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId
 from colla.model.service import SecretText, Service, VolumeSpec
-from colla.model.volume import VolumeBranch, VolumeContents, VolumeReplicaStatus, VolumeStatus
+from colla.model.volume import VolumeBranch, VolumeContents, VolumeReplicaStatus, VolumeStatus, add_reserve
 from colla.node.api.deploy_settings import describe_changes
 from colla.node.api.objects import parse_absolute_path
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, RouteTable
@@ -46,6 +47,8 @@ from colla.node.volumes.snapshots.tree_stream import TreeStream
 PRIMARY_WAIT_S: Final = 60.0
 PRIMARY_POLL_S: Final = 0.2
 CAPTURE_WAIT_S: Final = 2.0
+COMMAND_PLACEHOLDER: Final = re.compile(r"(resize|exec|restart) SERVICE")
+"""The capture sidecar does not know the name of its service."""
 NAME_STEM_MAX: Final = 55
 """Leaves space in a clone's name for the suffix `-old` and a number."""
 
@@ -69,6 +72,7 @@ class VolumeSource(NamedTuple):
 
 
 def _require_volume(service: Service) -> VolumeSpec:
+    """Return the service's volume settings. Raises `CollaError` (`no_volume`) if it has none."""
     if service.specification.volume is None:
         raise CollaError(
             "no_volume", f"{service.name} has no volume.", "Deploy it with `--volume DIRECTORY` to add one."
@@ -166,6 +170,22 @@ async def _set_secrets(call: ApiCall[Any], service: Service, values: Mapping[str
 # -- status --------------------------------------------------------------------------------------------------
 
 
+async def fetch_capture_report(
+    call: ApiCall[Any], service: Service, status: VolumeStatus
+) -> SnapshotResponse:
+    """Ask the primary how it captures changes. The report is empty if the primary does not answer."""
+    if status.primary:
+        # Only the owner may query the capture mode. The rest of the status is useful without it.
+        with contextlib.suppress(CollaError, TimeoutError):
+            async with asyncio.timeout(CAPTURE_WAIT_S):
+                report = await call.node.snapshot_service.call(
+                    status.primary, SnapshotRequest(service.id, "capture")
+                )
+            problem = COMMAND_PLACEHOLDER.sub(rf"\1 {call.core.display_name(service)}", report.problem)
+            return replace(report, problem=problem)
+    return SnapshotResponse()
+
+
 @routes.get("services/{name}/volume", "not_found", "no_volume")
 async def _get_volume(call: ApiCall[None]) -> types.VolumeStatusResponse:
     """Get the status of a volume: its replicas, replication lag, snapshots and branches."""
@@ -173,14 +193,8 @@ async def _get_volume(call: ApiCall[None]) -> types.VolumeStatusResponse:
     volume, volume_status = _require_volume(service), await _fetch_volume_status(call, service)
     newest = next(iter(_replicas_with_data(volume_status).values()), VolumeContents())
     number = max(newest.position.number, volume_status.confirmed.number)
-    snapshots, capture = call.node.snapshot_service.list_snapshots(service.id), SnapshotResponse()
-    if volume_status.primary:
-        # Only the owner may query the capture mode. The rest of the status is useful without it.
-        with contextlib.suppress(CollaError, TimeoutError):
-            async with asyncio.timeout(CAPTURE_WAIT_S):
-                capture = await call.node.snapshot_service.call(
-                    volume_status.primary, SnapshotRequest(service.id, "capture")
-                )
+    snapshots = call.node.snapshot_service.list_snapshots(service.id)
+    capture = await fetch_capture_report(call, service, volume_status)
     before, rollback_snapshot = (
         core.catalog.previous_specification(service.id),
         _find_rollback_snapshot(call, service),
@@ -354,14 +368,12 @@ async def _import_archive(call: ApiCall[types.VolumeImportRequest]) -> types.Vol
         VolumeArchive, parse_absolute_path(call.body.path), volume.paths, keep_owners=owners
     )
     with contextlib.closing(archive):
-        if archive.size_bytes > volume.max_size_bytes:
+        if archive.size_bytes > add_reserve(volume.max_size_bytes):
             text = (
                 f"The archive holds {archive.size_bytes} bytes, but the volume of {service.name} is limited "
                 f"to {volume.max_size_bytes} bytes."
             )
-            raise CollaError(
-                "too_large", text, "Increase `size` under [volume] in its colla.toml and deploy again."
-            )
+            raise CollaError("too_large", text, f"Run `colla volume resize {service.name} SIZE` first.")
         return await _restore_from(call, service, archive.read_tree(), archive.secrets)
 
 

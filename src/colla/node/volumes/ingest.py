@@ -34,10 +34,11 @@ from colla.core.contract.effects import LocalEvent
 from colla.core.contract.events import ReplicaMaterialized, ReplicaProgressed, WriteAcknowledged
 from colla.model.errors import CollaError
 from colla.model.ids import ReplicaId, short_id
-from colla.model.volume import VolumeBallot, VolumePosition
+from colla.model.volume import VolumeBallot, VolumePosition, add_reserve
 from colla.node.volumes import wire
 from colla.node.volumes.chunk_transfer import ChunkTransfer
 from colla.node.volumes.progress_meter import ProgressMeter
+from colla.node.volumes.size_limit import send_size_limits
 from colla.node.volumes.store import CorruptPageError, VolumeVersion, diff_inventories
 from colla.node.volumes.volume_replica import SESSION_ERRORS, VolumeReplica, run_until_first_completes
 
@@ -75,6 +76,7 @@ class SidecarSocket:
         self.pending: deque[protocol.CaptureMessage] = deque()
         self._frames = protocol.CaptureFrameDecoder()
         self._loop = asyncio.get_running_loop()
+        self._send_lock = asyncio.Lock()
 
     async def receive(self) -> protocol.CaptureMessage:
         """Return the sidecar's next message. Raises `ConnectionResetError` if it has closed the socket."""
@@ -87,7 +89,13 @@ class SidecarSocket:
 
     async def send(self, frames: bytes) -> None:
         """Send already encoded messages (`frames`) to the process that reports a replica's file changes."""
-        await self._loop.sock_sendall(self.socket, frames)
+        async with self._send_lock:
+            await self._loop.sock_sendall(self.socket, frames)
+
+    async def send_unless_closed(self, frames: bytes) -> None:
+        """Send like `send`, but ignore a closed socket, whose remaining messages must still be read."""
+        with contextlib.suppress(ConnectionError):
+            await self.send(frames)
 
 
 class ChangeIngest:
@@ -117,6 +125,8 @@ class ChangeIngest:
         self._replica = replica
         self._meter = ProgressMeter(partial(volume_replica.context.post, ReplicaProgressed(replica)))
         self.capture_status: CaptureStatus | None = None
+        self.sidecar_bytes_max = 0
+        """The limit that the connected sidecar enforces, or 0 if it has not reported one."""
         self.finished = False
         """Whether the replica has exited and no more changes will arrive."""
         self._get_socket_path, self._path = get_socket_path, ""
@@ -211,15 +221,21 @@ class ChangeIngest:
         return max(0.0, time.monotonic() - self._pending_since_s)
 
     @property
+    def is_over_limit(self) -> bool:
+        """Whether the program's files exceed the volume's size and reserve, so that no write is saved."""
+        return bool(self.capture_status and self.capture_status.error.startswith(protocol.OVER_LIMIT_ERROR))
+
+    @property
     def is_lagging(self) -> bool:
         """Whether a response would have to wait long because much data is being written, read or sent.
 
         Small writes never make a small volume lag, however long their replication takes, so a partition does
-        not release its reads.
+        not release its reads. A volume that is over its limit lags until it fits again.
         """
         volume_replica, now_s = self.volume_replica, time.monotonic()
         return (
-            now_s - self._large_body_s < LARGE_BODY_LAG_S
+            self.is_over_limit
+            or now_s - self._large_body_s < LARGE_BODY_LAG_S
             or (self._has_uncommitted_bulk and now_s - self._bulk_since_s > BULK_LAG_S)
             or (
                 volume_replica.head.totals.size_bytes >= LARGE_VOLUME_BYTES
@@ -287,6 +303,8 @@ class ChangeIngest:
                 return False
             await wait_at_gate(self.volume_replica, self._generation, lambda: is_answered() or may_skip())
         if self._completed_barrier < barrier and not self._ended:
+            if self.is_over_limit and may_skip():
+                return False
             reason = "the service exited before its writes were stored"
             raise CollaError(
                 "volume_unavailable", self._problem if self._failed_barrier >= barrier else reason
@@ -325,9 +343,7 @@ class ChangeIngest:
                 if error.code != "disk_full":
                     raise
             self._precopy_request = None
-            # Messages that the sidecar sent before closing must still be read.
-            with contextlib.suppress(ConnectionError):
-                await connection.send(encode(protocol.PrecopyDone()))
+            await connection.send_unless_closed(encode(protocol.PrecopyDone()))
 
     # -- the session ----------------------------------------------------------------------------------------
 
@@ -406,10 +422,14 @@ class ChangeIngest:
                 self._listen(connection, ballot),
                 self._send_barriers(connection),
                 self._precopy_background(connection),
+                send_size_limits(
+                    volume_replica, lambda: self.sidecar_bytes_max, connection.send_unless_closed
+                ),
                 new_corruption,
             )
         finally:
             connection.socket.close()
+            self.sidecar_bytes_max = 0
             self._connected, self._batch_bytes, self._precopy_request = False, 0, None
             volume_replica.notify_waiters()
 
@@ -458,7 +478,7 @@ class ChangeIngest:
                 ):
                     batch.append(connection.pending[0])
                     connection.pending.popleft()
-                bytes_max = volume_replica.context.bytes_max(volume_replica.service)
+                bytes_max = add_reserve(volume_replica.context.bytes_max(volume_replica.service))
                 if not self._has_uncommitted_bulk:
                     self._bulk_since_s = time.monotonic()
                 self._batch_bytes += sum(
@@ -518,6 +538,8 @@ class ChangeIngest:
                         self._acknowledged_segment = self._barrier_segment
             case protocol.PrecopyData(data) if self._precopy_request is None:
                 self._precopy_request = data
+            case protocol.SizeLimit(bytes_max):
+                self.sidecar_bytes_max = bytes_max
             case protocol.WorkloadExited():
                 self._ended, self._barrier_segment = True, self.volume_replica.head.position.number
             case CaptureStatus(error=capture_error):

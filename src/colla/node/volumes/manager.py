@@ -44,13 +44,14 @@ from colla.core.volumes.requests import SuspendProgram
 from colla.environments.runtime import remove_tree
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ReplicaId, ServiceId, short_id
-from colla.model.volume import NO_POSITION, GateState, VolumePosition
+from colla.model.volume import NO_POSITION, GateState, VolumePosition, add_reserve
 from colla.node.background import BackgroundTasks
 from colla.node.durable_files import sync_directory
 from colla.node.links import LinkStream
 from colla.node.volumes import replication, wire
 from colla.node.volumes.chunk_transfer import ChunkTransfer
 from colla.node.volumes.ingest import ChangeIngest, wait_at_gate
+from colla.node.volumes.size_limit import write_size_limit
 from colla.node.volumes.store import VolumeStore, VolumeVersion, diff_inventories
 from colla.node.volumes.volume_replica import CORRUPT_STORE_FILE, SESSION_ERRORS, VolumeContext, VolumeReplica
 from colla.node.volumes.warm_cache import (
@@ -408,6 +409,7 @@ class VolumeManager:
             await volume_replica.run(
                 partial(remove_untrusted_caches, volume_replica.directory, self._delete_in_background)
             )
+        await write_size_limit(volume_replica)
         return volume_replica.directory / LIVE_DIRECTORY
 
     def attach(
@@ -503,14 +505,19 @@ class VolumeManager:
         except (CollaError, TimeoutError) as error:
             log.warning("volume of %s: reading it without the latest writes: %r", short_id(service), error)
 
+    def get_running_ingest(self, service: ServiceId) -> ChangeIngest | None:
+        """Return the object that stores the changes of the service's replica, if one is running here."""
+        ingest = self._latest_ingest.get(service)
+        return ingest if ingest and not ingest.finished else None
+
     def capture_status(self, service: ServiceId) -> CaptureStatus | None:
         """Return the latest report, with any error, on how the service's file writes are being detected.
 
         The result is None if the service is not running with a volume on this node, or if no report has
         arrived yet.
         """
-        ingest = self._latest_ingest.get(service)
-        return ingest.capture_status if ingest and not ingest.finished else None
+        ingest = self.get_running_ingest(service)
+        return ingest.capture_status if ingest else None
 
     # -- user operations ------------------------------------------------------------------------------------
 
@@ -685,8 +692,8 @@ async def _stage(
 
     async def flush() -> None:
         await volume_replica.run(partial(staged.write, batch, volume_replica.capacity_bytes))
-        if 0 < bytes_max < staged.open_version.totals.size_bytes:
-            hint = "Raise `size` in the [volume] table of colla.toml and deploy again."
+        if 0 < add_reserve(bytes_max) < staged.open_version.totals.size_bytes:
+            hint = "Raise the limit with `colla volume resize`."
             raise CollaError("too_large", "The data exceeds the size limit of the service's volume.", hint)
 
     try:

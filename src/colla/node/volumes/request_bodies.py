@@ -26,13 +26,14 @@ import time
 from collections.abc import Awaitable, Callable
 from email.message import Message
 
-from colla.capture.protocol import BLOCK_BYTES, PAGE_BYTES
+from colla.capture.protocol import BLOCK_BYTES, OVER_LIMIT_ERROR, PAGE_BYTES
 from colla.gateway.http1 import ChunkedDecoder
 from colla.gateway.identity_proxy import RequestRejectedError, RequestSummary
 from colla.gateway.interface import ByteStream
 from colla.http_head import HEAD_END
 from colla.model.errors import CollaError
 from colla.model.ids import short_id
+from colla.model.volume import VOLUME_RESERVE_BYTES
 from colla.node.volumes.chunk_transfer import ChunkTransfer
 from colla.node.volumes.ingest import ChangeIngest
 from colla.node.volumes.store import RESERVE_BYTES
@@ -144,10 +145,13 @@ class VolumeRequestPolicy:
     ) -> None:
         self._ingest, self._transfer, self._connect = ingest, transfer, connect
         self._has_relaxed_reads, self._is_relaxed_read = has_relaxed_reads, False
+        self._stream: UnsavedWriteStream | None = None
 
     async def connect(self) -> ByteStream:
         """Open a connection to the replica, whose output gate follows the current request's method."""
-        return await self._connect(lambda: self._ingest.wait_replicated(relaxed=self._is_relaxed_read))
+        gated = await self._connect(lambda: self._ingest.wait_replicated(relaxed=self._is_relaxed_read))
+        self._stream = UnsavedWriteStream(gated)
+        return self._stream
 
     def prepare(self, request: RequestSummary) -> ByteStream | None:
         """Return the stream that must carry this request, or None if an ordinary connection will do.
@@ -155,16 +159,87 @@ class VolumeRequestPolicy:
         The identity proxy calls this only after the previous response has left the output gate.
 
         Raises:
-            RequestRejectedError: 507 if the body does not fit into the volume.
+            RequestRejectedError: 507 if the body does not fit into the volume, or if the volume is over its
+                limit and the request is neither a relaxed read nor a DELETE.
         """
         is_read = request.method in ("GET", "HEAD") and request.length == 0 and not request.upgrade
         self._is_relaxed_read = is_read and self._has_relaxed_reads()
+        if self._stream is not None:
+            self._stream.has_response = False
+        if self._ingest.is_over_limit and not self._is_relaxed_read and request.method != "DELETE":
+            raise _over_limit_error("The request was refused")
         if request.length is None:
             return StreamedUpload(request, self._ingest, self._transfer, self.connect)
         _check_room(self._ingest, request.length)
-        if request.length < UPLOAD_BYTES_MIN:
+        if request.length < UPLOAD_BYTES_MIN and not _count_lacking_bytes(self._ingest, request.length):
             return None
         return SpooledUpload(request, self._ingest, self._transfer, self.connect)
+
+
+class UnsavedWriteStream:
+    """A `ByteStream` that gives a 507 in place of a response that is discarded for lack of room."""
+
+    def __init__(
+        self,
+        gated: ByteStream,
+    ) -> None:
+        self._gated = gated
+        self.has_response = False
+        """Whether part of the current request's response has left, so that it cannot be replaced."""
+        self._substitute: bytes | None = None
+
+    async def read(self, max_bytes: int) -> bytes:
+        if self._substitute is None:
+            try:
+                data = await self._gated.read(max_bytes)
+                self.has_response = True
+                return data
+            except ConnectionResetError as error:
+                if self.has_response or not str(error).startswith(OVER_LIMIT_ERROR):
+                    raise
+                self._substitute = _over_limit_error(
+                    "The service handled the request, but its changes are not saved yet and may be lost,"
+                ).response
+        data, self._substitute = self._substitute[:max_bytes], self._substitute[max_bytes:]
+        return data
+
+    async def write(self, data: bytes) -> None:
+        await self._gated.write(data)
+
+    async def finish(self) -> None:
+        await self._gated.finish()
+
+    async def abort(self) -> None:
+        await self._gated.abort()
+
+
+def _over_limit_error(outcome: str) -> RequestRejectedError:
+    return RequestRejectedError(
+        507,
+        "volume_full",
+        f"{outcome} because the service's volume is over its size limit. Until it fits again, the service "
+        "accepts no changes except DELETE requests. Ask its owner to run `colla volume resize`.",
+    )
+
+
+def _count_lacking_bytes(ingest: ChangeIngest, body_bytes: int) -> int:
+    """Return how much contributed disk space this node lacks for a body, beside a reserve for small writes.
+
+    A store that outgrows the contribution takes the primary out of service, so uploads must stop earlier.
+    """
+    volume_replica = ingest.volume_replica
+    if body_bytes <= SMALL_BODY_BYTES:
+        return 0
+    reserve_bytes = min(VOLUME_RESERVE_BYTES, volume_replica.context.contributed_bytes() // 20)
+    return max(0, volume_replica.disk_bytes + body_bytes + reserve_bytes - volume_replica.capacity_bytes)
+
+
+async def has_node_room(ingest: ChangeIngest, new_bytes: int) -> bool:
+    """Return whether this node's contribution holds `new_bytes` more. Staged chunks count as free space."""
+    if not (lacking_bytes := _count_lacking_bytes(ingest, new_bytes)):
+        return True
+    volume_replica = ingest.volume_replica
+    return lacking_bytes <= await volume_replica.run(volume_replica.store.chunks.measure_unreferenced_bytes)
 
 
 def _check_room(ingest: ChangeIngest, body_bytes: int, spooled_bytes: int = 0) -> None:
@@ -179,7 +254,7 @@ def _check_room(ingest: ChangeIngest, body_bytes: int, spooled_bytes: int = 0) -
             507,
             "volume_full",
             "The upload was refused because it does not fit into the service's volume. Delete something, or "
-            "ask the service's owner to raise the volume's size.",
+            "ask the service's owner to run `colla volume resize`.",
         )
 
 
@@ -188,7 +263,7 @@ def _disk_full_error() -> RequestRejectedError:
         507,
         "disk_full",
         "The upload was refused because the node that runs the service cannot store it. Ask that node's "
-        "owner to check its disk.",
+        "owner to free disk space or to run `colla node contribute --disk`.",
     )
 
 
@@ -219,10 +294,18 @@ class StreamedUpload:
         self._received_bytes += len(content)
         # The length is unknown, and the program may not keep a stream, so only a full volume refuses it.
         _check_room(self._ingest, min(self._received_bytes, STEP_BYTES))
+        await self._check_node_room(min(self._received_bytes, STEP_BYTES))
         if self._received_bytes >= UPLOAD_BYTES_MIN or not self._chunks.done:
             # Other writes wait for this backlog, because the program gets the content at once.
             await self._precopy(content, STREAMED_BACKLOG_S, is_last=self._chunks.done)
         await self._deliver(data, pause_after_s=0.0)
+
+    async def _check_node_room(self, body_bytes: int) -> None:
+        try:
+            if not await has_node_room(self._ingest, body_bytes):
+                raise _disk_full_error()
+        except CollaError as error:
+            raise ConnectionResetError(error.message) from error
 
     async def _open(self, head: bytes) -> None:
         try:
@@ -307,6 +390,7 @@ class SpooledUpload(StreamedUpload):
         if not self._head:
             head, _, data = data.partition(HEAD_END)
             self._head = head + HEAD_END
+            await self._check_node_room(self._length + self._ingest.spooled_bytes)
         self._unwritten += data
         is_last = self._spooled_bytes + len(self._unwritten) >= self._length
         if len(self._unwritten) < STEP_BYTES and not is_last:

@@ -304,7 +304,7 @@ async def test_volume_warns_at_80_percent_and_enforces_size_limit(group: Group) 
     await program.commit(*file(b"more", PHOTO[:30_000]))
     assert await eventually(lambda: a.notices) == ["volume_nearly_full"]
     with pytest.raises(CollaError, match="exceeds the `size` limit"):
-        await program.commit(FileEntry(b"hole", FILE, size=100_000))
+        await program.commit(FileEntry(b"hole", FILE, size=500_000))
 
 
 async def test_partial_batch_is_discarded_and_flush_barrier_resent(group: Group) -> None:

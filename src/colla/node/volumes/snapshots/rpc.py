@@ -79,6 +79,8 @@ class SnapshotResponse(msgspec.Struct, frozen=True, tag="Reply"):
     text: str = ""
     problem: str = msgspec.field(name="trouble", default="")
     error: ApiError | None = None
+    bytes_max: int = 0
+    """For `capture`, the limit with its reserve that the running replica enforces, or 0 if it is unknown."""
 
 
 class TreeChunk(msgspec.Struct, frozen=True, tag="Part"):

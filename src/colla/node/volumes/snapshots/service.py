@@ -33,7 +33,7 @@ from colla.model import legacy_names
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ObjectId, ServiceId
 from colla.model.service import SecretText, Service
-from colla.model.volume import VolumeStatus
+from colla.model.volume import VolumeStatus, add_reserve
 from colla.node.background import BackgroundTasks
 from colla.node.durable_files import remove_tree, translate_disk_errors
 from colla.node.links import LinkError, Links, LinkStream
@@ -338,7 +338,7 @@ class SnapshotService:
         service = self._core().catalog.service(service_of(snapshot.binding.path) or ServiceId(b""))
         volume = service.specification.volume if service else None
         return await asyncio.to_thread(
-            packs.decode_index, bytes(packed), volume.max_size_bytes if volume else 0
+            packs.decode_index, bytes(packed), add_reserve(volume.max_size_bytes) if volume else 0
         )
 
     async def _read_tree(self, service: ServiceId, snapshot_name: str) -> AsyncIterator[FileChange]:
@@ -486,8 +486,11 @@ class SnapshotService:
             await self._volumes.drop_branch(service.id, request.snapshot)
             return SnapshotResponse()
         report, problem = self._volumes.capture_status(service.id), self._failed.get(service.id, (0.0, ""))[1]
+        ingest = self._volumes.get_running_ingest(service.id)
         return (
-            SnapshotResponse(report.mode, report.reason, report.error or problem)
-            if report
+            SnapshotResponse(
+                report.mode, report.reason, report.error or problem, bytes_max=ingest.sidecar_bytes_max
+            )
+            if report and ingest
             else SnapshotResponse(problem=problem)
         )

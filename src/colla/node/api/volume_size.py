@@ -1,0 +1,115 @@
+"""The size limit of a volume in the API: its default, the resize route, and the warnings about it."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from typing import Any, Final
+
+from colla.api import types
+from colla.capture.protocol import OVER_LIMIT_ERROR
+from colla.core.services.requests import ResizeVolume
+from colla.core.volumes.requests import DescribeVolume
+from colla.model.contribution import AgentKind
+from colla.model.errors import CollaError
+from colla.model.ids import ServiceId
+from colla.model.service import BYTES_MAX, Service, SignedSpecification, VolumeSpec
+from colla.model.volume import NEARLY_FULL, VolumeStatus, add_reserve, nearly_full_warning
+from colla.node.api.routes import WRITE_ERRORS, ApiCall, RouteTable
+from colla.node.api.volumes import fetch_capture_report
+
+CONFIRM_WAIT_S: Final = 10.0
+CONFIRM_POLL_S: Final = 0.2
+
+routes = RouteTable()
+
+
+def list_contributed_disks(call: ApiCall[Any], specification: SignedSpecification) -> list[int]:
+    """Return the contributed disk bytes of each online node that may store the volume of a new service."""
+    core, found = call.core, []
+    service = Service(ServiceId(b""), specification, False, 1)
+    for node in core.presence.present():
+        role, entry = core.membership.role_of(node), core.context.presence.entry(node)
+        may_store = role is not None and role.allows_agent(AgentKind.REPOSITORY)
+        if entry and may_store and service.allows_node(node, core.membership.owner_of(node)):
+            found.append(entry.announcement.contribution.disk_bytes)
+    return found
+
+
+async def describe_fullness(call: ApiCall[Any], service: Service, status: VolumeStatus) -> str:
+    """Return a sentence that says that the volume is over its limit or nearly full, or ""."""
+    name, problem = (
+        call.core.display_name(service),
+        (await fetch_capture_report(call, service, status)).problem,
+    )
+    if problem.startswith(OVER_LIMIT_ERROR):
+        return f"{name}: {problem}"
+    share = _measure_use(status) / max(1, (service.specification.volume or VolumeSpec()).max_size_bytes)
+    return f"{name}: {nearly_full_warning(share, name)}." if share >= NEARLY_FULL else ""
+
+
+def _measure_use(status: VolumeStatus) -> int:
+    contents = [one.contents for one in status.replicas if one.contents]
+    return max(contents, key=lambda one: one.position).size_bytes if contents else 0
+
+
+@routes.post(
+    "services/{name}/volume/resize",
+    *("not_found", "not_owner", "no_volume", "bad_volume", "unreachable", *WRITE_ERRORS),
+)
+async def _resize_volume(call: ApiCall[types.VolumeResizeRequest]) -> types.VolumeResizeResponse:
+    """Set the size limit of a volume without restarting the service. Later deploys keep it."""
+    core, service, size_bytes = call.core, call.resolve_service(), call.body.size_bytes
+    volume, name = service.specification.volume, core.display_name(service)
+    if volume is None:
+        raise CollaError(
+            "no_volume", f"{name} has no volume.", "Deploy it with `--volume DIRECTORY` to add one."
+        )
+    core.catalog.require_changeable(service.id, core.context.require_member())
+    if not 0 < size_bytes <= BYTES_MAX:
+        raise CollaError("bad_volume", f"{size_bytes} bytes is not a valid size.", "Use a size such as 200G.")
+    status: VolumeStatus = await call.submit(DescribeVolume(service.id))
+    if size_bytes < volume.max_size_bytes:
+        await _check_shrink(call, service, status)
+    await call.submit(ResizeVolume(service.id, size_bytes))
+    warnings = [
+        f"{core.node_name(one.node)} contributes less disk space than that, so it will be full before the "
+        "volume is. Run `colla node contribute --disk SIZE` there."
+        for one in status.replicas
+        if one.role not in ("witness", "former")
+        and (entry := core.context.presence.entry(one.node))
+        and entry.announcement.contribution.disk_bytes < size_bytes
+    ]
+    if service.active and status.primary and not await _wait_until_enforced(call, service, status):
+        warnings.append(
+            f"The replica on {core.node_name(status.primary)} has not confirmed the new size. If an older "
+            f"version of colla started it, run `colla restart {name}`."
+        )
+    return types.VolumeResizeResponse(name, size_bytes, tuple(warnings))
+
+
+async def _check_shrink(
+    call: ApiCall[types.VolumeResizeRequest], service: Service, status: VolumeStatus
+) -> None:
+    if not status.primary and not all(one.contents for one in status.replicas):
+        text = f"The volume of {service.name} cannot shrink, because some of its nodes are offline."
+        raise CollaError("unreachable", text, f"`colla volume inspect {service.name}` shows which.")
+    used_bytes, report = _measure_use(status), await fetch_capture_report(call, service, status)
+    if call.body.size_bytes < used_bytes or report.problem.startswith(OVER_LIMIT_ERROR):
+        text = f"The volume of {service.name} holds more than {call.body.size_bytes:,} bytes."
+        hint = f"Delete some data first. `colla volume inspect {service.name}` shows its size."
+        raise CollaError("bad_volume", text, hint)
+
+
+async def _wait_until_enforced(
+    call: ApiCall[types.VolumeResizeRequest], service: Service, status: VolumeStatus
+) -> bool:
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(CONFIRM_WAIT_S):
+            while True:
+                if (await fetch_capture_report(call, service, status)).bytes_max == add_reserve(
+                    call.body.size_bytes
+                ):
+                    return True
+                await asyncio.sleep(CONFIRM_POLL_S)
+    return False

@@ -1,0 +1,88 @@
+"""The command line and real nodes with a volume that fills up and is resized."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import media_program
+import pytest
+from real_nodes import RealNode, get_replica_locations
+from waiting import eventually
+from wiki_cluster import wiki_cluster
+
+from colla import Client
+
+pytestmark = [pytest.mark.cluster, pytest.mark.partition, pytest.mark.nightly, pytest.mark.timeout(600)]
+
+
+async def run_colla(node: RealNode, *arguments: object, succeeds: bool = True) -> str:
+    """Run a command on `node`, and return its output as one line."""
+    command = [sys.executable, "-m", "colla", *map(str, arguments), "--home", str(node.home)]
+    done = await asyncio.to_thread(
+        subprocess.run, command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
+    )
+    print("$ colla", *arguments, f"\n{done.stdout}")
+    assert (done.returncode == 0) == succeeds, done.stdout
+    return " ".join(done.stdout.split())
+
+
+def create_project(base: Path) -> Path:
+    (project := base / "wiki").mkdir()
+    shutil.copy(media_program.__file__, project / "wiki.py")
+    (project / "colla.toml").write_text(
+        'command = ["python3", "wiki.py"]\n[volume]\npaths = "/data"\nconsistency = "consistent"\n'
+        'exclude = ["*.tmp"]\nbackground = ["thumbs"]\n'
+    )
+    return project
+
+
+async def test_full_volume_explains_itself_and_is_resized_without_a_restart(tmp_path: Path) -> None:
+    async with wiki_cluster(tmp_path, 2, track_unsynced=False) as cluster:
+        project, first = create_project(tmp_path), cluster.nodes[0]
+        await run_colla(first, "deploy", project)
+        primary = await cluster.wait_for_primary(2)
+        (other,) = cluster.running_except(primary)
+        assert (await other.ask(lambda client: client.get_volume("wiki"))).max_size_bytes == 512 << 20
+        await run_colla(other, "volume", "resize", "wiki", "2M")
+        await run_colla(first, "restart", "wiki")
+        await eventually(lambda: other.ask(is_serving_version_2))
+        await cluster.write_until_confirmed(other)
+        replicas = await get_replica_locations(other, "wiki")
+
+        assert (await cluster.ask(other, "PUT", "/direct/a", data=bytes(1_800_000))).status == 200
+        refused = await cluster.ask(other, "PUT", "/direct/b", data=bytes(500_000))
+        assert refused.status == 507 and "colla volume resize" in refused.text
+        assert "% full: delete some data, or run `colla volume resize wiki" in await run_colla(
+            other, "status"
+        )
+        assert "holds more" in await run_colla(other, "volume", "resize", "wiki", "1M", succeeds=False)
+
+        unsaved = await cluster.ask(other, "POST", "/shell", data="head -c 9000000 /dev/urandom > big")
+        assert unsaved.status == 507 and "not saved" in unsaved.text
+        assert (await cluster.ask(other, "GET", "/sentences")).status == 200
+        assert (await cluster.ask(other, "POST", "/", data="note")).status == 507
+        for command in (["status"], ["why", "wiki"], ["volume", "inspect", "wiki"]):
+            assert "reach the service. Run `colla volume resize wiki" in await run_colla(other, *command)
+
+        assert "not confirmed" not in await run_colla(other, "volume", "resize", "wiki", "100M")
+        await cluster.write_until_confirmed(other)
+        await run_colla(first, "deploy", project)
+        assert (await other.ask(lambda client: client.get_volume("wiki"))).max_size_bytes == 100 << 20
+        assert await get_replica_locations(other, "wiki") == replicas
+
+        # The sandbox enforces the new limit: 100 MiB, its reserve, and a gigabyte.
+        await cluster.ask(other, "POST", "/shell", data="fallocate -l 700M a.tmp; fallocate -l 700M b.tmp")
+        (failure, *_) = await eventually(lambda: other.ask(list_failures))
+        assert f"more than {1224 << 20} bytes" in str(failure)
+
+
+async def is_serving_version_2(client: Client) -> bool:
+    return (await client.explain_placement("wiki")).serving_versions == (2,)
+
+
+async def list_failures(client: Client) -> tuple[object, ...]:
+    return (await client.explain_placement("wiki")).failures

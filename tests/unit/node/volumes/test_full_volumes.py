@@ -1,0 +1,125 @@
+"""A full volume with the real capture sidecar: the reserve, its exhaustion, a resize, and a full node."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+from pathlib import Path
+from random import randbytes
+
+import pytest
+from link_streams import stream_pair
+from volume_replicas import SERVICE, VolumeHost, real_capture, three_hosts
+from waiting import eventually
+
+from colla.capture.protocol import SIZE_LIMIT_FILE
+from colla.gateway.identity_proxy import IdentityProxyStream
+from colla.gateway.output_gate import OutputGateStream
+from colla.model.volume import add_reserve, choose_default_size
+from colla.node.volumes import size_limit
+from colla.node.volumes.request_bodies import VolumeRequestPolicy
+
+SIZE_BYTES = 500_000
+
+
+class FileServer:
+    """A program behind the identity proxy and the output gate, whose handlers the test supplies."""
+
+    def __init__(self, host: VolumeHost, standby: VolumeHost, data: Path) -> None:
+        self.host, self.standby, self.data, self.is_relaxed = host, standby, data, True
+        self.ingest = host.data.get_running_ingest(SERVICE)
+
+    def write(self, name: str, size_bytes: int) -> Callable[[], object]:
+        return lambda: (self.data / name).write_bytes(randbytes(size_bytes))
+
+    async def request(self, method: str, handle: Callable[[], object] = bytes, length: int = 0) -> str:
+        """Return the response, after calling `handle` if the request reaches the program."""
+        ours, theirs = stream_pair()
+
+        async def connect(wait: Callable[[], Awaitable[None]]) -> OutputGateStream:
+            return OutputGateStream(ours, wait, self.ingest.gate_closed_reason)
+
+        async def serve() -> None:
+            if await theirs.read(1 << 20):
+                handle()
+                await theirs.write(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n")
+
+        transfer = self.host.data.get_chunk_transfer(SERVICE)
+        policy = VolumeRequestPolicy(self.ingest, transfer, connect, lambda: self.is_relaxed)
+        client = IdentityProxyStream(
+            await policy.connect(), lambda head: head, policy.connect, policy.prepare
+        )
+        serving = asyncio.ensure_future(serve())
+        await client.write(
+            f"{method} / HTTP/1.1\r\nContent-Length: {length}\r\n\r\n".encode() + bytes(length)
+        )
+        response = await client.read(9999)
+        serving.cancel()
+        await client.abort()
+        return response.decode().removeprefix("HTTP/1.1 ")
+
+    async def list_replicated(self) -> set[bytes]:
+        return {path.removeprefix(b"data/") for path in await self.standby.tree()} - {b"data"}
+
+
+@pytest.fixture
+async def server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[FileServer]:
+    monkeypatch.setattr(size_limit, "LIMIT_POLL_S", 0.02)
+    async with three_hosts(tmp_path) as (a, b, _):
+        a.bytes_max = SIZE_BYTES
+        await a.become_primary(b)
+        async with real_capture(a) as (data, _):
+            server = FileServer(a, b, data)
+            await eventually(lambda: server.ingest.sidecar_bytes_max == add_reserve(SIZE_BYTES))
+            yield server
+
+
+async def test_full_volume_replicates_small_writes_and_recovers_by_a_deletion(server: FileServer) -> None:
+    assert (await server.request("POST", server.write("film", SIZE_BYTES))).startswith("200")
+    refusal = await server.request("PUT", server.write("photo", 100_000), 100_000)
+    assert refusal.startswith("507") and "colla volume resize" in refusal
+    assert (await server.request("POST", server.write("session", 9000), 100)).startswith("200")
+    assert await server.list_replicated() == {b"film", b"session"}
+    assert (await server.request("POST", (server.data / "film").unlink, 100)).startswith("200")
+    assert (await server.request("PUT", server.write("photo", 100_000), 100_000)).startswith("200")
+
+
+async def test_exhausted_reserve_serves_reads_and_acknowledges_nothing_until_it_fits(
+    server: FileServer,
+) -> None:
+    for name in "ab":
+        server.write(name, 3 * SIZE_BYTES)()
+    assert (await server.request("GET")).startswith("200")
+    refusal = await server.request("POST", server.write("note", 10))
+    assert refusal.startswith("507") and "was refused" in refusal and not (server.data / "note").exists()
+    server.is_relaxed = False
+    assert (await server.request("GET")).startswith("507")
+    unsaved = await server.request("DELETE", (server.data / "a").unlink)
+    assert unsaved.startswith("507") and "not saved" in unsaved
+    assert (await server.request("DELETE", (server.data / "b").unlink)).startswith("200")
+    assert (await server.request("POST", server.write("note", 10))).startswith("200")
+    assert await server.list_replicated() == {b"note"}
+
+
+async def test_resize_reaches_the_running_sidecar_and_its_environment(server: FileServer) -> None:
+    assert "not saved" in await server.request("POST", server.write("film", 3 * SIZE_BYTES))
+    server.host.bytes_max = 4 * SIZE_BYTES
+    await eventually(lambda: not server.ingest.is_over_limit)
+    assert (await server.request("POST")).startswith("200") and await server.list_replicated() == {b"film"}
+    published = (server.host.volume_replica.directory / SIZE_LIMIT_FILE).read_bytes()
+    assert int(published) == add_reserve(4 * SIZE_BYTES)
+
+
+@pytest.mark.parametrize("length", [100_000, 400_000])
+async def test_full_node_refuses_uploads_and_stays_primary(server: FileServer, length: int) -> None:
+    assert (await server.request("POST")).startswith("200")
+    server.host.contributed_bytes = server.host.volume_replica.disk_bytes + 90_000
+    refusal = await server.request("PUT", server.write("photo", length), length)
+    assert refusal.startswith("507") and "colla node contribute" in refusal
+    assert (await server.request("POST", server.write("note", 10))).startswith("200")
+
+
+def test_default_size_fits_on_the_nodes_that_will_store_the_volume() -> None:
+    assert choose_default_size([8 << 30, 0, 2 << 40, 1 << 30, 500 << 30], 3) == 4 << 30
+    assert choose_default_size([2 << 40, 0], 3) == 1 << 40
+    assert choose_default_size([0], 3) == 0
