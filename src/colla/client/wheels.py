@@ -32,8 +32,10 @@ import msgspec
 from colla.client.grants import BUILD, request_build, require_grants
 from colla.client.project_build import copy_project_files
 from colla.client.requirement_sources import (
+    BUILD_BLOCKER,
     make_resolver_environment,
     request_package,
+    request_settings,
     request_sources,
     to_local_path,
 )
@@ -66,7 +68,9 @@ RESOLVE_HINT: Final = (
 BUILD_HINT: Final = (
     "Install the package's build dependencies (a compiler, headers), or choose a version that has a wheel."
 )
-_NEEDS_BUILD: Final = re.compile(r"(?i)building [\w ]{0,40}disabled|no usable wheels|--no-build")
+_NEEDS_BUILD: Final = re.compile(
+    rf"(?i)building .{{0,200}}disabled|no usable wheels|--no-build|{BUILD_BLOCKER}"
+)
 _VERSION: Final = re.compile(r"3\.\d{1,2}(\.\d{1,3})?")
 _HASH: Final = re.compile(r"--hash[= ]sha256:([0-9a-f]{64})")
 
@@ -252,6 +256,7 @@ def bundle_wheels(
         )
     directory = directory.resolve()  # uv runs in this directory, so the path must be absolute.
     copy_project_files(directory, destination)
+    require_grants("", request_settings(directory), requirements.grants)
     wheelhouse = destination / DIRECTORY
     wheelhouse.mkdir()
     fetched: dict[str, int] = {}
@@ -345,6 +350,7 @@ def _source(uv: str, directory: Path, name: str, temporary: Path) -> tuple[Path,
             [uv, *arguments, "--python", sys.executable, "--quiet", "--output-file", str(path)],
             directory,
             f"resolve {name}",
+            env=make_resolver_environment(()),
         )
     if path.suffix == ".toml":
         return path, frozenset()
