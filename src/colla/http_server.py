@@ -13,38 +13,17 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import traceback
 from http import HTTPStatus
 from typing import Any
 
 from aiohttp import web
 from aiohttp.http_exceptions import HttpProcessingError, LineTooLong
 
+from colla.tasks import describe_error, format_traceback
+
 log = logging.getLogger(__name__)
 
-CAUSES_MAX = 8
-"""The most exceptions of one chain that are logged."""
 HEADER_TOO_LONG = "A request header is too long. In a browser, delete this site's cookies and reload."
-
-
-def describe_error(error: BaseException) -> str:
-    """Return an exception's type, followed by its message only if that cannot quote a request."""
-    kind = type(error)
-    if isinstance(error, OSError) and error.strerror:
-        return f"{kind.__name__}: {error.strerror}"
-    is_trusted = kind.__module__.partition(".")[0] in ("colla", "sqlite3")
-    return f"{kind.__name__}: {error}" if is_trusted else kind.__name__
-
-
-def format_traceback(error: BaseException) -> str:
-    """Return the tracebacks of an exception and its causes, each followed by `describe_error`."""
-    parts: list[str] = []
-    cause: BaseException | None = error
-    while cause is not None and len(parts) < CAUSES_MAX:
-        frames = "".join(traceback.format_tb(cause.__traceback__))
-        parts.append(f"Traceback (most recent call last):\n{frames}{describe_error(cause)}")
-        cause = cause.__cause__ or cause.__context__
-    return "\n".join(reversed(parts))
 
 
 class _RedactingHandler(web.RequestHandler):

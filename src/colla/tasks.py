@@ -25,12 +25,15 @@ from typing import Any, NamedTuple, TypeVar
 from colla.model.errors import CollaError
 
 log = logging.getLogger(__name__)
+loop_log = logging.getLogger("asyncio")
 
 T = TypeVar("T")
 FailureHandler = Callable[[BaseException], object]
 
 RESTART_PAUSE_FIRST_S, RESTART_PAUSE_MAX_S = 0.5, 30.0
 RECENT_S = 600.0
+CAUSES_MAX = 8
+"""The most exceptions of one chain that are logged."""
 FAILURES_MAX = 32
 """How many different failures a `TaskFailureLog` retains. The log file contains all of them."""
 BUGS = (
@@ -63,6 +66,26 @@ def describe_failure(error: BaseException) -> str:
     """
     reason = f": {error.strerror}" if isinstance(error, OSError) and error.strerror else ""
     return f"{type(error).__name__}{reason}"
+
+
+def describe_error(error: BaseException) -> str:
+    """Return an exception's type, followed by its message only if that cannot quote a request."""
+    kind = type(error)
+    if isinstance(error, OSError) and error.strerror:
+        return f"{kind.__name__}: {error.strerror}"
+    is_trusted = kind.__module__.partition(".")[0] in ("colla", "sqlite3")
+    return f"{kind.__name__}: {error}" if is_trusted else kind.__name__
+
+
+def format_traceback(error: BaseException) -> str:
+    """Return the tracebacks of an exception and its causes, each followed by `describe_error`."""
+    parts: list[str] = []
+    cause: BaseException | None = error
+    while cause is not None and len(parts) < CAUSES_MAX:
+        frames = "".join(traceback.format_tb(cause.__traceback__))
+        parts.append(f"Traceback (most recent call last):\n{frames}{describe_error(cause)}")
+        cause = cause.__cause__ or cause.__context__
+    return "\n".join(reversed(parts))
 
 
 def spawn(
@@ -229,13 +252,15 @@ class TaskFailureLog:
         if error is not None and not (abandoned and is_routine):
             functions = [frame.f_code.co_qualname for frame, _ in traceback.walk_tb(error.__traceback__)]
             self._add(name or (functions[-1] if functions else "of the event loop"), error)
-        loop.default_exception_handler(context)
+        # asyncio's own handler would log the exception's message and the arguments of a failed callback.
+        message = "a callback failed" if "handle" in context else context.get("message", "")
+        loop_log.error("%s%s", message, "" if error is None else f"\n{format_traceback(error)}")
 
     def _on_thread_exception(self, failed: threading.ExceptHookArgs) -> None:
         name = failed.thread.name if failed.thread else "of an unknown thread"
-        if failed.exc_value is not None:
-            self._add(name, failed.exc_value)
-        log.error("the background task %s failed", name, exc_info=failed.exc_value)
+        error = failed.exc_value or failed.exc_type()
+        self._add(name, error)
+        log.error("the background task %s failed\n%s", name, format_traceback(error))
 
     def _add(self, name: str, error: BaseException) -> None:
         key = name, describe_failure(error)

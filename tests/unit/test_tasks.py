@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator
 import pytest
 
 from colla import tasks
+from colla.node.logs import LogFormatter
 from colla.tasks import TaskFailureLog, spawn, spawn_awaited, spawn_linked, spawn_restarting, start_thread
 
 
@@ -97,3 +98,16 @@ async def test_thread_is_restarted(failures: TaskFailureLog) -> None:
     seen: list[BaseException] = []
     start_thread(lambda: 1 / divisors.pop(), "ticks", restart=True, on_failure=seen.append).join()
     assert not divisors and len(seen) == 1 and summarize(failures) == [("ticks", "ZeroDivisionError", 1)]
+
+
+async def test_log_never_quotes_the_input_of_failed_work(
+    failures: TaskFailureLog, caplog: pytest.LogCaptureFixture
+) -> None:
+    cookie = "colla-token=secret"
+    await asyncio.wait([spawn(fail(ValueError(cookie))), spawn_awaited(fail(ValueError(cookie)))])
+    asyncio.get_running_loop().call_soon(int, cookie)
+    await asyncio.sleep(0)
+    gc.collect()
+    start_thread(lambda: int(cookie), "parser").join()
+    assert caplog.text.count("\nValueError") == 4 and "secret" not in caplog.text
+    assert "secret" not in LogFormatter().formatException((ValueError, ValueError(cookie), None))

@@ -14,12 +14,14 @@ import time
 from collections import deque
 from collections.abc import AsyncIterator
 from pathlib import Path
+from typing import Any
 
 from colla.api.paths import LOG_NAME
 from colla.api.types import NodeEventInfo
 from colla.core.contract.effects import LocalEvent
 from colla.model import legacy_names
 from colla.model.text import escape_controls
+from colla.tasks import format_traceback
 
 log = logging.getLogger("colla")
 
@@ -56,6 +58,10 @@ class LogFormatter(logging.Formatter):
     def format(self, record: logging.LogRecord) -> str:
         """Format the record and escape all control characters except line breaks."""
         return "\n".join(escape_controls(line) for line in super().format(record).split("\n"))
+
+    def formatException(self, ei: Any) -> str:
+        """Return the traceback without a message that could quote a request or a secret."""
+        return "" if ei[1] is None else format_traceback(ei[1])
 
 
 def configure_logging(directory: Path, *, quiet: bool, level: int = logging.INFO) -> None:

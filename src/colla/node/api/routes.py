@@ -38,7 +38,7 @@ from colla.api import types
 from colla.core.contract.events import CoreRequest, WriteRequest
 from colla.core.node import ContributionApplied, Core
 from colla.gateway.port_forward import PortForwardManager
-from colla.http_server import RedactingAppRunner, describe_error, format_traceback
+from colla.http_server import RedactingAppRunner
 from colla.model.contribution import Contribution
 from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.ids import KEY_BYTES, MemberId, NodeId, ObjectId, parse_hex
@@ -65,7 +65,7 @@ from colla.node.service_access import GatewayListeners
 from colla.node.settings import SettingsStore
 from colla.node.volumes import VolumeManager
 from colla.node.volumes.snapshots.service import SnapshotService
-from colla.tasks import TaskFailureLog, spawn_awaited
+from colla.tasks import TaskFailureLog, describe_error, format_traceback, spawn_awaited
 
 log = logging.getLogger(__name__)
 
