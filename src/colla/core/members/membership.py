@@ -39,6 +39,7 @@ from colla.core.members.facts import (
 )
 from colla.core.members.resolution import Departure, JoinTokenStatus, Roster, build_proof, resolve_membership
 from colla.core.records.record_set import NO_QUARANTINE, RecordQuarantine, RecordSet
+from colla.core.records.topic import NUMBER_MAX
 from colla.model.errors import CollaError
 from colla.model.ids import GroupId, MemberId, NodeId, check_name, digest
 from colla.model.record import TOPIC_MEMBERSHIP, LogName, Record
@@ -773,9 +774,9 @@ class MembershipAdmin:
             raise CollaError(
                 "name_taken", f"The name {name!r} is already taken in this group.", "Choose another name."
             )
-        return RenameBody(
-            subject, is_member, name, self._membership.name_revision(subject) + 1, self._causal_heads()
-        )
+        # Anyone can write an invalid rename with the highest revision. Of equal revisions, the latest wins.
+        revision = min(self._membership.name_revision(subject) + 1, NUMBER_MAX)
+        return RenameBody(subject, is_member, name, revision, self._causal_heads())
 
     def _causal_heads(self) -> CausalHeads:
         return self._membership.heads()[:HEADS_MAX]

@@ -25,6 +25,8 @@ from colla.core.members.facts import (
     add_node_signature,
 )
 from colla.core.members.join_tokens import JoinContact, decode_join_token, make_invitation
+from colla.core.members.membership import MembershipAdmin
+from colla.core.records.topic import NUMBER_MAX
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId, digest
 from colla.model.keys import SecretKey
@@ -624,3 +626,14 @@ def test_nodes_per_member_are_limited() -> None:
     bounds = [MembershipConfig(nodes_per_member_max=most) for most in (4, 5)]
     judged = (validate_join(ada.membership, claim, claim.node, bound, group.world.now) for bound in bounds)
     assert [one.code for one in judged] == ["too_many_computers", ""]
+
+
+def test_invalid_rename_with_the_highest_revision_does_not_block_later_ones() -> None:
+    group = SyncedGroup(MEMBER)
+    gil, ada = group.join(Role.GUEST), group.people[0]
+    group.write(gil, RenameBody(ada.id, False, "mine", NUMBER_MAX, gil.membership.heads()))
+    group.synchronize()
+    for name in ("first", "second"):
+        group.write(ada, MembershipAdmin(ada.id, ada.membership, lambda _: []).rename_node(ada.id, name))
+        group.synchronize()
+        assert gil.membership.node(ada.id).name == name
