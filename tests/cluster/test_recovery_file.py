@@ -53,6 +53,9 @@ async def test_administrator_returns_on_a_new_computer(tmp_path: Path) -> None:
         await eventually(lambda: get_replica_locations(anna, "site"))
         assert ADVICE in await colla(anna, "status")
         assert await is_warning(ben, True)
+        # This is all that an export has done if it is killed before it writes the file.
+        await anna.ask(lambda client: client.create_invite(types.InviteRequest(recovery=True)))
+        assert await is_warning(anna, True)
 
         await colla(anna, "group", "recovery", "export", str(revoked))
         assert await is_warning(anna, False)

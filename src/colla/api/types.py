@@ -1173,6 +1173,8 @@ class InviteRequest(msgspec.Struct, frozen=True):
         external_relay: The URL of a relay outside the group. From now on this node listens there and names it
             in its invites. The value `none` turns that off.
         recovery: Create the lasting token of a recovery file instead, and ignore the first five fields.
+            The token is not valid until a second request passes it as `saved_token`.
+        saved_token: With `recovery`, the token from the first request, once it has been saved in a file.
     """
 
     own_node: bool = False
@@ -1182,6 +1184,7 @@ class InviteRequest(msgspec.Struct, frozen=True):
     member: str = ""
     external_relay: str = ""
     recovery: bool = False
+    saved_token: str = ""
 
 
 class InstallCommandInfo(msgspec.Struct, frozen=True):

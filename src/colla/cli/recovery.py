@@ -1,6 +1,7 @@
 """`colla group recovery export` and `restore`.
 
-Invariant: a failed export revokes its join token, so the group does not count on a file that does not exist.
+Invariant: the group learns of a token only after its file is on disk, and a failed export revokes the token
+before it deletes the file. So even after a crash, the group does not count on a file that was never written.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from typing import Annotated
 
 import typer
 
-from colla.api.types import InviteRequest, InviteResponse
+from colla.api.types import InviteRequest
 from colla.cli.command import CommandContext
 from colla.cli.contribution import ContributionOptions
 from colla.cli.up import (
@@ -26,6 +27,7 @@ from colla.cli.up import (
     join_with_token,
     read_join_token,
 )
+from colla.client.client import Client
 from colla.client.recovery_file import RecoveryFile, read_recovery_file
 from colla.model.errors import CollaError
 
@@ -46,15 +48,9 @@ async def export_recovery_file(context: CommandContext, file: FileArgument) -> N
     async with context.open_client() as client:
         node, others = await client.get_node(), len(await client.list_nodes()) - 1
         descriptor = _create_private_file(file)
-        invite: InviteResponse | None = None
+        is_submitted = False
         try:
             invite = await client.create_invite(InviteRequest(recovery=True))
-            if others and invite.durable_nodes < 2:
-                raise CollaError(
-                    "unreachable",
-                    "No other node has confirmed the recovery file, so the group might not accept it.",
-                    "Try again when another node is online.",
-                )
             content = RecoveryFile(
                 group=node.group_name, member=node.member_name, id=invite.id, join_token=invite.join_token
             )
@@ -62,10 +58,18 @@ async def export_recovery_file(context: CommandContext, file: FileArgument) -> N
             is_private = not stat.S_IMODE(os.fstat(descriptor).st_mode) & 0o077
             if read_recovery_file(file) != content:
                 raise CollaError("disk_failed", f"{file} differs from what was written.", "Use another disk.")
+            is_submitted = True
+            invite = await client.create_invite(InviteRequest(recovery=True, saved_token=content.join_token))
+            if others and invite.durable_nodes < 2:
+                raise CollaError(
+                    "unreachable",
+                    "No other node has confirmed the recovery file, so the group might not accept it.",
+                    "Try again when another node is online.",
+                )
         except BaseException:
+            if is_submitted:
+                await _revoke_if_recorded(client, content.id)
             file.unlink(missing_ok=True)
-            if invite is not None:
-                await client.revoke_invite(invite.id)
             raise
         finally:
             os.close(descriptor)
@@ -78,6 +82,14 @@ async def export_recovery_file(context: CommandContext, file: FileArgument) -> N
     )
     if not others:
         context.out.note("The file is of use only once another node has joined the group.")
+
+
+async def _revoke_if_recorded(client: Client, token_id: str) -> None:
+    try:
+        await client.revoke_invite(token_id)
+    except CollaError as error:
+        if error.code != "not_found":
+            raise
 
 
 def _create_private_file(path: Path) -> int:

@@ -30,6 +30,17 @@ def test_token_that_no_other_node_has_is_revoked(colla: Any, node: Any, tmp_path
     assert not file.exists() and len(node.bodies("DELETE invites/abcdef")) == 1
 
 
+def test_token_is_recorded_only_after_its_file_is_written(
+    colla: Any, node: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    prepare_invite(node, 2)
+    requests_at_sync = []
+    monkeypatch.setattr("os.fsync", lambda _: requests_at_sync.append(len(node.bodies("POST invites"))))
+    assert colla("group", "recovery", "export", tmp_path / "file").exit_code == 0
+    assert set(requests_at_sync) == {1}
+    assert [one.get("saved_token", "") for one in node.bodies("POST invites")] == ["", "colla1qq"]
+
+
 def test_export_does_not_follow_a_link(colla: Any, node: Any, tmp_path: Path) -> None:
     (file := tmp_path / "file").symlink_to(tmp_path / "target")
     assert "already exists" in colla("group", "recovery", "export", file).stderr

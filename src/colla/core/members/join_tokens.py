@@ -135,6 +135,7 @@ def make_invitation(
     member: MemberId = NO_MEMBER,
     *,
     recovery: bool = False,
+    seed: bytes = b"",
 ) -> Invitation:
     """Create an invite: the text for the invited person, and the record body that the caller writes.
 
@@ -148,6 +149,7 @@ def make_invitation(
         uses: How many nodes may join with the invite.
         member: With `own_node`, the member who will own the node. Empty means this node's owner.
         recovery: Whether the token is for a recovery file, to which the limit on the lifetime does not apply.
+        seed: The token's secret. If it is empty, a random one is chosen.
     Raises:
         CollaError: `not_a_member`, `bad_expiry`, `bad_uses`, `no_address` or `invite_too_long`.
     """
@@ -171,7 +173,7 @@ def make_invitation(
             "No node of the group has an address that a joining node could reach.",
             "Connect this node to a network first. Run `colla doctor` for details.",
         )
-    secret = SecretKey(rng.randbytes(32))
+    secret = SecretKey(seed or rng.randbytes(32))
     expires_s = now.wall_s + valid_s
     past = membership.heads()[:HEADS_MAX]
     body = JoinTokenBody(secret.public, inviter, expires_s, own_node, role, uses, member, past, recovery)

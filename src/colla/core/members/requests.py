@@ -63,7 +63,15 @@ class CreateJoinToken(WriteRequest, frozen=True):
 
 
 class CreateRecoveryToken(WriteRequest, frozen=True):
-    """Request to create the join token of a recovery file. The response is `JoinTokenIssued`."""
+    """Request to create the join token of a recovery file. The response is `JoinTokenIssued`.
+
+    The group counts on a recovery token, so its record is written only after its file.
+
+    Attributes:
+        saved_token: Empty to get a token without writing anything. Then that token, to write its record.
+    """
+
+    saved_token: str = ""
 
 
 class JoinTokenIssued(msgspec.Struct, frozen=True):
@@ -316,7 +324,11 @@ class MemberRequests:
             now,
             uses=RECOVERY_USES,
             recovery=True,
+            seed=decode_join_token(request.saved_token).seed if request.saved_token else b"",
         )
+        if not request.saved_token:
+            context.outbox.put(Respond(request_id, JoinTokenIssued(invitation.text, 0)))
+            return
         self._write(request_id, invitation.body, lambda copies: JoinTokenIssued(invitation.text, copies), now)
 
     @handles(*MEMBERSHIP_CHANGE_REQUESTS)

@@ -198,7 +198,7 @@ async def _create_invite(call: ApiCall[types.InviteRequest]) -> types.InviteResp
     member = call.resolve_member(body.member) if body.member else MemberId(b"")
     await prepare_invite(call.node, body.external_relay)
     issued: JoinTokenIssued = await call.submit(
-        CreateRecoveryToken()
+        CreateRecoveryToken(body.saved_token)
         if body.recovery
         else CreateJoinToken(body.own_node, body.expiry_s, body.role, body.uses, member)
     )
