@@ -163,6 +163,8 @@ async def _connect(
     except OSError as error:
         reason = f"{destination.host_name} cannot be reached: {error.strerror or error}."
         raise EgressRejectedError("502 Bad Gateway", reason) from None
+    except UnicodeError:
+        raise EgressRejectedError("400 Bad Request", "The host name is invalid.") from None
 
 
 async def _connect_checked(

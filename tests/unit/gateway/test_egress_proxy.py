@@ -147,3 +147,11 @@ async def test_bytes_flow_both_ways(monkeypatch: pytest.MonkeyPatch) -> None:
         writer.write(b"hello\n")
         assert await reader.read() == b"HELLO\n"
         writer.close()
+
+
+async def test_a_name_that_cannot_be_encoded_gets_an_error_response() -> None:
+    async with await asyncio.start_server(serve_egress, "127.0.0.1", 0) as server:
+        reader, writer = await asyncio.open_connection(*server.sockets[0].getsockname())
+        writer.write(b"CONNECT a..b:443 HTTP/1.1\r\n\r\n")
+        assert (await reader.readline()).startswith(b"HTTP/1.1 400")
+        writer.close()
