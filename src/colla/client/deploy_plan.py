@@ -811,9 +811,10 @@ def _adapt_command(
     """
     in_shell = command[:2] == ("/bin/sh", "-c") and len(command) == 3
     original = line = command[2].removeprefix("exec ") if in_shell else shlex.join(command)
+    prefixes = "|".join(map(re.escape, (".", "$PWD", str(path.absolute()), str(path.resolve()))))
     for name in (re.escape(config.parent.name) for config in path.glob("*/pyvenv.cfg")):
-        line = re.sub(rf"(?<!\S)(\.|source) (\./)?{name}/bin/activate *(&&|;) *", "", line)
-        line = re.sub(rf"(?<!\S)(\./)?{name}/bin/", "", line)
+        line = re.sub(rf"(?<!\S)(\.|source) (({prefixes})/)?{name}/bin/activate *(&&|;) *", "", line)
+        line = re.sub(rf"(?<!\S)(({prefixes})/)?{name}/bin/", "", line)
     # The command of an earlier deploy already names the router.
     if SERVER_WITHOUT_ROUTER.fullmatch(server := line.removesuffix(f" {ROUTER_NAME}")):
         line, recipe = f"{server} {ROUTER_NAME}", msgspec.structs.replace(recipe, extra_files=render_router())

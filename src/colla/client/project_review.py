@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final
@@ -16,7 +17,7 @@ import msgspec
 
 from colla import htaccess
 from colla.client.compose import COMPOSE_NAMES
-from colla.client.frameworks import read_procfile
+from colla.client.frameworks import PHP, read_procfile
 from colla.client.php_router import ROUTER_NAME
 from colla.model.errors import CollaError
 from colla.model.manifest import CACHE_NAMES, EXCLUDED_NAMES, LINKS_NAME
@@ -67,6 +68,7 @@ def review_project(
     ]
     if root is not None and rule_files:
         report = _scan_rules(root)
+        warnings += _describe_denied_home_page(root, deployed, report, specification)
         warnings += _describe_ignored_directives(report)
         if shown := [name or "the whole site" for name in sorted(report.denied) if "/." not in f"/{name}"]:
             notes.append(f"Not served, because .htaccess denies access: {format_names(shown)}.")
@@ -133,6 +135,33 @@ def _scan_rules(root: Path) -> htaccess.HtaccessReport:
             f"The .htaccess files in {root} cannot be evaluated: {error}.",
             "Make them readable, and simplify their <FilesMatch> patterns.",
         ) from None
+
+
+def _describe_denied_home_page(
+    root: Path, deployed: Path, report: htaccess.HtaccessReport, specification: Specification
+) -> Iterator[str]:
+    page = "index.html" if specification.environment == "static" else "index.php"
+    if not htaccess.is_denied(report.denied, page):
+        return
+    # Frameworks deny their whole tree, and grant access to the directory that is meant to be served.
+    public = [
+        (root / name).parent
+        for name, directives in report.ignored.items()
+        if "/" in name
+        and (root / name).with_name(page).is_file()
+        and {"require all granted", "allow from all"} & set(map(str.lower, directives))
+    ]
+    if not public:
+        hint = "Remove that rule, and deny only the private directories."
+    elif specification.environment == "static":
+        hint = f"Run `colla deploy {shlex.quote(str(public[0]))} --name {specification.name}` instead."
+    else:
+        command = f"{PHP} -t {shlex.quote(str(public[0].relative_to(deployed.resolve())))}"
+        hint = f"Serve only its public directory with `--command {shlex.quote(command)}`."
+    yield (
+        "The home page will answer with status 403, because .htaccess denies access and colla lets no other "
+        f"rule lift that. {hint}"
+    )
 
 
 def _describe_ignored_directives(report: htaccess.HtaccessReport) -> Iterator[str]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from pathlib import Path
 
 import pytest
@@ -57,10 +58,13 @@ def test_an_empty_directory_is_stored_as_a_file_that_older_nodes_understand(tmp_
 
 
 @pytest.mark.parametrize("name", [".venv", "env"])
-@pytest.mark.parametrize("line", ["python3 -m x", "{}/bin/python3 -m x", ". {}/bin/activate && python3 -m x"])
+@pytest.mark.parametrize(
+    "line",
+    ["python3 -m x", "{1}/{0}/bin/python3 -m x", "{}/bin/python3 -m x", ". {}/bin/activate && python3 -m x"],
+)
 def test_a_directory_with_only_a_virtual_environment_runs(tmp_path: Path, name: str, line: str) -> None:
     write(tmp_path, {f"{name}/pyvenv.cfg": ""})
-    options = DeployOptions(name="it", command=line.format(name))
+    options = DeployOptions(name="it", command=line.format(name, tmp_path))
     plan = plan_deploy(tmp_path, options)
     assert plan.specification.command == ("python3", "-m", "x")
     with stage_plan(plan) as ready:
@@ -118,3 +122,41 @@ def test_a_link_that_leaves_the_project_is_refused(tmp_path: Path, start: str, t
     plan = plan_deploy(tmp_path / "it")
     with pytest.raises(CollaError, match=r"'theme' points outside"), stage_plan(plan) as ready:
         scan(ready.directory)
+
+
+@pytest.mark.parametrize("page", ["index.php", "index.html"])
+def test_a_rule_that_denies_the_whole_site_is_a_warning_whose_advice_works(tmp_path: Path, page: str) -> None:
+    files = {".htaccess": "Require all denied", "www/.htaccess": "Require all granted", f"www/{page}": "x"}
+    write(tmp_path, files | {page: "x"})
+    with stage_plan(plan_deploy(tmp_path, DeployOptions(name="it"))) as ready:
+        (warning,) = (one for one in ready.warnings if "403" in one)
+    advice = shlex.split(warning.split("`")[1])
+    options = DeployOptions(name="it", command=advice[-1] if advice[0] == "--command" else None)
+    with stage_plan(plan_deploy(tmp_path if options.command else Path(advice[2]), options)) as ready:
+        assert not any("403" in one or "Not served" in one for one in (*ready.warnings, *ready.notes))
+
+
+def test_a_rule_above_the_document_root_does_not_deny_a_php_app(tmp_path: Path) -> None:
+    write(tmp_path, {".htaccess": "Require all denied", "public/index.php": ""})
+    with stage_plan(plan := plan_deploy(tmp_path, DeployOptions(name="it"))) as ready:
+        assert " -t public " in plan.specification.command[-1] and not ready.notes
+
+
+@pytest.mark.parametrize(
+    ("name", "target", "file", "text", "is_volume"),
+    [
+        ("attachments", "/srv/attachments", "index.html", "Forbidden", True),
+        ("writable", "/app/writable", "index.html", "Forbidden", True),
+        ("dumps", "/dumps", "schema.sql", "select 1;", True),
+        ("nightly", "/nightly", "monday.sql", "select 1;", True),
+        ("inbox", "/inbox", "index.php", "", True),
+        ("init", "/docker-entrypoint-initdb.d", "schema.sql", "select 1;", False),
+        ("src", "/app", "app.py", "print()", False),
+    ],
+)
+def test_a_placeholder_or_a_dump_does_not_make_a_mount_code(
+    tmp_path: Path, name: str, target: str, file: str, text: str, is_volume: bool
+) -> None:
+    compose = f"services: {{app: {{image: a, volumes: ['./{name}:{target}']}}}}"
+    write(tmp_path, {f"{name}/{file}": text, "compose.yaml": compose})
+    assert bool(read_compose(tmp_path / "compose.yaml").volumes) == is_volume

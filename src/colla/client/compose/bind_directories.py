@@ -22,13 +22,15 @@ SCANNED_ENTRIES_MAX: Final = 5000
 """A directory with more entries than this is not plainly source code."""
 _DATA_DIRECTORY_NAME: Final = re.compile(
     r"(?i)(data|(?<![a-z])(db|databases?|uploads?|media|storage|backups?|var/lib|conf|config|configs|etc|"
-    r"settings|state|logs?|files|instance|home|work|workspace|notebooks?|plugins|themes|content))(?![a-z])"
+    r"settings|state|logs?|files|instance|home|work|workspace|notebooks?|plugins|themes|content|attachments?|"
+    r"cache|tmp|temp|sessions?|writable|images|photos|pictures|documents|downloads?|dumps?|exports?|output|"
+    r"reports?|results?|archives?|saves?|store|pages|wiki|notes|posts))(?![a-z])"
 )
 _CODE_FILE_NAME: Final = re.compile(
-    r"(Docker|Container)file|.*\.(py|[cm]?[jt]sx?|php|rb|go|rs|java|c|cs|ex|lua|pl|vue|svelte|html|sh|sql)"
+    r"(Docker|Container)file|.*\.(py|[cm]?[jt]sx?|php|rb|go|rs|java|c|cs|ex|lua|pl|vue|svelte|html|sh)"
 )
 _PROJECT_FILE_NAME: Final = re.compile(
-    r".*\.(s?css|svg|ico|woff2?|h|lock|csproj)|(README|LICENSE|CHANGELOG|requirements|tsconfig).*|Makefile"
+    r".*\.(s?css|svg|ico|woff2?|h|lock|csproj|sql)|(README|LICENSE|CHANGELOG|requirements|tsconfig).*|Makefile"
     r"|Procfile|Gemfile|(package|package-lock|composer)\.json|(pyproject|Cargo)\.toml|go\.(mod|sum)|pom\.xml"
     r"|(docker-)?compose[\w.-]*\.ya?ml|\.(env(\.example)?|dockerignore|editorconfig|gitattributes|gitignore)"
 )
@@ -48,11 +50,18 @@ def is_source_code(directory: Path, mounted_as: Sequence[str]) -> bool:
         return False
     entries = list(itertools.islice(_walk(directory, ("node_modules",)), SCANNED_ENTRIES_MAX + 1))
     files = [path for path in entries if not path.is_dir()]
+    # SQL alone may be a dump, and an empty index page only prevents a directory listing.
+    initializes_database = any("initdb" in one for one in mounted_as)
+    code = (
+        one
+        for one in files
+        if _CODE_FILE_NAME.fullmatch(one.name) or (initializes_database and one.suffix == ".sql")
+    )
     # A directory with only hidden files, such as `.gitignore`, is a placeholder for data.
     in_use = {parent for path in files if not path.name.startswith(".") for parent in path.parents}
     return (
         len(entries) <= SCANNED_ENTRIES_MAX
-        and any(_CODE_FILE_NAME.fullmatch(path.name) for path in files)
+        and any(one.stem != "index" or one.lstat().st_size for one in code)
         and all(
             _CODE_FILE_NAME.fullmatch(one.name) or _PROJECT_FILE_NAME.fullmatch(one.name) for one in files
         )
