@@ -47,7 +47,7 @@ def write(directory: Path, files: dict[str, str]) -> Path:
 
 def read_flags(result: Result) -> list[str]:
     assert result.exit_code, result.stderr
-    return shlex.split(result.stderr.partition(" add:")[2])
+    return shlex.split(result.stderr.partition(" deploy again with")[2])
 
 
 @pytest.fixture
