@@ -1,9 +1,11 @@
-"""The command line and real nodes with a volume that fills up and is resized."""
+"""The command line and real nodes with a volume that fills up, is resized, or imports a directory."""
 
 from __future__ import annotations
 
 import asyncio
+import os
 import shutil
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -86,3 +88,38 @@ async def is_serving_version_2(client: Client) -> bool:
 
 async def list_failures(client: Client) -> tuple[object, ...]:
     return (await client.explain_placement("wiki")).failures
+
+
+async def interrupt_after_estimate(node: RealNode, *arguments: object) -> None:
+    command = [sys.executable, "-m", "colla", *map(str, arguments), "--home", str(node.home)]
+    process = await asyncio.create_subprocess_exec(*command, stderr=subprocess.PIPE)
+    await process.stderr.readuntil(b"Copying 2000 files")
+    process.send_signal(signal.SIGINT)
+    print(rest := (await process.stderr.read()).decode())
+    assert await process.wait() == 0 or "again to resume" in rest
+
+
+async def test_directory_is_imported_from_another_node(tmp_path: Path) -> None:
+    (source := tmp_path / "photos" / "2019").mkdir(parents=True)
+    for number in range(2000):
+        (source / f"{number}.jpg").write_bytes(os.urandom(20_000))
+    async with wiki_cluster(tmp_path, 2, track_unsynced=False) as cluster:
+        await run_colla(cluster.nodes[0], "deploy", create_project(tmp_path))
+        primary = await cluster.wait_for_primary(2)
+        (other,) = cluster.running_except(primary)
+        command = ("volume", "import", "wiki", source.parent, "--to")
+        assert "not in the volume" in await run_colla(other, *command, "/etc", succeeds=False)
+        await run_colla(other, "volume", "resize", "wiki", "10M")
+        assert "colla volume resize" in await run_colla(other, *command, "/data/files", succeeds=False)
+        await run_colla(other, "volume", "resize", "wiki", "100M")
+        await interrupt_after_estimate(other, *command, "/data/files")
+        assert "Imported and replicated" in await run_colla(other, *command, "/data/files")
+        listed = await cluster.ask(
+            other, "POST", "/shell", data="test $(cat /data/files/2019/* | wc -c) = 40000000"
+        )
+        assert listed.status == 200
+        (source / "0.jpg").write_bytes(b"edited")
+        assert "--overwrite" in await run_colla(primary, *command, "/data/files", succeeds=False)
+        assert "already had 1999" in await run_colla(primary, *command, "/data/files", "--overwrite")
+        await run_colla(other, "stop", "wiki")
+        assert "colla start wiki" in await run_colla(other, *command, "/data/files", succeeds=False)

@@ -43,7 +43,7 @@ from colla.node.backups.schedule import BackupPlan, BackupRunStatus
 from colla.node.links import discovery
 from colla.node.object_store import materializer, transfer
 from colla.node.origin_file import StoredOrigins
-from colla.node.volumes import store, wire
+from colla.node.volumes import import_service, store, wire
 from colla.node.volumes.snapshots import packs, retention, rpc
 
 GOLDEN = Path(__file__).parents[1] / "golden"
@@ -111,6 +111,7 @@ def serialized_types() -> dict[str, Any]:
         "record/object-name": names.NameRecordBody.__args__,
         "object/manifest": Manifest.__args__,
         "stream/replication": wire._MESSAGE_DECODER.type.__args__,
+        "stream/volume-import": (import_service.ImportCall, import_service.ImportReply),
         "stream/snapshot": (rpc.SnapshotRequest, rpc.SnapshotResponse, rpc.TreeChunk),
         "stream/object": (transfer.ChunkRequest, transfer.ChunkFound, transfer.ChunkNotFound),
     }

@@ -980,6 +980,53 @@ class VolumeResizeResponse(msgspec.Struct, frozen=True):
     warnings: tuple[str, ...] = ()
 
 
+class DirectoryImportRequest(msgspec.Struct, frozen=True):
+    """A request to add the files of a local directory to the volume of a running service.
+
+    Attributes:
+        path: The absolute path of the directory on this node.
+        target: The directory in the volume, named like the volume's `paths`.
+        overwrite: Whether files that differ in size or modification time are replaced.
+    """
+
+    path: str
+    target: str
+    overwrite: bool = False
+
+
+class OmittedFiles(msgspec.Struct, frozen=True):
+    """The entries that an import left out for one reason, with the relative path of the first.
+
+    Attributes:
+        reason: `different` (needs `overwrite`), `blocked` (a directory on only one side, or inaccessible),
+            `unreadable` (or changed while it was read), `excluded`, or `special` (a socket, pipe or device).
+    """
+
+    reason: str
+    count: int
+    example: str
+
+
+class DirectoryImportProgress(msgspec.Struct, frozen=True):
+    """One line of the progress of a directory import.
+
+    Attributes:
+        phase: `comparing`, `estimate`, `copying`, `replicating`, and then `done` if a quorum has the files,
+            or `failed` with an `error`.
+        total_files: The files and links to copy, which are `total_bytes` in size.
+        same_files: The files and links that the volume already has.
+    """
+
+    phase: str
+    total_files: int = 0
+    total_bytes: int = 0
+    copied_files: int = 0
+    sent_bytes: int = 0
+    same_files: int = 0
+    omitted: tuple[OmittedFiles, ...] = ()
+    error: ApiError | None = None
+
+
 class VolumeCloneRequest(msgspec.Struct, frozen=True):
     """A request to run a copy of a stateful service as a new, private service without outbound access.
 

@@ -113,6 +113,10 @@ class FileTree:
     def close(self) -> None:
         os.close(self._root)
 
+    def fileno(self) -> int:
+        """Return the descriptor of the root directory."""
+        return self._root
+
     def is_deleted(self) -> bool:
         """Return whether the root directory was deleted, which only the node's owner can do."""
         return not os.fstat(self._root).st_nlink

@@ -299,6 +299,28 @@ class SizeLimit:
     bytes_max: int
 
 
+@dataclass(frozen=True, slots=True)
+class ImportRequest:
+    """One step of `colla volume import` (see `file_import`), for a sidecar that has sent a `SizeLimit`.
+
+    `frames` holds encoded changes, and the `ImportResult` repeats `number`.
+    """
+
+    number: int
+    step: int
+    overwrite: bool = False
+    frames: bytes = b""
+
+
+@dataclass(frozen=True, slots=True)
+class ImportResult:
+    """The reply to an `ImportRequest`: one byte per entry in `verdicts`, or why the import cannot go on."""
+
+    number: int
+    verdicts: bytes = b""
+    error: str = ""
+
+
 CaptureMessage = (
     CapturedChange
     | ConsistencyPoint
@@ -313,6 +335,8 @@ CaptureMessage = (
     | PrecopyData
     | PrecopyDone
     | SizeLimit
+    | ImportRequest
+    | ImportResult
 )
 
 # -- wire format: frame length, kind number, numeric fields and lengths of byte strings, then those strings --
@@ -322,7 +346,7 @@ _FIELDS: Final[dict[type[CaptureMessage], str]] = {
     FileEntry: "yBHIIqQy", PageWrite: "yQy", PathDeletion: "y", ConsistencyPoint: "Q", SidecarHello: "?",
     BlockHashes: "yy", InventoryEnd: "", StartWorkload: "?", FlushBarrier: "Q", FlushBarrierAck: "Qt",
     CaptureStatus: "ttt", WorkloadExited: "", PrecopyData: "y", PrecopyDone: "", FileCopy: "yy",
-    SizeLimit: "Q",
+    SizeLimit: "Q", ImportRequest: "QB?y", ImportResult: "Qyt",
 }  # fmt: skip
 """Each message's field formats: `struct` codes, `y` for bytes, `t` for text. Add new kinds at the end."""
 _KINDS: Final = list(_FIELDS)

@@ -21,6 +21,7 @@ from collections.abc import Callable
 from typing import Final
 
 from .engine import CaptureEngine
+from .file_import import FileImporter
 from .file_tree import CaptureLedger, FileTree, LedgerEntry, VolumeScope, format_path, make_stamp
 from .landlock import apply_landlock, apply_seccomp
 from .materialize import VolumeMaterializer
@@ -34,6 +35,7 @@ from .protocol import (
     FileEntry,
     FlushBarrier,
     FlushBarrierAck,
+    ImportRequest,
     MalformedMessageError,
     PageWrite,
     PathDeletion,
@@ -304,10 +306,11 @@ class CaptureSidecar:
         capture = CaptureEngine(
             self._tree, self._scope, ledger, self._config["bytes_max"], connection.send, self.call_supervisor
         )
-        with contextlib.closing(capture):
+        importer = FileImporter(self._tree, self._scope, ledger, capture.background)
+        with contextlib.closing(capture), contextlib.closing(importer):
             connection.send(SizeLimit(capture.bytes_max))
             connection.flush()
-            scheduler = CaptureScheduler(capture, connection, self._get_remark)
+            scheduler = CaptureScheduler(capture, connection, self._get_remark, importer)
             while not has_workload_exited():
                 scheduler.step()
                 self._config["bytes_max"] = capture.bytes_max  # The next connection starts with it.
@@ -336,8 +339,13 @@ class CaptureScheduler:
     """
 
     def __init__(
-        self, capture: CaptureEngine, connection: SidecarConnection, get_remark: Callable[[], str]
+        self,
+        capture: CaptureEngine,
+        connection: SidecarConnection,
+        get_remark: Callable[[], str],
+        importer: FileImporter,
     ) -> None:
+        self._importer = importer
         self._capture, self._connection, self._get_remark = capture, connection, get_remark
         self._barrier: int | None = None
         self._barrier_due_s = self._background_due_s = 0.0
@@ -355,6 +363,9 @@ class CaptureScheduler:
             message = connection.received.popleft()
             if isinstance(message, PrecopyDone):
                 capture.background.awaits_ack = False
+            elif isinstance(message, ImportRequest):
+                connection.send(self._importer.handle(message))
+                connection.flush()
             elif isinstance(message, SizeLimit):
                 capture.bytes_max, self._background_due_s = message.bytes_max, 0.0
                 connection.send(message)

@@ -81,6 +81,7 @@ COMMANDS = {
     "volume inspect": "volumes.inspect_volume",
     "volume scale": "volumes.scale_volume",
     "volume resize": "volumes.resize_volume",
+    "volume import": "volume_import.import_directory",
     "volume export": "volumes.export_volume",
     "volume restore": "volumes.restore_volume",
     "volume failover": "volumes.force_failover",

@@ -863,6 +863,28 @@ class Client:
             "POST", path, types.VolumeResizeResponse, types.VolumeResizeRequest(size_bytes)
         )
 
+    async def import_directory(
+        self, name: str, directory: Path, target: str, *, overwrite: bool = False
+    ) -> AsyncIterator[types.DirectoryImportProgress]:
+        """Add a local directory's files to the volume of the running service `name`, and yield the progress.
+
+        The iteration ends only after the phase `done`, when a quorum has the files. Leaving it stops the
+        import, and a repeated call resumes it.
+
+        Raises:
+            CollaError: `not_running`, `bad_path`, `too_large` or `import_failed`, among others.
+        """
+        path = f"services/{_quote_segment(name)}/volume/files"
+        body, phase = types.DirectoryImportRequest(_absolute_path(directory), target, overwrite), ""
+        async for line in self._stream_json_lines("POST", path, types.DirectoryImportProgress, body):
+            if line.error is not None:
+                raise CollaError(line.error.code, line.error.message, line.error.hint)
+            phase = line.phase
+            yield line
+        if phase != "done":
+            text = "The import stopped, because this node ended its response."
+            raise CollaError("import_failed", text, "Run the command again to resume.")
+
     async def clone_volume(self, name: str, snapshot: str, new_name: str = "") -> types.ServiceChangeResponse:
         """Start a copy of the service `name` as a new service, with an earlier state of its volume.
 

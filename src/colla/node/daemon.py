@@ -80,6 +80,7 @@ from colla.node.settings import MEMBER_KEY, SettingsStore, read_key, read_node_k
 from colla.node.shutdown import ShutdownTimer
 from colla.node.sleep_inhibitor import hand_over_on_sleep
 from colla.node.volumes import VOLUME_STREAM, UploadLimiter, VolumeContext, VolumeManager
+from colla.node.volumes.import_service import IMPORT_STREAM, ImportService
 from colla.node.volumes.snapshots.rpc import SNAPSHOT_STREAM
 from colla.node.volumes.snapshots.service import SnapshotService
 from colla.node.workload_api import EgressServer, WorkloadApiServer, build_workload_access
@@ -263,6 +264,7 @@ class NodeDaemon:
         self.workload_api = WorkloadApiServer(
             core, replicas, core_client, self.node_events, self.files, resolver, self.volumes
         )
+        self.import_service = ImportService(core, self.volumes, links)
         self.snapshot_service = SnapshotService(
             self.directory / "packing",
             core,
@@ -722,6 +724,8 @@ class NodeDaemon:
             self._tasks.spawn(self.snapshot_service.serve(peer, stream), abort)
         elif kind == BACKUP_STREAM:
             self._tasks.spawn(self.backups.reader.serve(peer, stream), abort)
+        elif kind == IMPORT_STREAM:
+            self._tasks.spawn(self.import_service.serve(peer, stream), abort)
         elif kind == BUNDLE_STREAM:
             self._tasks.spawn(self.installer_server.serve(stream), abort)
         elif kind == REPLICA_RPC_STREAM:

@@ -17,6 +17,7 @@ from colla.node.api import (
     objects,
     services,
     tokens,
+    volume_import,
     volume_size,
     volumes,
 )
@@ -33,6 +34,7 @@ ROUTES: Final[tuple[ApiRoute[Any, Any], ...]] = (
     *volumes.routes,
     *backups.routes,
     *volume_size.routes,
+    *volume_import.routes,
     *objects.routes,
     *messaging.routes,
     *dashboard.routes,

@@ -64,6 +64,7 @@ from colla.node.runner import CoreClient, CoreRunner
 from colla.node.service_access import GatewayListeners
 from colla.node.settings import SettingsStore
 from colla.node.volumes import VolumeManager
+from colla.node.volumes.import_service import ImportService
 from colla.node.volumes.snapshots.service import SnapshotService
 from colla.tasks import TaskFailureLog, describe_error, format_traceback, spawn_awaited
 
@@ -123,6 +124,7 @@ class NodeComponents(Protocol):
     task_failures: TaskFailureLog
     files: ObjectService
     snapshot_service: SnapshotService
+    import_service: ImportService
     volumes: VolumeManager
     backups: BackupService
     forwards: PortForwardManager

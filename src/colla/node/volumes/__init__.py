@@ -10,6 +10,7 @@ The core (`colla.core.volumes`) decides which node may write. This package perfo
 | `chunk_transfer.py` | bulk content outside the log: fetching by hash, pre-copy, cascading between standbys |
 | `request_bodies.py` | large request bodies: spooling, pre-copy, relaxed reads and the 507 response |
 | `size_limit.py` | telling a running replica a new size limit |
+| `directory_import.py`, `import_service.py`, `import_channel.py` | importing a directory |
 | `volume_replica.py` | one volume replica on the event loop: fencing, syncing, branches, maintenance |
 | `warm_cache.py`, `warm_tree.py` | plain-file copies of large volumes, for fast failover |
 | `scrub_schedule.py`, `watch_limit.py` | the weekly schedule of scrubs; the check of the inotify limit |

@@ -135,7 +135,7 @@ class ChunkTransfer:
 
     # -- pre-copy on the primary ----------------------------------------------------------------------------
 
-    async def precopy(self, data: bytes, backlog_s: float = 1.0) -> None:
+    async def precopy(self, data: bytes | list[bytes], backlog_s: float = 1.0) -> None:
         """Stage file content here and on the standbys, before the program writes it to the volume.
 
         This applies back-pressure: it first waits until the standbys are nearly done with earlier content.
@@ -143,6 +143,7 @@ class ChunkTransfer:
 
         Args:
             data: Consecutive 64 KiB blocks of a file. The last one may be shorter if it ends the file.
+                A list of such runs is staged in one transaction.
             backlog_s: How much transfer time may be queued for the fastest standbys. A pre-copy with a lower
                 value gives way to one with a higher value.
 
@@ -156,7 +157,8 @@ class ChunkTransfer:
             lambda queue: queue.fits_within(backlog_s),
             lambda queue: queue.fits_within(STANDBY_BACKLOG_S),
         )
-        chunks = await asyncio.to_thread(_split_into_chunks, data)
+        runs = [data] if isinstance(data, bytes) else data
+        chunks = await asyncio.to_thread(lambda: [chunk for run in runs for chunk in _split_into_chunks(run)])
         await self._stage(chunks)
         names = [chunk.hash for chunk in chunks]
         for queue in self._queues.values():

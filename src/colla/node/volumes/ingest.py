@@ -37,6 +37,7 @@ from colla.model.ids import ReplicaId, short_id
 from colla.model.volume import VolumeBallot, VolumePosition, add_reserve
 from colla.node.volumes import wire
 from colla.node.volumes.chunk_transfer import ChunkTransfer
+from colla.node.volumes.import_channel import ImportChannel
 from colla.node.volumes.progress_meter import ProgressMeter
 from colla.node.volumes.size_limit import send_size_limits
 from colla.node.volumes.store import CorruptPageError, VolumeVersion, diff_inventories
@@ -127,6 +128,8 @@ class ChangeIngest:
         self.capture_status: CaptureStatus | None = None
         self.sidecar_bytes_max = 0
         """The limit that the connected sidecar enforces, or 0 if it has not reported one."""
+        self.imports = ImportChannel(volume_replica)
+        """The channel of the current connection, which is usable while `sidecar_bytes_max` is set."""
         self.finished = False
         """Whether the replica has exited and no more changes will arrive."""
         self._get_socket_path, self._path = get_socket_path, ""
@@ -422,6 +425,7 @@ class ChangeIngest:
                 self._listen(connection, ballot),
                 self._send_barriers(connection),
                 self._precopy_background(connection),
+                self.imports.run(connection.send_unless_closed),
                 send_size_limits(
                     volume_replica, lambda: self.sidecar_bytes_max, connection.send_unless_closed
                 ),
@@ -429,7 +433,8 @@ class ChangeIngest:
             )
         finally:
             connection.socket.close()
-            self.sidecar_bytes_max = 0
+            self.imports.close()
+            self.sidecar_bytes_max, self.imports = 0, ImportChannel(volume_replica)
             self._connected, self._batch_bytes, self._precopy_request = False, 0, None
             volume_replica.notify_waiters()
 
@@ -540,6 +545,8 @@ class ChangeIngest:
                 self._precopy_request = data
             case protocol.SizeLimit(bytes_max):
                 self.sidecar_bytes_max = bytes_max
+            case protocol.ImportResult():
+                self.imports.on_result(message)
             case protocol.WorkloadExited():
                 self._ended, self._barrier_segment = True, self.volume_replica.head.position.number
             case CaptureStatus(error=capture_error):

@@ -19,6 +19,8 @@ from colla.model.volume import add_reserve, choose_default_size
 from colla.node.volumes import size_limit
 from colla.node.volumes.request_bodies import VolumeRequestPolicy
 
+pytestmark = pytest.mark.extended
+
 SIZE_BYTES = 500_000
 
 

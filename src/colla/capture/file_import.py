@@ -1,0 +1,225 @@
+"""Places imported files into the volume's directories while the program runs.
+
+This runs in the capture sidecar, which has the workload's privileges. The engine then captures the files as
+if the program had written them. An `ImportRequest` has one of three steps:
+
+- `COMPARE` returns what would happen to each `FileEntry`.
+- `WRITE` creates entries. A file's `PageWrite`s follow its entry in order, possibly in later requests, and a
+  `PathDeletion` abandons it. Each entry gets its verdict when it is complete or abandoned.
+- `SETTLE` abandons an incomplete file, and returns `PENDING` while an imported background path is not
+  captured yet, because a flush barrier would not wait for it.
+
+Invariants: a file gets its name only when it is whole, no symlink is followed, and nothing is replaced
+without `overwrite`, even if the program creates it meanwhile. This module uses only the standard library.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import stat
+from typing import Final
+
+from .background_files import BackgroundFiles
+from .file_tree import (
+    KINDS,
+    MISSING_ERRNOS,
+    CaptureLedger,
+    FileTree,
+    VolumeScope,
+    format_path,
+    strip_sqlite_suffix,
+)
+from .protocol import (
+    DIRECTORY,
+    FILE,
+    LOCAL_PREFIX,
+    METADATA_DIR,
+    PAGE_BYTES,
+    SYMLINK,
+    CaptureFrameDecoder,
+    FileEntry,
+    ImportRequest,
+    ImportResult,
+    PageWrite,
+)
+
+COMPARE, WRITE, SETTLE = range(3)
+ADDED, REPLACED, SAME, DIFFERENT, BLOCKED, EXCLUDED, INCOMPLETE, PENDING = range(8)
+"""The verdicts. `DIFFERENT` needs `overwrite`. `BLOCKED` means that only one side has a directory there, or
+that the path is inaccessible."""
+TEMPORARY_NAME: Final = LOCAL_PREFIX + b"import"
+
+
+class FileImporter:
+    """The state of imports during one connection to the node."""
+
+    def __init__(
+        self, tree: FileTree, scope: VolumeScope, ledger: CaptureLedger, background: BackgroundFiles
+    ) -> None:
+        self._tree, self._scope, self._ledger, self._background = tree, scope, ledger, background
+        self._entry: FileEntry | None = None
+        """The file that is being written under `TEMPORARY_NAME`."""
+        self._file, self._written_bytes = -1, 0
+        self._uncaptured: dict[bytes, FileEntry] = {}
+
+    def handle(self, request: ImportRequest) -> ImportResult:
+        """Perform a request. Raises `MalformedMessageError` for invalid frames, and reports disk errors."""
+        verdicts = bytearray()
+        try:
+            if request.step == SETTLE:
+                return self._settle(request.number)
+            for change in CaptureFrameDecoder().feed(request.frames):
+                if request.step == WRITE:
+                    verdicts += self._write(change, request.overwrite)
+                elif isinstance(change, FileEntry):
+                    verdicts.append(self._compare(change, request.overwrite))
+        except OSError as error:
+            self.close()
+            return ImportResult(request.number, error=f"a file cannot be written: {error.strerror}")
+        return ImportResult(request.number, bytes(verdicts))
+
+    def close(self) -> None:
+        """Delete the file that is being written, if any."""
+        if self._entry is not None:
+            self._entry = None
+            if self._file >= 0:
+                file, self._file = self._file, -1
+                os.close(file)
+            self._remove_temporary()
+
+    def _remove_temporary(self) -> None:
+        with self._tree.open_parent(TEMPORARY_NAME) as (root, name), contextlib.suppress(FileNotFoundError):
+            os.unlink(name, dir_fd=root)
+
+    def _compare(self, entry: FileEntry, overwrite: bool) -> int:
+        if not self._scope.includes(entry.path) or entry.path.partition(b"/")[0] == METADATA_DIR:
+            return EXCLUDED
+        try:
+            if (found := self._tree.stat(entry.path)) is None:
+                return ADDED
+            if self._matches(entry, found):
+                # A file with several names is never treated as a background file.
+                if entry.kind == DIRECTORY or found.st_nlink == 1:
+                    self._track(entry)
+                return SAME
+        except PermissionError:
+            return BLOCKED
+        if entry.kind == DIRECTORY or stat.S_ISDIR(found.st_mode):
+            return BLOCKED
+        return REPLACED if overwrite else DIFFERENT
+
+    def _matches(self, entry: FileEntry, found: os.stat_result) -> bool:
+        if KINDS.get(stat.S_IFMT(found.st_mode)) != entry.kind:
+            return False
+        if entry.kind == SYMLINK:
+            return _is_same(entry, self._tree.make_entry(entry.path, found))
+        return entry.kind == DIRECTORY or (found.st_size, found.st_mtime_ns) == (entry.size, entry.mtime_ns)
+
+    def _track(self, entry: FileEntry) -> None:
+        # SQLite's auxiliary files are captured as part of their database.
+        if self._scope.is_background(entry.path) and strip_sqlite_suffix(entry.path) == entry.path:
+            self._uncaptured[entry.path] = entry
+
+    def _write(self, change: object, overwrite: bool) -> bytes:
+        """Apply one change, and return the verdicts of the entries that it ends."""
+        verdicts = b""
+        if self._entry is not None and self._is_next_piece(change):
+            assert isinstance(change, PageWrite)
+            data = memoryview(change.data)
+            while data:
+                data = data[os.write(self._file, data) :]
+            self._written_bytes += len(change.data)
+        else:
+            verdicts = bytes([INCOMPLETE]) if self._entry else b""
+            self.close()
+            if isinstance(change, FileEntry):
+                self._begin(change)
+        if (entry := self._entry) is None or self._written_bytes < entry.size:
+            return verdicts
+        try:
+            verdict = self._compare(entry, overwrite)
+            verdict = self._place(entry, overwrite, verdict) if verdict in (ADDED, REPLACED) else verdict
+        finally:
+            self.close()
+        return verdicts + bytes([verdict])
+
+    def _is_next_piece(self, change: object) -> bool:
+        return (
+            self._entry is not None
+            and isinstance(change, PageWrite)
+            and (change.path, change.first_page * PAGE_BYTES) == (self._entry.path, self._written_bytes)
+            and self._written_bytes + len(change.data) <= self._entry.size
+        )
+
+    def _begin(self, entry: FileEntry) -> None:
+        self._entry, self._written_bytes = entry, 0
+        if entry.kind == DIRECTORY:
+            return
+        self._remove_temporary()  # A crash may have left a second name of an imported file.
+        with self._tree.open_parent(TEMPORARY_NAME) as (root, name):
+            if entry.kind == SYMLINK:
+                os.symlink(entry.target, name, dir_fd=root)
+            else:
+                self._file = os.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=root)
+
+    def _place(self, entry: FileEntry, overwrite: bool, verdict: int) -> int:
+        """Give an entry its name and the owner of its directory. Return `verdict`, or why that failed."""
+        try:
+            with (
+                self._tree.open_parent(TEMPORARY_NAME) as (root, temporary),
+                self._tree.open_parent(entry.path) as (directory, name),
+            ):
+                if entry.kind == DIRECTORY:
+                    os.mkdir(name, entry.mode & 0o777 | 0o700, dir_fd=directory)
+                    self._inherit_owner(directory, name, directory)
+                else:
+                    self._inherit_owner(root, temporary, directory)
+                    self._finish_file(entry)
+                    if overwrite:
+                        os.rename(temporary, name, src_dir_fd=root, dst_dir_fd=directory)
+                    else:  # Unlike a rename, a link fails if the name exists.
+                        os.link(temporary, name, src_dir_fd=root, dst_dir_fd=directory, follow_symlinks=False)
+        except FileExistsError:
+            return SAME if self._compare(entry, False) == SAME else DIFFERENT
+        except OSError as error:
+            if error.errno not in MISSING_ERRNOS and not isinstance(
+                error, PermissionError | IsADirectoryError
+            ):
+                raise
+            return BLOCKED
+        self._track(entry)
+        return verdict
+
+    def _inherit_owner(self, holder: int, name: bytes, directory: int) -> None:
+        if self._tree.preserve_owners:
+            parent = os.fstat(directory)
+            os.chown(name, parent.st_uid, parent.st_gid, dir_fd=holder, follow_symlinks=False)
+
+    def _finish_file(self, entry: FileEntry) -> None:
+        if entry.kind == FILE:
+            os.fchmod(self._file, entry.mode & 0o777 | 0o400)
+            os.utime(self._file, ns=(entry.mtime_ns, entry.mtime_ns))
+            file, self._file = self._file, -1
+            os.close(file)
+
+    def _settle(self, number: int) -> ImportResult:
+        self.close()
+        while self._uncaptured:
+            path, entry = self._uncaptured.popitem()
+            known, found = self._ledger.entries.get(path), self._tree.stat(path)
+            # A file that the program has changed or removed since is no longer the import's concern.
+            if not (known and _is_same(entry, known.entry)) and found and self._matches(entry, found):
+                self._uncaptured[path] = entry
+                if self._background.without_room:
+                    return ImportResult(number, error=f"{format_path(path)} does not fit into the volume")
+                return ImportResult(number, bytes([PENDING]))
+        return ImportResult(number)
+
+
+def _is_same(entry: FileEntry, other: FileEntry | None) -> bool:
+    return (
+        other is not None
+        and (entry.kind, entry.size, entry.target) == (other.kind, other.size, other.target)
+        and (entry.kind != FILE or entry.mtime_ns == other.mtime_ns)
+    )

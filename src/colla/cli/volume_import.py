@@ -1,0 +1,78 @@
+"""`colla volume import`: adds an existing directory to the volume of a running service."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import Annotated, Final
+
+import typer
+
+from colla.api.types import DirectoryImportProgress
+from colla.cli.command import CommandContext, ServiceArgument
+from colla.cli.output import format_count, format_duration, format_size
+from colla.model.errors import CollaError
+
+SLOW_UPLINK_BYTES_PER_S: Final = 10e6 / 8
+PHASES: Final = {"comparing": "comparing", "replicating": "waiting for replication"}
+OMISSIONS: Final = {
+    "different": "the volume has another version; pass --overwrite to replace it",
+    "blocked": "only one side has a directory there, or the path is inaccessible or too long",
+    "unreadable": "it is unreadable or changed while it was read",
+    "excluded": "it matches `exclude` in [volume]",
+    "special": "it is a socket, a pipe or a device",
+}
+EXPECTED_OMISSIONS: Final = ("excluded", "special")
+
+
+async def import_directory(
+    context: CommandContext,
+    name: ServiceArgument,
+    directory: Annotated[Path, typer.Argument(metavar="DIR", help="The local directory to copy.")],
+    target: Annotated[
+        str, typer.Option("--to", metavar="PATH", help="The directory in the volume. Required.")
+    ],
+    overwrite: Annotated[
+        bool, typer.Option("--overwrite", help="Replace files whose size or modification time differs.")
+    ] = False,
+) -> None:
+    """Copy the contents of a local directory into a service's volume while the service runs.
+
+    Each file appears only when it is complete, and the command succeeds when the files are replicated. Files
+    that the volume already has are skipped, so you can stop with Ctrl-C and run the command again to resume.
+
+    Examples:
+        colla volume import photos ~/Pictures --to /data/library
+    """
+    out, last = context.out, DirectoryImportProgress("")
+    async with context.open_client() as client:
+        try:
+            with out.show_progress_bar(f"{name}: comparing {directory}") as bar:
+                async for last in client.import_directory(name, directory, target, overwrite=overwrite):
+                    if last.phase == "estimate" and last.total_files:
+                        out.note(_format_estimate(last))
+                    bar.update(
+                        f"{name}: {PHASES.get(last.phase, 'copying')}", last.sent_bytes, last.total_bytes
+                    )
+        except asyncio.CancelledError:
+            out.note("The import was stopped, and complete files stay. Run the command again to resume.")
+            raise
+    for one in last.omitted:
+        more = f" and {one.count - 1} more" if one.count > 1 else ""
+        out.warn(f"Left out {one.example}{more}: {OMISSIONS.get(one.reason, one.reason)}.")
+    summary = (
+        f"Imported and replicated {format_count(last.copied_files, 'file')} ({format_size(last.sent_bytes)})."
+    )
+    summary += f" The volume already had {last.same_files}." if last.same_files else ""
+    if missing := sum(one.count for one in last.omitted if one.reason not in EXPECTED_OMISSIONS):
+        text = f"The import is incomplete, because it left out {format_count(missing, 'path')}. {summary}"
+        raise CollaError("import_failed", text, "Resolve the warnings, and run the command again.")
+    out.print_result(last, summary)
+
+
+def _format_estimate(progress: DirectoryImportProgress) -> str:
+    return (
+        f"Copying {format_count(progress.total_files, 'file')} ({format_size(progress.total_bytes)}). "
+        "Over an uplink of 10 Mbit/s, that takes about "
+        f"{format_duration(progress.total_bytes / SLOW_UPLINK_BYTES_PER_S)}."
+    )

@@ -1,0 +1,208 @@
+"""The sending side of `colla volume import`: it lists a local directory, and sends what the volume lacks.
+
+The volume itself records the progress. A repeated import finds the files of an interrupted one by their size
+and mtime, as rsync does. Symlinks in the directory are copied as links and never followed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import itertools
+import os
+import weakref
+from collections import Counter, deque
+from collections.abc import AsyncIterator, Iterator
+from pathlib import Path
+from typing import Final
+
+from colla.api.types import DirectoryImportProgress, OmittedFiles
+from colla.capture import file_import
+from colla.capture.file_import import ADDED, COMPARE, REPLACED, SAME, SETTLE, WRITE
+from colla.capture.file_tree import FileTree, make_stamp, parent_path
+from colla.capture.protocol import (
+    BLOCK_BYTES,
+    DIRECTORY,
+    ENTRIES_MAX,
+    FILE,
+    PAGE_BYTES,
+    FileChange,
+    FileEntry,
+    PageWrite,
+    PathDeletion,
+    encode,
+    is_valid_path,
+)
+from colla.model.errors import CollaError
+from colla.model.ids import ServiceId
+from colla.node.volumes.import_channel import import_error
+from colla.node.volumes.import_service import ImportCall, ImportCaller
+
+PIECE_BYTES: Final = 4 * BLOCK_BYTES
+BATCH_BYTES: Final = 700 << 10
+"""A batch ends with the change that reaches this size, so it fits into one capture message."""
+BATCH_CHANGES_MAX: Final = 1000
+REASONS: Final = {
+    file_import.DIFFERENT: "different",
+    file_import.BLOCKED: "blocked",
+    file_import.EXCLUDED: "excluded",
+    file_import.INCOMPLETE: "unreadable",
+}
+
+
+class DirectoryImport:
+    """One run of an import of the local directory `source` to the volume path `target`."""
+
+    def __init__(self, service: ServiceId, source: Path, target: bytes, *, overwrite: bool) -> None:
+        self._service, self._source, self._target, self._overwrite = service, source, target, overwrite
+        self._wanted: list[FileEntry] = []
+        self._unanswered: deque[FileEntry] = deque()
+        """The entries that were sent and have no verdict yet."""
+        self._refused_directories: dict[bytes, int] = {}
+        self._omitted: Counter[str] = Counter()
+        self._examples: dict[str, str] = {}
+        self._total_files = self._total_bytes = self._copied_files = self._sent_bytes = self._same_files = 0
+
+    async def run(self, perform: ImportCaller) -> AsyncIterator[DirectoryImportProgress]:
+        """Yield the progress, which ends with the phase `done` once a quorum has the files.
+
+        Raises:
+            CollaError: `import_failed`, or `too_large` or `disk_full` if the files do not fit.
+        """
+        try:
+            # Threads may outlive a canceled import, so the tree is closed only when nothing refers to it.
+            tree = FileTree(str(self._source))
+            weakref.finalize(tree, os.close, tree.fileno())
+            listing, added_bytes, added_entries = self._list_entries(tree), 0, 0
+            async for entry, verdict in self._send(perform, COMPARE, listing):
+                if entry is None:
+                    yield self._report("comparing")
+                elif self._plan(entry, verdict) == ADDED:
+                    added_bytes, added_entries = added_bytes + entry.size, added_entries + 1
+            await perform(ImportCall(self._service, added_bytes=added_bytes, added_entries=added_entries))
+            yield self._report("estimate")
+            changes = itertools.chain.from_iterable(self._read(tree, entry) for entry in self._wanted)
+            async for entry, verdict in self._send(perform, WRITE, changes):
+                if entry is None:
+                    yield self._report("copying")
+                elif verdict in (ADDED, REPLACED):
+                    self._copied_files += entry.kind != DIRECTORY
+                else:
+                    self._record_skipped(entry, verdict)
+        except OSError as error:
+            text = (
+                f"{self._source} cannot be read: {error.strerror} ({os.fsdecode(error.filename or '.')!r})."
+            )
+            raise CollaError(
+                "import_failed", text, "Check that it is a directory that you can read."
+            ) from error
+        yield self._report("replicating")
+        await perform(ImportCall(self._service, SETTLE))
+        yield self._report("done")
+
+    def _report(self, phase: str) -> DirectoryImportProgress:
+        omitted = tuple(OmittedFiles(one, count, self._examples[one]) for one, count in self._omitted.items())
+        return DirectoryImportProgress(
+            phase,
+            self._total_files,
+            self._total_bytes,
+            self._copied_files,
+            self._sent_bytes,
+            self._same_files,
+            omitted,
+        )
+
+    async def _send(
+        self, perform: ImportCaller, step: int, changes: Iterator[FileChange]
+    ) -> AsyncIterator[tuple[FileEntry | None, int]]:
+        """Send changes in batches. Yield each entry with its verdict, and None after each batch."""
+        while frames := await asyncio.to_thread(self._encode_batch, changes):
+            verdicts = await perform(ImportCall(self._service, step, self._overwrite, frames))
+            if len(verdicts) > len(self._unanswered) or not {*verdicts} <= {ADDED, REPLACED, SAME, *REASONS}:
+                raise import_error("the primary's reply is invalid")
+            for verdict in verdicts:
+                yield self._unanswered.popleft(), verdict
+            yield None, 0
+        if self._unanswered:
+            raise import_error("the primary has not confirmed every file")
+
+    def _encode_batch(self, changes: Iterator[FileChange]) -> bytes:
+        frames = bytearray()
+        for change in itertools.islice(changes, BATCH_CHANGES_MAX):
+            frames += encode(change)
+            if isinstance(change, FileEntry):
+                self._unanswered.append(change)
+            if len(frames) >= BATCH_BYTES:
+                break
+        return bytes(frames)
+
+    def _list_entries(self, tree: FileTree) -> Iterator[FileEntry]:
+        names = self._target.split(b"/")
+        for count in range(1, len(names) + 1):
+            yield FileEntry(b"/".join(names[:count]), DIRECTORY, 0o755)
+        for path, found in tree.walk():
+            entry, target = tree.make_entry(path, found), self._target + b"/" + path
+            if entry is None or not is_valid_path(target):
+                self._omit("special" if entry is None else "blocked", target)
+            else:
+                yield dataclasses.replace(entry, path=target)
+
+    def _plan(self, entry: FileEntry, verdict: int) -> int:
+        """Queue or skip an entry, and return its verdict, which a refused parent directory overrides."""
+        verdict = self._refused_directories.get(parent_path(entry.path), verdict)
+        if verdict in REASONS and (self._target + b"/").startswith(entry.path + b"/"):
+            why = (
+                "excluded from the volume"
+                if verdict == file_import.EXCLUDED
+                else "a file, a link or inaccessible"
+            )
+            text = f"Nothing was imported, because /{entry.path.decode(errors='replace')} is {why}."
+            raise CollaError("import_failed", text, "Choose another directory with --to.")
+        if verdict not in (ADDED, REPLACED):
+            self._record_skipped(entry, verdict)
+        elif len(self._wanted) >= ENTRIES_MAX:
+            raise CollaError(
+                "too_large", f"The directory has over {ENTRIES_MAX:,} files.", "Import fewer files."
+            )
+        else:
+            self._wanted.append(entry)
+            self._total_files += entry.kind != DIRECTORY
+            self._total_bytes += entry.size
+        return verdict
+
+    def _record_skipped(self, entry: FileEntry, verdict: int) -> None:
+        if verdict == SAME:
+            self._same_files += entry.kind != DIRECTORY
+            return
+        if entry.kind == DIRECTORY:
+            self._refused_directories[entry.path] = verdict
+        self._omit(REASONS[verdict], entry.path)
+
+    def _omit(self, reason: str, target: bytes) -> None:
+        self._omitted[reason] += 1
+        self._examples.setdefault(reason, target[len(self._target) + 1 :].decode(errors="replace"))
+
+    def _read(self, tree: FileTree, entry: FileEntry) -> Iterator[FileChange]:
+        """Yield an entry with its content. The last piece is withheld if the file changes meanwhile."""
+        if entry.kind != FILE:
+            yield entry
+            return
+        with contextlib.ExitStack() as opened:
+            try:
+                file = opened.enter_context(tree.open(entry.path[len(self._target) + 1 :]))
+                found = os.fstat(file)
+            except OSError:
+                self._omit("unreadable", entry.path)
+                return
+            current = tree.make_entry(entry.path, found)
+            assert current is not None
+            yield current
+            for at in range(0, current.size, PIECE_BYTES):
+                count = min(PIECE_BYTES, current.size - at)
+                data = os.pread(file, count, at)
+                if len(data) < count or make_stamp(os.fstat(file)) != make_stamp(found):
+                    yield PathDeletion(entry.path)
+                    return
+                self._sent_bytes += count
+                yield PageWrite(entry.path, at // PAGE_BYTES, data)
