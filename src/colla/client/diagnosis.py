@@ -177,7 +177,7 @@ LOG_SIGNATURES: Final = (
     ),
     FailureSignature(
         r"read-only file system|readonly database|unable to open database|SQLITE_CANTOPEN|"
-        r"cannot create \S+: Directory nonexistent|mkdir\W+/\S+: no such file",
+        r"cannot create \S+: Directory nonexistent|mkdir\W{1,8}/\S{1,300}: no such file",
         "The service tried to write outside a volume, where its files are read-only.",
         "{keep}",
     ),
