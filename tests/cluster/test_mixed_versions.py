@@ -61,7 +61,7 @@ async def test_mixed_group_serves_fails_over_and_upgrades(tmp_path: Path) -> Non
             for at in cluster.nodes:
                 await wait_for_page(cluster, at, f"page {number}")
         await run_cli(old, "deploy", program)
-        await run_cli(new, "deploy", program, "--env", "DEPLOYED_BY=new")
+        await run_cli(new, "deploy", program, "--env", "DEPLOYED_BY=new", "--grant", "replace:wiki")
         for node in cluster.nodes:
             await cluster.write_until_confirmed(node)
             for command in (("status",), ("why", "wiki"), ("volume", "inspect", "wiki")):
