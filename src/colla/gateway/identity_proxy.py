@@ -264,6 +264,8 @@ class IdentityProxyStream:
         self._chunks: ChunkedDecoder | None = None
         self._upstream_exhausted = False
         """Whether the upstream connection must not be used for another request."""
+        self._has_carrier = False
+        """Whether the upstream came from `prepare`, and so may still be delivering a complete body."""
         self._finished = self._closed = False
         self._changed = asyncio.Event()
 
@@ -317,7 +319,7 @@ class IdentityProxyStream:
                 await old.abort()
                 if self._closed:
                     await self._upstream.abort()
-            self._upstream_exhausted = request.has_body or request.upgrade
+            self._upstream_exhausted, self._has_carrier = request.has_body or request.upgrade, bool(carrier)
         if request.upgrade:
             head += b"\r\nConnection: Upgrade\r\nUpgrade: websocket"
         elif request.last or self._upstream_exhausted:
@@ -330,7 +332,8 @@ class IdentityProxyStream:
     async def finish(self) -> None:
         self._finished = True
         self._changed.set()
-        if not self._closed:
+        is_delivering = self._has_carrier and self._request is not None and self._request.is_complete
+        if not (self._closed or is_delivering):
             await self._upstream.finish()
 
     async def abort(self) -> None:

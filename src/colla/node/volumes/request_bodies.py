@@ -9,7 +9,8 @@ is done. Until then the volume does not change, so other requests do not wait fo
 A chunked body may be an endless stream, so it is passed on as it arrives.
 
 Invariants:
-- The program receives exactly the client's bytes. A wrong guess about the files only wastes bandwidth.
+- The program receives exactly the client's body. A wrong guess about the files only wastes bandwidth.
+- If this node cannot deliver the rest of a body, it aborts the connection, so that no response leaves.
 - All bodies that a service's spools hold fit into its volume together.
 """
 
@@ -24,7 +25,6 @@ import shutil
 import tempfile
 import time
 from collections.abc import Awaitable, Callable
-from email.message import Message
 
 from colla.capture.protocol import BLOCK_BYTES, OVER_LIMIT_ERROR, PAGE_BYTES
 from colla.gateway.http1 import ChunkedDecoder
@@ -55,6 +55,11 @@ SPOOLED_PAUSE_AFTER_S = 10.0
 """How long a flush barrier waits for the rest of a spooled body before the body waits for the barrier."""
 STREAM_BARRIER_INTERVAL_S = 30.0
 """How often a large body pauses for a consistency point that nobody else has asked for."""
+CONTINUE_RESPONSE = b"HTTP/1.1 100 Continue\r\n\r\n"
+
+# The parser in `email.message` takes quadratic time on some parameters, and raises exceptions on others.
+_BOUNDARY = re.compile(r'multipart/.*?;[ \t]*boundary=(?:"([^"]{1,70})"|([^";\s]{1,70}))', re.IGNORECASE)
+_EXPECT_CONTINUE = re.compile(rb"\r\nexpect:[ \t]*100-continue[ \t]*(?=\r\n)", re.IGNORECASE)
 
 Connector = Callable[[], Awaitable[ByteStream]]
 
@@ -67,21 +72,20 @@ class BlockExtractor:
     """
 
     def __init__(self, request: RequestSummary) -> None:
-        headers = Message()
-        for name, value in request.headers:
-            headers[name] = value
-        boundary = headers.get_boundary("") if headers.get_content_maintype() == "multipart" else ""
+        headers = {name.lower(): value for name, value in request.headers}
+        content_type = headers.get("content-type", "")
+        boundary = found[1] or found[2] if (found := _BOUNDARY.match(content_type)) else ""
         self._delimiter = b"\r\n--" + boundary.encode("latin-1", "replace") if boundary else b""
         self._buffer = bytearray(b"\r\n" if boundary else b"")
         self._in_part_head = False
         self._is_file: bool | None = None
         """Whether the buffer starts within a file, or None if its first bytes will tell."""
-        if boundary or "Content-Encoding" in headers or headers.get_content_subtype().startswith("x-git-"):
+        if boundary or "content-encoding" in headers or content_type.startswith("application/x-git-"):
             self._is_file = False
         elif request.method == "PUT":
             self._is_file = True
         # A resumed upload (tus, or a range) may start in the middle of a block.
-        offset = re.search(r"\d{1,18}", str(headers["Upload-Offset"] or headers["Content-Range"] or ""))
+        offset = re.search(r"\d{1,18}", headers.get("upload-offset") or headers.get("content-range", ""))
         self._skip_bytes = -int(offset[0]) % BLOCK_BYTES if offset and not boundary else 0
 
     def feed(self, data: bytes, *, is_last: bool) -> list[bytes]:
@@ -101,6 +105,10 @@ class BlockExtractor:
                     del buffer[: end + len(HEAD_END)]
                 elif len(buffer) < PART_HEAD_BYTES_MAX:
                     return runs
+                else:
+                    # The body is malformed, and each further delimiter could cost another such search.
+                    self._delimiter = b""
+                    break
                 self._in_part_head = False
             if (end := buffer.find(self._delimiter)) < 0:
                 break
@@ -282,7 +290,7 @@ class StreamedUpload:
         self._program: ByteStream | None = None
         self._is_connected = asyncio.Event()
         """Set when `_program` is set, or when the stream has ended without a connection."""
-        self._aborted = self._has_response = False
+        self._aborted = False
         self._delivered_bytes, self._next_pause_bytes, self._barrier_s = 0, LARGE_BODY_BYTES, time.monotonic()
         self._received_bytes = 0
 
@@ -305,6 +313,7 @@ class StreamedUpload:
             if not await has_node_room(self._ingest, body_bytes):
                 raise _disk_full_error()
         except CollaError as error:
+            await self.abort()
             raise ConnectionResetError(error.message) from error
 
     async def _open(self, head: bytes) -> None:
@@ -342,26 +351,32 @@ class StreamedUpload:
                 try:
                     await self._ingest.wait_captured()
                 except CollaError as error:
+                    await self._disconnect()
                     raise ConnectionResetError(error.message) from error
                 # The body advances even if one barrier follows another.
                 self._next_pause_bytes, self._barrier_s = (
                     self._delivered_bytes + 4 * STEP_BYTES,
                     time.monotonic(),
                 )
+        if reason := self._ingest.gate_closed_reason():
+            await self._disconnect()
+            raise ConnectionResetError(reason)
         await self._program.write(data)
 
     async def read(self, max_bytes: int) -> bytes:
         await self._is_connected.wait()
         if self._program is None:
             raise ConnectionResetError("the upload did not reach the service")
-        data = await self._program.read(max_bytes)
-        self._has_response = True
-        return data
+        return await self._program.read(max_bytes)
 
     async def finish(self) -> None:
         await (self._program.finish() if self._program else self.abort())
 
     async def abort(self) -> None:
+        await self._disconnect()
+
+    async def _disconnect(self) -> None:
+        """Make `read` fail too, because a gateway waits for the response even after a failed `write`."""
         self._aborted = True
         self._is_connected.set()
         if self._program is not None:
@@ -381,6 +396,7 @@ class SpooledUpload(StreamedUpload):
         self._length, self._head, self._unwritten = request.length or 0, b"", bytearray()
         self._delivery: asyncio.Task[None] | None = None
         self._spooled_bytes = 0
+        self._interim_response, self._has_head = b"", asyncio.Event()
         try:
             self._file = tempfile.TemporaryFile(dir=ingest.volume_replica.directory)  # noqa: SIM115
         except OSError as error:
@@ -389,13 +405,17 @@ class SpooledUpload(StreamedUpload):
     async def write(self, data: bytes) -> None:
         if not self._head:
             head, _, data = data.partition(HEAD_END)
-            self._head = head + HEAD_END
             await self._check_node_room(self._length + self._ingest.spooled_bytes)
+            # The program cannot ask for the body, because it sees the request only afterward.
+            self._head, expects_continue = _EXPECT_CONTINUE.subn(b"", head + HEAD_END)
+            if expects_continue and head.partition(b"\r\n")[0].endswith(b"HTTP/1.1"):
+                self._interim_response = CONTINUE_RESPONSE
+            self._has_head.set()
         self._unwritten += data
         is_last = self._spooled_bytes + len(self._unwritten) >= self._length
         if len(self._unwritten) < STEP_BYTES and not is_last:
             return
-        self._check_open()
+        await self._check_open()
         _check_room(self._ingest, self._length, self._spooled_bytes)
         content, self._unwritten = bytes(self._unwritten), bytearray()
         self._spooled_bytes += len(content)
@@ -404,14 +424,20 @@ class SpooledUpload(StreamedUpload):
         await self._precopy(content, SPOOLED_BACKLOG_S, is_last=is_last)
         if is_last:
             await self._transfer.wait_precopied()
-            self._check_open()
+            await self._check_open()
             await self._open(self._head)
             # A program may respond without reading the body, so the caller must not wait for the delivery.
             self._delivery = spawn(self._deliver_spool(), lambda _: spawn(self.abort()))
 
-    def _check_open(self) -> None:
+    async def read(self, max_bytes: int) -> bytes:
+        await self._has_head.wait()
+        data, self._interim_response = self._interim_response[:max_bytes], self._interim_response[max_bytes:]
+        return data or await super().read(max_bytes)
+
+    async def _check_open(self) -> None:
         # A gate that is only closed may open again, but a node that is no longer primary can deliver nothing.
         if self._aborted or self._ingest.volume_replica.gate.lost or self._ingest.finished:
+            await self.abort()
             raise ConnectionResetError("the service stopped on this node during the upload")
 
     def _append(self, content: bytes) -> None:
@@ -427,30 +453,34 @@ class SpooledUpload(StreamedUpload):
             raise ConnectionResetError("the connection is closed") from None
 
     async def _deliver_spool(self) -> None:
-        assert self._program is not None
         self._barrier_s = time.monotonic()
         try:
             self._file.seek(0)
             while data := await asyncio.to_thread(self._file.read, STEP_BYTES):
                 await self._deliver(data, SPOOLED_PAUSE_AFTER_S)
-        except OSError as error:
+        except ConnectionError as error:
             # If the program has responded and closed the connection, the client still gets that response.
             log.debug("an upload was not delivered completely: %r", error)
-            with contextlib.suppress(ConnectionError):
-                await self._program.finish()
+        except OSError as error:
+            log.warning("cannot read a spooled upload: %s", error)
+            await self._disconnect()
         finally:
             self._close_spool()
 
     def _close_spool(self) -> None:
         self._ingest.spooled_bytes -= self._spooled_bytes
         self._spooled_bytes = 0
+        # Freeing a file of several gigabytes can take seconds.
+        spawn(asyncio.to_thread(self._close_file))
+
+    def _close_file(self) -> None:
         with contextlib.suppress(OSError):  # Only unwanted buffered bytes can fail to be written.
             self._file.close()
 
     async def finish(self) -> None:
+        # After a complete body, the identity proxy calls this only once the response has ended.
         if self._delivery is not None:
-            if self._has_response:
-                self._delivery.cancel()
+            self._delivery.cancel()
             await asyncio.wait([self._delivery])
         self._close_spool()
         await super().finish()
@@ -458,5 +488,6 @@ class SpooledUpload(StreamedUpload):
     async def abort(self) -> None:
         if self._delivery is not None:
             self._delivery.cancel()
+        self._has_head.set()
         self._close_spool()
         await super().abort()

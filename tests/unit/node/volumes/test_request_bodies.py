@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import io
 import math
+import threading
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 from random import Random, randbytes
@@ -18,7 +20,7 @@ from colla.core.contract.effects import SetOutputGate
 from colla.gateway.identity_proxy import IdentityProxyStream, RequestSummary
 from colla.gateway.output_gate import OutputGateStream
 from colla.model.volume import GateState
-from colla.node.volumes import chunk_transfer, ingest
+from colla.node.volumes import chunk_transfer, ingest, request_bodies
 from colla.node.volumes.request_bodies import BlockExtractor, VolumeRequestPolicy
 
 FILM, PHOTO = randbytes(1_500_000), randbytes(200_000)
@@ -169,8 +171,10 @@ async def test_upload_fails_once_its_node_is_no_longer_primary(group: Group) -> 
     a.data.perform(SetOutputGate(SERVICE, GateState(lost=True)))
     with pytest.raises(ConnectionResetError):
         await client.write(FILM[500_000:])
-    await client.abort()
     assert len(program.connections) == 1 and not program.ingest.spooled_bytes
+    # A gateway on the same node ignores a failed write and waits for the response.
+    with pytest.raises(ConnectionResetError):
+        await client.read(999)
 
 
 @pytest.mark.parametrize(
@@ -217,3 +221,78 @@ async def test_only_relaxed_reads_skip_the_gate_and_only_with_lag_and_a_lease(
     for waiting in (write, response):
         waiting.cancel()
     await client.abort()
+
+
+@pytest.mark.parametrize("fault", ["the gate closes for a moment", "the capture fails"])
+async def test_program_cannot_acknowledge_a_body_that_the_node_cut_short(
+    group: Group, monkeypatch: pytest.MonkeyPatch, fault: str
+) -> None:
+    program, a, _ = group
+    gate = a.volume_replica.gate
+    if fault == "the capture fails":
+        monkeypatch.setattr(request_bodies, "LARGE_BODY_BYTES", 1)
+        monkeypatch.setattr(request_bodies, "STREAM_BARRIER_INTERVAL_S", -1.0)
+    client = await program.send(put(len(FILM)), FILM)
+    received = program.connections[-1].incoming
+    if fault == "the capture fails":
+        await program.sidecar.send(FlushBarrierAck((await program.sidecar.line.receive()).number, "failed"))
+    else:
+        a.data.perform(SetOutputGate(SERVICE, GateState(gate.ballot, gate.confirmed, -math.inf, "")))
+        await received.read(1 << 20)
+    await eventually(lambda: received.broken or received.ended)
+    a.data.perform(SetOutputGate(SERVICE, gate))
+    # Many programs take a clean end of the stream for the end of the body, and report success.
+    assert not received.ended and not program.ingest.spooled_bytes
+    with pytest.raises(ConnectionError):
+        await client.read(999)
+
+
+async def test_half_close_during_a_response_does_not_cut_the_body_short(group: Group) -> None:
+    program, _, _ = group
+    client = await program.send(put(len(FILM)), FILM)
+    await program.connections[-1].write(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n")
+    response = asyncio.ensure_future(client.read(999))
+    await program.sidecar.send(FlushBarrierAck((await program.sidecar.line.receive()).number))
+    await response
+    await client.finish()
+    assert not program.connections[-1].incoming.ended
+    assert await program.receive_body(FILM[-20:]) == FILM
+    await client.abort()
+
+
+async def test_client_that_expects_100_continue_gets_it_once(group: Group) -> None:
+    program, _, _ = group
+    client = await program.send(put(len(FILM)) + "\r\nexpect: 100-Continue")
+    interim = asyncio.ensure_future(client.read(999))
+    await eventually(interim.done)
+    assert interim.result() == b"HTTP/1.1 100 Continue\r\n\r\n"
+    await client.write(FILM)
+    assert b"expect" not in (await program.connections[-1].read(999)).partition(b"\r\n\r\n")[0]
+    await client.abort()
+
+
+async def test_spool_is_not_deleted_on_the_event_loop(group: Group, monkeypatch: pytest.MonkeyPatch) -> None:
+    threads = []
+
+    class RecordingFile(io.BytesIO):
+        def close(self) -> None:
+            threads.append(threading.current_thread())
+            super().close()
+
+    monkeypatch.setattr(request_bodies.tempfile, "TemporaryFile", lambda dir: RecordingFile())
+    await (await group[0].send(put(len(FILM)), FILM[:500_000])).abort()
+    await eventually(lambda: threads)
+    assert threading.current_thread() not in threads
+
+
+@pytest.mark.parametrize("parameters", ["boundary*0=a; boundary*=b", "boundary*=idna''%ff"])
+def test_hostile_content_type_is_harmless(parameters: str) -> None:
+    headers = [("Content-Type", f"multipart/form-data; {parameters}")]
+    BlockExtractor(RequestSummary("POST", headers, len(FILM), False)).feed(FILM, is_last=True)
+
+
+def test_search_for_files_ends_at_a_part_without_a_head() -> None:
+    # Otherwise each of these delimiters would cost a search of 16 KiB on the event loop.
+    body = b"\r\n--xyz" * 3000 + b"\r\n" + FORM
+    headers = [("Content-Type", "multipart/form-data; boundary=xyz")]
+    assert not BlockExtractor(RequestSummary("POST", headers, len(body), False)).feed(body, is_last=True)
