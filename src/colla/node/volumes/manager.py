@@ -152,7 +152,11 @@ class VolumeManager:
         """
         if service not in self._volume_replicas:
             self._volume_replicas[service] = VolumeReplica(
-                service, self._directory / service.hex(), self._context, self.disk_bytes
+                service,
+                self._directory / service.hex(),
+                self._context,
+                self.disk_bytes,
+                self._drop_staged_chunks,
             )
             self._transfers[service] = ChunkTransfer(self._volume_replicas[service])
         return self._volume_replicas[service]
@@ -170,6 +174,14 @@ class VolumeManager:
     def disk_bytes(self) -> int:
         """Return the disk space that all volume replicas on this node use, in bytes."""
         return sum(volume_replica.disk_bytes for volume_replica in self._volume_replicas.values())
+
+    async def _drop_staged_chunks(self) -> None:
+        for service in self.services():
+            try:
+                await self._volume_replicas[service].collect_garbage(including_staged=True)
+            except CollaError as error:
+                # The failure of one volume must not count against the one that needs the space.
+                log.warning("volume of %s: cannot delete staged chunks: %s", short_id(service), error)
 
     # -- the core's effects ---------------------------------------------------------------------------------
 

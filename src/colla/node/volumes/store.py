@@ -730,7 +730,8 @@ class VolumeStore:
             {
                 one.chunk: None
                 for one in named
-                if (one.path, one.first // BLOCK_PAGES) in corrupt or one.chunk not in self.chunks
+                if (one.path, one.first // BLOCK_PAGES) in corrupt
+                or self.chunks.get_page_hashes(one.chunk) is None
             }
         )
 

@@ -112,9 +112,19 @@ class VolumeReplica:
     """
 
     def __init__(
-        self, service: ServiceId, directory: Path, context: VolumeContext, total_used_bytes: Callable[[], int]
+        self,
+        service: ServiceId,
+        directory: Path,
+        context: VolumeContext,
+        total_used_bytes: Callable[[], int],
+        drop_staged_chunks: Callable[[], Awaitable[None]],
     ) -> None:
-        """`total_used_bytes` returns the disk space that all volume replicas on this node use."""
+        """Create the object without touching the disk.
+
+        Args:
+            total_used_bytes: Returns the disk space that all volume replicas on this node use.
+            drop_staged_chunks: Deletes the staged chunks of all of them, which share that space.
+        """
         self.service, self.directory, self.context = service, directory, context
         self.role: Literal["fenced", "follows", "writes"] = "fenced"
         self.ballot = NO_VOLUME_BALLOT
@@ -137,7 +147,7 @@ class VolumeReplica:
         self.write_lock = asyncio.Lock()
         """Held by the one task that may use the store's open version."""
         self.pins: Counter[int] = Counter()
-        self._total_used_bytes = total_used_bytes
+        self._total_used_bytes, self._drop_staged_chunks = total_used_bytes, drop_staged_chunks
         self._store: VolumeStore | None = None
         self._recent: deque[tuple[float, VolumeVersion]] = deque(maxlen=RECENT_MAX)
         self._waiting: dict[asyncio.Future[None], Callable[[], object]] = {}
@@ -575,7 +585,8 @@ class VolumeReplica:
         """Run `work`, which writes to the volume's database, on the database thread and return its result.
 
         `work` is passed the size in bytes that the file may grow to. If it fails with `disk_full`, the recent
-        versions that are kept for lagging peers and the staged chunks are deleted, and it is run once more.
+        versions that are kept for lagging peers and the staged chunks of all volumes on this node are
+        deleted, and it is run once more.
         """
         capacity_bytes = self.capacity_bytes
         try:
@@ -584,7 +595,9 @@ class VolumeReplica:
             if error.code != "disk_full":
                 raise
         self._recent.clear()
-        await self.collect_garbage(including_staged=True)
+        await self.collect_garbage()
+        await self._drop_staged_chunks()
+        capacity_bytes = self.capacity_bytes
         return await self.run(lambda: work(capacity_bytes))
 
     def _warn_if_nearly_full(self) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from functools import partial
 from pathlib import Path
 from random import randbytes
 
@@ -14,6 +15,7 @@ from waiting import eventually
 
 from colla.capture.protocol import BLOCK_BYTES, PathDeletion, hash_block
 from colla.core.contract.effects import DropVolumeReplica, FenceVolume, FetchVolumeState
+from colla.model.ids import ServiceId
 from colla.node.links import LinkError
 from colla.node.volumes import chunk_transfer, wire
 from colla.node.volumes.chunk_transfer import ChunkTransfer
@@ -246,3 +248,25 @@ async def test_candidate_fetches_chunks_from_the_node_with_the_newest_state(grou
     newest = (await b.do(FenceVolume, c.node)).contents.position
     assert (await c.do(FetchVolumeState, b.node, newest)).contents.position == newest
     assert await c.tree() == program.tree
+
+
+async def test_staged_chunks_give_way_to_writes_to_another_volume(group: Group) -> None:
+    a, _, _, _ = group
+    await precopy(a, FILM)
+    a.contributed_bytes = 4_500_000
+    other = a.data.get_volume_replica(ServiceId(bytes(len(SERVICE))))
+    await other.open(create=True)
+    await other.write(partial(other.store.write, file(b"other", randbytes(1_000_000))))
+    assert a.data.disk_bytes() < 2_000_000
+
+
+async def test_staged_chunk_with_a_corrupt_row_is_fetched_again(group: Group) -> None:
+    a, b, _, program = group
+    await a.feed(b)
+    await eventually(lambda: len(transfer_of(a)._queues) == 1)
+    await precopy(a, FILM[:STEP_BYTES])
+    store = b.volume_replica.store
+    await b.volume_replica.run(lambda: store._db.execute("UPDATE chunks SET page_hashes = x'00'").close())
+    response = await program.answer(*file(b"film", FILM[:STEP_BYTES]))
+    await eventually(response.done)
+    assert await b.tree() == program.tree
