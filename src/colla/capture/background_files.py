@@ -79,9 +79,10 @@ class BackgroundFiles:
         if not self._scope.is_background(path) or len(self._changing) + len(self._closed) >= ENTRIES_MAX:
             return False
         # A second name may be outside the background paths, and writes to that one must be protected.
+        # A directory must be watched at once, or nothing would tell when the files in it were closed.
         with contextlib.suppress(PermissionError):
             found = self._tree.stat(path)
-            if found is not None and stat.S_ISREG(found.st_mode) and found.st_nlink > 1:
+            if found is not None and (stat.S_ISDIR(found.st_mode) or found.st_nlink > 1):
                 return False
         if is_event or not (path in self._changing or path in self._closed or path in self._copying):
             earlier = (

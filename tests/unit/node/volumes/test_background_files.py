@@ -142,3 +142,19 @@ def test_closed_file_is_saved_when_the_program_stops(capture: ScriptedCapture) -
     assert [capture.step(), capture.step()] == [None, None]
     capture.engine.background.finish()
     assert apply_changes({}, capture.changes)[b"data/a.jpg"][1] == VIDEO[:200_000]
+
+
+def test_planned_stop_saves_files_in_a_new_directory_behind_a_slow_precopy(
+    capture: ScriptedCapture, tmp_path: Path
+) -> None:
+    background = capture.engine.background
+    while not background.awaits_ack:
+        capture.step()
+    (tmp_path / "data/album.jpg").mkdir()
+    (tmp_path / "data/album.jpg/small").write_bytes(b"closed long ago")
+    for _ in range(3):
+        assert capture.engine.capture_batch()
+        background.step()
+    background.finish()
+    assert capture.engine.capture_batch(workload_exited=True)
+    assert apply_changes({}, capture.changes)[b"data/album.jpg/small"][1] == b"closed long ago"
