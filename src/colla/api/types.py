@@ -999,7 +999,8 @@ class OmittedFiles(msgspec.Struct, frozen=True):
 
     Attributes:
         reason: `different` (needs `overwrite`), `blocked` (a directory on only one side, or inaccessible),
-            `unreadable` (or changed while it was read), `excluded`, or `special` (a socket, pipe or device).
+            `unreadable` (or changed while it was read), `excluded`, `special` (a socket, pipe or device), or
+            `attributes` (the entry is copied without its extended attributes, hard links or setuid bits).
     """
 
     reason: str

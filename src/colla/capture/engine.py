@@ -25,9 +25,12 @@ from collections.abc import Callable, Collection, Iterator
 from functools import cached_property, partial
 from typing import Final
 
+from .attribute_files import CAPTURED_REMARK, is_attribute_file
+from .attribute_tracker import AttributeTracker
 from .background_files import BackgroundFiles
 from .block_comparison import compare_blocks
 from .file_tree import (
+    KINDS,
     MISSING_ERRNOS,
     SQLITE_MAGIC,
     CaptureLedger,
@@ -130,6 +133,9 @@ class CaptureEngine:
         """
         self._tree, self._scope, self._ledger, self.bytes_max = tree, scope, ledger, bytes_max
         self._send, self._call_supervisor = send, call_supervisor
+        self._attributes = AttributeTracker(tree, scope, ledger)
+        self._touched_databases: set[bytes] = set()
+        """The tailed databases whose mode or attributes may have changed, which no commit shows."""
         self.watcher = InotifyWatcher()
         self.dirty = {b"": SUSPECT}
         self.background = BackgroundFiles(tree, scope, ledger, send, self)
@@ -214,11 +220,6 @@ class CaptureEngine:
         if self.watcher.incomplete:
             reasons.append("every batch scans all files because this node's fs.inotify limits are too low")
         trouble = self.error
-        if self._unreadable and not trouble:
-            trouble = (
-                f"{format_path(min(self._unreadable))} is not saved because it is unreadable or its path is "
-                "too long. Make the program change its permissions or shorten the path."
-            )
         if self.background.without_room and not trouble:
             trouble = (
                 f"{format_path(self.background.without_room)} is not saved because the volume is full. Run "
@@ -231,8 +232,8 @@ class CaptureEngine:
             )
         return CaptureStatus(
             "sqlite" if self.databases else "cuts",
-            "; ".join(reasons) or "the service has not written to a SQLite database",
-            trouble,
+            ("; ".join(reasons) or "the service has not written to a SQLite database") + CAPTURED_REMARK,
+            f"{trouble} {self._attributes.report}".strip(),
         )
 
     def _record_untailed_reason(self, path: bytes, header: bytes) -> None:
@@ -273,11 +274,12 @@ class CaptureEngine:
         for number in range(PASSES_MAX):
             began, touched = time.monotonic(), set(self.dirty)
             self._scan_dirty()
+            self._compare_touched_databases()
             at_one_moment = not self.poll_databases() or len(self.databases) <= 1 or not self.poll_databases()
             if at_one_moment and not self.dirty and not self._over_quota:
                 unseen = self.watcher.incomplete or MAPPED in self._open_inodes.values()
                 if workload_exited or not self._batch_open or not (self._needs_freeze or unseen):
-                    return self._end_batch(0.0)
+                    return self._end_batch(0.0, is_last=workload_exited)
                 break
             # Files that were modified again during this pass would also be modified during another one.
             worth_it = time.monotonic() - began > SHORT_PASS_S and not self.dirty.keys() <= touched
@@ -339,9 +341,14 @@ class CaptureEngine:
         self._freeze_timeouts += timed_out
         return False
 
-    def _end_batch(self, pause_s: float) -> bool:
+    def _end_batch(self, pause_s: float, *, is_last: bool = False) -> bool:
         if self._tree.is_deleted():
             raise FileNotFoundError("the volume directory was deleted")
+        for change in self._attributes.list_changes(self._check_quota, has_batch=self._batch_open or is_last):
+            self._batch_open = True
+            self._send(change)
+        if self._over_quota:
+            return False
         if self._batch_open:
             self._send(ConsistencyPoint(round(pause_s * 1e6)))
         self._batch_open = self._needs_freeze = False
@@ -393,7 +400,13 @@ class CaptureEngine:
 
     def _drain_inotify(self) -> None:
         for path, suspicion in self.watcher.read_changes():
-            if not path or self._scope.includes(path):
+            is_included = self._scope.includes(path)
+            is_due = is_included and path == strip_sqlite_suffix(path) and not self._scope.is_background(path)
+            if suspicion == WRITTEN:
+                self._attributes.touch_directory(parent_path(path), is_due=is_due)
+            elif path in self.databases:
+                self._touched_databases.add(path)
+            if not path or is_included:
                 self.last_write_at = time.monotonic()
                 if path.endswith(b"-journal") and len(self._journaled) < DATABASES_MAX:
                     self._journaled.add(strip_sqlite_suffix(path))
@@ -465,6 +478,7 @@ class CaptureEngine:
         if (
             self._ledger.get_kind(parent_path(path)) != DIRECTORY
             or strip_sqlite_suffix(path) in self.databases
+            or is_attribute_file(path)
         ):
             return []
         try:
@@ -472,6 +486,7 @@ class CaptureEngine:
         except PermissionError:
             if len(self._unreadable) < DIRTY_PATHS_MAX:
                 self._unreadable.add(path)
+                self._attributes.note_unreadable(path)
         except OSError as error:
             if error.errno not in MISSING_ERRNOS:
                 raise
@@ -515,8 +530,13 @@ class CaptureEngine:
         if known is not None and (entry is None or entry.kind != known.entry.kind):
             self._drop(path)
             known = None
+        if found is None:
+            self._attributes.forget(path)
+        elif stat.S_IFMT(found.st_mode) not in KINDS:
+            self._observe(path, found)
         if entry is None or found is None or not self._check_quota(entry):
             return others
+        self._observe(path, found)
         if entry.kind == FILE:
             if known is None or known.stamp != make_stamp(found):
                 if suspicion > SUSPECT or not self._copy_renamed(entry, make_stamp(found)):
@@ -544,10 +564,15 @@ class CaptureEngine:
         self._emit_change(FileCopy(entry.path, source.entry.path))
         return True
 
+    def _observe(self, path: bytes, found: os.stat_result) -> None:
+        if self._attributes.observe(path, found):
+            self._batch_open = self._needs_freeze = True
+
     def _drop(self, path: bytes) -> None:
         for database in [each for name, each in self.databases.items() if name.startswith(path + b"/")]:
             self._stop_tailing(database)
         self._unreadable -= {name for name in self._unreadable if name.startswith(path + b"/")}
+        self._attributes.forget(path)
         self._ledger.drop(path)
         self._emit_change(PathDeletion(path))
 
@@ -692,6 +717,16 @@ class CaptureEngine:
         self._drain_inotify()
         self._polled_at = time.monotonic()
         return sent
+
+    def _compare_touched_databases(self) -> None:
+        touched, self._touched_databases = self._touched_databases, set()
+        for path in touched & self.databases.keys():
+            database, known = self.databases[path], self._ledger.entries[path].entry
+            with ignore_missing(), self._untail_on_error(database):
+                self._observe(path, found := os.fstat(database.file))
+                new = self._tree.make_entry(path, found) or known
+                if (new.mode, new.uid, new.gid) != (known.mode, known.uid, known.gid):
+                    self._send_pages(database, known.size, iter(()))
 
     def _send_commits(self, database: WalTailer, head: WalIndexHeader) -> bool:
         if head.last_frame == database.sent_frames:

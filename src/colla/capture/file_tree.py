@@ -172,7 +172,7 @@ class FileTree:
                 mode,
                 uid,
                 gid,
-                max(0, min(stat_result.st_mtime_ns, 2**63 - 1)),
+                max(-(2**63), min(stat_result.st_mtime_ns, 2**63 - 1)),
                 stat_result.st_size,
             )
         if kind == DIRECTORY:
@@ -184,6 +184,35 @@ class FileTree:
                 if error.errno != errno.EINVAL:
                     raise
                 return None  # The symlink was replaced meanwhile.
+
+    def read_xattrs(self, path: bytes, parent: int | None = None) -> dict[bytes, bytes]:
+        """Return the extended attributes of `path`. Those outside `user.*` have empty values.
+
+        `parent` is a descriptor of its directory, if the caller has one.
+        """
+        if parent is None:
+            with self.open_parent(path) as (directory, _):
+                return self.read_xattrs(path, directory)
+        place, found = b"/proc/self/fd/%d/%b" % (parent, path.rpartition(b"/")[2]), {}
+        try:
+            names = os.listxattr(place, follow_symlinks=False)
+        except OSError as error:
+            if error.errno != errno.ENOTSUP:
+                raise
+            return {}
+        for name in map(os.fsencode, names):
+            try:
+                is_user = name.startswith(b"user.")
+                found[name] = os.getxattr(place, name, follow_symlinks=False) if is_user else b""
+            except OSError as error:
+                if error.errno != errno.ENODATA:  # The attribute was removed meanwhile.
+                    raise
+        return found
+
+    def make_metadata_directory(self) -> None:
+        """Create `METADATA_DIR`, unless it exists or the program has made that impossible."""
+        with ignore_missing(), contextlib.suppress(FileExistsError, PermissionError):
+            os.mkdir(METADATA_DIR, 0o700, dir_fd=self._root)
 
     def list_directory(self, path: bytes) -> list[bytes]:
         """Return the paths of a directory's direct children, relative to the root."""
@@ -353,6 +382,8 @@ class CaptureLedger:
         self.paths_by_inode: dict[int, tuple[bytes, ...]] = {}
         """The paths (hard links) of each inode."""
         self.size_bytes = 0
+        self.has_restored_attributes = False
+        """Whether the attribute files on disk describe all entries, because they have just been applied."""
         self.unverified: dict[bytes, LedgerEntry] = {}
         """The entries that have a stamp and are not verified."""
         self.has_recent_stamps = False

@@ -29,6 +29,8 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Final
 
+from .attribute_files import is_attribute_file
+from .attribute_restorer import AttributeRestorer, separate_hard_link
 from .file_tree import (
     RACY_WINDOW_NS,
     UNKNOWN_HASH,
@@ -99,6 +101,8 @@ class VolumeMaterializer:
         """
         self._untracked: list[bytes] = []
         """Paths that exist on disk but are not part of the volume."""
+        self._link_groups: list[list[bytes]] = []
+        """The paths of each file that the scan found with several hard links."""
         self._copied: list[FileEntry] = []
         """Entries that were just copied from the deployment or from a seed directory."""
         self._changed = False
@@ -110,8 +114,8 @@ class VolumeMaterializer:
         changes.
 
         This is the first step before the service starts. It also deletes what cannot be replicated: sockets,
-        pipes, devices, invalid paths and hard-linked files. The node sends the latter again as separate
-        files. `on_progress` gets the current file after every `SCAN_PROGRESS_BLOCKS` files or blocks.
+        pipes, devices, invalid paths, and files with a hard link outside the volume. The node sends the
+        latter again. `on_progress` gets the current file after every `SCAN_PROGRESS_BLOCKS` files or blocks.
         """
         cache, blocks = StatCache.load(self._tree, self._boot), itertools.count(1)
         self._is_warm = self._changed = self._tree.stat(WARM_MARKER) is not None
@@ -123,26 +127,37 @@ class VolumeMaterializer:
             if next(blocks) % SCAN_PROGRESS_BLOCKS == 0:
                 on_progress(entry)
 
+        def add(entry: FileEntry, found: os.stat_result) -> None:
+            self._grant_owner_access(entry, 0o700 if entry.kind == DIRECTORY else 0o400)
+            known = LedgerEntry(entry, stamp=make_stamp(found), racy=is_racy(found))
+            if entry.kind == FILE and not self._is_warm:
+                if (cached := cache.get_hashes(make_stamp(found))) is None:
+                    known.hashes = self._tree.hash_blocks(entry.path, partial(on_block, entry))
+                else:
+                    known.hashes, known.verified = bytearray(cached), True
+            self.ledger.put(known)
+            on_block(entry)
+
+        linked: dict[int, list[tuple[FileEntry, os.stat_result]]] = {}
         for path, found in self._tree.walk(enter=self._scope.includes):
             if path == STAT_CACHE:
                 continue
             entry = self._tree.make_entry(path, found)
-            # A write would change all hard links at once, so remove them. The node resends each as its own
-            # file.
-            if entry is None or not is_valid_path(path) or (entry.kind == FILE and found.st_nlink > 1):
+            if entry is None or not is_valid_path(path):
                 self._remove(path)
             elif not self._scope.includes(path):
                 self._untracked.append(path)
+            elif entry.kind == FILE and found.st_nlink > 1:
+                linked.setdefault(found.st_ino, []).append((entry, found))
             else:
-                self._grant_owner_access(entry, 0o700 if entry.kind == DIRECTORY else 0o400)
-                known = LedgerEntry(entry, stamp=make_stamp(found), racy=is_racy(found))
-                if entry.kind == FILE and not self._is_warm:
-                    if (cached := cache.get_hashes(make_stamp(found))) is None:
-                        known.hashes = self._tree.hash_blocks(path, partial(on_block, entry))
-                    else:
-                        known.hashes, known.verified = bytearray(cached), True
-                self.ledger.put(known)
-                on_block(entry)
+                add(entry, found)
+        for group in linked.values():
+            for entry, found in group:
+                if found.st_nlink == len(group):
+                    add(entry, found)
+                else:
+                    self._remove(entry.path)
+            self._link_groups.append([entry.path for entry, _ in group])
         return self._list_inventory()
 
     def _list_inventory(self) -> Iterator[CaptureMessage]:
@@ -166,7 +181,7 @@ class VolumeMaterializer:
         if not self._scope.covers(path):
             return
         if isinstance(change, PathDeletion):
-            self._changed |= path == strip_sqlite_suffix(path)
+            self._changed |= path == strip_sqlite_suffix(path) and not is_attribute_file(path)
             self.ledger.drop(path)
             self._remove(path)
         elif isinstance(change, BlockHashes):
@@ -174,7 +189,7 @@ class VolumeMaterializer:
         elif isinstance(change, PageWrite):
             if self.ledger.get_kind(path) != FILE:
                 raise MalformedMessageError("received pages for a path that is not a file")
-            self._changed = True
+            self._changed |= not is_attribute_file(path)
             _update_hashes(self.ledger.entries[path], change)
             with self._tree.open(path, os.O_WRONLY) as file:
                 _write(file, change.data, change.first_page * PAGE_BYTES)
@@ -224,6 +239,8 @@ class VolumeMaterializer:
                 or UNKNOWN_HASH in known.hashes
             ):
                 known.hashes = self._tree.hash_blocks(path, known=known.hashes)
+        restorer = AttributeRestorer(self._tree, self.ledger, self._prepare_change)
+        restorer.restore_files(self._link_groups)
         materialized = dict(self._pending_metadata)
         for path in self._untracked:
             # Excluded files (an index, a cache) may describe another state. Deployed files are handled below.
@@ -240,17 +257,25 @@ class VolumeMaterializer:
         if artifact is not None:
             with contextlib.closing(FileTree(artifact)) as deployed:
                 conflicts = self._merge_deployed(deployed)
+        restorer.restore_times([entry.path for entry in self._copied if self._scope.includes(entry.path)])
         for path, entry in sorted(self._pending_metadata.items(), reverse=True):
             found = self._apply_metadata(entry)
+            restorer.check_time(path, found if entry.kind == FILE else None, entry.mtime_ns)
             if materialized.get(path) is entry and path in self.ledger.entries and found is not None:
                 self.ledger.put(
                     LedgerEntry(entry, self.ledger.entries[path].hashes, make_stamp(found), is_racy(found))
                 )
+        restorer.save_notes()
         self._wait_out_racy_stamps()
         # Any other database may be a user's upload, which must not be modified.
         for entry in [*self._find_journaled_databases(), *self._copied]:
             self._switch_to_wal(entry)
         return conflicts
+
+    def _prepare_change(self, entry: FileEntry) -> None:
+        """Make an entry writable, and have its mode and stamp renewed at the end."""
+        self._grant_owner_access(entry, 0o700 if entry.kind == DIRECTORY else 0o600)
+        self._pending_metadata.setdefault(entry.path, entry)
 
     def _find_journaled_databases(self) -> list[FileEntry]:
         """Return the databases that have a journal marker, and delete the markers of missing databases."""
@@ -258,7 +283,7 @@ class VolumeMaterializer:
             {
                 path
                 for path in self.ledger.children.get(METADATA_DIR, ())
-                if path.startswith(JOURNAL_MARKER_PREFIX)
+                if path.startswith(JOURNAL_MARKER_PREFIX) and not is_attribute_file(path)
             },
             [],
         )
@@ -399,8 +424,10 @@ class VolumeMaterializer:
     # --- files -------------------------------------------------------------------------------------------
 
     def _create_entry(self, entry: FileEntry) -> None:
-        existing = self._tree.make_entry(entry.path, self._tree.stat(entry.path))
-        if existing is not None and existing.kind == entry.kind != SYMLINK:
+        existing = self._tree.make_entry(entry.path, found := self._tree.stat(entry.path))
+        if found is not None and found.st_nlink > 1 and existing and existing.kind == entry.kind == FILE:
+            separate_hard_link(self._tree, entry.path)  # The other names must keep their content.
+        elif existing is not None and existing.kind == entry.kind != SYMLINK:
             self._grant_owner_access(existing, 0o700 if existing.kind == DIRECTORY else 0o600)
         else:
             self._remove(entry.path)
@@ -461,12 +488,13 @@ def mark_for_wal_switch(tree: FileTree, database: bytes) -> None:
     In that mode, its commits can be replicated without suspending the service. This does nothing if the
     marker exists, or if the program has made the marker's directory unusable.
     """
-    with ignore_missing(), contextlib.suppress(FileExistsError, PermissionError):
-        if tree.stat(METADATA_DIR) is None:
-            with tree.open_parent(METADATA_DIR) as (root, name):
-                os.mkdir(name, 0o700, dir_fd=root)
-        with tree.open(_journal_marker_path(database), os.O_WRONLY | os.O_CREAT | os.O_EXCL):
-            pass
+    tree.make_metadata_directory()
+    with (
+        ignore_missing(),
+        contextlib.suppress(FileExistsError, PermissionError),
+        tree.open(_journal_marker_path(database), os.O_WRONLY | os.O_CREAT | os.O_EXCL),
+    ):
+        pass
 
 
 def _journal_marker_path(database: bytes) -> bytes:

@@ -69,7 +69,7 @@ INVENTORY_BYTES_MAX: Final = 256 << 20
 """The maximum total size of the paths and hashes in one inventory."""
 LINGER_S: Final = 2.0
 FILE, DIRECTORY, SYMLINK = 0, 1, 2
-"""The kinds of entries. Sockets, pipes and devices are not captured; hard links become separate files."""
+"""The kinds of entries. Sockets, pipes and devices are not captured. See also `attribute_files`."""
 METADATA_DIR: Final = b".colla"
 LOCAL_PREFIX: Final = b".colla-"
 """Names in the root that begin with this belong to one node's copy, and are never replicated."""

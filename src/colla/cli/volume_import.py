@@ -21,8 +21,9 @@ OMISSIONS: Final = {
     "unreadable": "it is unreadable or changed while it was read",
     "excluded": "it matches `exclude` in [volume]",
     "special": "it is a socket, a pipe or a device",
+    "attributes": "an import does not copy extended attributes, ACLs, hard links or setuid bits",
 }
-EXPECTED_OMISSIONS: Final = ("excluded", "special")
+EXPECTED_OMISSIONS: Final = ("excluded", "special", "attributes")
 
 
 async def import_directory(
@@ -59,7 +60,8 @@ async def import_directory(
             raise
     for one in last.omitted:
         more = f" and {one.count - 1} more" if one.count > 1 else ""
-        out.warn(f"Left out {one.example}{more}: {OMISSIONS.get(one.reason, one.reason)}.")
+        part = "some metadata of " if one.reason == "attributes" else ""
+        out.warn(f"Left out {part}{one.example}{more}: {OMISSIONS.get(one.reason, one.reason)}.")
     summary = (
         f"Imported and replicated {format_count(last.copied_files, 'file')} ({format_size(last.sent_bytes)})."
     )

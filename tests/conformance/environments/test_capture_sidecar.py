@@ -102,6 +102,27 @@ def test_successor_gets_all_file_types_unchanged(followed):
     assert followed.node.pages_bytes == sent
 
 
+@pytest.mark.extended
+@for_each_isolation
+def test_successor_gets_attributes_and_hard_links(followed):
+    look = """
+        found = [os.lstat(data / name) for name in ("a", "a/file", "twin")]
+        answer = [one.st_mtime_ns for one in found], found[1].st_ino == found[2].st_ino
+        answer += tuple(os.getxattr(data / name, "user.id").hex() for name in ("a", "twin"))
+    """
+    followed.start()
+    followed.confirm("""
+        (data / "a").mkdir(); (data / "a/file").write_text("content"); os.link(data / "a/file", data / "twin")
+        for name in ("a", "a/file"):
+            os.setxattr(file := os.open(data / name, 0), "user.id", os.urandom(16))
+            os.utime(file, ns=(0, -123456789)); os.fchmod(file, 0o500)
+    """)
+    before = followed.do(look)
+    followed.die()
+    followed.start()
+    assert followed.confirm(look) == before and not followed.node.status.error
+
+
 def test_restart_undoes_uncommitted_changes_without_following_links(followed, tmp_path):
     (outside := tmp_path / "outside").mkdir()
     followed.start(paths=("/var/db", "/data"))

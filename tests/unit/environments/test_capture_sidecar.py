@@ -71,6 +71,10 @@ class CaptureHarness:
             FileTree(str(root)), VolumeScope(["data"], []), CaptureLedger(), 1 << 30, self.send, self.ask
         )
 
+    @property
+    def files(self):
+        return {path: data for path, data in self.node.contents.items() if path.startswith(b"data/")}
+
     def ask(self, word):
         return json.dumps([]) if word == "open" else "1" * (word == "freeze" or self.stands_still)
 
@@ -116,7 +120,7 @@ def test_no_commit_is_missed_while_the_wal_is_unlocked(captured, monkeypatch, un
         captured.capture.poll_databases()
         assert (captured.capture.databases.get(b"data/db") is database) == goes_on
         assert captured.capture.capture_batch()
-        for path, content in captured.node.contents.items():
+        for path, content in captured.files.items():
             (captured.data.parent / path.decode().removeprefix("data/")).write_bytes(content)
         with closing(sqlite3.connect(captured.data.parent / "db")) as copy:
             assert list(copy.iterdump()) == list(db.iterdump())
@@ -128,7 +132,7 @@ def test_full_scan_is_used_without_inotify(captured, monkeypatch):
     for text in (b"one", b"two"):
         (captured.data / "note").write_bytes(text)
         assert captured.capture.capture_batch()
-        assert captured.node.contents == {b"data/note": text}
+        assert captured.files == {b"data/note": text}
     assert "inotify" in captured.capture.status.reason
 
 
@@ -139,7 +143,7 @@ def test_interrupted_freeze_is_not_a_consistency_point(captured):
     assert "cannot be copied" in captured.capture.error and not captured.node.entries
     captured.stands_still = True
     assert captured.capture.capture_batch()
-    assert not captured.capture.error and captured.node.contents == {b"data/note": b""}
+    assert not captured.capture.error and captured.files == {b"data/note": b""}
 
 
 class FakeWorkload(queue.SimpleQueue):
@@ -221,4 +225,4 @@ def test_write_during_a_scan_updates_all_hard_links(captured, monkeypatch):
     monkeypatch.setattr(capture, "_poll_databases_if_due", meanwhile)
     while not capture.capture_batch():
         pass
-    assert captured.node.contents == {b"data/a": b"newer", b"data/b": b"newer"}
+    assert captured.files == {b"data/a": b"newer", b"data/b": b"newer"}

@@ -57,7 +57,8 @@ class WatchedVolume:
             pass
         files = [path for path in self.data.rglob("*") if path.is_file()]
         on_disk = {bytes(path.relative_to(self.data.parent)): path.read_bytes() for path in files}
-        is_equal = self.node.contents == on_disk
+        stored = {path: data for path, data in self.node.contents.items() if path.startswith(b"data/")}
+        is_equal = stored == on_disk
         assert is_equal, "an acknowledged write is missing"
 
     def verify_stamps(self) -> None:
@@ -201,7 +202,7 @@ class ScheduledVolume:
         )
         monkeypatch.setattr(growing_files, "time", clock)
         monkeypatch.setattr(sidecar, "BARRIER_DELAY_S_MAX", 0.0)
-        self.scheduler = sidecar.CaptureScheduler(volume.capture, self, str)
+        self.scheduler = sidecar.CaptureScheduler(volume.capture, self, str, None)
 
     def send(self, message: protocol.CaptureMessage) -> None:
         self.acks += [message] if isinstance(message, protocol.FlushBarrierAck) else []

@@ -7,6 +7,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 
 from colla.capture import protocol
+from colla.capture.attribute_files import is_attribute_file
 from colla.capture.protocol import (
     BLOCK_BYTES,
     DIRECTORY,
@@ -118,7 +119,7 @@ class InMemoryCaptureReceiver:
                     f"partial page written to {path!r}"
                 )
                 content[at:end] = change.data
-                self.pages_bytes += len(change.data)
+                self.pages_bytes += 0 if is_attribute_file(path) else len(change.data)
             elif isinstance(change, protocol.FileCopy):
                 assert len(self.contents[path]) == len(sources[change.source]), f"{path!r} has another size"
                 self.contents[path][:] = sources[change.source]

@@ -219,7 +219,7 @@ async def _explain_placement(call: ApiCall[types.WhyQuery]) -> types.WhyResponse
         for line in found.lines
     )
     assessed = await assess_fault_tolerance(call) if call.body.advice else ()
-    capture_problem = (await fetch_capture_report(call, service, status)).problem if status else ""
+    capture_problem = (await fetch_capture_report(call, service, status.primary)).problem if status else ""
     return types.WhyResponse(
         service=core.display_name(service),
         master=core.node_name(found.master),

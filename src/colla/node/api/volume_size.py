@@ -40,7 +40,7 @@ async def describe_fullness(call: ApiCall[Any], service: Service, status: Volume
     """Return a sentence that says that the volume is over its limit or nearly full, or ""."""
     name, problem = (
         call.core.display_name(service),
-        (await fetch_capture_report(call, service, status)).problem,
+        (await fetch_capture_report(call, service, status.primary)).problem,
     )
     if problem.startswith(OVER_LIMIT_ERROR):
         return f"{name}: {problem}"
@@ -94,7 +94,7 @@ async def _check_shrink(
     if not status.primary and not all(one.contents for one in status.replicas):
         text = f"The volume of {service.name} cannot shrink, because some of its nodes are offline."
         raise CollaError("unreachable", text, f"`colla volume inspect {service.name}` shows which.")
-    used_bytes, report = _measure_use(status), await fetch_capture_report(call, service, status)
+    used_bytes, report = _measure_use(status), await fetch_capture_report(call, service, status.primary)
     if call.body.size_bytes < used_bytes or report.problem.startswith(OVER_LIMIT_ERROR):
         text = f"The volume of {service.name} holds more than {call.body.size_bytes:,} bytes."
         hint = f"Delete some data first. `colla volume inspect {service.name}` shows its size."
@@ -107,7 +107,7 @@ async def _wait_until_enforced(
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(CONFIRM_WAIT_S):
             while True:
-                if (await fetch_capture_report(call, service, status)).bytes_max == add_reserve(
+                if (await fetch_capture_report(call, service, status.primary)).bytes_max == add_reserve(
                     call.body.size_bytes
                 ):
                     return True

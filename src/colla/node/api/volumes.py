@@ -17,7 +17,8 @@ from typing import Any, Final, NamedTuple
 from msgspec.structs import replace
 
 from colla.api import types
-from colla.capture.protocol import FileChange
+from colla.capture.attribute_files import CAPTURED_REMARK
+from colla.capture.protocol import OVER_LIMIT_ERROR, FileChange
 from colla.core.contract.effects import LocalEvent
 from colla.core.services.catalog import with_program
 from colla.core.services.requests import (
@@ -170,20 +171,45 @@ async def _set_secrets(call: ApiCall[Any], service: Service, values: Mapping[str
 # -- status --------------------------------------------------------------------------------------------------
 
 
-async def fetch_capture_report(
-    call: ApiCall[Any], service: Service, status: VolumeStatus
-) -> SnapshotResponse:
-    """Ask the primary how it captures changes. The report is empty if the primary does not answer."""
-    if status.primary:
-        # Only the owner may query the capture mode. The rest of the status is useful without it.
+async def fetch_capture_report(call: ApiCall[Any], service: Service, primary: NodeId) -> SnapshotResponse:
+    """Ask a volume's primary how it captures changes, and what it does not replicate.
+
+    The result is empty if the primary does not answer in time. It answers only the service's owner.
+    """
+    capture = SnapshotResponse()
+    if primary:
         with contextlib.suppress(CollaError, TimeoutError):
             async with asyncio.timeout(CAPTURE_WAIT_S):
-                report = await call.node.snapshot_service.call(
-                    status.primary, SnapshotRequest(service.id, "capture")
+                capture = await call.node.snapshot_service.call(
+                    primary, SnapshotRequest(service.id, "capture")
                 )
-            problem = COMMAND_PLACEHOLDER.sub(rf"\1 {call.core.display_name(service)}", report.problem)
-            return replace(report, problem=problem)
-    return SnapshotResponse()
+    problem = capture.problem
+    if capture.text and CAPTURED_REMARK not in capture.text:
+        problem += (
+            " An older version of colla started the service, so extended attributes, hard links and the "
+            f"times of directories are not replicated. Upgrade colla on {call.core.node_name(primary)}, and "
+            "run `colla restart SERVICE`."
+        )
+    problem = COMMAND_PLACEHOLDER.sub(rf"\1 {call.core.display_name(service)}", problem.strip())
+    return replace(capture, problem=problem)
+
+
+async def list_capture_warnings(call: ApiCall[Any]) -> list[str]:
+    """Return a warning for each running service of this node's owner whose files are not all replicated."""
+    core, owner = call.core, call.core.membership.owner_of(call.core.identity.node)
+    running = [
+        (service, at.node)
+        for service in core.catalog.services()
+        if service.owner == owner and service.specification.volume is not None
+        for at in core.user.locations(service.id)[:1]
+    ]
+    answers = await asyncio.gather(*(fetch_capture_report(call, one, node) for one, node in running))
+    return [
+        f"{core.display_name(service)}: {answer.problem}"
+        for (service, _), answer in zip(running, answers, strict=True)
+        # The assessment of fault tolerance reports a volume that is over its limit.
+        if answer.problem and not answer.problem.startswith(OVER_LIMIT_ERROR)
+    ]
 
 
 @routes.get("services/{name}/volume", "not_found", "no_volume")
@@ -194,7 +220,7 @@ async def _get_volume(call: ApiCall[None]) -> types.VolumeStatusResponse:
     newest = next(iter(_replicas_with_data(volume_status).values()), VolumeContents())
     number = max(newest.position.number, volume_status.confirmed.number)
     snapshots = call.node.snapshot_service.list_snapshots(service.id)
-    capture = await fetch_capture_report(call, service, volume_status)
+    capture = await fetch_capture_report(call, service, volume_status.primary)
     before, rollback_snapshot = (
         core.catalog.previous_specification(service.id),
         _find_rollback_snapshot(call, service),

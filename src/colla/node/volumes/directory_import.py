@@ -19,6 +19,7 @@ from typing import Final
 
 from colla.api.types import DirectoryImportProgress, OmittedFiles
 from colla.capture import file_import
+from colla.capture.attribute_files import HOST_LABELS
 from colla.capture.file_import import ADDED, COMPARE, REPLACED, SAME, SETTLE, WRITE
 from colla.capture.file_tree import FileTree, make_stamp, parent_path
 from colla.capture.protocol import (
@@ -49,6 +50,16 @@ REASONS: Final = {
     file_import.EXCLUDED: "excluded",
     file_import.INCOMPLETE: "unreadable",
 }
+
+
+def _has_attributes(tree: FileTree, entry: FileEntry, found: os.stat_result) -> bool:
+    """Return whether an entry has extended attributes, hard links or special mode bits."""
+    if entry.kind == FILE and (found.st_nlink > 1 or entry.mode & 0o6000):
+        return True
+    try:
+        return any(not name.startswith(HOST_LABELS) for name in tree.read_xattrs(entry.path))
+    except (PermissionError, FileNotFoundError):
+        return False  # Reading its content reports this.
 
 
 class DirectoryImport:
@@ -146,6 +157,8 @@ class DirectoryImport:
             if entry is None or not is_valid_path(target):
                 self._omit("special" if entry is None else "blocked", target)
             else:
+                if _has_attributes(tree, entry, found):
+                    self._omit("attributes", target)
                 yield dataclasses.replace(entry, path=target)
 
     def _plan(self, entry: FileEntry, verdict: int) -> int:

@@ -24,7 +24,9 @@ VIDEO = randbytes(3_000_000)
 
 async def read_files(host: VolumeHost) -> dict[str, bytes]:
     return {
-        path.decode().removeprefix("data/"): data for path, (_, data) in (await host.tree()).items() if data
+        path.decode().removeprefix("data/"): data
+        for path, (_, data) in (await host.tree()).items()
+        if data and path.startswith(b"data/")
     }
 
 

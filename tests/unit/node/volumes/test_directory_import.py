@@ -40,7 +40,11 @@ class ImportFixture:
         return progress
 
     async def read_standby(self) -> dict[bytes, bytes]:
-        return {path: data for path, (entry, data) in (await self.standby.tree()).items() if entry.size}
+        return {
+            path: data
+            for path, (entry, data) in (await self.standby.tree()).items()
+            if entry.size and path.startswith(b"data/")
+        }
 
 
 @pytest.fixture

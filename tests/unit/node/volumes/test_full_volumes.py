@@ -61,7 +61,9 @@ class FileServer:
         return response.decode().removeprefix("HTTP/1.1 ")
 
     async def list_replicated(self) -> set[bytes]:
-        return {path.removeprefix(b"data/") for path in await self.standby.tree()} - {b"data"}
+        return {
+            path.removeprefix(b"data/") for path in await self.standby.tree() if path.startswith(b"data/")
+        }
 
 
 @pytest.fixture

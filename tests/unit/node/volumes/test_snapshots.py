@@ -266,6 +266,7 @@ async def test_handmade_tar_can_be_imported(tmp_path):
     found = {
         (entry.path, entry.uid, bytes(content))
         for entry, content in (await collect_tree(archive.read_tree())).items()
+        if not entry.path.startswith(b".colla")
     }
     archive.close()
     assert found == {

@@ -103,7 +103,7 @@ def volume(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Captured
     made = CapturedDirectory(tmp_path / "live")
 
     def count_block(block: bytes) -> bytes:
-        made.read_blocks += 1
+        made.read_blocks += not block.startswith(b'{"format_version"')  # Each start writes attribute files.
         return protocol.hash_block(block)
 
     monkeypatch.setattr(file_tree, "hash_block", count_block)

@@ -428,7 +428,7 @@ async def test_failover_uses_warm_cache_which_is_verified_and_evictable(
         inode, before = photo(b).stat().st_ino, b.volume_replica.head
         async with real_capture(b) as (directory, confirmed):
             await confirmed()
-            assert sorted(path.name for path in directory.parent.glob("*/*")) == ["cut", "link", "photo"]
+            assert sorted(path.name for path in directory.parent.glob("[!.]*/*")) == ["cut", "link", "photo"]
             assert (directory / "photo").stat().st_ino == inode and (directory / "cut").read_bytes() == PHOTO[
                 :5
             ]

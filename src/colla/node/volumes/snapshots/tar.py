@@ -20,11 +20,12 @@ from decimal import Decimal
 from pathlib import Path
 from struct import error as OutOfRange
 from typing import IO, Final
+from urllib.parse import unquote_to_bytes
 
 import msgspec
 
 from colla.bounded_tar import BoundedTarInfo
-from colla.capture import protocol
+from colla.capture import attribute_files, protocol
 from colla.capture.protocol import (
     DIRECTORY,
     FILE,
@@ -48,7 +49,8 @@ SECRETS_FILE: Final = b"colla-secrets.json"
 SECRETS_BYTES_MAX: Final = 1 << 20
 ALL_HEADERS_BYTES_MAX = 256 << 20
 """Limits on the extended headers of one member and of all members, because tarfile keeps them in memory."""
-MTIME_S_MAX: Final = 2**34
+MTIME_S_MAX: Final = (2**63 - 1) // 10**9
+XATTR_HEADER: Final = "SCHILY.xattr."
 TAR_TYPES: Final = {FILE: tarfile.REGTYPE, DIRECTORY: tarfile.DIRTYPE, SYMLINK: tarfile.SYMTYPE}
 PATH_ENCODING: Final = ("utf-8", "surrogateescape")
 ARCHIVE_ERRORS: Final = (
@@ -211,6 +213,8 @@ class VolumeArchive:
         self._path, self._keep_owners = path, keep_owners
         self._roots = _volume_roots(directories)
         self._members: dict[bytes, tuple[FileEntry, tarfile.TarInfo | None]] = {}
+        self._attributes: dict[bytes, attribute_files.PathAttributes] = {}
+        self._attribute_changes: list[FileChange] = []
         with self._translate_errors(), contextlib.ExitStack() as stack:
             if not path.is_file():
                 raise ValueError("the file does not exist")
@@ -239,6 +243,8 @@ class VolumeArchive:
                             offset // PAGE_BYTES,
                             await asyncio.to_thread(content.read, BATCH_BYTES),
                         )
+        for change in self._attribute_changes:
+            yield change
 
     @contextlib.contextmanager
     def _translate_errors(self) -> Iterator[None]:
@@ -253,10 +259,11 @@ class VolumeArchive:
             raise CollaError("bad_archive", f"{self._path} cannot be restored: {error}.", hint) from None
 
     def _list(self) -> None:
-        headers_bytes = 0
+        headers_bytes, is_export = 0, False
         for count, member in enumerate(self._tar):
             if (comment := member.pax_headers.get("comment", "")).startswith(VERSION_COMMENT):
                 check_format_version(self._path, int(comment.removeprefix(VERSION_COMMENT)), EXPORT_VERSION)
+                is_export = True
             texts = (member.name, member.linkname, *member.pax_headers, *member.pax_headers.values())
             headers_bytes += sum(len(text) + 16 for text in texts)
             path = _normalize_path(member.name)
@@ -266,6 +273,9 @@ class VolumeArchive:
                 self.secrets = msgspec.json.decode(content.read(SECRETS_BYTES_MAX), type=dict[str, str])
             elif path and not member.isdev():
                 self._add(path, member)
+                self._add_attributes(path, member)
+            elif protocol.is_valid_path(path):
+                self._attributes[path] = attribute_files.PathAttributes(notes=("special",))
         # tarfile does not notice an archive that is truncated between two members.
         assert self._tar.fileobj is not None
         self._tar.fileobj.seek(self._tar.offset)
@@ -273,6 +283,38 @@ class VolumeArchive:
             raise ValueError("it is truncated")
         if not any(root in self._members for root in self._roots):
             raise ValueError("it contains none of the volume's directories")
+        if not is_export and not any(map(attribute_files.is_attribute_file, self._members)):
+            self._make_attribute_files()
+
+    def _add_attributes(self, path: bytes, member: tarfile.TarInfo) -> None:
+        """Record what `tar --xattrs --acls` stores of a member beyond its `FileEntry`."""
+        if member.islnk():
+            first = _normalize_path(member.linkname)
+            record = self._attributes.get(first, attribute_files.NO_ATTRIBUTES)
+            record = dataclasses.replace(record, link=record.link or first)
+            self._attributes[path] = self._attributes[first] = record
+            return
+        xattrs, notes = {}, set()
+        for key, value in member.pax_headers.items():
+            name = unquote_to_bytes(key.removeprefix(XATTR_HEADER).encode(*PATH_ENCODING))
+            if key.startswith(XATTR_HEADER) and name.startswith(attribute_files.USER_PREFIX):
+                xattrs[name] = value.encode(*PATH_ENCODING)
+            elif key.startswith(XATTR_HEADER) and not name.startswith(attribute_files.HOST_LABELS):
+                notes.add("acl" if b"acl" in name else "xattr")
+            elif key.startswith("SCHILY.acl.") and ("mask:" in value or key.endswith(".default")):
+                notes.add("acl")
+        mtime_ns = None if member.isreg() else _read_mtime_ns(member)
+        self._attributes[path] = attribute_files.PathAttributes(
+            tuple(sorted(xattrs.items())), mtime_ns, notes=tuple(sorted(notes))
+        )
+
+    def _make_attribute_files(self) -> None:
+        """Convert the attributes in another program's archive. An export contains the attribute files."""
+        self._members.setdefault(METADATA_DIR, (FileEntry(METADATA_DIR, DIRECTORY, 0o700), None))
+        self._attribute_changes += attribute_files.list_file_changes(attribute_files.CURRENT_MARKER, b"")
+        for path, records in attribute_files.group_records(self._attributes).items():
+            content = attribute_files.encode_records(records)
+            self._attribute_changes += attribute_files.list_file_changes(path, content)
 
     def _add(self, path: bytes, member: tarfile.TarInfo) -> None:
         if not protocol.is_valid_path(path) or not _is_in_volume(path, member.isdir(), self._roots):
@@ -289,12 +331,15 @@ class VolumeArchive:
         elif member.issym():
             entry = FileEntry(path, SYMLINK, mode, uid, gid, target=member.linkname.encode(*PATH_ENCODING))
         else:
-            if abs(mtime_s := Decimal(member.pax_headers.get("mtime", member.mtime))) > MTIME_S_MAX:
-                raise ValueError(f"the modification time of {member.name!r} is out of range")
-            mtime_ns = int(mtime_s.scaleb(9))
-            entry = FileEntry(path, FILE, mode, uid, gid, mtime_ns, member.size)
+            entry = FileEntry(path, FILE, mode, uid, gid, _read_mtime_ns(member), member.size)
         protocol.decode(protocol.encode(entry)[protocol.LENGTH.size :])  # Raises if the entry is invalid.
         self._members[path] = (entry, member)
+
+
+def _read_mtime_ns(member: tarfile.TarInfo) -> int:
+    if abs(mtime_s := Decimal(member.pax_headers.get("mtime", member.mtime))) > MTIME_S_MAX:
+        raise ValueError(f"the modification time of {member.name!r} is out of range")
+    return int(mtime_s.scaleb(9))
 
 
 def _normalize_path(name: str) -> bytes:
