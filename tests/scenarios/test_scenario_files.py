@@ -20,6 +20,7 @@ SEEDS = {
     "admitted-by-removed-node": 25092,
     "offer-accepted-before-ballot-is-durable": 38188,
     "announcement-number-reused-after-disk-loss": 35917,
+    "surplus-replica-on-the-only-hub": 388,
 }
 """The seeds that exposed the original bugs, for scenarios that depend on randomness."""
 

@@ -357,7 +357,9 @@ class ReplicaSupervisor:
         if mastership.trim_now or any(item.outgoing for item in replicas):
             # Placement ranks and free executors matter only when replicas may be stopped.
             verdicts = self._verdicts(mastership, service, now)
-            ranks = {verdict.node: place for place, verdict in enumerate(verdicts)}
+            # A node that its own replica fills is unfit and ranks last, but it may be the only hub.
+            by_links = sorted(verdicts, key=lambda v: count_missing_links(self._context, service.id, v.node))
+            ranks = {verdict.node: place for place, verdict in enumerate(by_links)}
             replicas = tuple(msgspec.structs.replace(item, rank=ranks.get(item.node, 0)) for item in replicas)
             free = any(v.fit and not self._offer_blocker(mastership, v.node, now) for v in verdicts)
             hopeful = any(v.fit and self._may_become_free(mastership, v.node, now) for v in verdicts)
