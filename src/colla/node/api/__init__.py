@@ -17,7 +17,7 @@ from colla.node.api import (
     objects,
     services,
     tokens,
-    volume_import,
+    volume_files,
     volume_size,
     volumes,
 )
@@ -34,7 +34,7 @@ ROUTES: Final[tuple[ApiRoute[Any, Any], ...]] = (
     *volumes.routes,
     *backups.routes,
     *volume_size.routes,
-    *volume_import.routes,
+    *volume_files.routes,
     *objects.routes,
     *messaging.routes,
     *dashboard.routes,
