@@ -19,6 +19,8 @@ ALLOWED = {
     # kills the workload with a reason.
     "src/colla/capture/supervisor.py": {"Thread"},
     "src/colla/environments/shim/main.py": {"start_new_thread"},
+    # This runs in the sandbox too. Its thread catches every exception, and the volume's status reports it.
+    "src/colla/capture/stat_cache.py": {"Thread"},
     # The timers force the process to exit, and nothing is left to report to.
     "src/colla/node/shutdown.py": {"Timer"},
 }

@@ -251,8 +251,8 @@ class StatCacheWriter:
             sync_file_system(self._tree)
             write_stat_cache(self._tree, boot, ((one.stamp, one.hashes) for one in verified if one.stamp))
             self.error = ""
-        except OSError as error:
-            self.error = str(error)
+        except Exception as error:  # This may run in a thread. The volume's status shows `error`.
+            self.error = str(error) or type(error).__name__
         self._due_s = time.monotonic() + max(SAVE_INTERVAL_S, SAVE_SPACING * (time.monotonic() - began_s))
 
 

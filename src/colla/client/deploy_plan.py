@@ -817,7 +817,9 @@ def _adapt_command(
         line = re.sub(rf"(?<!\S)(({prefixes})/)?{name}/bin/", "", line)
     # The command of an earlier deploy already names the router.
     if SERVER_WITHOUT_ROUTER.fullmatch(server := line.removesuffix(f" {ROUTER_NAME}")):
-        line, recipe = f"{server} {ROUTER_NAME}", msgspec.structs.replace(recipe, extra_files=render_router())
+        # A detected recipe has a router that also knows the first page.
+        extra_files = render_router() | dict(recipe.extra_files)
+        line, recipe = f"{server} {ROUTER_NAME}", msgspec.structs.replace(recipe, extra_files=extra_files)
     return command if line == original else _split_command(line), recipe
 
 

@@ -13,6 +13,7 @@ WRITES_NO_RECORD = (
     "connect-back",
     "connect",
     "backups/list",
+    "operations/",
     "contribute",
     "/login-link",
     "environments",
