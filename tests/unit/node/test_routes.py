@@ -27,6 +27,7 @@ WRITES_NO_RECORD = (
     "placement-check",
     "/secret-values",
     "/volume/export",
+    "/volume/files",
     "subscribers/",
     "transfers/",
     "/exec",
