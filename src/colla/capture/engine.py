@@ -185,8 +185,8 @@ class CaptureEngine:
             return (
                 f"{OVER_LIMIT_ERROR} ({self.bytes_max:,} bytes with its reserve, or {ENTRIES_MAX:,} files), "
                 "so new writes are not saved, and only GET, HEAD and DELETE requests reach the service. Run "
-                "`colla volume resize SERVICE SIZE`, delete files with `colla exec SERVICE`, or discard the "
-                "unsaved writes with `colla restart SERVICE`."
+                "`colla volume resize SERVICE SIZE`, delete files with `colla exec SERVICE -- rm FILE`, "
+                "or discard the unsaved writes with `colla restart SERVICE`."
             )
         if self._freeze_timeouts >= FREEZE_TIMEOUTS_MAX or self._failed_freezes >= FAILED_FREEZES_MAX:
             most = (
