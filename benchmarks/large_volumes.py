@@ -16,17 +16,19 @@ from __future__ import annotations
 import argparse
 import asyncio
 import os
+import resource
 import shutil
 import subprocess
 import sys
 import tempfile
 import time
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from statistics import median
 
 import aiohttp
+import psutil
 
 sys.path.insert(0, str(Path(__file__).parent.parent / "tests" / "support"))
 
@@ -194,7 +196,137 @@ async def measure_postgresql(cluster: WikiCluster, scale: float) -> None:
     print("capture:", (await primary.ask(lambda client: client.get_volume("wiki"))).error or "no error")
 
 
-PARTS = {"uploads": measure_uploads, "files": measure_large_files, "postgresql": measure_postgresql}
+class ResourceMeter:
+    """The CPU time, bytes read and peak memory of a cluster's processes and of finished commands."""
+
+    def __init__(self, cluster: WikiCluster) -> None:
+        self._cluster = cluster
+        self._cpu_s, self._read_bytes, self._children_s = *self._sample(), measure_children_cpu_s()
+
+    def _list_processes(self) -> list[psutil.Process]:
+        return [process for node in self._cluster.running_nodes for process in node.find_processes()]
+
+    def _sample(self) -> tuple[dict[int, float], dict[int, int]]:
+        cpu_s, read_bytes = {}, {}
+        for process in self._list_processes():
+            with suppress(psutil.NoSuchProcess):
+                cpu_s[process.pid] = sum(process.cpu_times()[:2])
+                if "colla.capture.sidecar" in " ".join(process.cmdline()):
+                    read_bytes[process.pid] = process.io_counters().read_chars
+        return cpu_s, read_bytes
+
+    def measure_cpu_s(self) -> float:
+        used_s = sum(now_s - self._cpu_s.get(pid, 0) for pid, now_s in self._sample()[0].items())
+        return used_s + measure_children_cpu_s() - self._children_s
+
+    def describe(self) -> str:
+        """Return what the capture sidecars have read, with their own code, and the largest peak memory."""
+        read_bytes = sum(now - self._read_bytes.get(pid, 0) for pid, now in self._sample()[1].items())
+        peaks = [0]
+        for process in self._list_processes():
+            with suppress(OSError, IndexError):
+                status = Path(f"/proc/{process.pid}/status").read_text()
+                peaks.append(int(status.split("VmHWM:")[1].split()[0]) * 1024)
+        return f"the sidecar read {read_bytes / 1e6:.0f} MB; at most {max(peaks) / 1e6:.0f} MB per process"
+
+
+def measure_children_cpu_s() -> float:
+    return sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2])
+
+
+def measure_disk_bytes(*directories: Path) -> int:
+    listing = subprocess.run(["du", "-scB1", *directories], capture_output=True, text=True).stdout
+    return int(listing.splitlines()[-1].split()[0])
+
+
+def create_library(directory: Path, photos: int) -> float:
+    """Write the library, and return the CPU seconds that rsync needs to copy it three times."""
+    for number in range(photos):
+        (album := directory / f"{number // 100:04}").mkdir(parents=True, exist_ok=True)
+        (album / f"{number}.jpg").write_bytes(os.urandom(PHOTO_BYTES))
+    before_s = measure_children_cpu_s()
+    for number in range(3):
+        subprocess.run(
+            ["rsync", "-a", "--fsync", directory, directory.with_name(f"copy{number}")], check=True
+        )
+    used_s = measure_children_cpu_s() - before_s
+    for number in range(3):
+        shutil.rmtree(directory.with_name(f"copy{number}"))
+    return used_s
+
+
+async def wait_until_idle(cluster: WikiCluster) -> None:
+    """Wait until the nodes have finished their background work, such as filling the warm caches."""
+    busy = 1.0
+    while busy > 0.25:
+        meter = ResourceMeter(cluster)
+        await asyncio.sleep(6)
+        busy = meter.measure_cpu_s() / 6
+
+
+async def measure_library(cluster: WikiCluster, scale: float) -> None:
+    library, size_bytes = cluster.base / "library", round(PHOTOS * scale) * PHOTO_BYTES
+    rsync_s = await asyncio.to_thread(create_library, library, round(PHOTOS * scale))
+    primary, meter = await deploy_library(cluster, max_size_bytes=VOLUME_BYTES), ResourceMeter(cluster)
+    took_s = await run_cli(primary, "volume", "import", "wiki", library, "--to", "/data/library")
+    await wait_until_idle(cluster)
+    cpu_s, disk_bytes = meter.measure_cpu_s(), max(measure_disk_bytes(one.directory) for one in cluster.nodes)
+    print(
+        f"import of {size_bytes / 1e6:.0f} MB: {took_s:.0f} s, {cpu_s:.0f} CPU s, {cpu_s / rsync_s:.1f} "
+        f"x rsync; disk {disk_bytes / size_bytes:.2f} x; {meter.describe()}",
+        flush=True,
+    )
+    await measure_snapshot_and_backup(cluster, primary)
+
+    await run_in_program(cluster, primary, f"truncate -s {round(25_000 * scale)}MB files/sparse")
+    await wait_until_idle(cluster)
+    meter, began_s = ResourceMeter(cluster), time.monotonic()
+    await run_cli(primary, "restart", "wiki")
+    took_s = cluster.confirmed[await cluster.write_until_confirmed(primary)] - began_s
+    print(f"restart with a sparse file of {25 * scale:g} GB: {took_s:.1f} s; {meter.describe()}", flush=True)
+    await wait_until_idle(cluster)
+    primary, meter = await cluster.wait_for_primary(3), ResourceMeter(cluster)
+    _, outage_s = await measure_failover(cluster, primary)
+    print(f"failover: {outage_s:.1f} s; {meter.describe()}", flush=True)
+
+
+async def measure_snapshot_and_backup(cluster: WikiCluster, primary: RealNode) -> None:
+    await run_cli(primary, "snapshot", "create", "wiki")
+    await wait_until_idle(cluster)
+    await cluster.ask(primary, "PUT", "/direct/one", data=os.urandom(PHOTO_BYTES))
+    disk_bytes, began_s = measure_disk_bytes(primary.directory), time.monotonic()
+    await primary.ask(lambda client: client.create_snapshot("wiki"))
+    took_s = time.monotonic() - began_s
+    await wait_until_idle(cluster)
+    disk_bytes = measure_disk_bytes(primary.directory) - disk_bytes
+    print(f"snapshot after one new photo: {took_s:.2f} s, {disk_bytes / 1e6:.2f} MB of disk", flush=True)
+
+    await run_cli(primary, "backup", "enable", "wiki", "--to", cluster.base / "repository")
+    await wait_until_idle(cluster)
+    await cluster.ask(primary, "PUT", "/direct/two", data=os.urandom(PHOTO_BYTES))
+    began_s = time.monotonic()
+    result = await primary.ask(lambda client: client.run_backup("wiki"))
+    print(
+        f"second backup: {time.monotonic() - began_s:.1f} s; read {result.files_read} of {result.files} files"
+    )
+    await run_cli(primary, "backup", "disable", "wiki")
+
+
+async def measure_full_volume(cluster: WikiCluster, scale: float) -> None:
+    primary = await deploy_library(cluster, max_size_bytes=10 << 20)
+    await run_in_program(cluster, primary, "head -c 11M /dev/urandom > files/video")
+    upload = await cluster.ask(primary, "PUT", "/direct/photo", data=os.urandom(1_000_000))
+    reads = [(await cluster.ask(primary, "GET", "/sentences")).status for _ in range(100)]
+    print(f"full volume: an upload got {upload.status}, and {reads.count(200)} of 100 reads succeeded")
+
+
+PARTS = {
+    "uploads": measure_uploads,
+    "files": measure_large_files,
+    "postgresql": measure_postgresql,
+    "library": measure_library,
+    "full": measure_full_volume,
+}
 
 
 async def measure(base: Path, part: str, scale: float) -> None:

@@ -135,7 +135,7 @@ async def test_an_update_is_rolled_back_with_its_data_and_that_is_undone(cluster
     await cluster.deploy("--env NEW=1")
     await cluster.write("two", "three")
     assert "The later changes (about" in await cluster.colla("rollback wiki --with-volume", code=1)
-    branch = (await cluster.colla("rollback wiki --with-volume --yes")).split("@")[-1].partition("`")[0]
+    branch = (await cluster.colla("rollback wiki --with-volume --yes")).split("@")[-1].split()[0].rstrip("`.")
     assert await cluster.read() == ["one"]
     assert "NEW" not in await cluster.colla("inspect wiki --json")
     shown = await cluster.colla("volume inspect wiki") + await cluster.colla("snapshot ls wiki")
@@ -192,7 +192,12 @@ async def test_secrets_accompany_volume_through_export_and_trash(cluster: Snapsh
     await cluster.deploy("--volume /data")
     await cluster.colla("secret set wiki KEY", typed="second")
     await cluster.write("other")
-    undo = (await cluster.colla(f"volume restore wiki --from {tar} --yes")).split("@")[-1].partition("`")[0]
+    undo = (
+        (await cluster.colla(f"volume restore wiki --from {tar} --yes"))
+        .split("@")[-1]
+        .split()[0]
+        .rstrip("`.")
+    )
     assert (await cluster.read(), await key()) == (["one"], "first")
     await cluster.colla(f"snapshot clone wiki@{undo}")
     assert (await cluster.read("wiki-old"), await key("wiki-old"), await cluster.read()) == (
