@@ -127,8 +127,7 @@ class AttributeRestorer:
             return
         existing = {name: value for name, value in found.items() if name.startswith(USER_PREFIX)}
         wanted = dict(record.xattrs) if self._is_current else dict(record.xattrs) | existing
-        if record.xattrs and not self._is_current:
-            self._set_note(entry.path, "outdated")
+        self._set_note(entry.path, "outdated", applies=bool(record.xattrs) and not self._is_current)
         self._set_note(entry.path, "unrestored", applies=False)
         if wanted == existing:
             return

@@ -51,7 +51,7 @@ from .protocol import DIRECTORY, METADATA_DIR, FileChange, FileEntry, PageWrite,
 NOTED_PATHS_MAX: Final = 100_000
 RECHECKED_GROUPS_MAX: Final = 4
 """How many files with hard links outside the volume a batch checks again. Removing one causes no event."""
-ADVICE: Final = "To end this warning, delete the path or list it in `exclude` in [volume]."
+ADVICE: Final = "If the program does not need such a path, list it in `exclude` in [volume]."
 
 
 class AttributeTracker:
@@ -277,7 +277,7 @@ class AttributeTracker:
                 for note in self._get(path).notes:
                     paths.setdefault(note, []).append(path)
             sentences = [_describe(paths[note], text) for note, text in NOTES.items() if note in paths]
-            self._report = " ".join([*sentences, ADVICE]) if sentences else ""
+            self._report = " ".join([*sentences, ADVICE] if paths.keys() - {"outdated"} else sentences)
         return self._report
 
 

@@ -137,3 +137,12 @@ async def test_import_that_does_not_fit_changes_nothing(
     with pytest.raises(CollaError, match=advice):
         await imports.run()
     assert not list(imports.data.iterdir())
+
+
+async def test_import_reports_the_metadata_that_it_leaves_out(imports: ImportFixture) -> None:
+    for name in ("tagged", "linked", "plain"):
+        (imports.source / name).write_bytes(b"photo")
+    os.setxattr(imports.source / "tagged", "user.id", b"7")
+    os.link(imports.source / "linked", imports.source / "twin")
+    done = await imports.run()
+    assert (list_omitted(done), done.copied_files) == ({"attributes": 3}, 4)

@@ -357,6 +357,8 @@ def test_records_that_an_older_version_has_outdated_lose_no_data(service):
     service.fail_over()
     assert [(service.data / name).read_bytes() for name in ("f", "d/e")] == [b"old", b"new"]
     assert "has a hard link" in service.commit() and "outdated extended attributes" in service.commit()
+    service.restart()
+    assert "has a hard link" in service.commit() and "outdated" not in service.commit()
 
 
 def test_a_program_that_deletes_the_attribute_files_loses_nothing(service):

@@ -1,0 +1,82 @@
+"""Extended attributes survive in a group with an earlier version, and the commands report what does not."""
+
+from __future__ import annotations
+
+import asyncio
+import subprocess
+from pathlib import Path
+
+import pytest
+from earlier_version import install_earlier_version
+from real_nodes import RealNode, everything
+from waiting import eventually
+from wiki_cluster import wiki_cluster
+
+from colla.model.service import VolumeSpec
+
+pytestmark = [pytest.mark.cluster, pytest.mark.partition, pytest.mark.nightly, pytest.mark.timeout(600)]
+
+PROGRAM = """
+import os
+from http.server import BaseHTTPRequestHandler, HTTPServer
+photo = os.environ["COLLA_DATA"] + "/photo"
+class Handler(BaseHTTPRequestHandler):
+    def do_POST(self):
+        with open(photo, "w") as file:
+            os.setxattr(file.fileno(), "user.id", b"42")
+        if not os.path.exists(photo + ".pipe"):
+            os.mkfifo(photo + ".pipe")
+        self.do_GET()
+    def do_GET(self):
+        has_id = os.path.exists(photo) and "user.id" in os.listxattr(photo)
+        self.send_response(200); self.end_headers()
+        self.wfile.write(os.getxattr(photo, "user.id") if has_id else b"none")
+HTTPServer(("127.0.0.1", int(os.environ["PORT"])), Handler).serve_forever()
+"""
+
+
+async def wait_for_warning(node: RealNode, text: str) -> None:
+    async def is_reported() -> bool:
+        return any(text in one for one in (await node.ask(lambda client: client.get_volume("wiki"))).advice)
+
+    await eventually(is_reported, text)
+    for arguments in (["status"], ["volume", "inspect", "wiki"]):
+        command = [*node.prefix, node.python, "-m", "colla", *arguments, "--home", str(node.home)]
+        done = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True)
+        assert text in " ".join((done.stdout + done.stderr).split())
+
+
+async def test_attributes_outlast_a_primary_of_an_earlier_version(tmp_path: Path) -> None:
+    earlier = install_earlier_version(tmp_path / "earlier")
+    (program := tmp_path / "program.py").write_text(PROGRAM)
+    async with wiki_cluster(tmp_path, 0, track_unsynced=False) as cluster:
+        await (new := await cluster.add(everything(("process",)))).up()
+        await cluster.deploy_wiki(VolumeSpec(), program=str(program))
+        for _ in range(2):
+            await (await cluster.add(everything(("process",)), python=earlier)).up()
+        await cluster.wait_until_connected()
+        assert await cluster.wait_for_primary(3) is new
+        await cluster.write_until_confirmed(new)
+        await wait_for_warning(new, "/data/photo.pipe is a socket, pipe or device")
+
+        async def wait_for_id(at: RealNode, text: str) -> None:
+            async def has_id() -> bool:
+                return (await cluster.ask(at, "GET", "/")).text == text
+
+            await eventually(has_id, f"the attribute is {text}")
+
+        await asyncio.to_thread(new.cut_power)
+        await wait_for_id(cluster.running_nodes[0], "none")
+        await new.up()
+        await cluster.wait_until_connected()
+        old = await cluster.wait_for_primary(3)
+        await wait_for_warning(new, "An older version of colla started the service")
+
+        other = cluster.running_except(new, old)[0]
+        for node in (other, old):
+            await node.stop()
+            node.python = new.python
+            await node.up()
+            await cluster.wait_until_connected()
+        await wait_for_id(new, "42")
+        await wait_for_warning(new, "/data/photo may have outdated extended attributes")
