@@ -297,6 +297,7 @@ NODE_EVENTS = {
     "missing_replicas": "A service has fewer replicas than desired, and no eligible node has capacity.",
     "missing_secrets": "A service cannot start because required secrets are not set.",
     "backup_failed": "A backup failed, lacks secrets, or its repository did not pass a check.",
+    "snapshot_pruned": "This node deleted its copy of a snapshot early, because it needed the disk space.",
     "snapshot_failed": "A snapshot of a volume could not be created. It is retried in the next hour.",
     "key_write_delayed": (
         "Keys or object names that a program stores could not be written. The write is retried."

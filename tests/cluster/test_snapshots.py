@@ -168,6 +168,40 @@ async def test_a_manual_snapshot_is_restored_after_a_restart(cluster: SnapshotCl
 
 
 @pytest.mark.nightly
+async def test_volume_replicas_retain_snapshots_that_outlive_the_primary(cluster: SnapshotCluster) -> None:
+    await cluster.join("cellar", "ben")
+    await cluster.join("shed", "eve")
+    await cluster.deploy("--volume /data --consistency consistent --replicas 3")
+    await cluster.colla("secret set wiki KEY", typed="first")
+    await cluster.write("one")
+    await cluster.wait_for_voters(3)
+    name = json.loads(await cluster.colla("snapshot create wiki --json"))["snapshot"]
+
+    def count_copies(report: types.VolumeStatusResponse) -> int:
+        return sum(len(one.nodes or ()) for one in report.snapshots if one.name == name)
+
+    await cluster.until(lambda now: count_copies(now) == 3)
+    assert re.search(f"{name}.*manual.*cellar", await cluster.colla("snapshot ls wiki"))
+    await cluster.write("two")
+    await cluster.deploy("--env NEW=1")
+    await cluster.write("three")
+    await cluster.colla("rollback wiki --with-volume --yes")
+    assert await cluster.read() == ["one", "two"]
+    await cluster.colla("secret set wiki KEY", typed="second")
+    primary = (await cluster.until(lambda now: now.primary)).primary
+    cluster.nodes[primary].cut_power()
+    await cluster.until(lambda now: now.primary not in ("", primary) and count_copies(now) == 2)
+    await cluster.colla(f"volume export wiki {cluster.base}/old.tar --at {name}")
+    assert read_export(cluster.base / "old.tar") == (["one"], {"KEY": "first"})
+    await cluster.colla(f"snapshot clone wiki@{name}")
+    await cluster.colla(f"snapshot restore wiki@{name} --yes")
+    assert await cluster.read() == await cluster.read("wiki-old") == ["one"]
+    await cluster.colla(f"snapshot rm wiki@{name} --yes")
+    await cluster.colla("volume inspect wiki")
+    assert name not in await cluster.colla("snapshot ls wiki")
+
+
+@pytest.mark.nightly
 async def test_secrets_accompany_volume_through_export_and_trash(cluster: SnapshotCluster) -> None:
     async def key(name: str = "wiki") -> str:
         return (await cluster.laptop.ask(lambda client: client.get_secret_values(name)))["KEY"]

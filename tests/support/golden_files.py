@@ -82,6 +82,7 @@ _TYPES: dict[str, Any] = {
     "object/encrypted-index": materializer.EncryptedObjectIndex,
     "object/materialization-marker": materializer._TargetMarker,
     "volume/metadata": store.StoreMetadata,
+    "volume/snapshots": store.SnapshotVersions,
     "snapshot/index": packs.SnapshotIndex,
     "snapshot/metadata": retention.SnapshotMetadata,
     "stream/replication-span": store.PageSpan,

@@ -703,6 +703,8 @@ class SnapshotInfo(msgspec.Struct, frozen=True):
         size_bytes: The size of the volume's content at that time.
         writes_since: The number of writes since the snapshot. Writes that were replicated together count as
             one.
+        nodes: The online nodes whose volume replicas have just confirmed that they retain it. If it is empty,
+            only offline nodes may have it. It is None for a snapshot that is stored as encrypted objects.
     """
 
     name: str
@@ -711,6 +713,7 @@ class SnapshotInfo(msgspec.Struct, frozen=True):
     version: int
     size_bytes: int
     writes_since: int
+    nodes: tuple[str, ...] | None = None
 
 
 class SnapshotCreatedResponse(msgspec.Struct, frozen=True):
@@ -751,7 +754,8 @@ class VolumeStatusResponse(msgspec.Struct, frozen=True):
         primary: The node that holds the primary lease, and so may write. Empty if there is none.
         replicas: The nodes that store or vote on the volume.
         snapshots: The snapshots, newest first.
-        snapshots_bytes: The storage that one copy of all snapshots uses.
+        snapshots_bytes: The storage that one copy of all snapshots uses. For those that the volume replicas
+            retain, it is an estimate: what one volume replica uses beyond the volume's size.
         branches: The diverged states that were saved instead of discarded, newest first.
         capture_reason: Why `capture_mode` was chosen.
         error: Why the volume is not writable. Empty if it is.

@@ -187,16 +187,23 @@ async def list_snapshots(context: CommandContext, name: ServiceArgument) -> None
     else:
         context.out.print_rows(
             report.snapshots,
-            ("SNAPSHOT", "CREATED", "REASON", "VERSION", "SIZE"),
+            ("SNAPSHOT", "CREATED", "REASON", "VERSION", "SIZE", "STORED ON"),
             lambda item: (
                 item.name,
                 format_time(item.at_s),
                 SNAPSHOT_REASONS[item.trigger],
                 str(item.version),
                 format_size(item.size_bytes),
+                _format_holders(item),
             ),
         )
     print_branches(context, report)
+
+
+def _format_holders(snapshot: SnapshotInfo) -> str:
+    if snapshot.nodes is None:
+        return "object store"
+    return format_list(snapshot.nodes) if snapshot.nodes else "no online node"
 
 
 def print_branches(context: CommandContext, report: VolumeStatusResponse) -> None:

@@ -91,8 +91,8 @@ async def test_newer_record_database_is_not_repaired(tmp_path: Path, monkeypatch
 def test_newer_snapshot_is_refused(tmp_path: Path) -> None:
     index = msgspec.msgpack.decode(zstandard.decompress(packs.encode_index(packs.SnapshotIndex())))
     assert index["format_version"] == 1
-    with refused_as_too_new(tmp_path):
-        packs.decode_index(zstandard.compress(msgspec.msgpack.encode({"format_version": 2, "packs": "new"})))
+    with refused_as_too_new(tmp_path, 3):
+        packs.decode_index(zstandard.compress(msgspec.msgpack.encode({"format_version": 3, "packs": "new"})))
 
 
 def test_newer_encrypted_object_is_refused() -> None:

@@ -215,6 +215,7 @@ export const texts = {
       restore: 'before a restore',
       import: 'before a restore that changed secrets',
     },
+    offline: 'no online node has it',
     showOlder: 'Show older snapshots',
     busy: 'Working…',
     clone: 'Clone',

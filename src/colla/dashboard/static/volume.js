@@ -125,7 +125,8 @@ function Snapshots({ service, volume, refresh }) {
       </div>`}
     </div>
     <ul class="list divided" aria-label=${labels.title}>
-      ${snapshots.map(snapshot => renderRow(snapshot, labels.triggers[snapshot.trigger]))}
+      ${snapshots.map(snapshot => renderRow(snapshot,
+        labels.triggers[snapshot.trigger] + (snapshot.nodes?.length === 0 ? ` · ${labels.offline}` : '')))}
     </ul>
     ${snapshots.length < volume.snapshots.length && html`
       <p><button type="button" onClick=${() => setShowAll(true)}>${labels.showOlder}</button></p>`}

@@ -40,6 +40,7 @@ from colla.model.volume import VolumeBranch, VolumeContents, VolumeReplicaStatus
 from colla.node.api.deploy_settings import describe_changes
 from colla.node.api.objects import parse_absolute_path
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, RouteTable
+from colla.node.volumes.snapshots.placement import SnapshotHolders
 from colla.node.volumes.snapshots.retention import SnapshotTrigger, VolumeSnapshot, stored_bytes
 from colla.node.volumes.snapshots.rpc import SnapshotRequest, SnapshotResponse, authorize_request
 from colla.node.volumes.snapshots.service import purge_at_s
@@ -123,10 +124,24 @@ def _collect_branches(status: VolumeStatus) -> dict[str, tuple[list[NodeId], Vol
     return found
 
 
+async def _locate_snapshot(call: ApiCall[Any], service: Service, snapshot: VolumeSnapshot) -> VolumeSource:
+    if not snapshot.metadata.digest:
+        return VolumeSource(call.core.identity.node, snapshot.name, snapshot)
+    status = await _fetch_volume_status(call, service)
+    nodes = (await call.node.snapshot_service.find_holders(status)).get_nodes(snapshot.metadata.digest)
+    if not nodes:
+        text = f"No online node stores snapshot {snapshot.name} of {service.name}."
+        hint = (
+            f"Start the nodes that `colla volume inspect {service.name}` lists, or choose another snapshot."
+        )
+        raise CollaError("unreachable", text, hint)
+    return VolumeSource(status.primary if status.primary in nodes else nodes[0], snapshot.name, snapshot)
+
+
 async def _find_source(call: ApiCall[Any], service: Service, state: str) -> VolumeSource:
     for snapshot in call.node.snapshot_service.list_snapshots(service.id):
         if snapshot.name == state:
-            return VolumeSource(call.core.identity.node, state, snapshot)
+            return await _locate_snapshot(call, service, snapshot)
     status = await _fetch_volume_status(call, service)
     if not state:
         return VolumeSource(_find_most_recent_node(service, status), "")
@@ -219,7 +234,11 @@ async def _get_volume(call: ApiCall[None]) -> types.VolumeStatusResponse:
     volume, volume_status = _require_volume(service), await _fetch_volume_status(call, service)
     newest = next(iter(_replicas_with_data(volume_status).values()), VolumeContents())
     number = max(newest.position.number, volume_status.confirmed.number)
+    # The names are read first, because a snapshot is stored before it gets its name.
     snapshots = call.node.snapshot_service.list_snapshots(service.id)
+    holders = await call.node.snapshot_service.find_holders(volume_status)
+    snapshots = [one for one in snapshots if not holders.is_lost(one.metadata.digest)]
+    is_any_retained = any(one.metadata.digest for one in snapshots)
     capture = await fetch_capture_report(call, service, volume_status.primary)
     before, rollback_snapshot = (
         core.catalog.previous_specification(service.id),
@@ -236,8 +255,9 @@ async def _get_volume(call: ApiCall[None]) -> types.VolumeStatusResponse:
             _describe_volume_replica(call, volume_status, volume_replica)
             for volume_replica in volume_status.replicas
         ),
-        snapshots=tuple(_describe_snapshot(snapshot, number) for snapshot in snapshots),
-        snapshots_bytes=stored_bytes(snapshots),
+        snapshots=tuple(_describe_snapshot(call, snapshot, number, holders) for snapshot in snapshots),
+        snapshots_bytes=stored_bytes(snapshots)
+        + is_any_retained * max(0, newest.disk_bytes - newest.size_bytes),
         branches=tuple(
             types.BranchInfo(
                 name,
@@ -255,7 +275,9 @@ async def _get_volume(call: ApiCall[None]) -> types.VolumeStatusResponse:
         error=volume_status.trouble,
         advice=(*volume_status.advice, *filter(None, [volume_status.guarantee_warning, capture.problem])),
         rollback_version=before.version if before else 0,
-        rollback_snapshot=rollback_snapshot.name if rollback_snapshot else "",
+        rollback_snapshot=rollback_snapshot.name
+        if rollback_snapshot and rollback_snapshot in snapshots
+        else "",
         purge_at_s=purge_at_s(service),
     )
 
@@ -278,11 +300,14 @@ def _describe_volume_replica(
     )
 
 
-def _describe_snapshot(snapshot: VolumeSnapshot, number: int) -> types.SnapshotInfo:
+def _describe_snapshot(
+    call: ApiCall[Any], snapshot: VolumeSnapshot, number: int, holders: SnapshotHolders
+) -> types.SnapshotInfo:
     note = snapshot.metadata
     since = max(0, number - note.position.number)
+    nodes = tuple(map(call.core.node_name, holders.get_nodes(note.digest))) if note.digest else None
     return types.SnapshotInfo(
-        snapshot.name, note.at_s, note.trigger, note.version, snapshot.binding.size_bytes, since
+        snapshot.name, note.at_s, note.trigger, note.version, snapshot.binding.size_bytes, since, nodes
     )
 
 
@@ -362,7 +387,7 @@ async def _replace_contents(call: ApiCall[Any], service: Service, source: Volume
     rpc = SnapshotRequest(service.id, "replace", version=version)
     if not isinstance(source, VolumeSource):
         reply = await snapshot_service.call(primary, rpc, source)
-    elif source.snapshot or source.node == primary:
+    elif source.node == primary or (source.snapshot and not source.snapshot.metadata.digest):
         reply = await snapshot_service.call(primary, replace(rpc, snapshot=source.name))
     else:
         reply = await snapshot_service.call(
@@ -502,6 +527,7 @@ async def _rollback(call: ApiCall[types.RollbackRequest]) -> types.RollbackRespo
             raise CollaError("no_snapshot", f"{name} has no snapshot from just before its last update.", hint)
         await call.node.snapshot_service.load_index(snapshot)
         await _wait_for_primary(call, service)
+        await _locate_snapshot(call, service, snapshot)
     _, warning = (
         await snapshot_before_change(call, service, "update") if service.specification.volume else ("", "")
     )
@@ -513,9 +539,7 @@ async def _rollback(call: ApiCall[types.RollbackRequest]) -> types.RollbackRespo
     if snapshot is None:
         return types.RollbackResponse(name, before.version, warning=warning, changes=changes)
     try:
-        undo_branch = await _replace_contents(
-            call, service, VolumeSource(core.identity.node, snapshot.name, snapshot)
-        )
+        undo_branch = await _replace_contents(call, service, await _locate_snapshot(call, service, snapshot))
     except CollaError as error:
         hint = f"To retry, run `colla snapshot restore {name} --at {snapshot.name}`."
         raise CollaError(
@@ -590,10 +614,12 @@ async def _clone_volume(call: ApiCall[types.VolumeCloneRequest]) -> types.Servic
 async def _remove_snapshot(call: ApiCall[None]) -> types.EmptyResponse:
     """Delete a snapshot or branch permanently."""
     service = _resolve_owned_service(call)
+    for snapshot in call.node.snapshot_service.list_snapshots(service.id):
+        if snapshot.name == call.path["id"]:
+            await call.node.files.remove(snapshot.binding.path, replace=True)
+            return types.EmptyResponse()
     found = await _find_source(call, service, call.path["id"])
-    if found.snapshot:
-        await call.node.files.remove(found.snapshot.binding.path, replace=True)
-    elif branch := _collect_branches(await _fetch_volume_status(call, service)).get(found.name):
+    if branch := _collect_branches(await _fetch_volume_status(call, service)).get(found.name):
         for node in branch[0]:
             await call.node.snapshot_service.call(node, SnapshotRequest(service.id, "drop", found.name))
     return types.EmptyResponse()

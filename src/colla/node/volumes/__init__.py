@@ -16,6 +16,7 @@ The core (`colla.core.volumes`) decides which node may write. This package perfo
 | `scrub_schedule.py`, `watch_limit.py` | the weekly schedule of scrubs; the check of the inotify limit |
 | `progress_meter.py` | progress reports that extend the deadlines of slow operations |
 | `store.py`, `chunks.py` | the multi-version SQLite file of a volume replica, and its shared chunks |
+| `retained_snapshots.py` | snapshots as retained versions: handing them to other volume replicas, pruning |
 | `snapshots/` | snapshots, export and restore |
 """
 

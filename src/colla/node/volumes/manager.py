@@ -51,6 +51,7 @@ from colla.node.links import LinkStream
 from colla.node.volumes import replication, wire
 from colla.node.volumes.chunk_transfer import ChunkTransfer
 from colla.node.volumes.ingest import ChangeIngest, wait_at_gate
+from colla.node.volumes.retained_snapshots import RetainedSnapshots, prune_for_space
 from colla.node.volumes.size_limit import write_size_limit
 from colla.node.volumes.store import VolumeStore, VolumeVersion, diff_inventories
 from colla.node.volumes.volume_replica import CORRUPT_STORE_FILE, SESSION_ERRORS, VolumeContext, VolumeReplica
@@ -88,6 +89,7 @@ class ReadView:
         self._volume_replica, self._store, self._version = volume_replica, volume_replica.store, version
         self.position = version.position
         self.size_bytes = version.totals.size_bytes
+        self.version = version
 
     async def changes(self) -> AsyncIterator[FileChange]:
         """Yield the volume's full contents as the changes that would recreate it in an empty directory.
@@ -120,6 +122,7 @@ class VolumeManager:
         self._directory, self._context, self._submit = directory, context, submit
         self._volume_replicas: dict[ServiceId, VolumeReplica] = {}
         self._transfers: dict[ServiceId, ChunkTransfer] = {}
+        self._snapshots: dict[ServiceId, RetainedSnapshots] = {}
         self._locks: defaultdict[ServiceId, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._fence_counts: Counter[ServiceId] = Counter()
         self._replication_targets: dict[ServiceId, ReplicateToStandbys] = {}
@@ -159,7 +162,15 @@ class VolumeManager:
                 self._drop_staged_chunks,
             )
             self._transfers[service] = ChunkTransfer(self._volume_replicas[service])
+            self._snapshots[service] = RetainedSnapshots(self._transfers[service])
+            self._volume_replicas[service].prune_for_space = partial(
+                prune_for_space, self._snapshots.values()
+            )
         return self._volume_replicas[service]
+
+    def get_snapshots(self, service: ServiceId) -> RetainedSnapshots:
+        """Return the object that retains, sends and receives the snapshots of the service's volume."""
+        return self._snapshots[self.get_volume_replica(service).service]
 
     def get_chunk_transfer(self, service: ServiceId) -> ChunkTransfer:
         """Return the object that pre-copies content to the standbys of the service's volume."""
@@ -300,9 +311,9 @@ class VolumeManager:
                 if volume_replica.exists:
                     await volume_replica.save_branch(effect.why, effect.answers, effect.until_ms)
             case DropVolumeReplica():
-                await self._drop(
-                    volume_replica, including_branches=effect.branches or not volume_replica.branches
-                )
+                # A snapshot is still here only if a current volume replica has not received it yet.
+                has_saved_states = volume_replica.branches or volume_replica.snapshots
+                await self._drop(volume_replica, including_branches=effect.branches or not has_saved_states)
             case _:
                 assert_never(effect)
         volume_replica.notify_waiters()
@@ -386,12 +397,18 @@ class VolumeManager:
                 request = await channel.receive(
                     wire.ReplicationMessage, OPEN_TIMEOUT_S, wire.REQUEST_BYTES_MAX
                 )
+                if isinstance(request, wire.SnapshotQuery | wire.SnapshotOffer):
+                    await self._serve_snapshots(peer, request, channel)
+                    return
                 if not isinstance(request, wire.StreamRequest):
                     raise MalformedMessageError("the stream does not start with a request")
                 volume_replica = self._volume_replicas.get(request.service)
                 if (
                     volume_replica is not None
-                    and _is_authorized(self._transfers[request.service], peer, request)
+                    and (
+                        _is_authorized(self._transfers[request.service], peer, request)
+                        or self._snapshots[request.service].may_fetch(peer, request)
+                    )
                     and self._streams[volume_replica.service] < STREAMS_MAX
                 ):
                     self._streams[volume_replica.service] += 1
@@ -404,6 +421,23 @@ class VolumeManager:
                 log.log(level, "volume stream with %s failed: %r", short_id(peer), error)
                 if volume_replica is not None:
                     volume_replica.on_session_failed(error)
+
+    async def _serve_snapshots(
+        self, peer: NodeId, request: wire.SnapshotQuery | wire.SnapshotOffer, channel: wire.ReplicationChannel
+    ) -> None:
+        """Answer a query or an offer. Unlike in replication, a full disk here does not fence the volume."""
+        snapshots = self._snapshots.get(request.service)
+        if snapshots is None:
+            await channel.send(wire.SnapshotList(()))
+        elif self._streams[request.service] < STREAMS_MAX:
+            self._streams[request.service] += 1
+            try:
+                if isinstance(request, wire.SnapshotOffer):
+                    await snapshots.receive(peer, request, channel)
+                await channel.send(wire.SnapshotList(snapshots.digests))
+            finally:
+                self._streams[request.service] -= 1
+        await channel.wait_closed()
 
     # -- running replicas -----------------------------------------------------------------------------------
 
@@ -548,6 +582,20 @@ class VolumeManager:
         volume_replica = await self._open_existing(service)
         _find_branch(volume_replica, name)
         await volume_replica.drop_branches(lambda branch: branch.name == name)
+
+    @contextlib.asynccontextmanager
+    async def read_snapshot(self, service: ServiceId, digest: bytes) -> AsyncIterator[ReadView]:
+        """Provide a read-only view of the snapshot with this digest, which stays readable if it is pruned.
+
+        Raises:
+            CollaError: `not_found` if this node's volume replica does not retain it.
+        """
+        volume_replica = await self._open_existing(service)
+        if (version := self._snapshots[service].find(digest)) is None:
+            hint = "Run `colla snapshot ls` to see where each snapshot is stored."
+            raise CollaError("not_found", "The node does not store this snapshot.", hint)
+        with volume_replica.pinned(version):
+            yield ReadView(volume_replica, version)
 
     @contextlib.asynccontextmanager
     async def read_view(self, service: ServiceId, branch: str = "") -> AsyncIterator[ReadView]:

@@ -107,7 +107,7 @@ class ReplicationSender:
         base = self._volume_replica.find_by_digest(receiver.digest, *self._sent)
         self._unpin(len(self._sent))
         self._meter.begin_attempt()
-        await _send_first_segment(
+        await send_first_segment(
             self._volume_replica,
             channel,
             receiver,
@@ -180,7 +180,7 @@ async def serve_fetch(volume_replica: VolumeReplica, channel: ReplicationChannel
     receiver = await _receive_digest(channel)
     base = volume_replica.find_by_digest(receiver.digest)
     with volume_replica.pinned(volume_replica.head) as head, volume_replica.pinned(base or head):
-        await _send_first_segment(volume_replica, channel, receiver, base, head, lambda: None)
+        await send_first_segment(volume_replica, channel, receiver, base, head, lambda: None)
     await channel.wait_closed()
 
 
@@ -192,7 +192,7 @@ async def _receive_digest(channel: ReplicationChannel) -> wire.ReceiverDigest:
     return receiver
 
 
-async def _send_first_segment(
+async def send_first_segment(
     volume_replica: VolumeReplica,
     channel: ReplicationChannel,
     receiver: wire.ReceiverDigest,
@@ -200,6 +200,10 @@ async def _send_first_segment(
     head: VolumeVersion,
     on_progress: Callable[[], None],
 ) -> None:
+    """Send the segment that turns the receiver's state into `head`, which the caller has pinned.
+
+    `base` is a pinned version that equals the receiver's state, or None to compare the two block by block.
+    """
     name_chunks = receiver.fetches_chunks and not receiver.inline_first
     await channel.send(wire.TransferStart(compare=base is None))
     if base is not None:
@@ -332,14 +336,22 @@ async def _send_local_state(
     await channel.send(wire.ReceiverDigest(digest, fetches_chunks=True, inline_first=transfer.fetch_failed))
     transfer.fetch_failed = False
     if (await channel.receive(wire.TransferStart)).compare:
-        messages = (
-            await volume_replica.build_inventory(
-                store.open_version, invalidate_corrupt=True, on_progress=on_progress
-            )
-        ).to_messages()
-        while frames := await volume_replica.run(lambda: wire.encode_batch(messages)):
-            await channel.send(wire.InventoryPart(await volume_replica.run(partial(wire.compress, frames))))
+        await send_inventory(volume_replica, channel, store.open_version, on_progress)
         volume_replica.needs_comparison = False
+
+
+async def send_inventory(
+    volume_replica: VolumeReplica,
+    channel: ReplicationChannel,
+    version: VolumeVersion,
+    on_progress: Callable[[], None],
+) -> None:
+    """As the receiver of a segment, send the files and block hashes of `version` for a comparison."""
+    messages = (
+        await volume_replica.build_inventory(version, invalidate_corrupt=True, on_progress=on_progress)
+    ).to_messages()
+    while frames := await volume_replica.run(lambda: wire.encode_batch(messages)):
+        await channel.send(wire.InventoryPart(await volume_replica.run(partial(wire.compress, frames))))
 
 
 async def _apply_part(

@@ -11,6 +11,9 @@ A 64 KiB block that is written whole is one row that names a shared chunk (see `
 changes later, it is split into one row per page, so a database keeps its small deltas. The form is each
 node's own choice, because the digest depends only on the pages.
 
+A snapshot is a retained version too. One that arrives after the head has passed it is written by
+`BackfillStore`, under a negative version number.
+
 All methods block and must be called from one thread, except `sync`.
 
 Invariants:
@@ -33,7 +36,7 @@ import time
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from itertools import groupby, pairwise
 from pathlib import Path
-from typing import Any, TypeGuard
+from typing import Any, TypeGuard, TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -92,6 +95,11 @@ COPY_CHECK_ROWS = 64
 CONVERT_BLOCKS = 16
 """How many blocks of a version 1 store one step converts to chunks."""
 
+BACKFILL_ORIGIN = -(1 << 40)
+"""The number of the empty tree from which the versions of `BackfillStore` count upward."""
+
+_HEAD_RECORD, _BACKFILL_RECORD, _SNAPSHOTS_RECORD = range(3)
+"""The rows of the table `cover`. They are separate, so that a commit does not rewrite the snapshot list."""
 _PRAGMAS = """
 PRAGMA locking_mode = EXCLUSIVE; PRAGMA synchronous = NORMAL; PRAGMA secure_delete = OFF;
 PRAGMA cell_size_check = ON; PRAGMA journal_size_limit = 8388608; PRAGMA temp_store = MEMORY;
@@ -170,6 +178,15 @@ class StoreMetadata(msgspec.Struct, frozen=True, array_like=True):
     branches: tuple[tuple[VolumeBranch, VolumeVersion], ...] = ()
 
 
+class SnapshotVersions(msgspec.Struct, frozen=True, array_like=True):
+    """The versions that a volume's store retains as snapshots, ordered by position."""
+
+    versions: tuple[VolumeVersion, ...] = ()
+
+
+RecordT = TypeVar("RecordT", StoreMetadata, SnapshotVersions)
+
+
 class PageSpan(msgspec.Struct, frozen=True, array_like=True):
     """A range of a file's 4 KiB pages that is to be transferred, without the data itself.
 
@@ -236,7 +253,16 @@ class VolumeStore:
 
     Writes accumulate in an uncommitted version until `commit` is called. Methods block and raise raw SQLite
     and OS errors, so call them inside `translate_store_errors`.
+
+    Attributes:
+        snapshots: The versions that are retained as snapshots, oldest first.
+        backfill: The writer for snapshots that this store does not have as versions of its own.
     """
+
+    _record, _origin = _HEAD_RECORD, 0
+    _never: int | None = None
+    """The value of `died` in the rows of the open version."""
+    _current = "died IS NULL"
 
     def __init__(self, path: Path) -> None:
         """Open or create the file at `path` and sync its contents to disk."""
@@ -252,10 +278,9 @@ class VolumeStore:
             if self._query_value("PRAGMA user_version") < STORE_VERSION:
                 self._db.executescript(_UPGRADE_TO_VERSION_2)
             self.chunks = ChunkTable(self._db)
-            row = self._db.execute("SELECT CAST(value AS BLOB), hash FROM cover").fetchone()
-            if row and hashlib.sha256(row[0] or b"").digest() != row[1]:
-                raise CorruptStoreError("its metadata does not match its checksum")
-            self.metadata = msgspec.msgpack.decode(row[0], type=StoreMetadata) if row else StoreMetadata()
+            self._load_metadata()
+            self.snapshots = self._load_record(_SNAPSHOTS_RECORD, SnapshotVersions()).versions
+            self.backfill = BackfillStore(self)
             self._wal_fd = os.open(f"{path}-wal", os.O_RDWR | os.O_CLOEXEC)
             stack.callback(os.close, self._wal_fd)
             self.sync()
@@ -263,11 +288,28 @@ class VolumeStore:
                 sync_directory(directory)
             self.used_bytes = self._used_bytes()
             self._closing = stack.pop_all()
+
+    def _load_metadata(self) -> None:
+        self.metadata = self._load_record(self._record, StoreMetadata(VolumeVersion(self._origin)))
         self._collected: dict[int, int] = {}
         """Maps each retained version to the version up to which the garbage after it has been collected."""
         self._sum = self._size = self._entries = self._listed = 0
         self._changed = False
         self._open_scans = self._staged_since_count = 0
+
+    def _load_record(self, record: int, default: RecordT) -> RecordT:
+        query = "SELECT CAST(value AS BLOB), hash FROM cover WHERE id = ?"
+        if (row := self._db.execute(query, (record,)).fetchone()) is None:
+            return default
+        if hashlib.sha256(row[0] or b"").digest() != row[1]:
+            raise CorruptStoreError("its metadata does not match its checksum")
+        return msgspec.msgpack.decode(row[0], type=type(default))
+
+    def _save_record(self, record: int, content: StoreMetadata | SnapshotVersions) -> None:
+        value = msgspec.msgpack.encode(content)
+        self._db.execute(
+            "REPLACE INTO cover VALUES (?, ?, ?)", (record, value, hashlib.sha256(value).digest())
+        )
 
     def close(self) -> None:
         """Close the database file."""
@@ -310,10 +352,7 @@ class VolumeStore:
         try:
             yield
             if self.metadata != before:
-                value = msgspec.msgpack.encode(self.metadata)
-                self._db.execute(
-                    "REPLACE INTO cover VALUES (0, ?, ?)", (value, hashlib.sha256(value).digest())
-                )
+                self._save_record(self._record, self.metadata)
             self._db.execute("COMMIT")
         except BaseException:
             self.metadata = before
@@ -414,7 +453,9 @@ class VolumeStore:
         if self.metadata.uncommitted is not None:
             with self.transaction():
                 self._db.execute("DELETE FROM items WHERE born = ?", (self.open_version.number,))
-                self._db.execute("UPDATE items SET died = NULL WHERE died = ?", (self.open_version.number,))
+                self._db.execute(
+                    "UPDATE items SET died = ? WHERE died = ?", (self._never, self.open_version.number)
+                )
                 self.chunks.delete_unreferenced(0)
                 self.metadata = replace(self.metadata, uncommitted=None)
 
@@ -425,7 +466,7 @@ class VolumeStore:
         """
         with self.transaction():
             self.discard()
-            self._db.execute("UPDATE items SET died = ? WHERE died IS NULL", (self.open_version.number,))
+            self._db.execute(f"UPDATE items SET died = ? WHERE {self._current}", (self.open_version.number,))
             self.metadata = replace(self.metadata, head=VolumeVersion(self.open_version.number))
         return self.metadata.head
 
@@ -433,6 +474,24 @@ class VolumeStore:
         """Replace the stored list of branches: named versions that are protected from garbage collection."""
         with self.transaction():
             self.metadata = replace(self.metadata, branches=tuple(branches))
+
+    def set_snapshots(self, versions: Iterable[VolumeVersion]) -> None:
+        """Replace the list of snapshots. They must still be readable, and are protected from collection."""
+        ordered = tuple(sorted(versions, key=lambda version: version.position))
+        with self.transaction():
+            self._save_record(_SNAPSHOTS_RECORD, SnapshotVersions(ordered))
+        self.snapshots = ordered
+
+    def measure_old_bytes(self) -> int:
+        """Return how much file content the head does not need. This reads all rows of other versions."""
+        chunk_rows = f"page >= 0 AND length(value) = {CHUNK_ROW_BYTES}"
+        old_rows = "items INDEXED BY deaths WHERE died IS NOT NULL"
+        query = (
+            f"SELECT (SELECT total(length(data)) FROM contents WHERE id IN (SELECT content FROM {old_rows} "
+            f"UNION ALL SELECT content FROM chunks JOIN (SELECT substr(value, 1, {HASH_BYTES}) AS name, "
+            f"count(*) AS uses FROM {old_rows} AND {chunk_rows} GROUP BY 1) ON hash = name AND refs = uses))"
+        )
+        return int(self._query_value(query))
 
     def _write_entry(self, entry: FileEntry) -> None:
         path, version = entry.path, self.metadata.head.number + 1
@@ -545,7 +604,9 @@ class VolumeStore:
     def _insert_chunk_row(self, path: bytes, start: int, value: bytes) -> None:
         version = self.metadata.head.number + 1
         self._update_totals(path, start, value, 1)
-        self._db.execute("INSERT INTO items VALUES (?, ?, ?, NULL, ?, NULL)", (path, start, version, value))
+        self._db.execute(
+            "INSERT INTO items VALUES (?, ?, ?, ?, ?, NULL)", (path, start, version, self._never, value)
+        )
 
     def _split_chunk(self, path: bytes, start: int) -> None:
         """If a block is a chunk, store it as page rows. A corrupt page keeps its hash and stays evident."""
@@ -557,7 +618,7 @@ class VolumeStore:
 
     def _get_page_hashes(self, path: bytes, start: int) -> dict[int, bytes]:
         """Return the hashes of a block's pages in the open version, by page number, without zero pages."""
-        query = "SELECT page, value FROM items WHERE path = ? AND page >= ? AND page < ? AND died IS NULL"
+        query = f"SELECT page, value FROM items WHERE path = ? AND page >= ? AND page < ? AND {self._current}"
         rows = dict(self._db.execute(query, (path, start, start + BLOCK_PAGES)))
         if not _is_chunk_row(value := rows.get(start), start):
             return rows
@@ -576,7 +637,10 @@ class VolumeStore:
         if value is not None:
             self._update_totals(path, page, value, 1)
             content = execute("INSERT INTO contents VALUES (NULL, ?)", (data,)).lastrowid if data else None
-            execute("INSERT INTO items VALUES (?, ?, ?, NULL, ?, ?)", (path, page, version, value, content))
+            execute(
+                "INSERT INTO items VALUES (?, ?, ?, ?, ?, ?)",
+                (path, page, version, self._never, value, content),
+            )
 
     def _remove(self, path: bytes) -> None:
         self._end_rows("path = ?2", path)
@@ -586,14 +650,14 @@ class VolumeStore:
         values, execute = (self.metadata.head.number + 1, *values), self._db.execute
         found = False
         for path, page, value in execute(
-            f"SELECT path, page, value FROM items WHERE {where} AND died IS NULL", values
+            f"SELECT path, page, value FROM items WHERE {where} AND {self._current}", values
         ):
             found = True
             self._update_totals(path, page, value, -1)
         if found:
             # The unary plus stops SQLite from scanning all rows of the open version through an index.
             execute(f"DELETE FROM items WHERE {where} AND +born = ?1", values)
-            execute(f"UPDATE items SET died = ?1 WHERE {where} AND died IS NULL", values)
+            execute(f"UPDATE items SET died = ?1 WHERE {where} AND {self._current}", values)
 
     def _update_totals(self, path: bytes, page: int, value: bytes, sign: int) -> None:
         self._changed = True
@@ -609,12 +673,15 @@ class VolumeStore:
 
         A step deletes data that only unneeded versions contain, or shrinks the file. These versions are kept:
         those whose numbers are in `wanted`, all that are newer than the newest of them, and those saved under
-        a name (branches). Staged chunks are kept until they expire, unless `including_staged` is set.
+        a name (branches) or as snapshots. Staged chunks are kept until they expire, unless `including_staged`
+        is set. For the versions of `backfill`, only the negative numbers in `wanted` count.
         """
-        retained = sorted({0, *wanted, *(version.number for _, version in self.metadata.branches)})
+        saved = (*self.snapshots, *(version for _, version in self.metadata.branches))
+        retained = sorted({BACKFILL_ORIGIN, 0, *wanted, *(version.number for version in saved)})
+        newest_backfilled = max((number for number in wanted if number < 0), default=BACKFILL_ORIGIN)
         self._collected = {low: self._collected.get(low, low + 1) for low in retained}
         for low, high in pairwise(retained):
-            if self._collected[low] < high <= max(wanted):
+            if self._collected[low] < high <= (newest_backfilled if low < 0 else max(wanted)):
                 rows = self._db.execute(
                     "SELECT path, page, born FROM items INDEXED BY deaths WHERE died > ? AND died <= ? AND "
                     "born > ? LIMIT ?",
@@ -890,12 +957,13 @@ class VolumeStore:
             raise CorruptStoreError("its rows do not match their digest")
 
     def plan_changes(self, base: int, version: int) -> Iterator[PlannedChange]:
-        """Yield the differences that turn the older version number `base` into `version`, in path order.
+        """Yield the differences that turn the version number `base` into `version`, in path order.
 
         They are deletions, file metadata, and the ranges of 4 KiB pages that changed, without their data. A
         `base` of 0 yields the whole volume.
         """
-        for path, keys in groupby(self._changed_keys(base, version), lambda key: key[0]):
+        older, newer = sorted((base or (BACKFILL_ORIGIN if version < 0 else 0), version))
+        for path, keys in groupby(self._changed_keys(older, newer), lambda key: key[0]):
             old, entry = self.get_entry(base, path), self.get_entry(version, path)
             if entry is None:
                 if old is not None:
@@ -941,6 +1009,31 @@ class VolumeStore:
             f"{_VISIBLE} LIMIT 1"
         )
         return self._query_value(query, base, first, first + b"\xff" * HASH_BYTES) or b""
+
+
+class BackfillStore(VolumeStore):
+    """A second sequence of versions in a store's file, for snapshots that arrive after the head passed them.
+
+    Its version numbers are negative, and the rows of its head die at version 0. Neither sequence therefore
+    sees the other's rows, and both can have an open version at once. They share the chunks. Only the writing
+    methods are meant to be called here: the main store reads and collects the versions of both.
+    """
+
+    _record, _origin, _never = _BACKFILL_RECORD, BACKFILL_ORIGIN, 0
+    _current = "+died = 0"  # The unary plus makes SQLite search by path.
+
+    def __init__(self, main: VolumeStore) -> None:
+        self._main, self._db, self.path = main, main._db, main.path
+        self.chunks, self.corrupt_pages, self.used_bytes = main.chunks, main.corrupt_pages, 0
+        self._load_metadata()
+
+    @contextlib.contextmanager
+    def transaction(self) -> Iterator[None]:
+        """Make all writes inside the context atomic, and count their disk space for the main store."""
+        self.used_bytes = self._main.used_bytes
+        with super().transaction():
+            yield
+        self._main.used_bytes = self.used_bytes
 
 
 def diff_inventories(existing: VolumeInventory, wanted: VolumeInventory) -> Iterator[PlannedChange]:

@@ -147,6 +147,8 @@ class VolumeReplica:
         self.write_lock = asyncio.Lock()
         """Held by the one task that may use the store's open version."""
         self.pins: Counter[int] = Counter()
+        self.prune_for_space: Callable[[], Awaitable[bool]] = lambda: asyncio.sleep(0, False)
+        """Deletes a snapshot on this node when a write does not fit, and returns whether there was one."""
         self._total_used_bytes, self._drop_staged_chunks = total_used_bytes, drop_staged_chunks
         self._store: VolumeStore | None = None
         self._recent: deque[tuple[float, VolumeVersion]] = deque(maxlen=RECENT_MAX)
@@ -532,8 +534,17 @@ class VolumeReplica:
     async def _store_branches(self, branches: tuple[tuple[VolumeBranch, VolumeVersion], ...]) -> None:
         await self.run(lambda: self.store.set_branches(branches))
         self.branches = branches
-        await self._run_on(self._sync_thread, self.store.sync)
+        await self.sync_store()
         self.context.post(VolumeContentsChanged(self.service, self.contents))
+
+    async def sync_store(self) -> None:
+        """Flush everything that has been written to the store to disk, even if the head has not changed."""
+        await self._run_on(self._sync_thread, self.store.sync)
+
+    @property
+    def snapshots(self) -> tuple[VolumeVersion, ...]:
+        """The versions that this volume replica retains as snapshots, oldest first."""
+        return self.store.snapshots if self.exists else ()
 
     # -- maintenance ----------------------------------------------------------------------------------------
 
@@ -573,6 +584,8 @@ class VolumeReplica:
             *(number for number in self.pins if number <= self.head.number),
             *(one.number for one in self._retained_versions()),
             *(one.number for _, one in self.branches),
+            *(one.number for one in self.snapshots),
+            self.store.backfill.metadata.head.number,
         }
 
     async def collect_garbage(self, *, including_staged: bool = False) -> None:
@@ -587,6 +600,7 @@ class VolumeReplica:
         `work` is passed the size in bytes that the file may grow to. If it fails with `disk_full`, the recent
         versions that are kept for lagging peers and the staged chunks of all volumes on this node are
         deleted, and it is run once more.
+        After that, the node's oldest snapshots are deleted until it fits.
         """
         capacity_bytes = self.capacity_bytes
         try:
@@ -597,8 +611,12 @@ class VolumeReplica:
         self._recent.clear()
         await self.collect_garbage()
         await self._drop_staged_chunks()
-        capacity_bytes = self.capacity_bytes
-        return await self.run(lambda: work(capacity_bytes))
+        while True:
+            try:
+                return await self.run(partial(work, self.capacity_bytes))
+            except CollaError as error:
+                if error.code != "disk_full" or not await self.prune_for_space():
+                    raise
 
     def _warn_if_nearly_full(self) -> None:
         if self.role == "writes" and (bytes_max := self.context.bytes_max(self.service)):

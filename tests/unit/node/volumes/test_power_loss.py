@@ -29,6 +29,9 @@ def state(number: int) -> list[FileChange]:
     ]
 
 
+FIRST_BULK_WRITE = next(number for number in itertools.count(1) if len(state(number)) > 6)
+
+
 async def write_forever(base: Path) -> None:
     volume_replica.MAINTENANCE_INTERVAL_S = volume_replica.RECENT_S = 0.02
     async with three_hosts(base) as hosts:
@@ -38,6 +41,8 @@ async def write_forever(base: Path) -> None:
         for number in itertools.count(hosts[0].volume_replica.head.position.number + 1):
             await program.commit(*state(number))
             print(*(hosts[0].acked[host.node].number for host in hosts), flush=True)
+            if number == FIRST_BULK_WRITE and "bulk" in sys.argv:
+                await asyncio.Event().wait()
 
 
 async def survives_power_loss(base: Path, seed: int, commits: int, *more: str) -> bool:
@@ -69,7 +74,27 @@ async def test_acknowledged_writes_are_lost_without_sync(tmp_path: Path) -> None
     assert not await survives_power_loss(tmp_path, 0, 2, "careless")
 
 
+@pytest.mark.extended
+@pytest.mark.parametrize("mutation", ["", "unsynced-chunks"])
+async def test_chunks_must_be_synced_before_the_acknowledgment(tmp_path: Path, mutation: str) -> None:
+    assert await survives_power_loss(tmp_path, 0, FIRST_BULK_WRITE, "bulk", mutation) == (not mutation)
+
+
+def skip_syncing_chunks_on_standbys() -> None:
+    put_chunk, sync, unsynced = store.VolumeStore._put_chunk, store.VolumeStore.sync, set()
+
+    def put_and_remember(self, *arguments) -> None:
+        if self.path.parents[1].name != "a":
+            unsynced.add(self)
+        put_chunk(self, *arguments)
+
+    store.VolumeStore._put_chunk = put_and_remember
+    store.VolumeStore.sync = lambda self: None if self in unsynced else sync(self)
+
+
 if __name__ == "__main__":
+    if "unsynced-chunks" in sys.argv:
+        skip_syncing_chunks_on_standbys()
     if "careless" in sys.argv:
         store.VolumeStore.sync = lambda self: None
     asyncio.run(write_forever(Path(sys.argv[1])))

@@ -1,10 +1,11 @@
-"""Snapshots, export and restore of volumes (decisions 0050 and 0051).
+"""Snapshots, export and restore of volumes (decisions 0050, 0051 and 0077).
 
 | file | owns |
 | --- | --- |
 | `tree_stream.py` | a volume's full contents as a validated stream of changes |
 | `retention.py` | listing snapshots, and the retention policy |
 | `packs.py` | storing a snapshot as deduplicated, encrypted objects, and reading it back |
+| `placement.py` | which volume replicas retain a snapshot, and reconciling them with the list of names |
 | `tar.py` | export to and import from plain tar archives |
 | `rpc.py` | requests to the node that has a volume |
 | `service.py` | hourly and on-demand snapshots, reading and restoring, purging the trash |

@@ -41,6 +41,11 @@ from colla.node.volumes.snapshots.tree_stream import TreeBatch, TreeStream, bad_
 
 INDEX_VERSION: Final = 1
 """The format version of a snapshot: its index and the packs that the index references."""
+RETAINED_INDEX_VERSION: Final = 2
+"""The format version of an index that holds only secrets, because the volume replicas retain the files.
+
+Older nodes must refuse such an index. They would otherwise restore an empty volume from it.
+"""
 PACK_BYTES: Final = 16 << 20
 NEW_PACKS_MAX: Final = 256
 REUSED_MAX: Final = 512
@@ -158,7 +163,7 @@ def decode_index(packed: bytes, volume_bytes_max: int = 0) -> SnapshotIndex:
     try:
         plain = _decompress(packed, INDEX_BYTES_MAX)
         header = msgspec.msgpack.decode(plain, type=FormatHeader)
-        check_format_version("The snapshot", header.format_version, INDEX_VERSION)
+        check_format_version("The snapshot", header.format_version, RETAINED_INDEX_VERSION)
         outline = msgspec.msgpack.decode(plain, type=_IndexOutline)
         blocks_max = len(outline.entries) + max(volume_bytes_max, VolumeSpec().max_size_bytes) // BLOCK_BYTES
         if sum(len(blocks) for _, blocks in outline.entries) > blocks_max * LISTED_BLOCK_BYTES_MAX:
@@ -166,7 +171,7 @@ def decode_index(packed: bytes, volume_bytes_max: int = 0) -> SnapshotIndex:
         if len(outline.secrets) > SECRETS_BYTES_MAX:
             raise bad_data_error("the snapshot's secrets are too large")
         entries = tuple(IndexedFile(entry, _BLOCKS.decode(blocks)) for entry, blocks in outline.entries)
-        index = SnapshotIndex(outline.packs, entries, _SECRETS.decode(outline.secrets))
+        index = SnapshotIndex(outline.packs, entries, _SECRETS.decode(outline.secrets), header.format_version)
     except (zstandard.ZstdError, *DECODE_ERRORS) as error:
         raise bad_data_error(f"the snapshot index is malformed ({error})") from None
     if any(block.pack >= len(index.packs) for block in _blocks(index)):

@@ -16,6 +16,7 @@ from colla.core.objects.names import SERVICES_DIRECTORY, SNAPSHOTS_DIRECTORY, Ob
 from colla.model.errors import DECODE_ERRORS
 from colla.model.ids import NodeId, ServiceId
 from colla.model.volume import Count, VolumePosition
+from colla.node.volumes.store import DIGEST_BYTES
 
 HOUR_S: Final = 3600
 DAY_S: Final = 24 * HOUR_S
@@ -41,12 +42,14 @@ class SnapshotMetadata(msgspec.Struct, frozen=True, array_like=True):
         version: The version of the service's specification at that time.
         position: The last batch of writes that it contains, identified by the primary's term and a sequence
             number.
+        digest: The digest of the version that the volume replicas retain, or empty if packs hold the files.
     """
 
     at_s: Annotated[float, msgspec.Meta(ge=0, le=2**36)]
     trigger: SnapshotTrigger
     version: Count
     position: VolumePosition
+    digest: Annotated[bytes, msgspec.Meta(max_length=DIGEST_BYTES)] = b""
 
 
 class VolumeSnapshot(msgspec.Struct, frozen=True):

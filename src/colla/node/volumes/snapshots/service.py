@@ -1,7 +1,8 @@
 """Takes, prunes and restores volume snapshots, serves snapshot RPCs, and purges the trash.
 
 Invariants:
-- A snapshot gets its name only after each of its objects is stored by at least one repository.
+- A snapshot gets its name only after each of its objects is stored by at least one repository,
+  and its files are in packs or on two volume replicas.
 - A service's snapshots are stored one at a time, and each captures the state at the time of its request.
 - A node whose clock disagrees with the others neither prunes nor purges.
 """
@@ -40,8 +41,8 @@ from colla.node.links import LinkError, Links, LinkStream
 from colla.node.object_service import PLACE_TIMEOUT_S, ObjectService, no_capacity_error
 from colla.node.object_store import ObjectStore, StoredObject
 from colla.node.runner import CoreClient, now
-from colla.node.volumes import VolumeManager
-from colla.node.volumes.snapshots import packs
+from colla.node.volumes import ReadView, VolumeManager
+from colla.node.volumes.snapshots import packs, placement
 from colla.node.volumes.snapshots.retention import (
     DAY_S,
     HOUR_S,
@@ -73,8 +74,6 @@ PENDING_SNAPSHOTS_MAX: Final = 4
 RPCS_MAX: Final = 8
 """The limit on concurrent RPCs per peer."""
 VERSION_POLL_S: Final = 0.05
-SIZE_LIMIT_FACTOR: Final = 2
-"""A service's snapshots may use this many times its volume size limit."""
 PURGE_GRACE_S: Final = HOUR_S
 """How long a node must be in contact with the others before it purges a service, since it may have missed a
 restore from the trash.
@@ -119,6 +118,7 @@ class SnapshotService:
         self._serving: Counter[NodeId] = Counter()
         self._failed: dict[ServiceId, tuple[float, str]] = {}
         self._overdue_s: dict[ServiceId, float] = {}
+        self._reconciling: dict[ServiceId, asyncio.Task[None]] = {}
 
     async def close(self) -> None:
         """Cancel the snapshots that are still being stored."""
@@ -143,6 +143,9 @@ class SnapshotService:
         longer keeps, and takes a snapshot if the volume has changed and none was attempted in this clock
         hour.
 
+        Each volume replica on this node deletes the snapshots that have lost their names, and sends the
+        others to the volume replicas that lack them. That continues in the background.
+
         It also permanently deletes a service that was removed over 30 days ago, if the local member may do so
         and the volume's nodes have been online for an hour. Nothing is deleted while this node's clock
         appears to be wrong.
@@ -153,6 +156,8 @@ class SnapshotService:
         """
         overdue_s, self._overdue_s = self._overdue_s, {}
         for service in self._core().catalog.services():
+            if service.id in self._volumes.services() and service.id not in self._reconciling:
+                self._reconciling[service.id] = self._background.spawn(self._reconcile(service, awake_s))
             try:
                 is_primary = (
                     service.id in self._volumes.services()
@@ -175,6 +180,22 @@ class SnapshotService:
             except CollaError as error:
                 log.warning("volume maintenance for %s failed; retrying in a minute: %s", service.name, error)
 
+    async def _reconcile(self, service: Service, awake_s: float) -> None:
+        try:
+            core, retained = self._core(), self._volumes.get_snapshots(service.id)
+            named = {one.metadata.digest for one in self.list_snapshots(service.id)}
+            status: VolumeStatus = await self._submit(DescribeVolume(service.id))
+            allowed = [
+                one.id
+                for one in core.membership.nodes()
+                if service.allows_node(one.id, core.membership.owner_of(one.id))
+            ]
+            await placement.reconcile(retained, named, status, allowed, awake_s)
+        except CollaError as error:
+            log.warning("copying the snapshots of %s failed; retrying in a minute: %s", service.name, error)
+        finally:
+            del self._reconciling[service.id]
+
     async def _snapshot_if_due(self, service: Service, wall_s: float) -> None:
         last = next(
             (
@@ -195,7 +216,9 @@ class SnapshotService:
         core, volume = self._core(), service.specification.volume
         if volume is not None and not self._is_clock_suspect():
             for snapshot in select_expired(
-                list_snapshots(core.names, service.id), wall_s, SIZE_LIMIT_FACTOR * volume.max_size_bytes
+                list_snapshots(core.names, service.id),
+                wall_s,
+                placement.SIZE_LIMIT_FACTOR * volume.max_size_bytes,
             ):
                 await self._object_service.remove(snapshot.binding.path, replace=True)
 
@@ -240,7 +263,7 @@ class SnapshotService:
         async def store() -> VolumeSnapshot | CollaError:
             try:
                 async with view_scope, self._locks.setdefault(service.id, asyncio.Lock()):
-                    snapshot = await self._store(service, metadata, view.changes(), view.size_bytes)
+                    snapshot = await self._store(service, metadata, view)
             except CollaError as error:
                 text = f"The latest snapshot of {service.name} could not be stored. {error}"
                 self._failed[service.id] = (metadata.at_s, text)
@@ -259,9 +282,7 @@ class SnapshotService:
             raise result
         return result.name if result else ""
 
-    async def _store(
-        self, service: Service, metadata: SnapshotMetadata, tree: TreeStream, size_bytes: int
-    ) -> VolumeSnapshot:
+    async def _store(self, service: Service, metadata: SnapshotMetadata, view: ReadView) -> VolumeSnapshot:
         scratch, placed = self._directory / service.id.hex(), list[ObjectId]()
 
         async def place(path: Path, *, encrypted: bool = False) -> StoredObject:
@@ -284,9 +305,16 @@ class SnapshotService:
         with translate_disk_errors(scratch), contextlib.ExitStack() as stack:
             self._directory.mkdir(mode=0o700, exist_ok=True)
             stack.callback(scratch.unlink, missing_ok=True)
-            index = await packs.SnapshotWriter(
-                await self._find_reusable_blocks(service), scratch, place_pack
-            ).run(tree, size_bytes)
+            status: VolumeStatus = await self._submit(DescribeVolume(service.id))
+            if await placement.retain_on_replicas(
+                self._volumes.get_snapshots(service.id), view.version, status
+            ):
+                metadata = msgspec.structs.replace(metadata, digest=view.version.totals.digest)
+                index = packs.SnapshotIndex(format_version=packs.RETAINED_INDEX_VERSION)
+            else:
+                index = await packs.SnapshotWriter(
+                    await self._find_reusable_blocks(service), scratch, place_pack
+                ).run(view.changes(), view.size_bytes)
             index = msgspec.structs.replace(index, secrets=service.secrets)
             await asyncio.to_thread(lambda: scratch.write_bytes(packs.encode_index(index)))
             stored = await place(scratch, encrypted=True)
@@ -295,8 +323,8 @@ class SnapshotService:
                 next_snapshot_path(self._core().names, service.id, me),
                 stored.object,
                 stored.size,
-                size_bytes,
-                len(index.entries),
+                view.size_bytes,
+                view.version.totals.entries,
                 directory=False,
                 dependencies=tuple((pack.object, pack.size_bytes) for pack in index.packs),
                 note=msgspec.msgpack.encode(metadata),
@@ -307,7 +335,7 @@ class SnapshotService:
     async def _find_reusable_blocks(
         self, service: Service
     ) -> dict[bytes, tuple[packs.SnapshotPack, packs.PackedBlock]]:
-        snapshots = self.list_snapshots(service.id)
+        snapshots = [one for one in self.list_snapshots(service.id) if not one.metadata.digest]
         try:
             before = await self.load_index(snapshots[0]) if snapshots else packs.SnapshotIndex()
         except CollaError as error:
@@ -328,6 +356,12 @@ class SnapshotService:
         """Return the service's snapshots, newest first."""
         return list_snapshots(self._core().names, service)
 
+    async def find_holders(self, status: VolumeStatus) -> placement.SnapshotHolders:
+        """Ask the volume replicas in `status` which snapshots they retain, unless all are stored as packs."""
+        if not any(one.metadata.digest for one in self.list_snapshots(status.service)):
+            return placement.SnapshotHolders()
+        return await placement.find_holders(self._volumes.get_snapshots(status.service), status)
+
     async def load_index(self, snapshot: VolumeSnapshot) -> packs.SnapshotIndex:
         """Fetch, decrypt and decode the snapshot's index, which lists its files and blocks."""
         packed = bytearray()
@@ -345,11 +379,18 @@ class SnapshotService:
         snapshot = next((one for one in self.list_snapshots(service) if one.name == snapshot_name), None)
         if snapshot is None:
             await self._volumes.capture_pending_writes(service)
-            async with self._volumes.read_view(service, snapshot_name) as view:
+        if snapshot is None or snapshot.metadata.digest:
+            async with (
+                self._volumes.read_snapshot(service, snapshot.metadata.digest)
+                if snapshot
+                else self._volumes.read_view(service, snapshot_name)
+            ) as view:
                 async for change in view.changes():
                     yield change
             return
         index = await self.load_index(snapshot)
+        if index.format_version == packs.RETAINED_INDEX_VERSION:
+            raise bad_data_error("the snapshot does not say which state of the volume it is")
         with contextlib.ExitStack() as stack:
             for pack in index.packs:
                 stack.enter_context(self._objects.pinned(pack.object))
@@ -363,7 +404,8 @@ class SnapshotService:
         """Yield the full contents of a service's volume as file metadata and data, read through `node`.
 
         Args:
-            node: The node that does the reading. It may be this node.
+            node: The node that does the reading. It may be this node. For a snapshot that the volume replicas
+                retain, it must be one that has it.
             snapshot_name: The name of a snapshot, or of a diverged state (a branch) that `node` has saved. If
                 it is empty, the volume's current contents are read.
         """

@@ -1,0 +1,182 @@
+"""Decides whether the volume replicas retain a snapshot, finds those that do, and keeps them complete.
+
+The list of snapshots is the set of signed names. Where a snapshot is stored is recorded nowhere: the volume
+replicas are asked each time, so a report never counts a copy that is gone (decision 0077).
+
+Invariants:
+- A new snapshot counts as retained only when two volume replicas have synced it.
+- A former volume replica keeps a named snapshot until every current one has it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, field
+from typing import Final
+
+from colla.capture.protocol import MalformedMessageError
+from colla.model.ids import NodeId, short_id
+from colla.model.volume import VolumeStatus
+from colla.node.background import BackgroundTasks
+from colla.node.volumes.retained_snapshots import RetainedSnapshots
+from colla.node.volumes.store import VolumeVersion
+
+log = logging.getLogger(__name__)
+
+VOLUME_REPLICAS_MIN: Final = 3
+"""A volume with fewer volume replicas stores its snapshots as packs, which other nodes can hold."""
+SIZE_LIMIT_FACTOR: Final = 2
+"""A service's snapshots may use this many times its volume size limit."""
+QUERY_TIMEOUT_S: Final = 5.0
+FURTHER_COPIES_WAIT_S: Final = 0.5
+"""How long a new snapshot waits for the remaining standbys once one has it. They get it later otherwise."""
+OFFER_TIMEOUT_S: Final = 1800.0
+"""How long one attempt to send a snapshot may take. The next attempt continues where it ended."""
+
+
+@dataclass
+class SnapshotHolders:
+    """What the volume replicas of one volume have said about their snapshots.
+
+    Attributes:
+        digests: The digests of the snapshots on each node that answered.
+        older_nodes: The nodes that do not understand the question, and so retain none.
+        is_complete: Whether no node that may have snapshots was offline or silent.
+    """
+
+    digests: dict[NodeId, tuple[bytes, ...]] = field(default_factory=dict)
+    older_nodes: list[NodeId] = field(default_factory=list)
+    is_complete: bool = False
+
+    def get_nodes(self, digest: bytes) -> list[NodeId]:
+        """Return the nodes that retain the snapshot with this digest."""
+        return [node for node, digests in self.digests.items() if digest in digests]
+
+    def is_lost(self, digest: bytes) -> bool:
+        """Return whether all volume replicas deny having a snapshot. This is False for an empty digest."""
+        return bool(digest) and self.is_complete and not self.get_nodes(digest)
+
+
+def _list_current_nodes(status: VolumeStatus) -> list[NodeId]:
+    return [one.node for one in status.replicas if one.role in ("voter", "copy")]
+
+
+async def find_holders(local: RetainedSnapshots, status: VolumeStatus) -> SnapshotHolders:
+    """Ask the online volume replicas in `status`, including former ones, which snapshots they retain."""
+    replicas = [
+        one for one in status.replicas if one.role != "witness" or (one.contents and one.contents.disk_bytes)
+    ]
+    holders = SnapshotHolders(is_complete=bool(replicas) and all(one.contents for one in replicas))
+
+    async def ask(node: NodeId) -> None:
+        try:
+            async with asyncio.timeout(QUERY_TIMEOUT_S):
+                digests = await local.query(node)
+        except (OSError, MalformedMessageError) as error:
+            log.info("cannot list the snapshots on %s: %r", short_id(node), error)
+            holders.is_complete = False
+            return
+        if digests is None:
+            holders.older_nodes.append(node)
+        else:
+            holders.digests[node] = digests
+
+    await asyncio.gather(*(ask(one.node) for one in replicas if one.contents))
+    holders.digests = {one.node: holders.digests[one.node] for one in replicas if one.node in holders.digests}
+    return holders
+
+
+async def _offer(local: RetainedSnapshots, node: NodeId, version: VolumeVersion) -> bool:
+    try:
+        async with asyncio.timeout(OFFER_TIMEOUT_S):
+            return await local.offer(node, version)
+    except TimeoutError:
+        log.info("sending a snapshot to %s takes long and will be resumed", short_id(node))
+        return False
+
+
+async def retain_on_replicas(local: RetainedSnapshots, version: VolumeVersion, status: VolumeStatus) -> bool:
+    """As the primary, have the volume replicas retain a pinned version as a snapshot.
+
+    Returns:
+        Whether this node and at least one standby have synced it. Otherwise the caller must store the
+        snapshot as packs. That is also the case with fewer than three volume replicas, or with an older node.
+
+    Raises:
+        CollaError: The local disk failed.
+    """
+    volume_replica, current = local.volume_replica, _list_current_nodes(status)
+    if volume_replica.role != "writes" or len(current) < VOLUME_REPLICAS_MIN:
+        return False
+    holders = await find_holders(local, status)
+    if any(node in current for node in holders.older_nodes):
+        return False
+    standbys = [node for node in holders.digests if node in volume_replica.authorized_peers]
+    was_retained, tasks = local.find(version.totals.digest), BackgroundTasks()
+    await local.retain(version)
+    offers = [tasks.spawn(_offer(local, node, version)) for node in standbys]
+    try:
+        for offer in asyncio.as_completed(offers):
+            if await offer:
+                await asyncio.wait(offers, timeout=FURTHER_COPIES_WAIT_S)
+                return True
+    finally:
+        await tasks.cancel_and_wait()
+    if not was_retained:
+        await local.release([version.totals.digest])
+    return False
+
+
+async def reconcile(
+    local: RetainedSnapshots,
+    named: Collection[bytes],
+    status: VolumeStatus,
+    allowed_nodes: Sequence[NodeId],
+    awake_s: float,
+) -> None:
+    """Make this node's snapshots agree with their names, and send them to the volume replicas that lack them.
+
+    Args:
+        named: The digests of the snapshots that have a name.
+        allowed_nodes: The nodes that may run the service, and so may read its snapshots.
+        awake_s: A monotonic time that does not advance while the computer is suspended.
+
+    Raises:
+        CollaError: The local disk failed.
+    """
+    volume_replica, current = local.volume_replica, _list_current_nodes(status)
+    local.named, local.allowed_nodes = named, allowed_nodes
+    await local.release_unnamed(awake_s)
+    await _enforce_size_limit(local)
+    if not local.digests:
+        return
+    holders = await find_holders(local, status)
+    for node in current:
+        if node not in allowed_nodes or node not in holders.digests:
+            continue
+        # The newest goes first, because it differs least from the receiver's head.
+        for digest in reversed(local.digests):
+            version = local.find(digest)
+            is_due = version and digest in named and digest not in holders.digests[node]
+            if version and is_due and not await _offer(local, node, version):
+                break
+    if current and volume_replica.context.node not in current and volume_replica.role == "fenced":
+        await local.release([one for one in local.digests if set(current) <= set(holders.get_nodes(one))])
+
+
+async def _enforce_size_limit(local: RetainedSnapshots) -> None:
+    """Prune the oldest snapshot if the content that the head does not need exceeds the limit.
+
+    One is pruned per round, and two always remain.
+    """
+    volume_replica = local.volume_replica
+    bytes_max = SIZE_LIMIT_FACTOR * volume_replica.context.bytes_max(volume_replica.service)
+    if (
+        0 < bytes_max < volume_replica.disk_bytes
+        and len(local.digests) > 2
+        and await volume_replica.run(volume_replica.store.measure_old_bytes) > bytes_max
+        and (version := local.find_prunable())
+    ):
+        await local.prune(version, "its snapshots took more than twice the volume's size limit")
