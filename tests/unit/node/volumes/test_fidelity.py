@@ -40,7 +40,7 @@ ACL = struct.pack("<I", 2) + b"".join(
 _numbers = itertools.count()
 
 
-class Service:
+class RestartableVolume:
     """A volume whose sidecar runs in the test's process. The test is the program."""
 
     def __init__(self, base: Path) -> None:
@@ -97,8 +97,8 @@ class Service:
 
 
 @pytest.fixture
-def service(tmp_path: Path) -> Iterator[Service]:
-    with contextlib.closing(Service(tmp_path)) as made:
+def service(tmp_path: Path) -> Iterator[RestartableVolume]:
+    with contextlib.closing(RestartableVolume(tmp_path)) as made:
         yield made
 
 
@@ -167,7 +167,7 @@ def perform(top: Path, operations: list[Any]) -> None:
 
 
 def check_rounds(base: Path, rounds: list[list[Any]], events: list[str]) -> None:
-    with contextlib.closing(Service(base)) as service:
+    with contextlib.closing(RestartableVolume(base)) as service:
         for operations, event in zip([START, *rounds], itertools.cycle(events)):
             perform(service.data, operations)
             assert not service.commit()
