@@ -133,12 +133,17 @@ def test_byzantine_node_cannot_take_a_name_or_domain(number: int) -> None:
     changed = ByzantineNode(attacker.core, rng, attacker.core.catalog.service(shop))
 
     def attack_and_check(*observers: SimHost) -> None:
-        changed.forge_claim(attacker.clock.now(), rng.choice((older, None)))
-        group.run_until(
-            lambda: all(len(one.core.catalog.list_claims().get(DOMAIN, ())) > 1 for one in observers),
-            300.0,
-            "the attack arrives, although the attacker drops some of its own messages",
-        )
+        def has_arrived() -> bool:
+            return all(len(one.core.catalog.list_claims().get(DOMAIN, ())) > 1 for one in observers)
+
+        # The attacker garbles many of its own messages, so it may have to try again.
+        for attempt in range(300):
+            if attempt % 30 == 0:
+                changed.forge_claim(attacker.clock.now(), rng.choice((older, None)))
+            group.run(1.0)
+            if has_arrived():
+                break
+        assert has_arrived(), "the attack never reached the other nodes"
         group.run(12.0)
         for host in observers:
             catalog = host.core.catalog

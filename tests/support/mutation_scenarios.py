@@ -231,7 +231,10 @@ def a_partition_heals(seed: int) -> None:
 
 
 def the_master_and_a_secondary_lose_each_other(seed: int) -> None:
-    """Break one link for a minute. All other nodes reach both ends, so no takeover is justified."""
+    """Break one link for a minute. All other nodes reach both ends, so the secondary must not take over.
+
+    The master itself hands the service to a node that has all of its links.
+    """
     scenario = MutationScenario(seed, 5)
     group = scenario.group
     master = group.get_master(scenario.web)
@@ -239,7 +242,8 @@ def the_master_and_a_secondary_lose_each_other(seed: int) -> None:
     group.partition([master], [secondary])
     group.run(60.0)
     # Allow a spare, because the master cannot reach the other node's executor.
-    scenario.restraint.assert_at_most(launches=2)
+    scenario.restraint.assert_at_most(launches=2, takeovers=1)
+    assert group.get_master(scenario.web) not in (master, secondary)
     group.heal()
     scenario.settle(60.0)
 

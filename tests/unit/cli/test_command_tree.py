@@ -188,7 +188,7 @@ def test_listings(colla: RunColla, node: Any, samples: Any) -> None:
     node.respond("GET services", (samples.service("blog", "aa"), stateful_service(samples, "bb")))
     node.respond("GET services/wiki/volume", VOLUME)
     assert colla("volume", "ls").stdout == "wiki\tnas\t1/2\tconsistent\t2 KiB\t1\t/data\n"
-    assert colla("snapshot", "ls", "wiki").stdout.split("\t")[::2] == ["cut-abc123", "manual", "2 KiB\n"]
+    assert colla("snapshot", "ls", "wiki").stdout.split("\t")[:5:2] == ["cut-abc123", "manual", "2 KiB"]
     assert [line.split("\t")[:2] for line in colla("ps").stdout.splitlines()] == [
         ["aa", "blog"],
         ["bb", "wiki"],

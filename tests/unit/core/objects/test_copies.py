@@ -339,6 +339,7 @@ def test_repair_in_progress_is_not_started_twice() -> None:
     assert world.on_request() == []
     world.gone = (B, C, D, E)
     world.placing.on_presence_changed((), START)
+    world.gone = ()
     world.reconcile((A,))
     assert world.on_request() == [B, C]
 

@@ -89,6 +89,15 @@ class UserAgentHarness:
     def is_present(self, one: NodeId) -> bool:
         return one in self.here
 
+    def has_link(self, one: NodeId, other: NodeId) -> bool:
+        return True
+
+    def unlinked_from(self, one: NodeId) -> tuple[NodeId, ...]:
+        return ()
+
+    def missing_links(self) -> tuple[tuple[NodeId, NodeId], ...]:
+        return ()
+
     def entry(self, one: NodeId) -> Any:
         return SimpleNamespace(announcement=SimpleNamespace(disk_full=one in self.full))
 
@@ -288,5 +297,7 @@ def test_stranded_replica_is_used_only_if_queried_allowed_and_disk_is_full() -> 
     assert [place.node for place in world.agent.locations(SERVICE)] == [node(2)]
     world.full.append(node(1))
     assert [place.node for place in world.agent.locations(SERVICE)] == [node(2)]
+    # The next refresh forgets a node whose disk is no longer full.
     world.full.remove(node(2))
+    world.fire(world.effects())
     assert not world.agent.locations(SERVICE)
