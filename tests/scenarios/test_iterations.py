@@ -157,6 +157,9 @@ def test_records_learned_by_one_node_spread_to_its_side() -> None:
     next_iteration(group)
     group.heal()
     next_iteration(group, 2)
+    assert {len(host.core.catalog.services()) for host in group.hosts} == {len(sides)}
+    # The records that confirm the new names are written only now, and have to spread in turn.
+    next_iteration(group, 2)
     assert len(group.get_catalog_fingerprints()) == 1
     assert len(group[0].core.catalog.services()) == 8
 

@@ -66,7 +66,11 @@ def test_errors_use_public_names(fields: dict[str, Any], message: str) -> None:
 
 def test_the_schema_describes_the_public_json() -> None:
     _, schemas = public_schemas([types.DeployRequest, types.ContributeRequest], "{name}")
-    for value in (SPECIFICATION, VolumeSpec(), Contribution(egress=True, exec=True, awaits_sandbox=True)):
+    for value in (
+        SPECIFICATION,
+        VolumeSpec(),
+        Contribution(egress=True, exec=True, awaits_sandbox=True, forwarding=True),
+    ):
         assert list(schemas[type(value).__name__]["properties"]) == list(json.loads(encode_public(value)))
     assert schemas[ContainerPort.__name__]["required"] == ["container"]
     assert "retries" in schemas[Specification.__name__]["properties"]["healthcheck"]["default"]

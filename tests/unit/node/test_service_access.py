@@ -9,7 +9,7 @@ from typing import Any
 from colla.core.services.discovery import LocateService
 from colla.model.errors import CollaError
 from colla.model.ids import ServiceId
-from colla.model.service import AllowedNodes, Service, SignedSpecification, Specification
+from colla.model.service import Service, SignedSpecification, Specification
 from colla.node.service_access import NodeResolver
 
 SERVICE = ServiceId(b"s" * 16)
@@ -65,14 +65,11 @@ async def test_each_lookup_has_own_timeout() -> None:
     assert await patient is not None
 
 
-async def test_domain_of_restricted_service_cannot_be_hijacked() -> None:
-    def shop(owner: bytes, runs_on: AllowedNodes) -> Service:
-        said: Any = {"public": True, "domains": ("shop.example",), "runs_on": runs_on, "owner": owner * 32}
+async def test_domain_leads_to_its_holder_only_if_that_is_public() -> None:
+    """tests/scenarios/test_service_ownership.py checks which service holds a contested domain."""
+    found = resolver(FakeRequester())
+    for public in (True, False):
+        said: Any = {"public": public, "domains": ("shop.example",), "owner": b"o" * 32}
         signed = SignedSpecification("shop", "static", version=1, object=b"", object_bytes=0, **said)
-        return Service(ServiceId(owner * 16), signed, True, 1)
-
-    found, services = resolver(FakeRequester()), [shop(b"o", AllowedNodes(members=("0a" * 32,)))]
-    found._core().catalog.services = lambda: services
-    assert found.locate_domain("shop.example") is not None
-    services.insert(0, shop(b"e", AllowedNodes()))
-    assert found.locate_domain("shop.example") is None
+        found._core().catalog.by_domain = {"shop.example": Service(ServiceId(b"o" * 16), signed, True, 1)}.get
+        assert (found.locate_domain("shop.example") is not None) == public

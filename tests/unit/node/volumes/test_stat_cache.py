@@ -58,7 +58,9 @@ class CapturedDirectory:
         self.ledger, self.writer = materializer.ledger, stat_cache.StatCacheWriter(self.tree, boot)
         self.capture = CaptureEngine(self.tree, scope, self.ledger, 1 << 40, self._send, self._ask)
         for path, content in self.node.contents.items():
-            assert (self.root / path.decode()).read_bytes() == content, "the tree differs from the store"
+            # The mutation tests expect a difference, which pytest would take minutes to format.
+            is_equal = (self.root / path.decode()).read_bytes() == content
+            assert is_equal, "the tree differs from the store"
 
     def _ask(self, word: str) -> str:
         return json.dumps(list(find_writable_inodes([os.getpid()]).items())) if word == "open" else "1"
