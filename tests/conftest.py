@@ -61,6 +61,10 @@ NAMESPACE_PROBE = ("unshare", "-Urn", "ip", "link", "add", "type", "veth")
 # Nodes started by tests must not request port mappings from the developer's router.
 os.environ["COLLA_PORT_MAPPING"] = "off"
 
+# A shell starts a background job with SIGINT ignored, which the commands that tests interrupt would inherit.
+if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+
 settings.register_profile("local", deadline=None)
 settings.register_profile("ci", deadline=None, derandomize=True, print_blob=True)
 settings.load_profile("ci" if os.environ.get("CI") else "local")

@@ -120,6 +120,9 @@ class RealNode:
         at_s = time.monotonic()
         for _ in range(50):
             processes = self.find_processes()
+            # A process has no readable environment while it is in the middle of an exec.
+            if not processes and self.process is not None and self.process.poll() is None:
+                processes = [psutil.Process(self.process.pid)]
             if not processes:
                 break
             for process in processes:
