@@ -67,9 +67,13 @@ async def test_mixed_group_serves_fails_over_and_upgrades(tmp_path: Path) -> Non
             for command in (("status",), ("why", "wiki"), ("volume", "inspect", "wiki")):
                 await run_cli(node, *command)
 
-        # Every node fails once, so each version takes over from the other one at least once.
-        primaries = {(await cluster.wait_for_primary(3)).python}
-        for node in (old, cluster.nodes[2], new):
+        # The third node keeps its volume replica but has no room for the program, so each version has to take
+        # over from the other one.
+        await run_cli(cluster.nodes[2], "node", "contribute", "--memory", "64MiB")
+        await cluster.wait_for_volume(new, lambda volume: volume.primary in (old.name, new.name))
+        primaries = set()
+        for _ in range(2):
+            node = await cluster.wait_for_primary(3)
             async with cluster.background_writes(cluster.running_except(node)):
                 await cluster.wait_for_more_notes(10)
                 await asyncio.to_thread(node.cut_power)
