@@ -44,6 +44,7 @@ from pathlib import Path
 
 import msgspec
 
+sys.path.insert(0, str(Path(__file__).parent.parent))
 sys.path.insert(0, str(Path(__file__).parent))
 
 from _cluster_group import GATEWAY_NODE, LATE_S, BenchmarkCluster, DeployedService, LoadGenerator

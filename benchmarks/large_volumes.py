@@ -30,6 +30,7 @@ from statistics import median
 import aiohttp
 import psutil
 
+sys.path.insert(0, str(Path(__file__).parent.parent))
 sys.path.insert(0, str(Path(__file__).parent.parent / "tests" / "support"))
 
 import media_program

@@ -31,6 +31,8 @@ from typing import Any
 from rich.console import Console
 from rich.table import Table
 
+sys.path.insert(0, str(Path(__file__).parent.parent))
+
 from colla.core.contract.effects import Effect, Respond
 from colla.core.messaging.group_events import EventPage, ListEvents, PublishEvent
 from colla.core.messaging.mailbox import ListMessages, MessagePage, MessageSent, SendMessage

@@ -28,9 +28,12 @@ import sys
 import time
 from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
+from pathlib import Path
 
 from rich.console import Console
 from rich.table import Table
+
+sys.path.insert(0, str(Path(__file__).parent.parent))
 
 from colla.core.contract.config import CoreConfig, ElectionConfig
 from colla.core.contract.views import ElectionKind

@@ -35,6 +35,9 @@ from typing import Any
 from rich.console import Console
 from rich.table import Table
 
+# The simulator is not part of the installed package.
+sys.path.insert(0, str(Path(__file__).parent.parent))
+
 NODES = 20
 SERVICES = 6
 IDLE_S = 120.0

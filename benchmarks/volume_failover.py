@@ -29,6 +29,7 @@ from statistics import median
 
 from msgspec.structs import replace
 
+sys.path.insert(0, str(Path(__file__).parent.parent))
 sys.path.insert(0, str(Path(__file__).parent.parent / "tests" / "support"))
 
 import power
