@@ -453,6 +453,9 @@ WITHOUT_CASE = {
         "backup disable", "backup enable --to", "backup run",
     ),
     "The problem needs two services that claimed one name during a partition.": ("service rename",),
+    "The problem needs a full volume. `test_volume_size.py` runs this command.": ("volume resize",),
+    "The problem needs a volume beyond its reserve, or an earlier version's sidecar.": ("service restart",),
+    "The problem is a denied home page. `test_directory_content.py` runs it.": ("service deploy --name",),
 }  # fmt: skip
 """Each reason for having no case -> the forms of the suggested commands to which it applies."""
 
