@@ -58,9 +58,13 @@ async def test_full_volume_explains_itself_and_is_resized_without_a_restart(tmp_
         assert (await cluster.ask(other, "PUT", "/direct/a", data=bytes(1_800_000))).status == 200
         refused = await cluster.ask(other, "PUT", "/direct/b", data=bytes(500_000))
         assert refused.status == 507 and "colla volume resize" in refused.text
-        assert "% full: delete some data, or run `colla volume resize wiki" in await run_colla(
-            other, "status"
-        )
+
+        async def warns_of_fullness() -> bool:
+            # Volume replicas report their size once a second.
+            warning = "% full: delete some data, or run `colla volume resize wiki"
+            return warning in await run_colla(other, "status")
+
+        await eventually(warns_of_fullness)
         assert "holds more" in await run_colla(other, "volume", "resize", "wiki", "1M", succeeds=False)
 
         unsaved = await cluster.ask(other, "POST", "/shell", data="head -c 9000000 /dev/urandom > big")
