@@ -117,7 +117,7 @@ async def test_directory_is_imported_from_another_node(tmp_path: Path) -> None:
         assert "colla volume resize" in await run_colla(other, *command, "/data/files", succeeds=False)
         await run_colla(other, "volume", "resize", "wiki", "100M")
         await interrupt_after_estimate(other, *command, "/data/files")
-        assert "Imported and replicated" in await run_colla(other, *command, "/data/files")
+        assert "Imported " in await run_colla(other, *command, "/data/files")
         listed = await cluster.ask(
             other, "POST", "/shell", data="test $(cat /data/files/2019/* | wc -c) = 40000000"
         )

@@ -62,9 +62,7 @@ async def import_directory(
         more = f" and {one.count - 1} more" if one.count > 1 else ""
         part = "some metadata of " if one.reason == "attributes" else ""
         out.warn(f"Left out {part}{one.example}{more}: {OMISSIONS.get(one.reason, one.reason)}.")
-    summary = (
-        f"Imported and replicated {format_count(last.copied_files, 'file')} ({format_size(last.sent_bytes)})."
-    )
+    summary = f"Imported {format_count(last.copied_files, 'file')} ({format_size(last.sent_bytes)})."
     summary += f" The volume already had {last.same_files}." if last.same_files else ""
     if missing := sum(one.count for one in last.omitted if one.reason not in EXPECTED_OMISSIONS):
         text = f"The import is incomplete, because it left out {format_count(missing, 'path')}. {summary}"
