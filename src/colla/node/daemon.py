@@ -19,7 +19,6 @@ from random import SystemRandom
 
 import msgspec
 
-import colla
 from colla.api.paths import IDENTITY_NAME, PID_NAME, archive_group_directory
 from colla.core.contract.codec import UnknownMessageError
 from colla.core.contract.config import CoreConfig
@@ -86,6 +85,7 @@ from colla.node.volumes.snapshots.service import SnapshotService
 from colla.node.workload_api import EgressServer, WorkloadApiServer, build_workload_access
 from colla.process_identity import ProcessIdentity
 from colla.tasks import TaskFailureLog, spawn_awaited
+from colla.version import build_version
 
 log = logging.getLogger(__name__)
 
@@ -326,7 +326,7 @@ class NodeDaemon:
             [(item.object, item.size) for item in listed if item.complete],
             self.settings.current.contribution,
             self.replicas.attached_kinds(),
-            colla.__version__,
+            build_version(),
             [item.object for item in listed if not item.complete],
             disk_full=disk_full,
             previous_start_number=start_before,

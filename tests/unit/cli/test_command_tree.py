@@ -152,7 +152,8 @@ def test_the_version_identifies_the_sources(tmp_path: Path) -> None:
     copy = shutil.copytree(
         Path(colla_package.__file__).parent, tmp_path / "colla", ignore=shutil.ignore_patterns("__pycache__")
     )
-    assert build_version() == f"{colla_package.__version__}+{hash_sources(copy)}"
+    assert build_version().startswith(f"{colla_package.__version__}.")
+    assert build_version().endswith(f"+{hash_sources(copy)}")
     (copy / "cli" / "app.py").write_text("changed")
     assert hash_sources(copy) not in build_version()
 
