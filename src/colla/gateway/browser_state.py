@@ -118,12 +118,19 @@ class BrowserStateCleaner:
         self._reload_deadlines: dict[int, float] = {}
 
     async def check(
-        self, request: web.BaseRequest, host: tuple[str, str], service: ServiceId, *, public: bool
+        self,
+        request: web.BaseRequest,
+        host: tuple[str, str],
+        service: ServiceId,
+        address: str,
+        *,
+        public: bool,
     ) -> web.Response | Headers:
         """Return a response to send instead of proxying, or else headers to add to the service's response.
 
         Args:
             host: The name and port in the request's Host header. The port may be "".
+            address: The browser's IP address.
             public: Whether the request arrived at a contributed listener.
         """
         if not _is_browser(request):
@@ -146,7 +153,7 @@ class BrowserStateCleaner:
         if _is_worker_script(request):
             return web.Response(text=_WORKER, content_type="text/javascript", headers=_HEADERS)
         if _is_navigation(request):
-            if self._needs_clearing_page(request, name):
+            if self._needs_clearing_page(request, name, address):
                 return _make_clearing_page(request, name, cookies)
             return [("Clear-Site-Data", _CLEAR_STORAGE), ("Cache-Control", "no-store"), renewal]
         if presented and request.headers.get("Sec-Fetch-Site") == "same-origin":
@@ -156,10 +163,10 @@ class BrowserStateCleaner:
             )
         return []
 
-    def _needs_clearing_page(self, request: web.BaseRequest, name: str) -> bool:
+    def _needs_clearing_page(self, request: web.BaseRequest, name: str, address: str) -> bool:
         """Return whether a navigation needs more than a `Clear-Site-Data` header, and is not the reload."""
         headers, now = request.headers, asyncio.get_running_loop().time()
-        browser = hash((name, request.remote, headers.get("User-Agent")))
+        browser = hash((name, address, headers.get("User-Agent")))
         if self._reload_deadlines.pop(browser, now) > now:
             return False
         shows_state = any(one in headers for one in ("Cookie", "If-None-Match", "If-Modified-Since"))

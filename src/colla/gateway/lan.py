@@ -65,6 +65,7 @@ from colla.gateway.server import (
     wants_websocket,
 )
 from colla.gateway.token_sessions import SESSION_PREFIX, create_session, read_session
+from colla.gateway.visitors import Visitor, find_visitor
 from colla.model.errors import CollaError
 from colla.model.ids import ServiceId
 
@@ -291,7 +292,7 @@ class LanGateway(Gateway):
         return dict(sorted((self._names[one], f"http://{ip}:{port}/") for one, port in here))
 
     async def _route_before_host(
-        self, request: web.BaseRequest, target: str, host: str
+        self, request: web.BaseRequest, target: str, host: str, visitor: Visitor
     ) -> web.StreamResponse | None:
         ip, port = request.get_extra_info("sockname", ("", 0))[:2]
         ip = ip.removeprefix("::ffff:")
@@ -364,6 +365,7 @@ class LanGateway(Gateway):
             ("Content-Security-Policy", "frame-ancestors 'self'"),
         ]
         caller = self._tokens.make_caller(password, service)
+        visitor = find_visitor(request, (request.remote or "",) if _is_local_https_proxy(request) else ())
         self._active_requests[transport] = password
         try:
             upstream_request = await build_upstream_request(
@@ -372,11 +374,11 @@ class LanGateway(Gateway):
                 host,
                 name,
                 caller=caller,
-                proxied=_is_local_https_proxy(request),
+                visitor=visitor,
                 authorization=not via_basic_auth,
                 base_url=located.base_url,
             )
-            return await self._proxy(request, upstream_request, located, isolation_headers + extra)
+            return await self._proxy(request, upstream_request, located, isolation_headers + extra, visitor)
         finally:
             del self._active_requests[transport]
 

@@ -82,6 +82,7 @@ from colla.gateway.upstream import (
     make_replica_tag,
 )
 from colla.gateway.url_rewrite import UrlRewriter, mentions_base_url
+from colla.gateway.visitors import UNIX_PEER, Visitor, find_visitor, is_trusted_proxy
 from colla.http_server import RedactingServer
 from colla.model.errors import CollaError
 from colla.model.ids import digest, short_id
@@ -500,7 +501,7 @@ async def build_upstream_request(
     name: str,
     *,
     caller: CallerClaim,
-    proxied: bool,
+    visitor: Visitor,
     authorization: bool = True,
     base_url: str | None = None,
 ) -> UpstreamRequest:
@@ -514,7 +515,7 @@ async def build_upstream_request(
         host: The client's Host header.
         name: The name used to look up the service's replicas again.
         caller: The identity on whose behalf the request is sent.
-        proxied: Whether the sender is a trusted proxy, whose forwarding headers are accepted.
+        visitor: The client's address and scheme, which the replica is told.
         authorization: Whether to forward the Authorization header. Pass False if it was meant for the
             gateway.
         base_url: The URL at which the program believes it is served, if URLs must be rewritten.
@@ -527,7 +528,11 @@ async def build_upstream_request(
     headers = _filter_headers(request, host)
     if not authorization:
         headers = [one for one in headers if one[0].lower() != "authorization"]
-    headers += _build_forwarding_headers(request, host, proxied)
+    headers += [
+        ("X-Forwarded-For", visitor.address),
+        ("X-Forwarded-Proto", visitor.scheme),
+        ("X-Forwarded-Host", host),
+    ]
     if upgrade:
         headers += [("Connection", "Upgrade"), ("Upgrade", "websocket")]
     body, upload = b"", None
@@ -633,21 +638,6 @@ def _filter_headers(request: web.BaseRequest, host: str) -> Headers:
                 continue
         headers.append((name, value))
     return headers
-
-
-def _build_forwarding_headers(request: web.BaseRequest, host: str, proxied: bool) -> Headers:
-    client, protocol = request.remote or "unknown", "http"
-    if proxied:
-        before = request.headers.getall("X-Forwarded-For", [])
-        client = ", ".join([*(_strip_unprintable(value) for value in before), client])
-        if request.headers.get("X-Forwarded-Proto", "").strip().lower() == "https":
-            protocol = "https"
-    return [("X-Forwarded-For", client), ("X-Forwarded-Proto", protocol), ("X-Forwarded-Host", host)]
-
-
-def _strip_unprintable(value: str) -> str:
-    """Remove unprintable characters, so that the value cannot inject a header or end the head."""
-    return "".join(character for character in value if character.isprintable())
 
 
 async def read_request_body(request: web.BaseRequest) -> tuple[bytes, BodyUploader | None, tuple[str, str]]:
@@ -939,7 +929,7 @@ class ListenerConfig(msgspec.Struct, frozen=True):
         public_only: True for a listener that is open to other machines and serves only public services.
             False for the loopback listener of the node's owner.
         suffixes: The domains under which service names are resolved, such as `localhost`.
-        proxies: The addresses of trusted proxies, whose `X-Forwarded-*` headers are accepted.
+        proxies: The trusted proxies, whose `X-Forwarded-*` headers are accepted (`visitors`).
     """
 
     address: str = LOOPBACK
@@ -949,7 +939,7 @@ class ListenerConfig(msgspec.Struct, frozen=True):
     suffixes: tuple[str, ...] = LOCAL_SUFFIXES
     """The domains under which service names are resolved: `localhost` and any domains of the node's owner."""
     proxies: tuple[str, ...] = ()
-    """The addresses of trusted proxies, whose `X-Forwarded-*` headers are accepted."""
+    """IP addresses, networks in CIDR notation, or `UNIX_PEER`."""
 
 
 class GatewayStats(msgspec.Struct):
@@ -1014,6 +1004,10 @@ class Gateway:
         for listener in listeners:
             await self._open(config, listener)
         return int(listeners[0].getsockname()[1])
+
+    async def serve_proxy(self, listener: socket.socket) -> None:
+        """Serve other machines through a listening Unix socket, whose clients are all trusted proxies."""
+        await self._open(ListenerConfig(UNIX_PEER, 0, public_only=True, proxies=(UNIX_PEER,)), listener)
 
     async def close(self) -> None:
         """Stop listening, give active requests `SHUTDOWN_S` to finish, and close all connections."""
@@ -1113,7 +1107,8 @@ class Gateway:
                 raise GatewayRejectionError(
                     HOST_FOREIGN if isinstance(route, ForeignHost) else HOST_MALFORMED
                 )
-            if (routed := await self._route_before_host(request, target, hosts[0])) is not None:
+            visitor = find_visitor(request, config.proxies)
+            if (routed := await self._route_before_host(request, target, hosts[0], visitor)) is not None:
                 return routed
             denial = None if config.public_only else self._check_member(config, request, hosts[0])
             if not config.public_only and target.startswith(LOGIN_PATH):
@@ -1131,17 +1126,16 @@ class Gateway:
             member = not config.public_only and denial is None
             located, name = await self._resolve_service(config, route, denial)
             host = split_host(hosts[0]) or ("", "")
-            extra = await self._browsers.check(request, host, located.service, public=config.public_only)
+            extra = await self._browsers.check(
+                request, host, located.service, visitor.address, public=config.public_only
+            )
             if isinstance(extra, web.Response):
                 return extra
-            caller, proxied = (
-                MEMBER_CALLER if member else ANONYMOUS_CALLER,
-                (request.remote or "") in config.proxies,
-            )
+            caller = MEMBER_CALLER if member else ANONYMOUS_CALLER
             upstream_request = await build_upstream_request(
-                request, target, hosts[0], name, caller=caller, proxied=proxied, base_url=located.base_url
+                request, target, hosts[0], name, caller=caller, visitor=visitor, base_url=located.base_url
             )
-            return await self._proxy(request, upstream_request, located, extra)
+            return await self._proxy(request, upstream_request, located, extra, visitor)
         except GatewayRejectionError as refused:
             if refused.error_page is LOGIN_REQUIRED and (redirect := self._redirect_to_login(request, route)):
                 return redirect
@@ -1157,7 +1151,7 @@ class Gateway:
             return reply
 
     async def _route_before_host(
-        self, request: web.BaseRequest, target: str, host: str
+        self, request: web.BaseRequest, target: str, host: str, visitor: Visitor
     ) -> web.StreamResponse | None:
         """Let a subclass handle a request by other criteria than its Host. Return None to route by Host."""
         return None
@@ -1168,6 +1162,7 @@ class Gateway:
         upstream_request: UpstreamRequest,
         located: ResolvedService,
         extra: Headers,
+        visitor: Visitor,
     ) -> web.StreamResponse:
         _assign_share(
             request, PUBLIC if upstream_request.caller == ANONYMOUS_CALLER else MEMBERS, located.service
@@ -1175,7 +1170,7 @@ class Gateway:
         session, cookie = SHARED_SESSION, ""
         if located.sticky and located.desired_replicas > 1:
             cookie = sticky_cookie_name(located.service)
-            address = "" if upstream_request.caller == MEMBER_CALLER else request.remote
+            address = "" if upstream_request.caller == MEMBER_CALLER else visitor.address
             session = StickySession(address, request.cookies.get(cookie, ""))
         attempt = await self._upstream.send(upstream_request, located, session)
         try:
@@ -1204,7 +1199,7 @@ class Gateway:
         if is_cross_site_request(request.method, request.headers, host, origins):
             return CROSS_SITE_REQUEST
         # All clients of a proxy appear as the proxy's process, which may run as the member.
-        proxied = (request.remote or "") in config.proxies
+        proxied = is_trusted_proxy(request.remote or "", config.proxies)
         return (
             None
             if not proxied and self.authenticator.is_member(request, _host_name(host))
@@ -1359,7 +1354,7 @@ class _ListenerServer(RedactingServer):
         self._first_request_timers[handler] = loop.call_later(
             FIRST_REQUEST_TIMEOUT_S, self._abort_client, handler
         )
-        is_proxy = (transport.get_extra_info("peername") or ("",))[0] in self._config.proxies
+        is_proxy = is_trusted_proxy((transport.get_extra_info("peername") or ("",))[0], self._config.proxies)
         bounded = self._config.public_only and not is_proxy
         if bounded and self._connections_by_address[address] > self._address_max:
             self._abort_client(handler)

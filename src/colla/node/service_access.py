@@ -12,6 +12,7 @@ import contextlib
 import functools
 import os
 import pwd
+import socket
 from collections.abc import Awaitable, Callable, Sequence
 from random import SystemRandom
 from typing import assert_never
@@ -501,6 +502,7 @@ class GatewayListeners:
         self._access_tokens = access_tokens
         self._contributed: Gateway | LanGatewayManager | None = None
         self._contribution = ""
+        self._proxied: Gateway | None = None
         self.address = ""
         """The `HOST:PORT` of the loopback gateway, or "" until it is open."""
 
@@ -574,8 +576,25 @@ class GatewayListeners:
             await self._contributed.listen(listener)
         self._contribution = gateway
 
+    async def open_proxy_socket(self, listener: socket.socket) -> None:
+        """Serve other hosts through a listening Unix socket, in place of any earlier one.
+
+        Whoever can connect to the socket is trusted to report the visitor's address and scheme, so only the
+        node's own TLS proxy may have access to it.
+        """
+        await self.close_proxy_socket()
+        self._proxied = Gateway(self._resolver, self._tunnels, SystemRandom(), origins=self._origins)
+        await self._proxied.serve_proxy(listener)
+
+    async def close_proxy_socket(self) -> None:
+        """Close the socket of `open_proxy_socket` and its connections, if it is open."""
+        proxied, self._proxied = self._proxied, None
+        if proxied is not None:
+            await proxied.close()
+
     async def close(self) -> None:
-        """Close the loopback HTTP gateway, and the gateway for other hosts if there is one."""
+        """Close the loopback HTTP gateway, and the gateways for other hosts if there are any."""
+        await self.close_proxy_socket()
         await self._close_contributed()
         await self._local.close()
 

@@ -346,7 +346,7 @@ async def test_trusted_proxy_headers_are_kept(open_access, group):
     headers = {"X-Forwarded-For": "203.0.113.7", "X-Forwarded-Proto": "https", "X-Colla-Member": "mallory"}
     async with access.ask(headers=headers) as answer:
         seen = await answer.json()
-    assert values(seen, "x-forwarded-for") == ["203.0.113.7, 127.0.0.1"]
+    assert values(seen, "x-forwarded-for") == ["203.0.113.7"]
     assert values(seen, "x-forwarded-proto") == ["https"]
     assert values(seen, "x-colla-member") == []
 
