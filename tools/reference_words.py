@@ -64,6 +64,8 @@ CONTRIBUTION = {
     "upload_bytes_per_s": (
         "The total bandwidth limit for replicating volumes and forwarding; 0 means no limit."
     ),
+    "https": "Whether this node may be a gateway for the group's domains, with ports 80 and 443 open.",
+    "https_ports": "The local ports for HTTP and HTTPS. Unset means 80 and 443, or else 8680 and 8643.",
     "forwarding": (
         "Whether the node forwards encrypted traffic between nodes that reach it but not each other. "
         "Unset means no."

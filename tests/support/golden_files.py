@@ -18,6 +18,7 @@ from colla.client.recovery_file import RecoveryFile
 from colla.core.contract.config import CoreConfig
 from colla.core.contract.effects import DurableState
 from colla.core.contract.views import NodeAnnouncement, NodeIdentity
+from colla.core.domains.registry import CertificateBody, DomainOwnerBody, GatewayBody
 from colla.core.members import facts
 from colla.core.members.access_tokens import AccessTokenBody
 from colla.core.members.join_tokens import JoinTokenPayload
@@ -31,6 +32,7 @@ from colla.core.services.replicas import StoredReplica
 from colla.core.volumes.voter import StoredVoterState
 from colla.gateway.tunnels import TunnelHeader
 from colla.model.contribution import NO_CONTRIBUTION
+from colla.model.domains import DomainSettings
 from colla.model.ids import GroupId
 from colla.model.keys import SecretKey
 from colla.model.location import Ballot
@@ -58,6 +60,10 @@ _TYPES: dict[str, Any] = {
     "record/signed": SignedRecord,
     "record/payload": RecordPayload,
     "record/access-token": AccessTokenBody,
+    "record/domain-owner": DomainOwnerBody,
+    "record/domain-settings": DomainSettings,
+    "record/gateway": GatewayBody,
+    "record/certificate": CertificateBody,
     "record/specification": catalog.SpecificationBody,
     "record/activation": catalog.ActivationBody,
     "record/replica-count": catalog.ReplicaCountBody,

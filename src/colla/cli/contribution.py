@@ -234,6 +234,22 @@ class ContributionOptions:
             "Forward encrypted traffic between nodes that reach this node but not each other.",
         ),
     ] = None
+    https: Annotated[
+        bool | None,
+        _declare_option(
+            "--https/--no-https",
+            "Let this node be a gateway for the group's domains. This opens ports 80 and 443 to the "
+            "Internet, also on your router, and publishes your IP address.",
+        ),
+    ] = None
+    https_ports: Annotated[
+        str | None,
+        _declare_option(
+            "--https-ports",
+            "The local ports that receive the Internet's ports 80 and 443, such as 8080,8443, or `auto`.",
+            "HTTP,HTTPS",
+        ),
+    ] = None
 
     @property
     def is_specified(self) -> bool:
@@ -333,6 +349,8 @@ def apply_contribution_options(
             ("egress", options.egress),
             ("exec", options.exec),
             ("forwarding", options.forwarding),
+            ("https", options.https),
+            ("https_ports", _parse_https_ports(options.https_ports)),
         )
         if value is not None
     }
@@ -474,6 +492,17 @@ def _parse_gateway(text: str | None) -> str | None:
     return STORED_LAN_PREFIX + port if text == LAN_PREFIX + port else text
 
 
+def _parse_https_ports(text: str | None) -> tuple[int, ...] | msgspec.UnsetType | None:
+    if text is None or text == "auto":
+        return None if text is None else msgspec.UNSET
+    ports = tuple(int(one) if one.isdecimal() and len(one) <= 5 else 0 for one in text.split(","))
+    if len(ports) != 2 or ports[0] == ports[1] or not all(0 < one < 65536 for one in ports):
+        raise typer.BadParameter(
+            f"{text!r} must be two different ports, such as 8080,8443, or auto", param_hint="--https-ports"
+        )
+    return ports
+
+
 def _parse_relay(text: str | None) -> str | None:
     if text is None or text == NONE:
         return None if text is None else ""
@@ -560,6 +589,7 @@ def describe_contribution(contribution: Contribution) -> list[tuple[str, str]]:
         ("maximum replicas", str(contribution.replicas_max)),
         ("labels", format_list([f"{key}={value}" for key, value in contribution.labels])),
         ("gateway", gateway or "this computer only"),
+        ("https", _describe_https(contribution)),
         ("relay", contribution.relay or "no"),
         ("forwarding", _describe_forwarding(contribution)),
         ("address", contribution.address or "detected automatically"),
@@ -597,6 +627,12 @@ def _list_entries(contribution: Contribution) -> dict[str, Sequence[str]]:
         "allowed labels": ["=".join(one) for one in contribution.allowed_labels],
         "denied labels": ["=".join(one) for one in contribution.denied_labels],
     }
+
+
+def _describe_https(contribution: Contribution) -> str:
+    ports = contribution.https_ports
+    where = "" if ports is msgspec.UNSET else f" (local ports {ports[0]} and {ports[1]})"
+    return ("yes" if contribution.allows_https else "no") + where
 
 
 def _describe_forwarding(contribution: Contribution) -> str:

@@ -58,6 +58,7 @@ from colla.core.contract.events import (
 from colla.core.contract.outbox import Outbox
 from colla.core.contract.time import Instant, IterationSchedule
 from colla.core.contract.views import NodeIdentity
+from colla.core.domains.registry import DomainRegistry, register_domains
 from colla.core.members.access_tokens import AccessTokens, register_access_tokens
 from colla.core.members.admission import ADMISSION_MESSAGES, AdmissionController
 from colla.core.members.facts import validate_membership_record
@@ -286,6 +287,7 @@ class Core:
             self.presence,
         )
         self.access_tokens = AccessTokens(context, self.membership, writes)
+        self.domains = DomainRegistry(context, self.catalog, writes)
         self.confirmations = ConfirmationWriter(context, self.record_set, self.catalog, writes)
         self.mailbox = Mailbox(context, self.record_set, writes)
         self.group_events = GroupEvents(context, self.record_set, writes)
@@ -306,6 +308,7 @@ class Core:
             self.confirmations,
             self.administration,
             self.access_tokens,
+            self.domains,
             self.names,
             self.programs,
             placing,
@@ -634,6 +637,7 @@ def register_topics(record_set: RecordSet, config: CoreConfig) -> RecordSet:
     record_set.register(TOPIC_MEMBERSHIP, validate_membership_record, quota=membership)
     register_catalog(record_set, subjects_quota(quotas, quotas.services))
     register_access_tokens(record_set, quotas)
+    register_domains(record_set, quotas)
     register_names(
         record_set,
         subjects_quota(quotas, quotas.names),

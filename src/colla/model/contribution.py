@@ -28,6 +28,7 @@ ENCODED_BYTES_MAX = 2048
 """The largest encoded contribution, in bytes. Every announcement carries the whole contribution."""
 ISOLATIONS: Final = ("none", "landlock", "bubblewrap", "container", "webassembly", "nothing-executed")
 """The levels at which an environment can isolate a service from the host, weakest first."""
+_Port = Annotated[int, Meta(ge=1, le=65535)]
 
 
 class AgentKind(enum.StrEnum):
@@ -70,6 +71,10 @@ class Contribution(msgspec.Struct, frozen=True):
     `forwarding` lets the node pass encrypted packets between two of its neighbors that cannot reach each
     other. Unset means no.
 
+    HTTPS: `https` lets the owners of the group's domains make this node a gateway for them, which opens
+    ports 80 and 443 to the Internet, also on the router. Unset means no. `https_ports` are the local ports
+    for HTTP and HTTPS. Unset means 80 and 443 if the node may use them, and otherwise two high ports.
+
     State: `paused` refuses new replicas and stops running ones at once. `draining` refuses new replicas and
     lets running ones move first.
 
@@ -104,6 +109,8 @@ class Contribution(msgspec.Struct, frozen=True):
     upload_bytes_per_s: Annotated[int, Meta(ge=0, le=BYTES_MAX)] = 0
     """The total upload limit for volume replication and forwarding, in bytes per second. 0 means no limit."""
     forwarding: bool | msgspec.UnsetType = msgspec.UNSET
+    https: bool | msgspec.UnsetType = msgspec.UNSET
+    https_ports: tuple[_Port, _Port] | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def share(self) -> Contribution | None:
@@ -153,6 +160,11 @@ class Contribution(msgspec.Struct, frozen=True):
     def allows_exec(self) -> bool:
         """Whether members who may change a service may run commands in its replicas on this node."""
         return self.exec is True
+
+    @property
+    def allows_https(self) -> bool:
+        """Whether the owner consents to this node being a gateway of the group's domains."""
+        return self.https is True
 
     @property
     def is_forwarding(self) -> bool:

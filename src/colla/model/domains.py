@@ -1,16 +1,32 @@
-"""The canonical form of a domain name, which is the form in which a gateway sees it in a Host header."""
+"""Domain names, and the settings of a domain that the group serves over HTTPS.
+
+The canonical form of a name is the form in which a gateway sees it in a Host header.
+"""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterable
-from typing import Final
+from typing import Annotated, Final
+
+import msgspec
+from msgspec import Meta
 
 from colla.model.errors import CollaError
+from colla.model.ids import MemberId, NodeId, ServiceId
 
 DOMAINS_MAX: Final = 128
 """The most domains that one service may have."""
 DOMAIN_CHARACTERS_MAX: Final = 253
+GATEWAYS_MAX: Final = 4
+"""Each gateway orders its own certificates, and Let's Encrypt issues five a week for one name."""
+FORMER_GATEWAYS_MAX: Final = 16
+HOSTS_MAX: Final = 128
+PUBLIC_PORTS_MAX: Final = 64
+LOGIN_LABEL: Final = "login"
+"""`login.DOMAIN` is the sign-in page. No service can have that name."""
+LETS_ENCRYPT: Final = "https://acme-v02.api.letsencrypt.org/directory"
+DNS_MANUAL, DNS_PROVIDER, DNS_OWN_ZONE = DNS_MODES = ("manual", "provider", "zone")
 _LABEL: Final = re.compile(r"[a-z0-9_](?:[a-z0-9_-]{0,61}[a-z0-9_])?")
 _IDNA_DEVIATIONS: Final = re.compile("[ßẞς\u200c\u200d]")
 """The characters that Python's IDNA 2003 encodes differently from browsers (UTS 46, section 4)."""
@@ -49,3 +65,69 @@ def check_domains(texts: Iterable[str]) -> tuple[str, ...]:
     if len(found) > DOMAINS_MAX:
         raise CollaError("bad_domain", f"A service can have at most {DOMAINS_MAX} domains.", "List fewer.")
     return tuple(found)
+
+
+def list_parent_names(name: str) -> list[str]:
+    """Return a name and all names above it, longest first: `a.b.org`, `b.org` and `org`."""
+    labels = name.split(".")
+    return [".".join(labels[at:]) for at in range(len(labels))]
+
+
+def covers_host(certificate_name: str, host: str) -> bool:
+    """Return whether a certificate for a host name or for `*.PARENT` is valid for `host` (RFC 9525)."""
+    return certificate_name in (host, "*." + host.partition(".")[2])
+
+
+class HostBinding(msgspec.Struct, frozen=True):
+    """The decision of a domain's owner that the canonical name `host` leads to `service`."""
+
+    host: str
+    service: ServiceId
+
+
+class PublicPort(msgspec.Struct, frozen=True):
+    """A port number that a domain's gateways forward to a service.
+
+    Attributes:
+        number: The port that visitors connect to, on every gateway.
+        protocol: `tcp` or `udp`.
+        target: The number of the service's port.
+    """
+
+    number: Annotated[int, Meta(ge=1, le=65535)]
+    protocol: str
+    service: ServiceId
+    target: Annotated[int, Meta(ge=0, le=65535)]
+
+
+class DomainSettings(msgspec.Struct, frozen=True):
+    """What a domain's owner or an administrator has decided. It is the body of a `settings` record.
+
+    Attributes:
+        gateways: The nodes that may terminate TLS for the domain, if their owners consent too.
+        dns: Who maintains the address records: the owner (`manual`), the gateways through the API of a DNS
+            provider (`provider`), or the group's own name servers (`zone`). Treat any other value as
+            `manual`.
+        acme_directory: The URL of the certificate authority's ACME directory.
+        former_gateways: The nodes that were last taken off `gateways`, whose certificates are revoked.
+    """
+
+    gateways: Annotated[tuple[NodeId, ...], Meta(max_length=GATEWAYS_MAX)] = ()
+    dns: str = DNS_MANUAL
+    acme_directory: Annotated[str, Meta(max_length=512)] = LETS_ENCRYPT
+    hosts: Annotated[tuple[HostBinding, ...], Meta(max_length=HOSTS_MAX)] = ()
+    ports: Annotated[tuple[PublicPort, ...], Meta(max_length=PUBLIC_PORTS_MAX)] = ()
+    former_gateways: Annotated[tuple[NodeId, ...], Meta(max_length=FORMER_GATEWAYS_MAX)] = ()
+
+
+class GroupDomain(msgspec.Struct, frozen=True):
+    """A domain that an administrator has added to the group. It includes all names below `name`."""
+
+    name: str
+    owner: MemberId
+    settings: DomainSettings
+
+    @property
+    def login_host(self) -> str:
+        """The host name of the domain's sign-in page."""
+        return f"{LOGIN_LABEL}.{self.name}"

@@ -25,6 +25,7 @@ TOPIC_GROUP_EVENTS = "happenings"  # pinned
 TOPIC_OBJECTS = "objects"
 TOPIC_PROGRAMS = "programs"
 TOPIC_ACCESS_TOKENS = "passes"
+TOPIC_DOMAINS = "domains"
 
 
 @total_ordering

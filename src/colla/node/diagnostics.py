@@ -16,8 +16,10 @@ from colla.core.contract.effects import LocalEvent
 from colla.core.members.administrators import find_irreplaceable_node
 from colla.core.node import Core
 from colla.core.presence.anomalies import CLOCK_HINT, DUPLICATE_KEY_HINT
+from colla.model.domains import list_valid_domains
 from colla.model.errors import disk_full_error
 from colla.model.ids import ObjectId, ServiceId, short_id
+from colla.model.service import Service
 from colla.model.text import escape_controls
 from colla.node.object_store import ChunkCorruption, ObjectStore
 from colla.node.replicas import ReplicaManager
@@ -205,8 +207,10 @@ def list_name_conflicts(core: Core, only: ServiceId | None = None) -> list[str]:
     warnings = []
     for service in (one for one in core.catalog.services() if only in (None, one.id)):
         name = core.display_name(service)
-        for lost in (*(() if service.has_short_name else (service.name,)), *service.lost_domains):
-            is_domain = lost in service.lost_domains
+        warnings += _list_unapproved_hosts(core, service)
+        lost_domains = [one for one in service.lost_domains if core.domains.find(one) is None]
+        for lost in (*(() if service.has_short_name else (service.name,)), *lost_domains):
+            is_domain = lost in lost_domains
             holder = core.catalog.by_domain(lost) if is_domain else core.catalog.by_name(lost)
             reason = (
                 f"it belongs to the service {holder.name} of {core.member_name(holder.owner)}"
@@ -222,4 +226,23 @@ def list_name_conflicts(core: Core, only: ServiceId | None = None) -> list[str]:
                 f"{name} cannot be reached as {lost}: {reason}. To withdraw this claim, its owner or an "
                 f"administrator runs {command}."
             )
+    return warnings
+
+
+def _list_unapproved_hosts(core: Core, service: Service) -> list[str]:
+    """Return a warning for each name in one of the group's domains that a service claims in vain."""
+    name, warnings = core.display_name(service), []
+    for host in list_valid_domains(service.specification.domains):
+        domain, holder = core.domains.find(host), core.domains.find_service(host)
+        if domain is None or (holder is not None and holder.id == service.id):
+            continue
+        if holder is not None or host == domain.login_host:
+            taken = f"it leads to the service {holder.name}" if holder else "it is the sign-in page"
+            reason = f"{taken}. To withdraw this claim, run `colla service release {name} {host}`"
+        else:
+            reason = (
+                f"the domain belongs to {core.member_name(domain.owner)}, who can allow it with "
+                f"`colla domain bind {host} {name}`"
+            )
+        warnings.append(f"{name} cannot be reached as {host}: {reason}.")
     return warnings

@@ -114,7 +114,7 @@ class NodeResolver:
 
         The result is None if no service holds the domain, or if its holder is not public.
         """
-        holder = self._core().catalog.by_domain(domain)
+        holder = self._core().domains.find_service(domain)
         return self._describe_location(holder) if holder and holder.specification.public else None
 
     async def locate_fresh(self, host_name: str, timeout_s: float) -> ResolvedService | None:

@@ -149,6 +149,8 @@ class QuotaConfig(msgspec.Struct, frozen=True):
     """
     access_tokens: int = 1024
     """The most access tokens that one node may issue or revoke, including expired ones."""
+    domain_subjects: int = 2048
+    """The most domains and certificate names that one node may write records about, including former ones."""
     service_keys: int = 1024
     """Extra records in one log, beyond a service's object names, for its keys and closed frontiers."""
     programs_bytes: int = 16 * 1024 * 1024

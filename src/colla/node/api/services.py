@@ -413,6 +413,9 @@ async def deploy(call: ApiCall[types.DeployRequest]) -> types.ServiceChangeRespo
     existing = core.catalog.by_name(specification.name)
     if existing is not None and existing.owner != core.membership.owner_of(core.identity.node):
         existing = None
+    listed = existing.specification.domains if existing else ()
+    added = [one for one in specification.domains if one not in listed]
+    core.domains.check_claims(added, existing.id if existing else None)
     specification = msgspec.structs.replace(
         specification, volume=_merge_volume_spec(call, specification, existing)
     )

@@ -1,0 +1,458 @@
+"""The records about the group's domains, and what follows from them.
+
+An administrator adds a domain and names its owner (an `owner` record). The owner or an administrator chooses
+its gateways, DNS mode and host names (a `settings` record). Each gateway publishes its public addresses (a
+`gateway` record) and its certificates, without their keys (one `certificate` record per name). These are
+records and not announcements, because they matter most when the gateway is offline. See decision 0085.
+
+Invariants:
+- A node is a gateway of a domain only if the settings list it, its owner is a member, and it consents.
+- A name in a domain leads to a service only if the domain's owner or an administrator bound it to that
+  service or created the service. `login.DOMAIN` leads to none.
+- A malformed record counts as absent. It is not rejected, so that a later version can extend the bodies.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from ipaddress import ip_address
+from typing import Annotated, ClassVar, TypeVar
+
+import msgspec
+from msgspec import Meta
+from msgspec.structs import replace
+
+from colla.core.contract.config import QuotaConfig
+from colla.core.contract.context import Context
+from colla.core.contract.dispatch import handles
+from colla.core.contract.events import MembershipChanged, RecordsChanged, WriteRequest
+from colla.core.contract.roles import Permission
+from colla.core.contract.time import Instant
+from colla.core.contract.views import RecordChange
+from colla.core.records.gossip import RecordWriter
+from colla.core.records.record_set import RecordSet
+from colla.core.records.topic import RecordQuota, undominated
+from colla.core.services.catalog import ServiceCatalog, may_change
+from colla.core.services.name_claims import hash_name
+from colla.model.domains import (
+    DOMAIN_CHARACTERS_MAX,
+    FORMER_GATEWAYS_MAX,
+    GATEWAYS_MAX,
+    HOSTS_MAX,
+    DomainSettings,
+    GroupDomain,
+    canonicalize_domain,
+    covers_host,
+    list_parent_names,
+)
+from colla.model.errors import DECODE_ERRORS, CollaError
+from colla.model.ids import MemberId, NodeId, ServiceId
+from colla.model.record import TOPIC_DOMAINS, Record, RecordKey, encode_body
+from colla.model.service import Service
+
+KIND_OWNER, KIND_SETTINGS, KIND_GATEWAY, KIND_CERTIFICATE = "owner", "settings", "gateway", "certificate"
+BODY_BYTES_MAX = 48 * 1024
+ADDRESSES_MAX = 4
+ISSUED_MAX = 4
+"""How many unexpired certificates for one name a gateway publishes. There are two after a renewal."""
+EXPIRY_MARGIN_S = 3600
+"""A certificate counts as expired this long before it is, so that DNS caches forget its gateway in time."""
+
+B = TypeVar("B")
+_Name = Annotated[str, Meta(max_length=DOMAIN_CHARACTERS_MAX)]
+
+
+class DomainOwnerBody(msgspec.Struct, frozen=True):
+    """The body of the record with which an administrator adds a domain. An empty `owner` removes it."""
+
+    name: _Name
+    owner: MemberId
+
+
+class GatewayBody(msgspec.Struct, frozen=True):
+    """The body of the record in which a gateway describes itself.
+
+    Attributes:
+        addresses: The public IP addresses at which it expects connections to ports 80 and 443.
+        is_listening: Whether its TLS terminator was running when it wrote this.
+    """
+
+    addresses: Annotated[tuple[str, ...], Meta(max_length=ADDRESSES_MAX)] = ()
+    is_listening: bool = False
+
+
+class IssuedCertificate(msgspec.Struct, frozen=True):
+    """A certificate that a gateway has obtained, which others need in order to revoke it.
+
+    Attributes:
+        der: The certificate without its chain.
+        proof: A signature of the gateway's node id with the certificate's key. Without it, a gateway could
+            have the certificates of others revoked by calling them its own.
+        expires_s: The expiry as Unix time.
+    """
+
+    der: bytes
+    proof: bytes
+    expires_s: int
+
+
+class CertificateBody(msgspec.Struct, frozen=True):
+    """The body of the record in which a gateway lists its certificates for a host name or `*.PARENT`.
+
+    Attributes:
+        expires_s: When the certificate that it serves expires, as Unix time, or 0 if it serves none.
+        account: The URL of its ACME account.
+    """
+
+    name: _Name
+    expires_s: int = 0
+    issued: Annotated[tuple[IssuedCertificate, ...], Meta(max_length=ISSUED_MAX)] = ()
+    account: str = ""
+
+
+class GatewayState(msgspec.Struct, frozen=True):
+    """What this node knows about a node that a domain's settings list as a gateway.
+
+    Attributes:
+        consents: Whether its owner contributes HTTPS, by its latest known announcement.
+        addresses: Its public IP addresses, or its last ones if it is offline.
+        expiries: For each name for which it serves a certificate, the expiry as Unix time.
+    """
+
+    node: NodeId
+    is_online: bool
+    consents: bool
+    is_listening: bool
+    addresses: tuple[str, ...]
+    expiries: Mapping[str, int]
+
+    def has_certificate(self, host: str, now_s: float) -> bool:
+        """Return whether it serves a certificate for `host` that is valid at the Unix time `now_s`."""
+        return any(
+            covers_host(name, host) and expires_s - EXPIRY_MARGIN_S > now_s
+            for name, expires_s in self.expiries.items()
+        )
+
+
+def choose_serving(
+    gateways: Sequence[GatewayState], hosts: Sequence[str], now_s: float
+) -> list[GatewayState]:
+    """Return the gateways for DNS to list: the working ones with certificates for the most `hosts`.
+
+    A name for which no gateway has a certificate yet therefore removes none of them. The result is empty if
+    no working gateway has any certificate.
+    """
+    working = [
+        one for one in gateways if one.is_online and one.consents and one.is_listening and one.addresses
+    ]
+    counts = [sum(one.has_certificate(host, now_s) for host in hosts) for one in working]
+    return [one for one, count in zip(working, counts, strict=True) if 0 < count == max(counts)]
+
+
+class SetDomain(WriteRequest, frozen=True):
+    """Request to add a domain, or to change its owner or settings.
+
+    The response is the number of nodes that store the change. `former_gateways` is maintained by the core.
+    """
+
+    record_topic: ClassVar[str] = TOPIC_DOMAINS
+    domain: GroupDomain
+
+
+class RemoveDomain(WriteRequest, frozen=True):
+    """Request to remove a domain. The response is the number of nodes that store the change."""
+
+    record_topic: ClassVar[str] = TOPIC_DOMAINS
+    name: str
+
+
+class PublishGateway(WriteRequest, frozen=True):
+    """Request to publish this node's addresses and certificates. Only what has changed is written."""
+
+    record_topic: ClassVar[str] = TOPIC_DOMAINS
+    gateway: GatewayBody
+    certificates: tuple[CertificateBody, ...] = ()
+
+
+def register_domains(record_set: RecordSet, quotas: QuotaConfig) -> None:
+    """Make this node store and replicate the records about domains. Call it once at startup."""
+    quota = RecordQuota(
+        subjects_max=quotas.domain_subjects,
+        subject_records_max=quotas.subject_records,
+        body_bytes_max=BODY_BYTES_MAX,
+    )
+    record_set.register(TOPIC_DOMAINS, lambda record: None, quota=quota)
+
+
+def _decode(records: Sequence[Record], kind: type[B]) -> B | None:
+    """Return the body of the current one of `records`, or None if there is none or it is malformed."""
+    try:
+        return msgspec.msgpack.decode(undominated(records)[0].body, type=kind) if records else None
+    except DECODE_ERRORS:
+        return None
+
+
+def _is_public_ip(text: str) -> bool:
+    try:
+        address = ip_address(text)
+    except ValueError:
+        return False
+    return address.is_global and not address.is_multicast and str(address) == text and "%" not in text
+
+
+class DomainRegistry:
+    """Reads and writes the records about domains, and resolves host names to services."""
+
+    def __init__(self, context: Context, catalog: ServiceCatalog, writes: RecordWriter) -> None:
+        self._context = context
+        self._records = context.records
+        self._membership = context.membership
+        self._catalog = catalog
+        self._writes = writes
+        self._cached_domains: dict[str, GroupDomain] | None = None
+        self._cached_certificates: dict[NodeId, list[CertificateBody]] = {}
+
+    # Domains and host names.
+
+    def list_all(self) -> list[GroupDomain]:
+        """Return the group's domains, sorted by name."""
+        return list(self._by_name().values())
+
+    def find(self, host: str) -> GroupDomain | None:
+        """Return the domain that a canonical name belongs to. Of nested domains, that is the innermost."""
+        domains = self._by_name()
+        return next((domains[name] for name in list_parent_names(host) if name in domains), None)
+
+    def find_service(self, host: str) -> Service | None:
+        """Return the service that a canonical host name leads to, whether or not it is public and active.
+
+        Outside the group's domains, that is the service that holds the name in the catalog.
+        """
+        domain, holder = self.find(host), self._catalog.by_domain(host)
+        if domain is None:
+            return holder
+        if host == domain.login_host:
+            return None
+        if (bound := self._find_bound(domain, host)) is not None:
+            return bound
+        # The creator counts and not the owner, because anyone can transfer a service to an administrator.
+        is_entitled = holder and may_change(self._membership, holder.specification.owner, domain.owner)
+        return holder if is_entitled else None
+
+    def list_hosts(self, domain: GroupDomain) -> dict[str, Service]:
+        """Return the host names of `domain` that lead to a service, sorted. The sign-in page is not one."""
+        names = {**dict.fromkeys(one.host for one in domain.settings.hosts), **self._catalog.list_claims()}
+        found = {name: self.find_service(name) for name in sorted(names) if self.find(name) == domain}
+        return {name: service for name, service in found.items() if service is not None}
+
+    def list_certified_hosts(self, domain: GroupDomain) -> list[str]:
+        """Return the names that need a certificate: those of the services, then the sign-in page."""
+        return [*self.list_hosts(domain), domain.login_host]
+
+    def check_claims(self, hosts: Sequence[str], service: ServiceId | None) -> None:
+        """Check the canonical names that a deploy adds to a service, which is None if it is new.
+
+        Raises:
+            CollaError: `domain_taken` if a name is the sign-in page or is bound to another service.
+        """
+        for host in hosts:
+            if (domain := self.find(host)) is None:
+                continue
+            if host == domain.login_host:
+                message = f"{host} is the sign-in page of {domain.name}."
+                raise CollaError("domain_taken", message, "Choose another name.")
+            if (bound := self._find_bound(domain, host)) is not None and bound.id != service:
+                hint = f"Choose another name, or ask the domain's owner to run `colla domain unbind {host}`."
+                raise CollaError("domain_taken", f"{host} is bound to the service {bound.name}.", hint)
+
+    def _find_bound(self, domain: GroupDomain, host: str) -> Service | None:
+        bound = next((one.service for one in domain.settings.hosts if one.host == host), None)
+        return None if bound is None else self._catalog.service(bound)
+
+    def _by_name(self) -> dict[str, GroupDomain]:
+        if self._cached_domains is None:
+            found = [self._read(key.subject) for key in self._records.keys(TOPIC_DOMAINS, KIND_OWNER)]
+            self._cached_domains = {
+                one.name: one for one in sorted(filter(None, found), key=lambda d: d.name)
+            }
+        return self._cached_domains
+
+    def _read(self, subject: bytes) -> GroupDomain | None:
+        body = _decode(self._list_authorized(RecordKey(KIND_OWNER, subject), None), DomainOwnerBody)
+        if body is None or not body.owner or canonicalize_domain(body.name) != body.name:
+            return None
+        if hash_name(body.name) != subject:
+            return None
+        settings = self._read_settings(subject, body.owner)
+        hosts = tuple(one for one in settings.hosts if canonicalize_domain(one.host) == one.host)
+        return GroupDomain(body.name, body.owner, replace(settings, hosts=hosts))
+
+    def _read_settings(self, subject: bytes, owner: MemberId | None) -> DomainSettings:
+        records = self._list_authorized(RecordKey(KIND_SETTINGS, subject), owner)
+        return _decode(records, DomainSettings) or DomainSettings()
+
+    def _list_authorized(self, key: RecordKey, owner: MemberId | None) -> list[Record]:
+        """Return the records of `key` that an administrator or `owner` wrote."""
+        return [
+            record
+            for record in self._records.versions(TOPIC_DOMAINS, key)
+            if (writer := self._membership.author_of(record))
+            and (
+                writer.role.has_permission(Permission.ADMINISTER)
+                or (writer.member == owner and writer.role.has_permission(Permission.OFFER))
+            )
+        ]
+
+    # Gateways.
+
+    def is_gateway(self, domain: GroupDomain, node: NodeId) -> bool:
+        """Return whether the domain lists `node` as a gateway, and the node belongs to a member."""
+        role = self._membership.role_of(node)
+        return node in domain.settings.gateways and role is not None and role.has_permission(Permission.OFFER)
+
+    def list_served_here(self) -> list[GroupDomain]:
+        """Return the domains for which this node terminates TLS."""
+        if not self._context.own.contribution.allows_https:
+            return []
+        return [one for one in self.list_all() if self.is_gateway(one, self._context.me)]
+
+    def list_gateways(self, domain: GroupDomain) -> list[GatewayState]:
+        """Return the state of each of the domain's gateways, online or not."""
+        nodes = dict.fromkeys(domain.settings.gateways)
+        return [self.describe_gateway(node) for node in nodes if self.is_gateway(domain, node)]
+
+    def list_serving(self, domain: GroupDomain, now: Instant) -> list[GatewayState]:
+        """Return the gateways that DNS should list now. See `choose_serving`."""
+        return choose_serving(self.list_gateways(domain), self.list_certified_hosts(domain), now.wall_s)
+
+    def list_former_gateways(self, domain: GroupDomain) -> list[NodeId]:
+        """Return the nodes that were taken off the domain's gateways or no longer belong to a member."""
+        nodes = dict.fromkeys((*domain.settings.gateways, *domain.settings.former_gateways))
+        return [node for node in nodes if not self.is_gateway(domain, node)]
+
+    def describe_gateway(self, node: NodeId) -> GatewayState:
+        """Return what `node` has published as a gateway, and whether it is online and consents."""
+        body = _decode(self._list_by(node, RecordKey(KIND_GATEWAY, node)), GatewayBody) or GatewayBody()
+        entry = self._context.presence.entry(node)
+        return GatewayState(
+            node,
+            self._context.presence.is_present(node),
+            entry is not None and entry.announcement.contribution.allows_https,
+            body.is_listening,
+            tuple(filter(_is_public_ip, body.addresses)),
+            {one.name: one.expires_s for one in self.list_certificates(node) if one.expires_s},
+        )
+
+    def list_certificates(self, node: NodeId) -> list[CertificateBody]:
+        """Return the certificates that a current or former node has published, for all domains."""
+        if node not in self._cached_certificates:
+            keys = self._records.keys(TOPIC_DOMAINS, KIND_CERTIFICATE)
+            found = [_decode(self._list_by(node, key), CertificateBody) for key in keys]
+            self._cached_certificates[node] = [one for one in found if one is not None]
+        return self._cached_certificates[node]
+
+    def _list_by(self, node: NodeId, key: RecordKey) -> list[Record]:
+        return [one for one in self._records.versions(TOPIC_DOMAINS, key) if one.log.node == node]
+
+    # Changes.
+
+    @handles(RecordsChanged)
+    def on_records_changed(self, changes: Sequence[RecordChange], now: Instant) -> None:
+        """Forget what was derived from the records, if any record about domains has changed."""
+        if any(one.topic == TOPIC_DOMAINS for one in changes):
+            self._cached_domains, self._cached_certificates = None, {}
+
+    @handles(MembershipChanged)
+    def on_membership_changed(self, now: Instant) -> None:
+        """Forget the domains, because a change of roles affects whose records count."""
+        self._cached_domains = None
+
+    @handles(SetDomain)
+    def set_domain(self, request_id: int, request: SetDomain, now: Instant) -> None:
+        """Write the records that add or change a domain.
+
+        Raises:
+            CollaError: `bad_domain`, `not_allowed` or `not_a_member`.
+        """
+        domain, before = request.domain, self._by_name().get(request.domain.name)
+        subject, items = hash_name(domain.name), []
+        if before is None or before.owner != domain.owner:
+            self._require_administrator("add a domain or change its owner")
+            items.append(
+                (RecordKey(KIND_OWNER, subject), encode_body(DomainOwnerBody(domain.name, domain.owner)))
+            )
+        elif not may_change(self._membership, self._context.require_member(), before.owner):
+            message = f"Only the owner of {domain.name} and administrators can change it."
+            raise CollaError("not_allowed", message, "Run `colla domain ls` to see its owner.")
+        old = before.settings if before else self._read_settings(subject, None)
+        dropped = dict.fromkeys((*old.former_gateways, *old.gateways))
+        former = tuple(node for node in dropped if node not in domain.settings.gateways)
+        settings = replace(domain.settings, former_gateways=former[-FORMER_GATEWAYS_MAX:])
+        self._check_domain(replace(domain, settings=settings), before)
+        items.append((RecordKey(KIND_SETTINGS, subject), encode_body(settings)))
+        self._writes.submit_for_request(request_id, TOPIC_DOMAINS, items, int, now)
+
+    def _check_domain(self, domain: GroupDomain, before: GroupDomain | None) -> None:
+        settings, owner = domain.settings, self._membership.member(domain.owner)
+        if canonicalize_domain(domain.login_host) != domain.login_host or "_" in domain.name:
+            hint = "Use only letters, digits and hyphens, as in our-club.org."
+            raise CollaError("bad_domain", f"No certificate can be issued for {domain.name!r}.", hint)
+        is_new_owner = before is None or before.owner != domain.owner
+        if is_new_owner and (owner is None or not owner.has_permission(Permission.OFFER)):
+            raise CollaError("bad_domain", "A guest cannot own a domain.", "Choose a member as its owner.")
+        if len(settings.gateways) > GATEWAYS_MAX:
+            reason = "because each orders its own certificates and certificate authorities limit their number"
+            message = f"A domain can have at most {GATEWAYS_MAX} gateways, {reason}."
+            raise CollaError("bad_domain", message, "Choose fewer with --gateway.")
+        for node in settings.gateways:
+            if not self.is_gateway(domain, node) and not (before and node in before.settings.gateways):
+                message = f"{self._context.node_name(node)} belongs to a guest, so it cannot be a gateway."
+                raise CollaError("bad_domain", message, "Choose a member's node.")
+        if len(settings.hosts) > HOSTS_MAX:
+            message = f"At most {HOSTS_MAX} host names of a domain can be bound."
+            raise CollaError("bad_domain", message, "Free one with `colla domain unbind HOST`.")
+        try:
+            msgspec.msgpack.decode(encode_body(settings), type=DomainSettings)
+        except DECODE_ERRORS as error:
+            raise CollaError("bad_domain", f"The settings are invalid: {error}.", "Correct them.") from None
+
+    @handles(RemoveDomain)
+    def remove_domain(self, request_id: int, request: RemoveDomain, now: Instant) -> None:
+        """Write the record that removes a domain.
+
+        Raises:
+            CollaError: `not_found`, `not_allowed` or `not_a_member`.
+        """
+        self._require_administrator("remove a domain")
+        if request.name not in self._by_name():
+            hint = "Run `colla domain ls` to list the domains."
+            raise CollaError("not_found", f"The group has no domain {request.name}.", hint)
+        body = encode_body(DomainOwnerBody(request.name, MemberId(b"")))
+        items = [(RecordKey(KIND_OWNER, hash_name(request.name)), body)]
+        self._writes.submit_for_request(request_id, TOPIC_DOMAINS, items, int, now)
+
+    def _require_administrator(self, action: str) -> None:
+        if not may_change(self._membership, self._context.require_member()):
+            hint = "Ask an administrator. `colla member ls` lists them."
+            raise CollaError("not_allowed", f"Only an administrator can {action}.", hint)
+
+    def list_unpublished(self, request: PublishGateway) -> list[tuple[RecordKey, bytes]]:
+        """Return the records that `request` would write. A certificate that it omits is withdrawn."""
+        me = self._context.me
+        published = {one.name: one for one in self.list_certificates(me)}
+        wanted = {name: replace(one, expires_s=0) for name, one in published.items()}
+        wanted |= {one.name: one for one in request.certificates}
+        items = [
+            (RecordKey(KIND_CERTIFICATE, hash_name(name)), encode_body(one))
+            for name, one in wanted.items()
+            if published.get(name) != one
+        ]
+        key = RecordKey(KIND_GATEWAY, me)
+        if (_decode(self._list_by(me, key), GatewayBody) or GatewayBody()) != request.gateway:
+            items.append((key, encode_body(request.gateway)))
+        return items
+
+    @handles(PublishGateway)
+    def publish_gateway(self, request_id: int, request: PublishGateway, now: Instant) -> None:
+        """Write this node's `gateway` and `certificate` records, where they differ from the request."""
+        self._writes.submit_for_request(request_id, TOPIC_DOMAINS, self.list_unpublished(request), int, now)
