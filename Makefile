@@ -31,8 +31,8 @@ test-extended: $(INSTALLED) ## run the extended tests: more seeds, longer waits,
 test-nightly: $(INSTALLED) ## run the nightly tests, for about an hour; .ci/nightly also installs what they need
 	@$(BIN)/python -m pytest --tier nightly $(ARGS)
 
-bundle: $(INSTALLED) ## build dist/colla.sh, the installer that invites deliver; it includes Python
-	@$(BIN)/python tools/bundle.py
+bundle: $(INSTALLED) ## build the installers that invites deliver, one per platform, in dist/ (ARGS="--platform linux-aarch64")
+	@$(BIN)/python tools/bundle.py $(ARGS)
 
 bundle-test: $(INSTALLED) ## test the installer on a minimal system without Python (needs root and debootstrap)
 	@$(BIN)/python tools/bundle_test.py $(ARGS)

@@ -206,7 +206,7 @@ def run_scenario(directory: Path, bundle: Path) -> None:
         "without TCP, the one-line command does not suggest the invite file",
     )
     join_and_serve(ben, line, "the one-line command")
-    ben.run(f"~/.local/share/colla-program/*/bin/python -c '{IMPORTS}'")
+    ben.run(f"~/.local/share/colla-program/current/bin/python -c '{IMPORTS}'")
 
     ben.run("colla invite --file; colla node pause")
     root.run("install -m 644 home/ben/join-club.sh home/carla")

@@ -31,7 +31,7 @@ import msgspec
 
 from colla.atomic_file import write_atomically
 from colla.model.errors import CollaError
-from colla.model.versions import is_version, version_key
+from colla.model.versions import is_newer, is_version, version_key
 
 ROOT_NAME = "colla-program"
 CURRENT = "current"
@@ -182,6 +182,19 @@ def find_user_installation() -> Installation:
     """Return the installation that this process runs from, or else the one that the installer would use."""
     data = Path(os.environ.get("XDG_DATA_HOME") or Path.home() / ".local" / "share")
     return find_installation() or Installation(data / ROOT_NAME)
+
+
+def activate_running_program() -> None:
+    """Make the program that this process runs from the current one, unless that would be a downgrade.
+
+    The installer calls this after it has unpacked the program. An older program may be unable to open the
+    data of this user's nodes, so an invite with an older release joins with the program that is installed.
+    """
+    installation, version = find_user_installation(), find_running_program().name
+    if is_newer(current := installation.read_link(CURRENT), version):
+        print(f"colla {current} is already installed and is newer, so it stays in use.", file=sys.stderr)
+    else:
+        installation.set_current(version)
 
 
 def find_command_link() -> Path:

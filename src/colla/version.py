@@ -18,7 +18,7 @@ STAMP_NAME = ".version"
 """The file in a bundle's copy of the package that holds its version, because it has no Git history."""
 COMMITS_MAX = 1000
 GIT_TIMEOUT_S = 30.0
-BUILD_INPUTS = ("requirements.lock", "tools/bundle.py", "tools/installer.sh")
+BUILD_INPUTS = ("requirements.lock", "tools/bundle*.py", "tools/installer*", "tools/pythons/*")
 """The files of a checkout, besides the package, that determine the content of a bundle."""
 
 
@@ -51,7 +51,7 @@ def _find_source_time(package: Path) -> int:
     Without Git, it is the time of the newest file. `git archive` sets that to the time of the commit.
     """
     root = package.parent.parent
-    inputs = [root / name for name in BUILD_INPUTS if (root / name).is_file()]
+    inputs = [file for pattern in BUILD_INPUTS for file in root.glob(pattern)]
     commit_times = _run_git(root, "log", "--first-parent", f"-{COMMITS_MAX}", "--format=%ct")
     # A rebase gives many commits the same time, so each commit counts as at least a second after its parent.
     committed = max((int(text) + depth for depth, text in enumerate(commit_times)), default=0)

@@ -10,21 +10,50 @@ Invariants:
 from __future__ import annotations
 
 import os
+import platform
 import re
 import shutil
 import sys
 from collections.abc import Sequence
 from pathlib import Path
 
+from colla.model.bundle_header import (
+    HEADER_BYTES_MAX,
+    BundleHeader,
+    name_bundle_file,
+    name_bundle_platform,
+    parse_bundle_header,
+)
 from colla.model.errors import CollaError
 
 BUNDLE_VARIABLE = "COLLA_BUNDLE"
 """The environment variable with the path of the bundle to distribute. An empty value disables that."""
 INSTALLED_BUNDLE = Path(sys.prefix, "bundle.sh")
-CHECKOUT_BUNDLE = Path(__file__).parents[3] / "dist" / "colla.sh"
+CHECKOUT_BUNDLES = Path(__file__).parents[3] / "dist"
+"""The directory into which `make bundle` writes one bundle per platform."""
 MAKE_HINT = "Run `make bundle` in colla's checkout to create invites that also install colla."
 SAFE_ADDRESS = re.compile(r"[A-Za-z0-9][A-Za-z0-9.-]{0,252}:[0-9]{1,5}")
 """The addresses allowed in the install command. They contain no shell metacharacters."""
+
+
+def get_local_platform() -> str:
+    """Return this machine's platform as bundles name it, such as `linux-aarch64`."""
+    return name_bundle_platform(sys.platform, platform.machine())
+
+
+def read_bundle_header(file: Path) -> BundleHeader:
+    """Return the version and platform that a bundle declares.
+
+    Raises:
+        CollaError: `not_a_bundle` if the file cannot be read or has no valid header.
+    """
+    try:
+        with file.open("rb") as content:
+            return parse_bundle_header(content.read(HEADER_BYTES_MAX))
+    except (OSError, ValueError) as error:
+        why = error.strerror if isinstance(error, OSError) else error
+        hint = "Use a file that `make bundle` wrote into dist/ in colla's checkout."
+        raise CollaError("not_a_bundle", f"{file} is not a bundle of colla: {why}.", hint) from None
 
 
 def find_bundle() -> Path | None:
@@ -35,7 +64,7 @@ def find_bundle() -> Path | None:
     places = (
         (Path(os.environ[BUNDLE_VARIABLE]),)
         if BUNDLE_VARIABLE in os.environ
-        else (INSTALLED_BUNDLE, CHECKOUT_BUNDLE)
+        else (INSTALLED_BUNDLE, CHECKOUT_BUNDLES / name_bundle_file(get_local_platform()))
     )
     return next((place for place in places if place.is_file()), None)
 

@@ -1,0 +1,92 @@
+"""The platforms for which colla is bundled, and the header that identifies a bundle.
+
+A bundle is one self-installing file with colla and its own Python. It starts with a script whose first
+comment lines are the header:
+
+    #!/bin/sh
+    # needs: Linux x86_64 with glibc 2.28 or newer
+    # colla-version: 0.1.0.20261226093434+3fa85f64c2d1
+    # colla-platform: linux-x86_64
+
+A Windows batch file writes `rem` in place of `#`. The header only describes the file. It is authenticated by
+whatever covers the file's hash: an invite or a signed release.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+import msgspec
+
+from colla.model.versions import is_version
+
+LINUX_X86_64: Final = "linux-x86_64"
+LINUX_AARCH64: Final = "linux-aarch64"
+WINDOWS_X86_64: Final = "windows-x86_64"
+MACOS_ARM64: Final = "macos-arm64"
+BUNDLE_PLATFORMS: Final = (LINUX_X86_64, LINUX_AARCH64, WINDOWS_X86_64, MACOS_ARM64)
+"""The platforms for which iroh publishes a wheel. On Linux, that wheel needs glibc."""
+HEADER_BYTES_MAX: Final = 512
+"""The header lies within this many bytes from the start of the file."""
+_SYSTEMS: Final = {"win32": "windows", "darwin": "macos"}
+_MACHINES: Final = {"amd64": "x86_64", "arm64": "aarch64"}
+_FIELD: Final = re.compile(
+    rb"^(?:#|@?rem) (needs|colla-version|colla-platform): ([ -~]{1,200})\r?\n", re.MULTILINE
+)
+_PLATFORM: Final = re.compile(r"[a-z0-9]{1,20}-[a-z0-9_]{1,20}")
+
+
+class BundleHeader(msgspec.Struct, frozen=True):
+    """What a bundle says about itself.
+
+    Attributes:
+        version: The version of colla in the bundle. It is safe to use as a file name.
+        platform: One of `BUNDLE_PLATFORMS`, or a platform that a later version added.
+        requirements: A phrase for people, such as "Linux x86_64 with glibc 2.28 or newer".
+    """
+
+    version: str
+    platform: str
+    requirements: str
+
+
+def name_bundle_platform(system: str, machine: str) -> str:
+    """Return the platform name for the values of `sys.platform` and `platform.machine()`."""
+    system, machine = _SYSTEMS.get(system, system), _MACHINES.get(machine.lower(), machine.lower())
+    return MACOS_ARM64 if (system, machine) == ("macos", "aarch64") else f"{system}-{machine}"
+
+
+def name_bundle_file(platform: str) -> str:
+    """Return the name that `make bundle` gives to a platform's bundle, such as `colla-linux-aarch64.sh`."""
+    return f"colla-{platform}.{'cmd' if platform == WINDOWS_X86_64 else 'sh'}"
+
+
+def format_bundle_header(header: BundleHeader, comment: str = "#", newline: str = "\n") -> str:
+    """Return the header as comment lines, without a final line break.
+
+    `needs` comes first, because earlier versions of colla look for it in the first 256 bytes.
+    """
+    fields = {
+        "needs": header.requirements,
+        "colla-version": header.version,
+        "colla-platform": header.platform,
+    }
+    return newline.join(f"{comment} {name}: {value}" for name, value in fields.items())
+
+
+def parse_bundle_header(start: bytes) -> BundleHeader:
+    """Parse the header in the first `HEADER_BYTES_MAX` bytes of a file.
+
+    Raises:
+        ValueError: The file is not a bundle. The message is a clause that says why. An invite file is
+            refused too, because it contains a secret and must not be passed on as a bundle.
+    """
+    start = start[:HEADER_BYTES_MAX]
+    if b"colla_join_token=" in start:
+        raise ValueError("it is an invite file, which contains a join token")
+    fields = {name.decode(): value.decode() for name, value in reversed(_FIELD.findall(start))}
+    version, platform = fields.get("colla-version", ""), fields.get("colla-platform", "")
+    if not (is_version(version) and _PLATFORM.fullmatch(platform)):
+        raise ValueError("it does not start with a header that names a version and a platform")
+    return BundleHeader(version, platform, fields.get("needs", platform))

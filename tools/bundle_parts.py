@@ -1,0 +1,166 @@
+"""The steps that the bundle builders of all platforms share.
+
+No step runs a program of the target platform, so one machine builds the bundles for all of them. Every
+download is pinned by hash: wheels in `requirements.lock`, and Python in `tools/pythons/PLATFORM.lock`.
+"""
+
+from __future__ import annotations
+
+import gzip
+import hashlib
+import io
+import json
+import re
+import shutil
+import subprocess
+import sys
+import tarfile
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import bootstrap
+
+from colla.model.bundle_header import BundleHeader, format_bundle_header
+from colla.version import write_version_stamp
+
+ROOT = Path(__file__).resolve().parent.parent
+CONDA_PYTHON = "3.11"
+"""The Python version that the files in `tools/pythons` pin."""
+# Tests, GUI modules, build tools, and modules that link to libraries under the GPL or a similar license.
+EXCLUDED = shutil.ignore_patterns(
+    *(
+        "__pycache__",
+        "site-packages",
+        "dist-packages",
+        "sitecustomize.py",
+        "config-3*",
+        "ensurepip",
+        "lib2to3",
+    ),
+    *("test", "tests", "_test*", "xx*", "_xx*", "idlelib", "tkinter", "_tkinter*", "turtle*", "pydoc_data"),
+    *("readline.*", "_gdbm.*", "_dbm.*", "nis.*", "_crypt.*", "curses", "_curses*"),
+)
+UNUSED_SUFFIXES = (".pyc", ".pyi", ".pyx", ".pxd", ".c", ".h")
+PACKED_AT_S = 1_700_000_000
+LOCK_ENTRY = re.compile(r"^((\S+)==.*\n(?:    --hash=.*\n)+)((?:    #.*\n)*)", re.MULTILINE)
+
+
+class BuildUnavailableError(Exception):
+    """This machine cannot build a platform's bundle. The message says why and what to do."""
+
+
+@contextmanager
+def fetch_conda_python(platform: str, licenses: Path) -> Iterator[Path]:
+    """Unpack the pinned conda-forge packages of a platform, and yield their temporary prefix.
+
+    Args:
+        platform: The name of a file in `tools/pythons`. Each line is `SUBDIR/FILE#SHA256`.
+        licenses: The directory into which the packages' licenses are copied.
+    Raises:
+        BuildUnavailableError: micromamba is not installed, or it could not fetch the packages.
+    """
+    if not shutil.which("micromamba"):
+        raise BuildUnavailableError(
+            "its Python comes from conda-forge, and micromamba is not on the PATH. "
+            "See https://mamba.readthedocs.io"
+        )
+    lines = (ROOT / "tools" / "pythons" / f"{platform}.lock").read_text("ascii").splitlines()
+    packages = [line for line in lines if line and not line.startswith("#")]
+    server = json.loads(run("micromamba", "config", "list", "channel_alias", "--all", "--json"))
+    with tempfile.TemporaryDirectory(prefix="colla-python-") as name:
+        listing, prefix = Path(name, "packages.txt"), Path(name, "prefix")
+        urls = [f"{server['channel_alias'].rstrip('/')}/conda-forge/{package}" for package in packages]
+        listing.write_text("\n".join(["@EXPLICIT", *urls, ""]), "ascii")
+        create = ["micromamba", "create", "--yes", "--quiet", "--always-copy", "--no-pyc"]
+        # The prefix is written into binaries. With /etc, OpenSSL finds the system's certificates in /etc/ssl,
+        # and nothing is looked up in a directory that another user could create.
+        create += ["--relocate-prefix", "/etc", "--platform", packages[0].partition("/")[0]]
+        if subprocess.run([*create, "--prefix", prefix, "--file", listing], stdout=sys.stderr).returncode:
+            raise BuildUnavailableError("micromamba could not fetch its Python (see above)")
+        for file in sorted(prefix.glob("conda-meta/*.json")):
+            record = json.loads(file.read_text("utf-8"))
+            if (texts := Path(record["extracted_package_dir"], "info", "licenses")).is_dir():
+                shutil.copytree(texts, licenses / record["name"])
+        yield prefix
+
+
+def install_packages(packages: Path, uv_platform: str, python_version: str, version: str) -> None:
+    """Install colla and the locked wheels of all its extras into a `site-packages` directory.
+
+    The wheels' programs, such as uv, are left in `packages/bin` for the caller to move or delete.
+
+    Args:
+        uv_platform: uv's name for the target, such as `aarch64-manylinux_2_28`.
+        python_version: The target's Python version, such as "3.11".
+        version: The version that the copy of colla reports.
+    """
+    # Do not copy from .venv, where test-only packages overwrite others.
+    install = [
+        bootstrap.UV,
+        "pip",
+        "install",
+        "--quiet",
+        "--no-deps",
+        *bootstrap.FROM_LOCK,
+        "--link-mode=copy",
+    ]
+    install += ["--python", sys.executable, "--python-version", python_version]
+    subprocess.run(
+        [*install, "--python-platform", uv_platform, "--target", packages, "-r", "-"],
+        input=select_dependencies(bootstrap.LOCK.read_text("utf-8")).encode(),
+        env=bootstrap.uv_environment([sys.executable, "-m", "pip"], without=()),
+        check=True,
+    )
+    shutil.copytree(ROOT / "src" / "colla", packages / "colla", ignore=shutil.ignore_patterns("__pycache__"))
+    write_version_stamp(packages / "colla", version)
+    # RECORD files contain the hashes of scripts, and those contain the path of this checkout.
+    for file in list(packages.rglob("*")):
+        if file.name == "RECORD" or file.suffix in UNUSED_SUFFIXES:
+            file.unlink()
+
+
+def select_dependencies(lock: str) -> str:
+    """Return the entries of the lock file that colla and its extras need on any platform.
+
+    The entries keep their markers, which uv evaluates for the target.
+    """
+    entries = [
+        (name, text, {line.strip(" #").removeprefix("via ") for line in comments.splitlines()})
+        for text, name, comments in LOCK_ENTRY.findall(lock)
+    ]
+    needed = {"colla (pyproject.toml)"}
+    while more := {name for name, _, dependents in entries if dependents & needed} - needed:
+        needed |= more
+    return "".join(text for name, text, _ in entries if name in needed)
+
+
+def pack_shell_bundle(directory: Path, script: str, header: BundleHeader) -> bytes:
+    """Return a shell script with its `@WORD@` placeholders filled in, followed by the directory's archive."""
+
+    def normalize(entry: tarfile.TarInfo) -> tarfile.TarInfo:
+        entry.uid, entry.gid, entry.uname, entry.gname, entry.mtime = 0, 0, "", "", PACKED_AT_S
+        entry.mode = 0o755 if entry.mode & 0o100 else 0o644
+        return entry
+
+    unpacked = io.BytesIO()
+    with tarfile.open(fileobj=unpacked, mode="w") as tar:
+        tar.add(directory, ".", filter=normalize)
+    archive = gzip.compress(unpacked.getbuffer(), 6, mtime=0)
+    sha256 = hashlib.sha256(archive).hexdigest()
+    for word, value in {
+        "HEADER": format_bundle_header(header),
+        "VERSION": header.version,
+        "SHA256": sha256,
+        "ARCHIVE_BYTES": len(archive),
+        "REQUIRED_MB": (unpacked.tell() + len(archive)) // 10**6,
+    }.items():
+        script = script.replace(f"@{word}@", str(value))
+    # The size includes this number, so it is padded to the width of its placeholder.
+    word = "@BUNDLE_BYTES@"
+    return script.replace(word, str(len(script) + len(archive)).ljust(len(word))).encode() + archive
+
+
+def run(*words: str | Path) -> str:
+    return subprocess.run(words, check=True, stdout=subprocess.PIPE, text=True).stdout
