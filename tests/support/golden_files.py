@@ -22,6 +22,7 @@ from colla.core.domains.registry import CertificateBody, DomainOwnerBody, Gatewa
 from colla.core.members import facts
 from colla.core.members.access_tokens import AccessTokenBody
 from colla.core.members.join_tokens import JoinTokenPayload
+from colla.core.members.releases import ReleaseBody
 from colla.core.messaging.group_events import ApplicationEventBody, AuditRecord, GroupEvent
 from colla.core.messaging.mailbox import MessageContent, MessageEnvelope, MessageReceipt
 from colla.core.node import Core
@@ -31,6 +32,7 @@ from colla.core.services import catalog, name_claims
 from colla.core.services.replicas import StoredReplica
 from colla.core.volumes.voter import StoredVoterState
 from colla.gateway.tunnels import TunnelHeader
+from colla.installation import ProgramState
 from colla.model.contribution import NO_CONTRIBUTION
 from colla.model.domains import DomainSettings
 from colla.model.ids import GroupId
@@ -45,6 +47,7 @@ from colla.node.backups.schedule import BackupPlan, BackupRunStatus
 from colla.node.links import discovery
 from colla.node.object_store import materializer, transfer
 from colla.node.origin_file import StoredOrigins
+from colla.node.upgrades.consent import UpgradeConsent
 from colla.node.volumes import import_service, store, wire
 from colla.node.volumes.snapshots import packs, retention, rpc
 
@@ -64,6 +67,7 @@ _TYPES: dict[str, Any] = {
     "record/domain-settings": DomainSettings,
     "record/gateway": GatewayBody,
     "record/certificate": CertificateBody,
+    "record/release": ReleaseBody,
     "record/specification": catalog.SpecificationBody,
     "record/activation": catalog.ActivationBody,
     "record/replica-count": catalog.ReplicaCountBody,
@@ -100,6 +104,8 @@ _TYPES: dict[str, Any] = {
     "json/backup-plan": BackupPlan,
     "json/backup-manifest": BackupManifest,
     "backup/run-status": BackupRunStatus,
+    "json/program-state": ProgramState,
+    "json/upgrade-consent": UpgradeConsent,
     "json/origins": StoredOrigins,
     "json/recovery-file": RecoveryFile,
 }

@@ -64,6 +64,7 @@ from colla.core.members.admission import ADMISSION_MESSAGES, AdmissionController
 from colla.core.members.facts import validate_membership_record
 from colla.core.members.join_tokens import list_contacts
 from colla.core.members.membership import Membership, MembershipAdmin, NewMemberTracker
+from colla.core.members.releases import ReleaseRegistry, register_releases
 from colla.core.members.requests import MemberRequests
 from colla.core.messaging.group_events import GroupEvents, register_events
 from colla.core.messaging.mailbox import Mailbox, register_messages
@@ -77,6 +78,7 @@ from colla.core.presence.failure_detector import HolePunchCoordinator
 from colla.core.presence.last_seen import GroupAgent
 from colla.core.presence.messages import PresenceUpdate
 from colla.core.presence.presence import Presence
+from colla.core.presence.upgrade_lock import UpgradeLock
 from colla.core.records.anti_entropy import AntiEntropyScheduler, AntiEntropySessions
 from colla.core.records.gossip import Multicast, RecordsPush, RecordWriter
 from colla.core.records.record_set import RecordSet
@@ -260,7 +262,10 @@ class Core:
     def _build_agents(self, holdings: LocalObjects) -> None:
         """Build the subsystems that do work for the group and for this node's member."""
         context, config, outbox, writes = self.context, self.config, self.outbox, self.writes
-        references = ObjectReferences(self.record_set, self.membership, self.catalog, self.names)
+        self.releases, self.upgrade_lock = ReleaseRegistry(context, writes), UpgradeLock(context)
+        references = ObjectReferences(
+            self.record_set, self.membership, self.catalog, self.names, self.releases.list_objects
+        )
         self.holdings = holdings
         shares = DiskShares(context, references, holdings)
         self.newcomers = NewMemberTracker(context, self.membership, self.record_set)
@@ -308,6 +313,8 @@ class Core:
             self.confirmations,
             self.administration,
             self.access_tokens,
+            self.releases,
+            self.upgrade_lock,
             self.domains,
             self.names,
             self.programs,
@@ -645,4 +652,5 @@ def register_topics(record_set: RecordSet, config: CoreConfig) -> RecordSet:
     )
     register_messages(record_set, config.messaging, quotas)
     register_events(record_set, config.group_events, quotas)
+    register_releases(record_set)
     return record_set

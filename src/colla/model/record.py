@@ -25,6 +25,7 @@ TOPIC_GROUP_EVENTS = "happenings"  # pinned
 TOPIC_OBJECTS = "objects"
 TOPIC_PROGRAMS = "programs"
 TOPIC_ACCESS_TOKENS = "passes"
+TOPIC_RELEASES = "releases"
 TOPIC_DOMAINS = "domains"
 
 

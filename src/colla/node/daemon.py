@@ -78,6 +78,7 @@ from colla.node.service_access import TUNNEL_STREAM, GatewayListeners, NodeResol
 from colla.node.settings import MEMBER_KEY, SettingsStore, read_key, read_node_key
 from colla.node.shutdown import ShutdownTimer
 from colla.node.sleep_inhibitor import hand_over_on_sleep
+from colla.node.upgrades.release_store import ReleaseStore
 from colla.node.volumes import VOLUME_STREAM, UploadLimiter, VolumeContext, VolumeManager
 from colla.node.volumes.import_service import IMPORT_STREAM, ImportService
 from colla.node.volumes.snapshots.rpc import SNAPSHOT_STREAM
@@ -245,6 +246,7 @@ class NodeDaemon:
         self.files = ObjectService(
             core, self.objects, self.fetches, self.scrubber, core_client, self.runner.post
         )
+        self.releases = ReleaseStore(self.directory, core, self.objects, self.files, core_client)
         resolver = NodeResolver(core, links, core_client)
         self.tunnels = tunnels = NodeTunnels(
             core, links, replicas.endpoint_of, self.volumes, replicas.derive_token

@@ -783,6 +783,19 @@ class ConfirmationConfig(msgspec.Struct, frozen=True):
     """For this many seconds after a node starts or joins, the order in which claims arrive proves nothing."""
 
 
+class UpgradeConfig(msgspec.Struct, frozen=True):
+    """The timing of the lock with which nodes upgrade one at a time."""
+
+    poll_s: float = 0.5
+    """How often, in seconds, a node that wants the lock looks at the announcements of the others."""
+    settle_s: float = 3.0
+    """A node holds the lock after it has been the only claimant for this many seconds."""
+    restart_s: float = 180.0
+    """A node that went offline with the lock keeps it for this many seconds, which covers a rollback."""
+    wait_s_max: float = 600.0
+    """No single node can delay another node's upgrade for more than this many seconds."""
+
+
 class VolumeConfig(msgspec.Struct, frozen=True):
     """Timeouts and limits for replicating the persistent volumes of services.
 
@@ -905,6 +918,7 @@ class CoreConfig(msgspec.Struct, frozen=True):
     secrets: SecretsConfig = SecretsConfig()
     confirmations: ConfirmationConfig = ConfirmationConfig()
     volumes: VolumeConfig = VolumeConfig()
+    upgrades: UpgradeConfig = UpgradeConfig()
     frame_bytes_max: int = 256 * 1024
     """The largest message between nodes, in bytes."""
     trace_entries_max: int = 256

@@ -34,6 +34,8 @@ class LocalNodeState:
         self.disk_full = disk_full
         self.leaving = False
         """Whether the node is about to stop or sleep and is handing over its volumes."""
+        self.upgrading = False
+        """Whether the node claims or holds the upgrade lock (see `presence/upgrade_lock.py`)."""
         self.stable = True
         """Whether this node is online nearly all the time (see `presence/last_seen.py`)."""
         self.configured = contribution

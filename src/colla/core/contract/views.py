@@ -128,6 +128,7 @@ class NodeAnnouncement(msgspec.Struct, frozen=True, array_like=True):
         stable: Whether it is online nearly all the time.
         unreachable: The online nodes with which it has tried and failed to exchange messages.
         forwarded: Its links that depend on another node, as (peer, forwarder).
+        upgrading: Whether it claims or holds the lock with which nodes upgrade one at a time.
     """
 
     node: NodeId
@@ -143,6 +144,7 @@ class NodeAnnouncement(msgspec.Struct, frozen=True, array_like=True):
     stable: bool = True
     unreachable: tuple[NodeId, ...] = ()
     forwarded: tuple[tuple[NodeId, NodeId], ...] = ()
+    upgrading: bool = False
 
 
 class PresencePhase(enum.StrEnum):

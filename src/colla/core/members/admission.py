@@ -307,6 +307,8 @@ class AdmissionController:
         self._refusal: tuple[str, str] | None = None
         """The code and text of the last rejection by a peer. Cleared when a handshake succeeds."""
         self._unknown_dialed_s: dict[NodeId, float] = {}
+        self.incompatible: dict[NodeId, bool] = {}
+        """The members' nodes that share no protocol version with this one, and whether each is newer."""
 
     def is_accepted(self, peer: NodeId) -> bool:
         """Return whether `peer` passed the handshake and may send any message. True for this node itself."""
@@ -539,8 +541,15 @@ class AdmissionController:
         if hello.group_proof != compute_group_proof(self._identity.group, peer, self._identity.node):
             return self._reject_link(peer, "other_group", "This node belongs to another group.")
         mine = PROTOCOL_VERSIONS
+        self.incompatible.pop(peer, None)
         if not hello.versions.overlaps(mine):
-            text = f"This node supports protocol versions {mine.oldest} to {mine.newest}; update colla."
+            is_newer = hello.versions.oldest > mine.newest
+            if self._membership.node(peer) is not None:
+                self.incompatible[peer] = is_newer
+            text = (
+                "The two nodes run incompatible versions of colla. Upgrade "
+                f"{'the refusing node' if is_newer else 'your node'}, which has the older one."
+            )
             return self._reject_link(peer, "other_version", text)
         before, link.hello = link.hello, hello
         if hello.wants_reply and (before is not None or link.hello_sent_s < now.boot_s):

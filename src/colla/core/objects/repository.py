@@ -11,7 +11,7 @@ uploaded before any was known or all lost it, is thus offered to them by any nod
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import partial
 from typing import Any
 
@@ -282,12 +282,19 @@ class ObjectReferences:
 
     A service uses the files of its current and earlier versions, since a rollback needs them. A name in the
     group's object store uses the object that it points to, and those of concurrent writes to the name that
-    lost. Uploads and transfers in progress are not covered; the caller adds them.
+    lost. A release uses its files. Uploads and transfers in progress are not covered; the caller adds them.
     """
 
     def __init__(
-        self, records: RecordsView, membership: MembershipView, catalog: CatalogView, names: ObjectNames
+        self,
+        records: RecordsView,
+        membership: MembershipView,
+        catalog: CatalogView,
+        names: ObjectNames,
+        release_objects: Callable[[], Sequence[tuple[ObjectId, int, MemberId]]] = tuple,
     ) -> None:
+        """`release_objects` returns (object, size in bytes, publisher) for the files of releases."""
+        self._release_objects = release_objects
         self._records = records
         self._membership = membership
         self._catalog = catalog
@@ -315,9 +322,9 @@ class ObjectReferences:
         services = [one for one in self._catalog.services() if one.specification.object == object_id]
         named = (entry.current.binding for entry in self._names.entries())
         paths = [one.path for one in named if one is not None and object_id in one.objects]
-        return [f"the service {one.name}" for one in services] + list(
-            dict.fromkeys(map(self._describe_path, paths))
-        )
+        uses = [f"the service {one.name}" for one in services]
+        uses += ["a release of colla"] * any(one == object_id for one, _, _ in self._release_objects())
+        return uses + list(dict.fromkeys(map(self._describe_path, paths)))
 
     def _describe_path(self, path: str) -> str:
         service = service_of(path) if is_snapshot_path(path) else None
@@ -344,12 +351,12 @@ class ObjectReferences:
         """
         yield from ((one.object, one.owner) for one in self._specifications())
         yield from self._names.object_owners()
+        yield from ((one, publisher) for one, _, publisher in self._release_objects())
 
     def objects(self) -> dict[ObjectId, int]:
-        """Return every stored object that a service or a name in the object store uses, with its size in
-        bytes.
-        """
-        return self._names.referenced() | self.service_objects()
+        """Return every stored object that a service, a name or a release uses, with its size in bytes."""
+        released = {one: size_bytes for one, size_bytes, _ in self._release_objects()}
+        return self._names.referenced() | self.service_objects() | released
 
 
 class DiskShares:

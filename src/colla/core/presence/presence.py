@@ -488,6 +488,7 @@ class Presence:
             self._own.stable,
             unreachable=self._reachability.unreachable,
             forwarded=self._forwarded,
+            upgrading=self._own.upgrading,
         )
         self.duplicate_keys.on_announcement(self._identity.node, self._started_ms, now)
         signed = sign_announcement(self._identity, announcement)

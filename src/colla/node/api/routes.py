@@ -63,6 +63,7 @@ from colla.node.replicas import ReplicaManager
 from colla.node.runner import CoreClient, CoreRunner
 from colla.node.service_access import GatewayListeners
 from colla.node.settings import SettingsStore
+from colla.node.upgrades.release_store import ReleaseStore
 from colla.node.volumes import VolumeManager
 from colla.node.volumes.import_service import ImportService
 from colla.node.volumes.snapshots.service import SnapshotService
@@ -123,6 +124,7 @@ class NodeComponents(Protocol):
     corruption: CorruptionMonitor
     task_failures: TaskFailureLog
     files: ObjectService
+    releases: ReleaseStore
     snapshot_service: SnapshotService
     import_service: ImportService
     volumes: VolumeManager

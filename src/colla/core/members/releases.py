@@ -1,0 +1,207 @@
+"""Releases: the builds of colla that administrators offer to the group's nodes. See decision 0080.
+
+A release has one record per platform. The record's signature covers the version, the platform and the hashes
+of the files. The files themselves are objects, which the repository agents keep while a release uses them.
+
+Invariants:
+- A release counts only while the node that published it belongs to an administrator, and only if it did so
+  when it wrote the record.
+- A node stores at most `VERSIONS_KEPT` records per author and platform, because authors reuse their keys.
+- A record never installs anything. `node/upgrades/` does that, with the consent of the node's owner.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, ClassVar
+
+import msgspec
+from msgspec import Meta
+
+from colla.core.contract.context import Context
+from colla.core.contract.dispatch import handles
+from colla.core.contract.events import WriteRequest
+from colla.core.contract.roles import Permission
+from colla.core.contract.time import Instant
+from colla.core.records.gossip import RecordWriter
+from colla.core.records.record_set import RecordSet
+from colla.core.records.topic import RecordQuota
+from colla.model.errors import DECODE_ERRORS, CollaError
+from colla.model.ids import KEY_BYTES, MemberId, ObjectId
+from colla.model.record import TOPIC_RELEASES, Record, RecordKey, encode_body
+from colla.model.versions import is_newer, is_version, version_key
+
+KIND_RELEASE = "release"
+VERSIONS_KEPT = 3
+"""The group stores the files of this many versions, for nodes that have not accepted the newest one."""
+PLATFORMS_MAX = 16
+FILES_MAX = 8
+FILE_BYTES_MAX = 1024**3
+BODY_BYTES_MAX = 4096
+
+
+class ReleaseFile(msgspec.Struct, frozen=True):
+    """One file of a release.
+
+    Attributes:
+        name: `colla` for the bundle, or the name of another program, such as `caddy`.
+        object: The object that holds the content. Its ID is a hash of that content.
+        stored_bytes: The size of the object.
+        size_bytes: The size of the file.
+        sha256: The file's hash in hexadecimal, which people and install commands can check.
+    """
+
+    name: Annotated[str, Meta(pattern=r"\A[a-z][a-z0-9]{0,31}\Z")]
+    object: ObjectId
+    stored_bytes: Annotated[int, Meta(ge=0, le=2 * FILE_BYTES_MAX)]
+    size_bytes: Annotated[int, Meta(ge=0, le=FILE_BYTES_MAX)]
+    sha256: Annotated[str, Meta(pattern=r"\A[0-9a-f]{64}\Z")]
+
+
+class ReleaseBody(msgspec.Struct, frozen=True):
+    """The body of the record that publishes one version for one platform.
+
+    Attributes:
+        platform: A name such as `linux-x86_64`.
+        bundle: The file that installs colla.
+        files: Further programs, which a node fetches only when it needs them.
+    """
+
+    version: str
+    platform: Annotated[str, Meta(pattern=r"\A[a-z0-9]{1,20}-[a-z0-9_]{1,20}\Z")]
+    bundle: ReleaseFile
+    files: Annotated[tuple[ReleaseFile, ...], Meta(max_length=FILES_MAX)] = ()
+
+
+class PublishedRelease(msgspec.Struct, frozen=True):
+    """A valid release for one platform, with the administrator who published it and the signed record."""
+
+    body: ReleaseBody
+    publisher: MemberId
+    record: Record
+
+
+class PublishRelease(WriteRequest, frozen=True):
+    """Request to publish one version for one or more platforms.
+
+    The response is the number of nodes that store the records.
+    """
+
+    record_topic: ClassVar[str] = TOPIC_RELEASES
+    bodies: tuple[ReleaseBody, ...]
+
+
+def register_releases(record_set: RecordSet) -> None:
+    """Make this node store and replicate the records of releases. Call it once at startup."""
+    quota = RecordQuota(
+        subjects_max=VERSIONS_KEPT * PLATFORMS_MAX, subject_records_max=2, body_bytes_max=BODY_BYTES_MAX
+    )
+    record_set.register(TOPIC_RELEASES, _validate_record, quota=quota)
+
+
+def _validate_record(record: Record) -> None:
+    if record.key.kind == KIND_RELEASE:
+        _decode_release(record.body)
+
+
+def _decode_release(data: bytes) -> ReleaseBody:
+    try:
+        body = msgspec.msgpack.decode(data, type=ReleaseBody)
+    except DECODE_ERRORS as error:
+        raise ValueError(f"malformed release: {error}") from None
+    if not is_version(body.version) or any(len(f.object) != KEY_BYTES for f in (body.bundle, *body.files)):
+        raise ValueError("malformed release: invalid version or object ID")
+    return body
+
+
+class ReleaseRegistry:
+    """Publishes releases, and lists those that are valid."""
+
+    def __init__(self, context: Context, writes: RecordWriter) -> None:
+        self._context = context
+        self._writes = writes
+
+    def list_valid(self) -> list[PublishedRelease]:
+        """Return the releases of the newest `VERSIONS_KEPT` versions, newest first, one per platform.
+
+        If several nodes published the same version and platform, the latest record wins.
+        """
+        found: dict[tuple[str, str], PublishedRelease] = {}
+        records = self._context.records.all_records(TOPIC_RELEASES)
+        for record in sorted(records, key=lambda one: (one.stamp, one.digest)):
+            if record.key.kind == KIND_RELEASE and (publisher := self._find_publisher(record)):
+                body = _decode_release(record.body)
+                found[body.version, body.platform] = PublishedRelease(body, publisher, record)
+        keys = sorted(found, key=lambda key: (version_key(key[0]), key), reverse=True)
+        kept = list(dict.fromkeys(version for version, _ in keys))[:VERSIONS_KEPT]
+        return [found[key] for key in keys if key[0] in kept]
+
+    def _find_publisher(self, record: Record) -> MemberId | None:
+        membership = self._context.membership
+        author, role = membership.author_of(record), membership.role_of(record.log.node)
+        if author is None or role is None:
+            return None
+        is_admin = all(one.has_permission(Permission.ADMINISTER) for one in (author.role, role))
+        return author.member if is_admin else None
+
+    def find(self, platform: str, version: str = "") -> PublishedRelease | None:
+        """Return the platform's valid release of this version, or by default its newest one, or None."""
+        matching = (one for one in self.list_valid() if one.body.platform == platform)
+        return next((one for one in matching if version in ("", one.body.version)), None)
+
+    def list_objects(self) -> list[tuple[ObjectId, int, MemberId]]:
+        """Return (object, stored size in bytes, publisher) for each file that the group must keep."""
+        return [
+            (file.object, file.stored_bytes, release.publisher)
+            for release in self.list_valid()
+            for file in (release.body.bundle, *release.body.files)
+        ]
+
+    def check_publishable(self, version: str, platform: str, sha256: str) -> None:
+        """Check that this node may publish the bundle with this hash, before its content is uploaded.
+
+        Raises:
+            CollaError: `not_a_member`, `not_allowed`, `release_too_old`, or `release_exists` if the version
+                was published with other content.
+        """
+        self._context.require_member()
+        role = self._context.membership.role_of(self._context.me)
+        if role is None or not role.has_permission(Permission.ADMINISTER):
+            raise CollaError(
+                "not_allowed",
+                "Only an administrator can publish a release.",
+                "Send the file to one. `colla member ls` shows the roles.",
+            )
+        hint = "Build a bundle from newer sources with `make bundle`."
+        for other in (release.body for release in self.list_valid()):
+            if version != other.version and not is_newer(version, other.version):
+                text = f"colla {version} is not newer than the group's release {other.version}."
+                raise CollaError("release_too_old", text, hint)
+            if (other.version, other.platform) == (version, platform) and other.bundle.sha256 != sha256:
+                text = f"colla {version} for {platform} was already published with different content."
+                raise CollaError("release_exists", text, hint)
+
+    @handles(PublishRelease)
+    def publish(self, request_id: int, request: PublishRelease, now: Instant) -> None:
+        """Write one record per platform. Raises as `check_publishable`, or `bad_release`."""
+        items = []
+        for body in request.bodies:
+            self.check_publishable(body.version, body.platform, body.bundle.sha256)
+            try:
+                _decode_release(data := encode_body(body))
+            except ValueError as error:
+                raise CollaError(
+                    "bad_release", f"The release cannot be published: {error}.", "Check its files."
+                ) from None
+            items.append((self._choose_key(body), data))
+        self._writes.submit_for_request(request_id, TOPIC_RELEASES, items, int, now)
+
+    def _choose_key(self, body: ReleaseBody) -> RecordKey:
+        """Return this node's key that holds the same version, or else an unused one, or else the oldest."""
+
+        def rank(key: RecordKey) -> tuple[bool, tuple[int, ...]]:
+            records = self._context.records.versions(TOPIC_RELEASES, key)
+            own = [_decode_release(one.body).version for one in records if one.log.node == self._context.me]
+            return body.version not in own, max(map(version_key, own), default=())
+
+        subjects = [f"{body.platform}/{slot}".encode() for slot in range(VERSIONS_KEPT)]
+        return min((RecordKey(KIND_RELEASE, subject) for subject in subjects), key=rank)

@@ -1,0 +1,109 @@
+"""The lock with which the nodes of a group upgrade one at a time, without a coordinator.
+
+Each node has one bit in its announcement. A node sets it while no other bit is set, and holds the lock once
+its bit has been the only one for `settle_s`. Of two nodes that set their bits at once, the one with the
+higher id clears it again.
+
+The lock protects availability only, so it prefers progress to exclusion: each side of a partition has its own
+lock, and no node is waited for beyond a limit.
+
+Source: the one-bit algorithm of Burns (1981) and Lamport (1986), with a delay in place of shared memory.
+"""
+
+from __future__ import annotations
+
+from colla.core.contract.codec import Timer
+from colla.core.contract.context import Context
+from colla.core.contract.dispatch import handles
+from colla.core.contract.effects import Respond
+from colla.core.contract.events import ContributionChanged, CoreRequest, InternalEvent
+from colla.core.contract.roles import Permission
+from colla.core.contract.time import Instant
+from colla.model.ids import NodeId
+
+
+class WantUpgradeLock(CoreRequest, frozen=True):
+    """Request to start waiting for the upgrade lock, or with `wanted=False` to release it.
+
+    Repeating it changes nothing. The response, which comes at once, is whether this node holds the lock.
+    """
+
+    wanted: bool = True
+
+
+class UpgradeLockDue(Timer, frozen=True):
+    """A timer for looking at the other nodes' bits again. It is stale unless `serial` is the latest."""
+
+    serial: int
+
+
+class UpgradeLock:
+    """This node's side of the upgrade lock.
+
+    Attributes:
+        waiting_for: The nodes that kept this one from taking the lock at the last attempt.
+    """
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self._config = context.config.upgrades
+        self._is_wanted = self._is_held = False
+        self._serial = 0
+        self._alone_since_s = 0.0
+        self._first_seen_s: dict[NodeId, float] = {}
+        self.waiting_for: tuple[NodeId, ...] = ()
+
+    def resume(self) -> None:
+        """Keep the lock that this node held before it restarted. Call this before the core starts."""
+        self._is_wanted = self._is_held = self._context.own.upgrading = True
+
+    @handles(WantUpgradeLock)
+    def on_request(self, request_id: int, request: WantUpgradeLock, now: Instant) -> list[InternalEvent]:
+        events: list[InternalEvent] = []
+        if request.wanted != self._is_wanted:
+            self._is_wanted, self._is_held = request.wanted, False
+            self._serial += 1
+            self._first_seen_s, self.waiting_for = {}, ()
+            events = self._advance(now) if request.wanted else self._set_bit(False)
+        self._context.outbox.put(Respond(request_id, self._is_held))
+        return events
+
+    @handles(UpgradeLockDue)
+    def on_due(self, timer: UpgradeLockDue, late_s: float, now: Instant) -> list[InternalEvent]:
+        if timer.serial != self._serial:
+            return []
+        if late_s > self._config.settle_s:
+            self._alone_since_s = now.boot_s  # This node was suspended, so its view is stale.
+        return self._advance(now)
+
+    def _advance(self, now: Instant) -> list[InternalEvent]:
+        context = self._context
+        self.waiting_for = rivals = self._list_rivals(now)
+        if rivals or not context.own.upgrading:
+            self._alone_since_s = now.boot_s
+        if now.boot_s - self._alone_since_s >= self._config.settle_s:
+            self._is_held = True
+            return []
+        context.outbox.wake_in(self._config.poll_s, UpgradeLockDue(self._serial), now)
+        return self._set_bit(not rivals or (context.own.upgrading and context.me < min(rivals)))
+
+    def _list_rivals(self, now: Instant) -> tuple[NodeId, ...]:
+        context, rivals = self._context, []
+        for node in (info.id for info in context.membership.nodes() if info.id != context.me):
+            entry, role = context.presence.entry(node), context.membership.role_of(node)
+            # A guest's node serves nobody else, so its restart needs no lock.
+            if not (
+                entry and entry.announcement.upgrading and role and role.has_permission(Permission.OFFER)
+            ):
+                continue
+            waited_s = now.boot_s - self._first_seen_s.setdefault(node, now.boot_s)
+            is_gone = not context.presence.is_present(node) and (
+                now.boot_s - entry.since_s > self._config.restart_s
+            )
+            if not is_gone and waited_s < self._config.wait_s_max:
+                rivals.append(node)
+        return tuple(rivals)
+
+    def _set_bit(self, value: bool) -> list[InternalEvent]:
+        changed, self._context.own.upgrading = value != self._context.own.upgrading, value
+        return [ContributionChanged()] if changed else []

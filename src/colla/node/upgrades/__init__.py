@@ -1,0 +1,8 @@
+"""Upgrades of this node's program. See decisions 0080 and 0081.
+
+- `consent.py`: the owner's policy, and the release that the owner has accepted.
+- `release_store.py`: publishes releases, and fetches and verifies their files.
+- `upgrader.py`: in the running node, installs an accepted release, takes the group's lock and drains.
+- `program_switch.py`: before a node starts, runs the start check and chooses the program.
+- `start_check.py`: the copy of the data on which a new program is checked, and that program's side.
+"""
