@@ -62,6 +62,7 @@ from colla.core.node import Core, SetContribution
 from colla.core.volumes.requests import HandOverVolumes
 from colla.model.contribution import Contribution
 from colla.model.ids import NodeId, ObjectId, ServiceId
+from colla.model.node_platform import UNKNOWN_PLATFORM, NodePlatform
 from sim.disk import PersistOutcome, SimDisk
 from sim.environment import SimEnvironment
 from sim.network import (
@@ -253,6 +254,7 @@ class SimNodeSettings(msgspec.Struct):
     contribution: Contribution
     peers: tuple[tuple[NodeId, tuple[str, ...]], ...] = ()
     join: JoinGroup | None = None
+    platform: NodePlatform = UNKNOWN_PLATFORM
 
 
 class SimRequest:
@@ -602,6 +604,7 @@ class SimHost:
             self.objects.list_partial(),
             disk_full=self.is_running and self.disk.free_bytes is not None,
             previous_start_number=self.core.outbox.start_number if self.is_running else 0,
+            platform=self.settings.platform,
         )
         if core.own.disk_full:
             self.world.after(DISK_SPACE_CHECK_S, self._poll_disk_space, core)

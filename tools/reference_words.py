@@ -169,6 +169,10 @@ PROJECT = {
     ),
     "public": "Whether contributed gateways may serve the service to anyone.",
     "domains": "The domains under which contributed gateways serve the service.",
+    "platforms": (
+        "The platforms on which the service runs: `linux-x86_64`, `linux-aarch64` or `any`. Default: those "
+        "for which it has wheels, images or native programs."
+    ),
     "request_timeout_s": (
         "The seconds that the program may take to start a response. Default: one hour, or five minutes for a "
         "WebAssembly module."
@@ -218,11 +222,11 @@ VOLUME = {
 PYTHON = {
     "versions": (
         "The Python versions (`3.12`) for which the packages in `requirements.txt` are bundled. Default: "
-        "this machine's."
+        "those of the group's nodes."
     ),
     "platforms": (
         "The platforms for which the packages are bundled: `linux-x86_64`, `linux-aarch64`, "
-        "`darwin-aarch64`, `darwin-x86_64`."
+        "`darwin-aarch64`, `darwin-x86_64`. Default: those of the group's nodes, where the wheels exist."
     ),
 }
 

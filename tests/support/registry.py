@@ -174,12 +174,12 @@ def _parts(name: str) -> tuple[list[bytes | Path], dict[str, Any]]:
 
 
 @functools.cache
-def manifest(name: str) -> bytes:
+def manifest(name: str, architecture: str = "") -> bytes:
     """Return the manifest of the named image for any tag, building the image on first use."""
     parts, settings = _parts(name)
     layers = [_describe_blob(part, "layer.v1.tar") for part in parts]
     about = {
-        "architecture": oci.ARCHITECTURES[platform.machine()],
+        "architecture": architecture or oci.ARCHITECTURES[platform.machine()],
         "os": "linux",
         "config": settings,
         "rootfs": {"type": "layers", "diff_ids": [layer["digest"] for layer in layers]},
@@ -187,6 +187,19 @@ def manifest(name: str) -> bytes:
     }
     config = _describe_blob(json.dumps(about).encode(), "config.v1+json")
     return json.dumps({"schemaVersion": 2, "config": config, "layers": layers}).encode()
+
+
+@functools.cache
+def image_index() -> bytes:
+    """Return the index of the image `multiarch`, which is busybox under the labels of both architectures."""
+    entries = [
+        _describe_blob(manifest("busybox", one), "manifest.v1+json")
+        | {"platform": {"os": "linux", "architecture": one}}
+        for one in oci.ARCHITECTURES.values()
+    ]
+    content = json.dumps({"schemaVersion": 2, "mediaType": f"{MEDIA}index.v1+json", "manifests": entries})
+    _describe_blob(content.encode(), "index.v1+json")
+    return content.encode()
 
 
 class _RegistryHandler(BaseHTTPRequestHandler):
@@ -201,12 +214,15 @@ class _RegistryHandler(BaseHTTPRequestHandler):
         match self.path.split("/")[2:]:
             case ["library", name, "manifests", _] if name in (*IMAGES, "busybox"):
                 blob = manifest(name)
+            case ["library", "multiarch", "manifests", reference]:
+                blob = _BLOBS.get(reference) or image_index()
             case ["library", _, "blobs", digest]:
                 blob = _BLOBS[digest]
             case [_, _, *_]:
                 status, blob = 404, b'{"errors":[{"code":"MANIFEST_UNKNOWN","message":"manifest unknown"}]}'
         self.send_response(status)
-        self.send_header("Content-Type", f"{MEDIA}manifest.v1+json" if status == 200 else "application/json")
+        kind = "index" if isinstance(blob, bytes) and b'"manifests"' in blob[:200] else "manifest"
+        self.send_header("Content-Type", f"{MEDIA}{kind}.v1+json" if status == 200 else "application/json")
         self.end_headers()
         with _open_blob(blob) as file:
             shutil.copyfileobj(file, self.wfile)

@@ -9,22 +9,28 @@ from pathlib import Path
 
 
 def make_wheel(
-    directory: Path, name: str, files: dict[str, str], version: str = "1.0", needs: str = "", python: str = ""
+    directory: Path,
+    name: str,
+    files: dict[str, str],
+    version: str = "1.0",
+    needs: str = "",
+    python: str = "",
+    tag: str = "py3-none-any",
 ) -> Path:
     """Write a wheel with these files into a directory and return its path.
 
-    `needs` names one dependency, and `python` is a version specifier.
+    `needs` names one dependency, and `python` is a version specifier. `tag` says where the wheel runs.
     """
     about = f"{name}-{version}.dist-info"
     metadata = f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\n"
     metadata += f"Requires-Python: {python}\n" if python else ""
     content = files | {
         f"{about}/METADATA": metadata + (f"Requires-Dist: {needs}\n" if needs else ""),
-        f"{about}/WHEEL": "Wheel-Version: 1.0\nGenerator: test\nRoot-Is-Purelib: true\nTag: py3-none-any\n",
+        f"{about}/WHEEL": f"Wheel-Version: 1.0\nGenerator: test\nRoot-Is-Purelib: true\nTag: {tag}\n",
     }
     record = "".join(f"{path},sha256={_hash(text)},{len(text)}\n" for path, text in content.items())
     directory.mkdir(parents=True, exist_ok=True)
-    path = directory / f"{name}-{version}-py3-none-any.whl"
+    path = directory / f"{name}-{version}-{tag}.whl"
     with zipfile.ZipFile(path, "w") as archive:
         for inside, text in content.items():
             archive.writestr(inside, text)

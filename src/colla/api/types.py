@@ -445,6 +445,8 @@ class FaultToleranceInfo(msgspec.Struct, frozen=True):
     guarantee_warning: str = ""
     volume_warning: str = ""
     """A warning that the volume is at least 80 % full or over its limit, or empty."""
+    unsupported_nodes: tuple[str, ...] = ()
+    """The nodes that offer the service's environment, but whose platform its files are not built for."""
 
 
 class LogsQuery(msgspec.Struct, frozen=True):
@@ -1178,6 +1180,8 @@ class NodeSummary(msgspec.Struct, frozen=True):
         rtt_ms: The round-trip time from the local node, or 0 without a connection.
         version: The version of colla that it runs.
         forwarder: The name of the node on which a `forwarded` path depends.
+        platform: Its operating system and processor, such as `linux-aarch64`, or empty if it is unknown.
+        python: The version of its Python, such as `3.11`, or empty if it is unknown.
     """
 
     node: str
@@ -1198,6 +1202,8 @@ class NodeSummary(msgspec.Struct, frozen=True):
     rtt_ms: float = 0.0
     version: str = ""
     forwarder: str = ""
+    platform: str = ""
+    python: str = ""
 
 
 class GroupStatusResponse(msgspec.Struct, frozen=True):

@@ -23,9 +23,10 @@ from colla.client.compose.project import (
     read_project_name,
     stage_project,
 )
-from colla.client.deploy_plan import DeployPlan
+from colla.client.deploy_plan import CONTAINER, DeployPlan
 from colla.client.grants import request_name, require_grants
 from colla.client.redeploy import recall_compose_inputs
+from colla.client.service_platforms import list_group_platforms
 from colla.model.errors import CollaError
 
 OPTIONAL_PROMPTS_MAX = 8
@@ -69,9 +70,10 @@ async def prepare_compose_plan(
     _print_project_summary(context, project)
     if check_capacity:
         await client.check_placement(PlacementCheckRequest(project.plan.specification))
+    group = list_group_platforms(await client.list_nodes(), CONTAINER)
     with ExitStack() as staging:
         with context.out.show_progress(f"{project.plan.specification.name}: fetching images") as progress:
-            plan = staging.enter_context(stage_project(project, progress.update))
+            plan = staging.enter_context(stage_project(project, progress.update, group))
         for text in plan.warnings:
             context.out.warn(text)
         yield replace(plan, warnings=()), project.secrets

@@ -292,6 +292,7 @@ async def _deploy_plan(
 ) -> None:
     from colla.cli.grant_prompt import remember_grants
     from colla.client.deploy_plan import stage_plan
+    from colla.client.service_platforms import list_group_platforms
 
     started_s = time.monotonic()
     out = context.out
@@ -303,14 +304,15 @@ async def _deploy_plan(
             await warn_about_unpersisted_files(context, client, before)
         if wait_s is not None:
             await client.check_placement(PlacementCheckRequest(plan.specification))
+        group = list_group_platforms(await client.list_nodes(), plan.specification.environment)
         # Staging blocks the event loop. That is harmless, because nothing else runs on it.
 
         def show_progress(text: str) -> None:
             progress.update(f"{plan.specification.name}: {text}")
 
-        with stage_plan(plan, show_progress) as ready:
+        with stage_plan(plan, show_progress, group=group) as ready:
             _print_remarks(context, ready)
-            plan = plan.with_image_volumes(ready.volumes)
+            plan = plan.with_staged_files(ready)
             if wait_s is not None:
                 await client.check_placement(
                     PlacementCheckRequest(plan.specification, ready.measure_size_bytes())

@@ -75,8 +75,9 @@ async def inspect_node(
         context.out.print_json(node)
         return
     labels = format_list([f"{key}={value}" for key, value in node.labels.items()])
+    platform = f"{node.platform}, Python {node.python}" if node.platform else "–"
     columns = zip(map(str.lower, NODE_COLUMNS), _format_node_row(node), strict=True)
-    context.out.print_pairs([*columns, ("labels", labels), ("id", node.node)])
+    context.out.print_pairs([*columns, ("platform", platform), ("labels", labels), ("id", node.node)])
 
 
 def _format_node_row(node: NodeSummary) -> tuple[str, ...]:

@@ -18,7 +18,7 @@ import shlex
 import shutil
 import tempfile
 import tomllib
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Annotated, Any, Literal
@@ -34,18 +34,20 @@ from colla.client.images import read_image_volumes, unpack_image
 from colla.client.php_router import ROUTER_NAME, SERVER_WITHOUT_ROUTER, render_router
 from colla.client.project_build import blank_denied_files, copy_project_files, outside_link_error, run_build
 from colla.client.project_review import ProjectReview, review_project
+from colla.client.service_platforms import FilePlatforms, find_image_platforms, find_program_platforms
 from colla.client.volumes import VolumeSettings, apply_volume_options, build_volume_spec, format_volume_hint
 from colla.client.wheels import (
     PackageRequirements,
     ProgressCallback,
     PythonSettings,
-    bundle_wheels,
+    bundle_wheels_for_group,
     find_package_requirements,
 )
 from colla.model import legacy_names
 from colla.model.errors import CollaError
 from colla.model.ids import check_name
 from colla.model.manifest import EMPTY_DIRECTORY_MARKER, EXCLUDED_NAMES
+from colla.model.node_platform import NodePlatform, format_platforms
 from colla.model.public_json import from_public
 from colla.model.service import (
     EGRESS_USE,
@@ -187,12 +189,14 @@ class StagedDirectory(msgspec.Struct, frozen=True):
         notes: Sentences for the user about what was prepared or left out.
         warnings: Sentences about the project's configuration that has no effect.
         volumes: The `VOLUME` paths that the directory's container image declares.
+        platforms: Where its files can run, as in `Specification.platforms`.
     """
 
     directory: Path
     notes: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
     volumes: tuple[str, ...] = ()
+    platforms: tuple[str, ...] = ()
 
     def measure_size_bytes(self) -> int:
         """Return the total size of the files that will be uploaded."""
@@ -205,7 +209,11 @@ class StagedDirectory(msgspec.Struct, frozen=True):
 
 @contextmanager
 def stage_plan(
-    plan: DeployPlan, report: ProgressCallback = lambda text: None, *, may_build: bool = True
+    plan: DeployPlan,
+    report: ProgressCallback = lambda text: None,
+    *,
+    may_build: bool = True,
+    group: Sequence[NodePlatform] = (),
 ) -> Iterator[StagedDirectory]:
     """Prepare a project's files for upload, and yield the directory that holds them.
 
@@ -216,12 +224,14 @@ def stage_plan(
         report: Receives progress messages.
         may_build: Whether code from the project may run on this machine. If not, a project that needs a build
             is rejected.
+        group: The platforms to prepare wheels and images for, from `list_group_platforms`.
 
     Raises:
         CollaError: `bad_image`, `not_built`, `grant_required`, or an error of `wheels.bundle_wheels`,
             `project_build.run_build` or `engine.build_image`.
     """
     path, packages = plan.path, plan.packages
+    group = [one for one in group if not one.find_mismatch(plan.specification.platforms)]
     if not may_build and (plan.build or plan.from_dockerfile):
         raise CollaError(
             "not_built",
@@ -236,17 +246,16 @@ def stage_plan(
     if path.is_dir() and environment != CONTAINER:
         review = review_project(plan.path, path, plan.specification, uses_procfile=plan.uses_procfile)
     if path.is_dir() and environment != PROCESS and not (plan.from_dockerfile or review.denied):
-        yield StagedDirectory(path, review.notes, review.warnings)
+        platforms = _read_platforms(plan, path).entries
+        yield StagedDirectory(path, review.notes, review.warnings, platforms=platforms)
         return
     with tempfile.TemporaryDirectory(prefix="colla-deploy-") as temporary:
         # Use a subdirectory, because it takes on the permissions of the copied directory. The parent stays
         # private.
-        directory, notes = Path(temporary) / "files", list(review.notes)
+        directory, notes, warnings = Path(temporary) / "files", list(review.notes), list(review.warnings)
         directory.mkdir()
         if plan.from_dockerfile:
-            from colla.client.engine import build_image
-
-            build_image(path, directory, report)
+            warnings += _build_images(plan, directory, report, group)
         elif environment == CONTAINER:
             unpack_image(path, directory)
         elif environment == WASM:
@@ -256,7 +265,7 @@ def stage_plan(
             blank_denied_files(directory, review.denied)
         elif packages is not None:
             packages = msgspec.structs.replace(packages, may_build=may_build, grants=plan.options.grants)
-            notes.append(bundle_wheels(path, packages, directory, report))
+            notes.append(bundle_wheels_for_group(path, packages, directory, report, group))
         else:
             copy_project_files(path, directory)
         for name, text in plan.extra_files.items():
@@ -265,7 +274,41 @@ def stage_plan(
         if not any(directory.iterdir()):
             (directory / EMPTY_DIRECTORY_MARKER).touch()
         volumes = read_image_volumes(directory) if environment == CONTAINER else ()
-        yield StagedDirectory(directory, tuple(notes), review.warnings, volumes)
+        found = _read_platforms(plan, directory)
+        warnings += _warn_about_native_file(found, group)
+        yield StagedDirectory(directory, tuple(notes), tuple(warnings), volumes, found.entries)
+
+
+def _warn_about_native_file(found: FilePlatforms, group: Sequence[NodePlatform]) -> Iterator[str]:
+    if found.native_file and any(one.find_mismatch(found.entries) for one in group):
+        yield (
+            f"{found.native_file} is machine code, so the service runs only on "
+            f"{format_platforms(found.entries)}. "
+            f'If it does not need that file, write platforms = ["any"] in {SETTINGS_NAME}.'
+        )
+
+
+def _build_images(
+    plan: DeployPlan, directory: Path, report: ProgressCallback, group: Sequence[NodePlatform]
+) -> list[str]:
+    from colla.client import engine, image_variants
+
+    def build(target: Path, platform: str) -> None:
+        engine.build_image(plan.path, target, report, platform=platform)
+
+    platforms = image_variants.list_image_platforms(group)
+    return image_variants.build_variants(plan.specification.name, directory, platforms, build)
+
+
+def _read_platforms(plan: DeployPlan, directory: Path) -> FilePlatforms:
+    """Return where the staged files can run, unless colla.toml says it."""
+    specification = plan.specification
+    if specification.platforms:
+        return FilePlatforms(specification.platforms)
+    if specification.environment == CONTAINER:
+        images = dict.fromkeys(directory / one.image_dir for one in specification.containers)
+        return find_image_platforms(images or [directory])
+    return find_program_platforms(directory) if specification.environment == PROCESS else FilePlatforms()
 
 
 SETTINGS_NAME = "colla.toml"
@@ -310,6 +353,7 @@ class CollaTomlSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True)
         secrets: The names of the secrets that the service needs to start.
         public: Whether people outside the group may use the service.
         runs_on: The members and nodes that may run the service.
+        platforms: The platforms on which the service runs. If empty, they are read from its files.
     """
 
     name: str = ""
@@ -333,6 +377,7 @@ class CollaTomlSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True)
     request_timeout_s: float = 0.0
     labels: dict[str, str] = {}
     runs_on: Annotated[tuple[str, ...], msgspec.Meta(min_length=1)] = ()
+    platforms: tuple[Literal["any", "linux-x86_64", "linux-aarch64"], ...] = ()
     limits: LimitsSettings = LimitsSettings()
     healthcheck: HealthSettings = HealthSettings()
     python: PythonSettings = PythonSettings()
@@ -439,6 +484,11 @@ class DeployPlan(msgspec.Struct, frozen=True):
     """The options from which the plan was made."""
     defaults: tuple[str, ...] = ()
     """The paths of the settings that were detected or estimated, because the user specified none."""
+
+    def with_staged_files(self, staged: StagedDirectory) -> DeployPlan:
+        """Return a copy of the plan with what staging found out. Raises like `with_image_volumes`."""
+        specification = msgspec.structs.replace(self.specification, platforms=staged.platforms)
+        return msgspec.structs.replace(self, specification=specification).with_image_volumes(staged.volumes)
 
     def with_image_volumes(self, directories: tuple[str, ...]) -> DeployPlan:
         """Return a copy of the plan that persists `directories`, the `VOLUME` paths of its container image.
@@ -549,6 +599,7 @@ def plan_deploy(path: Path, options: DeployOptions = DEFAULT_OPTIONS) -> DeployP
         public=settings.public if options.public is None else options.public,
         domains=options.domains or settings.domains,
         labels=settings.labels,
+        platforms=tuple(dict.fromkeys(settings.platforms)),
         volume=build_volume_spec(volume_settings, environment, path) if has_volume else None,
     )
     plan = DeployPlan(

@@ -522,6 +522,8 @@ def _suggest_node_change(specification: Specification, node: str, reason: str, w
                 f"`colla node contribute --label {shlex.quote(f'{key}={value}')}`{where}."
             )
     steps = {
+        "files are built for": "Build the program or image for the platform of one of these nodes. If the "
+        'files do run there, write platforms = ["any"] in colla.toml.',
         "free disk": f"Make the service smaller, or run `colla node contribute --disk +SIZE`{where}.",
         "not contribute the environment": f"Run `colla node contribute --environments +{kind}`{where}.",
         "is not available there": f"Run `colla doctor`{where} to see why {kind} does not work.",

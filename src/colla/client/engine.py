@@ -15,6 +15,9 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Final
 
+import msgspec
+
+from colla.client.bundle import get_local_platform
 from colla.client.images import unpack_image
 from colla.model.errors import CollaError
 
@@ -27,22 +30,30 @@ _FROM: Final = re.compile(
 )
 _COPY_FROM: Final = re.compile(r"^([ \t]*COPY\s+(?:--\S+\s+)*--from=)(\S+)", re.IGNORECASE | re.MULTILINE)
 _STAGE: Final = re.compile(r"^[ \t]*FROM\s.*\sAS\s+(\S+)", re.IGNORECASE | re.MULTILINE)
+_NO_CONNECTION: Final = re.compile(r"dial tcp|toomanyrequests|rate limit|timeout|unauthorized|denied")
 _FILE_TRANSPORTS: Final = ("dir", "oci", "oci-archive", "docker-archive", "tarball", "sif", "ostree")
+OTHER_ARCHITECTURE_HINT: Final = "The image is not available for this CPU architecture. Choose another tag."
 _HINTS: Final = (
     (
         "toomanyrequests|rate limit",
         "The registry's rate limit was reached. Try again later, or log in with `{engine} login`.",
     ),
-    (
-        "no image found in|no matching manifest",
-        "The image is not available for this CPU architecture. Choose another tag.",
-    ),
+    ("no image found in|no matching manifest", OTHER_ARCHITECTURE_HINT),
     ("docker daemon|docker.sock", "Start Docker, and check that `docker ps` works for your user."),
     ("denied|unauthorized|authentication", "Check its name; if it is private, log in with `{engine} login`."),
     ("manifest unknown|name unknown|not found", "Check its name and its tag."),
     ("no space left", "Free disk space, for example with `{engine} image prune`."),
     ("", "Check that this machine can reach the registry: `{engine} pull {name}`."),
 )
+
+
+class _ImageIndexEntry(msgspec.Struct):
+    digest: str
+    platform: dict[str, object] = {}
+
+
+class _ImageIndex(msgspec.Struct):
+    manifests: list[_ImageIndexEntry] | None = None
 
 
 def qualify_image_name(name: str) -> str:
@@ -63,7 +74,7 @@ def qualify_image_name(name: str) -> str:
     return name if first == "localhost" or "." in first or ":" in first else f"docker.io/{name}"
 
 
-def pull_image(name: str, directory: Path, report: ProgressReporter, platform: str = "") -> None:
+def pull_image(name: str, directory: Path, report: ProgressReporter, platform: str = "") -> str:
     """Pull a container image with Podman or Docker, and unpack it into the new `directory`. This blocks.
 
     An image that is already present is not pulled again, unless its tag is `latest` or missing or `platform`
@@ -73,6 +84,9 @@ def pull_image(name: str, directory: Path, report: ProgressReporter, platform: s
     Args:
         report: Receives progress messages.
         platform: The platform to pull, such as `linux/arm64`, or "" for the default.
+
+    Returns:
+        The engine's reference to the image.
 
     Raises:
         CollaError: `bad_image`, `no_engine` or `image_not_pulled`.
@@ -101,6 +115,69 @@ def pull_image(name: str, directory: Path, report: ProgressReporter, platform: s
         else:
             local_image = full
     _export_image(engine, local_image, directory)
+    return local_image
+
+
+def pull_same_release(
+    name: str, image: str, architecture: str, directory: Path, report: ProgressReporter
+) -> None:
+    """Pull another architecture of an image that was pulled before, and unpack it into the new `directory`.
+
+    The image is found by digest in the index that `image` came from. Its tag may have moved since, and a
+    pull by tag would also replace the image that the user has under that name.
+
+    Args:
+        name: The image's name.
+        image: The result of `pull_image` for it.
+        architecture: The processor as images name it, such as `arm64`.
+    Raises:
+        CollaError: `image_other_architecture` if there is no such image, or `image_not_pulled`.
+    """
+    engine, why = _engine(), "It was built on this computer."
+    listing = [engine, "image", "inspect", "--format", "{{range .RepoDigests}}{{println .}}{{end}}", image]
+    for reference in _run(listing)[1]:
+        # Another repository with the same image could list anything for the other architectures.
+        if "@sha256:" not in reference or _find_repository(reference) != _find_repository(name):
+            continue
+        if reference.startswith("localhost/"):
+            break
+        done = subprocess.run([engine, "manifest", "inspect", reference], capture_output=True, text=True)
+        if done.returncode and _NO_CONNECTION.search(done.stderr):
+            why = f"Its registry could not be asked: {done.stderr.strip()}"
+            break
+        why = "Its registry has none."
+        if digest := _find_in_index(done.stdout, architecture):
+            report(f"Fetching {name} for {architecture}")
+            wanted = f"{reference.partition('@')[0]}@{digest}"
+            failed, output = _run([engine, "pull", f"--platform=linux/{architecture}", wanted], report)
+            if failed:
+                text = f"The image {name} for {architecture} cannot be fetched: {output[-1]}"
+                raise CollaError("image_not_pulled", text, "Deploy again.")
+            _export_image(engine, wanted, directory)
+            return
+    raise CollaError("image_other_architecture", why)
+
+
+def _find_repository(name: str) -> str:
+    """Return an image's name with its registry, but without its tag or digest."""
+    return re.sub(r":[^/:]*$", "", qualify_image_name(name.partition("@")[0]))
+
+
+def _find_in_index(text: str, architecture: str) -> str:
+    """Return the digest of the Linux image for an architecture in an image index, or "" if there is none."""
+    try:
+        entries = msgspec.json.decode(text, type=_ImageIndex).manifests or []
+    except msgspec.DecodeError:
+        return ""  # The engine prints nothing for a reference that names a single image.
+    wanted = ("linux", architecture)
+    return next(
+        (
+            one.digest
+            for one in entries
+            if (one.platform.get("os"), one.platform.get("architecture")) == wanted
+        ),
+        "",
+    )
 
 
 def _matches_platform(image_platform: str, platform: str) -> bool:
@@ -155,7 +232,14 @@ def build_image(
             used.write_text(qualify_dockerfile_images(text, args or {}), errors="surrogateescape")
             # Podman's default OCI format would drop HEALTHCHECK and SHELL.
             command.append("--format=docker")
-        failed, output = _run([*command, f"--file={used}", str(context.absolute())], report)
+        command += [f"--file={used}", str(context.absolute())]
+        failed, output = _run(command, report)
+        # Podman 4 takes the steps after `FROM scratch` from its cache, even for another architecture.
+        if not failed and any(found[2] == "scratch" for found in _FROM.finditer(text)):
+            inspect = [engine, "image", "inspect", "--format", "{{.Os}}/{{.Architecture}}"]
+            built_for = _run([*inspect, id_file.read_text().strip()])[1][-1]
+            if not _matches_platform(built_for, platform or get_local_platform().replace("-", "/")):
+                failed, output = _run([*command[:2], "--no-cache", *command[2:]], report)
         if failed:
             text = "\n  ".join([f"The build of {recipe} failed:", *output])
             raise CollaError("image_not_built", text, "Fix the step that failed, and deploy again.")

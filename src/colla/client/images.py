@@ -95,18 +95,42 @@ def read_exposed_ports(directory: Path) -> tuple[int, ...]:
     return tuple(sorted(int(one) for one in numbers if one.isdecimal() and len(one) < 6))
 
 
+def read_image_architecture(directory: Path) -> str:
+    """Return the processor of the image unpacked in `directory`, such as `arm64`, or "" if it names none.
+
+    Raises `CollaError` (`bad_image`).
+    """
+    return str(_read_config(directory).get("architecture", ""))
+
+
+def list_image_layers(directory: Path) -> list[Path]:
+    """Return the layer archives of the image unpacked in `directory`, lowest first."""
+    return [directory / name for name in _read_manifest(directory).layers]
+
+
+def _read_manifest(directory: Path) -> _DockerManifestEntry:
+    try:
+        (entry,) = msgspec.json.decode(
+            (directory / "manifest.json").read_bytes(), type=list[_DockerManifestEntry]
+        )
+    except (OSError, ValueError, msgspec.DecodeError) as error:
+        raise _bad_image_error(directory, f"its manifest.json is invalid ({error})") from None
+    return entry
+
+
+def _read_config(directory: Path) -> dict[str, Any]:
+    path = directory / _read_manifest(directory).config
+    try:
+        if not path.is_file() or path.stat().st_size > META_BYTES_MAX:
+            raise _bad_image_error(directory, "its configuration is too long or missing")
+        return msgspec.json.decode(path.read_bytes(), type=dict[str, Any])
+    except (OSError, msgspec.DecodeError) as error:
+        raise _bad_image_error(directory, f"its configuration is invalid ({error})") from None
+
+
 def _read_config_keys(directory: Path, key: str) -> list[str]:
     """Return the keys of the mapping `key` in the image's configuration."""
-    (entry,) = msgspec.json.decode(
-        (directory / "manifest.json").read_bytes(), type=list[_DockerManifestEntry]
-    )
-    path = directory / entry.config
-    if path.stat().st_size > META_BYTES_MAX:
-        raise _bad_image_error(directory, "its configuration is too long")
-    try:
-        config = msgspec.json.decode(path.read_bytes(), type=dict[str, Any]).get("config")
-    except msgspec.DecodeError as error:
-        raise _bad_image_error(directory, f"its configuration is invalid ({error})") from None
+    config = _read_config(directory).get("config")
     names = config.get(key) if isinstance(config, dict) else None
     return list(names) if isinstance(names, dict) else []
 

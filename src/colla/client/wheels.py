@@ -16,6 +16,7 @@ import json
 import os
 import platform
 import re
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -23,7 +24,8 @@ import tomllib
 import urllib.error
 import urllib.parse
 import urllib.request
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -40,7 +42,8 @@ from colla.client.requirement_sources import (
     to_local_path,
 )
 from colla.model.errors import CollaError
-from colla.model.wheelhouse import DIRECTORY, WHEELS_MAX, LockedWheel, WheelTarget, write_lock
+from colla.model.node_platform import NodePlatform
+from colla.model.wheelhouse import DIRECTORY, WHEELS_MAX, LockedWheel, WheelTarget, read_lock, write_lock
 from colla.uv_program import UV_HINT, find_uv
 
 REQUIREMENT_FILES: Final = ("uv.lock", "requirements.lock", "requirements.txt", "pyproject.toml")
@@ -51,6 +54,7 @@ RESOLVE_TIMEOUT_S: Final = 300.0
 DOWNLOAD_TIMEOUT_S: Final = 60.0
 """How long a package index may stay silent during a download."""
 TARGETS_MAX: Final = 24
+PINS_NAME: Final = "pins.txt"
 LATEST_PATCH: Final = 99
 """Stands for the latest patch release of a Python version, whose number is not known here."""
 REPRODUCIBLE_BUILD_ENV: Final = {"SOURCE_DATE_EPOCH": "315532800"}
@@ -80,7 +84,7 @@ ProgressCallback = Callable[[str], None]
 class PythonSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The `[python]` section of colla.toml: the Python versions and platforms to bundle packages for.
 
-    Examples are `3.12` or `3.12.4`, and `linux-aarch64`. Both default to those of the deploying machine.
+    Examples are `3.12` or `3.12.4`, and `linux-aarch64`. Both default to those of the group's nodes.
     """
 
     versions: tuple[str, ...] = ()
@@ -96,6 +100,8 @@ class PackageRequirements(msgspec.Struct, frozen=True):
         extra_packages: The packages that colla adds, such as a WSGI server.
         may_build: Whether source-only packages may be built locally, if the user grants that.
         grants: The names of the project's requests that the user has granted.
+        settings: The user's choice of targets. What it leaves open follows the group's nodes.
+        optional_targets: Further targets, which are left out with a remark if a package has no wheel.
     """
 
     source: str
@@ -103,6 +109,24 @@ class PackageRequirements(msgspec.Struct, frozen=True):
     extra_packages: tuple[str, ...] = ()
     may_build: bool = False
     grants: tuple[str, ...] = ()
+    settings: PythonSettings = PythonSettings()
+    optional_targets: tuple[WheelTarget, ...] = ()
+
+    def for_group(self, group: Sequence[NodePlatform]) -> PackageRequirements:
+        """Return the requirements with targets for the nodes in `group`, where `settings` leaves them open.
+
+        The first of `group` takes the place of this machine, and the others become optional targets.
+        """
+        versions, platforms = self.settings.versions, self.settings.platforms
+        per_node = [
+            _list_targets(PythonSettings(versions or (one.python,), platforms or (one.name,)))
+            for one in group
+        ]
+        if not per_node:
+            return self
+        targets = tuple(per_node[0])
+        more = dict.fromkeys(one for found in per_node[1:] for one in found if one not in targets)
+        return msgspec.structs.replace(self, targets=targets, optional_targets=tuple(more))
 
 
 class _LockedFile(msgspec.Struct, frozen=True):
@@ -164,7 +188,9 @@ def find_package_requirements(
         )
     if not source and not server:
         return None
-    return PackageRequirements(source, tuple(_list_targets(settings)), (server,) if server else ())
+    return PackageRequirements(
+        source, tuple(_list_targets(settings)), (server,) if server else (), settings=settings
+    )
 
 
 def _find_virtualenv(directory: Path, framework: str) -> str:
@@ -216,6 +242,8 @@ def _local_target() -> WheelTarget:
 
 def _list_targets(settings: PythonSettings) -> Iterator[WheelTarget]:
     local = _local_target()
+    if local.system != "linux":  # Only Linux nodes run programs.
+        local = msgspec.structs.replace(local, system="linux")
     for version in dict.fromkeys(settings.versions or (local.python,)):
         for name in dict.fromkeys(settings.platforms or (local.platform,)):
             if not _VERSION.fullmatch(version) or name not in UV_PLATFORMS:
@@ -225,6 +253,31 @@ def _list_targets(settings: PythonSettings) -> Iterator[WheelTarget]:
                     f"Write versions like 3.12 or 3.12.4. The platforms are {', '.join(UV_PLATFORMS)}.",
                 )
             yield WheelTarget(version, *name.split("-", 1))
+
+
+def bundle_wheels_for_group(
+    directory: Path,
+    requirements: PackageRequirements,
+    destination: Path,
+    report: ProgressCallback,
+    group: Sequence[NodePlatform],
+) -> str:
+    """Call `bundle_wheels` for the platforms in `group`. The packages must exist for at least one.
+
+    Raises:
+        CollaError: As `bundle_wheels`. If they exist for none, it is the error for the first platform.
+    """
+    failures = []
+    for first in range(len(group) or 1):
+        attempt = requirements.for_group([*group[first:], *group[:first]])
+        try:
+            return bundle_wheels(directory, attempt, destination, report)
+        except CollaError as error:
+            if error.code != "packages_missing" or not attempt.optional_targets:
+                raise
+            failures.append(error)
+        shutil.rmtree(destination / DIRECTORY, ignore_errors=True)
+    raise failures[0]
 
 
 def bundle_wheels(
@@ -255,7 +308,8 @@ def bundle_wheels(
             "List fewer `versions` or `platforms` under [python] in colla.toml.",
         )
     directory = directory.resolve()  # uv runs in this directory, so the path must be absolute.
-    copy_project_files(directory, destination)
+    if not any(destination.iterdir()):  # An earlier attempt has copied the project already.
+        copy_project_files(directory, destination)
     require_grants("", request_settings(directory), requirements.grants)
     wheelhouse = destination / DIRECTORY
     wheelhouse.mkdir()
@@ -264,18 +318,13 @@ def bundle_wheels(
         source, hashes = _source(uv, directory, requirements.source, Path(temporary))
         require_grants("", request_sources(directory, source, requirements.grants), requirements.grants)
 
-        def bundle_for(target: WheelTarget) -> str:
+        def bundle_for(target: WheelTarget, requirements: PackageRequirements = requirements) -> str:
             report(f"resolving {requirements.source} for {target}")
             wheels = []
+            _pin_versions(wheelhouse, requirements, target, Path(temporary) / PINS_NAME)
             for package in _resolve(uv, directory, source, requirements, target, Path(temporary)).packages:
                 _check_grants(package, requirements, directory, Path(temporary))
-                # The packages that colla adds for the start command have no hash in the project's file.
-                named = re.sub(r"[-_.]+", "[-_.]+", package.name)
-                own = hashes and (
-                    not requirements.extra_packages
-                    or re.search(rf"(?im)^{named}\b", source.read_text("utf-8", "replace"))
-                )
-                allowed = hashes if own else frozenset()
+                allowed = _list_allowed_hashes(package, requirements, source, hashes)
                 if not package.wheels and requirements.may_build:
                     report(f"building {package.name}")
                     package, allowed = (
@@ -286,11 +335,62 @@ def bundle_wheels(
             return write_lock(wheels)
 
         remarks = [_write_locks(target, bundle_for, wheelhouse) for target in requirements.targets]
-    where = ", ".join(str(target) for target in requirements.targets)
+        # The user is not asked for a further grant only for the sake of an optional target.
+        optional = msgspec.structs.replace(
+            requirements, may_build=requirements.may_build and BUILD in requirements.grants
+        )
+        for target in requirements.optional_targets:
+            remarks.append(
+                _write_optional_locks(target, partial(bundle_for, requirements=optional), wheelhouse, fetched)
+            )
+    bundled = (*requirements.targets, *requirements.optional_targets)
+    where = ", ".join(str(one) for one in bundled if (wheelhouse / one.without_patch.lock).exists())
     origin = f" from {requirements.source}" if requirements.source else ""
     megabytes = sum(fetched.values()) / 1e6
     summary = f"Bundled {len(fetched)} Python packages ({megabytes:.1f} MB){origin} for {where}."
     return summary + "".join(dict.fromkeys(remarks))
+
+
+def _list_allowed_hashes(
+    package: _LockedPackage, requirements: PackageRequirements, source: Path, hashes: frozenset[str]
+) -> frozenset[str]:
+    """Return the pinned `hashes`, or none for a package that colla adds and the project's file lacks."""
+    if not hashes or not requirements.extra_packages:
+        return hashes
+    named = re.sub(r"[-_.]+", "[-_.]+", package.name)
+    return hashes if re.search(rf"(?im)^{named}\b", source.read_text("utf-8", "replace")) else frozenset()
+
+
+def _pin_versions(
+    wheelhouse: Path, requirements: PackageRequirements, target: WheelTarget, pins: Path
+) -> None:
+    """Write constraints that give an optional target the versions that its Python has on another platform.
+
+    Otherwise uv would fall back to an old release that has a wheel, and a failover would change the code.
+    """
+    same = [one for one in requirements.targets if one.without_patch.python == target.without_patch.python]
+    lines = []
+    if same and target.without_patch not in (one.without_patch for one in same):
+        locks = (msgspec.structs.replace(same[0], python=target.python), same[0].without_patch)
+        lock = next(wheelhouse / one.lock for one in locks if (wheelhouse / one.lock).exists())
+        lines = [f"{wheel.name}=={wheel.version.partition('+')[0]}" for wheel in read_lock(lock.read_text())]
+    pins.write_text("\n".join(lines))
+
+
+def _write_optional_locks(
+    target: WheelTarget, bundle_for: Callable[[WheelTarget], str], wheelhouse: Path, fetched: dict[str, int]
+) -> str:
+    """Write a target's lock files like `_write_locks`, or leave no trace of it and return why."""
+    before = set(wheelhouse.iterdir())
+    try:
+        return _write_locks(target, bundle_for, wheelhouse)
+    except CollaError as error:
+        if error.code not in ("packages_missing", "grant_required"):
+            raise
+        for path in set(wheelhouse.iterdir()) - before:
+            path.unlink()
+            fetched.pop(path.name, None)
+        return f" No packages were bundled for {target}: {error.message}"
 
 
 def _check_grants(
@@ -381,7 +481,7 @@ def _resolve(
     command += ["--python", sys.executable, "--python-version", target.python]
     command += ["--python-platform", UV_PLATFORMS[target.platform]]
     (temporary / "more.txt").write_text("\n".join(requirements.extra_packages))
-    command += [str(source), str(temporary / "more.txt")]
+    command += [str(source), str(temporary / "more.txt"), "--constraint", str(temporary / PINS_NAME)]
     what = f"resolve {requirements.source or 'packages'} for {target}"
     try:
         _run([*command, "--no-build"], directory, what, env=make_resolver_environment(requirements.grants))

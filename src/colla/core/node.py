@@ -97,6 +97,7 @@ from colla.core.volumes.status import VolumeStatusCollector
 from colla.model.contribution import AgentKind, Contribution
 from colla.model.errors import CollaError, InvariantViolationError, disk_full_error
 from colla.model.ids import MemberId, NodeId, ObjectId
+from colla.model.node_platform import UNKNOWN_PLATFORM, NodePlatform
 from colla.model.record import TOPIC_CATALOG, TOPIC_MEMBERSHIP
 from colla.model.service import Service
 
@@ -158,6 +159,7 @@ class Core:
         *,
         disk_full: bool = False,
         previous_start_number: int = 0,
+        platform: NodePlatform = UNKNOWN_PLATFORM,
     ) -> None:
         """Build the subsystems and restore their state from `durable`.
 
@@ -168,7 +170,7 @@ class Core:
         """
         self.identity = identity
         self.config = config
-        self.own = LocalNodeState(contribution, environments, disk_full)
+        self.own = LocalNodeState(contribution, environments, disk_full, platform)
         self.trace = StepTrace(config.trace_entries_max)
         self._waiting: dict[int, CoreRequest] = {}
         start_number = (

@@ -27,6 +27,7 @@ from colla.client.compose.project import (
 from colla.client.deploy_plan import DeployOptions, to_dns_label
 from colla.client.limited_call import call_with_limits
 from colla.client.redeploy import recall_compose_inputs
+from colla.client.service_platforms import list_group_platforms
 from colla.model.errors import CollaError
 from colla.model.manifest import is_excluded
 from colla.node.api.members import list_nodes
@@ -187,11 +188,12 @@ class AppInstaller:
         return recall_compose_inputs(compose_context, existing, stored)
 
     async def _deploy(self, name: str, project: ComposeProject) -> AppInstallResult:
+        group = list_group_platforms(await list_nodes(ApiCall(self._node, None, {})), "container")
         staging = contextlib.ExitStack()
         try:
             plan = await asyncio.to_thread(
                 staging.enter_context,
-                stage_project(project, lambda line: self._progress.update({name: line})),
+                stage_project(project, lambda line: self._progress.update({name: line}), group),
             )
             self._progress[name] = ""
             stored = (await self._node.files.put(PutOptions(plan.path, exclude=is_excluded))).stored

@@ -31,10 +31,12 @@ from colla.client.deploy_plan import (
 )
 from colla.client.grants import GrantRequiredError, is_local, list_new_requests
 from colla.client.limited_call import call_with_limits
+from colla.client.service_platforms import list_group_platforms
 from colla.dashboard.app_installer import AppInstaller, AppInstallResult, deploy_options_from
 from colla.dashboard.upload_plan import DEFAULT_SERVICE_NAME, plan_upload
 from colla.model.errors import CollaError
 from colla.model.manifest import is_excluded
+from colla.node.api.members import list_nodes
 from colla.node.api.routes import ApiCall, NodeComponents
 from colla.node.api.services import deploy, list_services
 from colla.node.durable_files import translate_disk_errors
@@ -227,14 +229,18 @@ class UploadManager:
         if existing is not None and not body.replace:
             text = f"A service named {plan.specification.name} already exists."
             raise CollaError("name_taken", text, "Choose another name, or replace the existing service.")
+        nodes = await list_nodes(ApiCall(self._node, None, {}))
+        group = list_group_platforms(nodes, plan.specification.environment)
         # Downloading packages and unpacking images is slow, so it runs in a thread.
         staging = contextlib.ExitStack()
         try:
-            ready = await asyncio.to_thread(staging.enter_context, stage_plan(plan, may_build=False))
+            ready = await asyncio.to_thread(
+                staging.enter_context, stage_plan(plan, may_build=False, group=group)
+            )
             done = await self._node.files.put(PutOptions(ready.directory, exclude=is_excluded))
         finally:
             await asyncio.to_thread(staging.close)
-        request = plan.with_image_volumes(ready.volumes).build_request(
+        request = plan.with_staged_files(ready).build_request(
             done.stored.object.hex(), done.stored.content_bytes
         )
         change = await deploy(ApiCall(self._node, request, {}))

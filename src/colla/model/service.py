@@ -16,6 +16,7 @@ from msgspec import Meta
 from colla.model import legacy_names
 from colla.model.errors import CollaError
 from colla.model.ids import KEY, MemberId, NodeId, ObjectId, ServiceId
+from colla.model.node_platform import PLATFORMS_MAX, PlatformName
 from colla.model.public_json import public_names
 
 KIND_PATTERN = re.compile(r"[a-z0-9]([a-z0-9-]{0,30}[a-z0-9])?")
@@ -378,6 +379,11 @@ class Specification(msgspec.Struct, frozen=True):
     request_timeout_s: _Seconds = 0.0
     """How long the program may take to start a response, in seconds. With 0, the limit is one hour, or five
     minutes for a WebAssembly module.
+    """
+    platforms: Annotated[tuple[PlatformName, ...], Meta(max_length=PLATFORMS_MAX)] = ()
+    """Where the service's files can run, such as `linux-aarch64`, `python3.11-linux-x86_64` or `any`.
+
+    A deploy reads this from the files. If it is empty, no node is excluded.
     """
 
     def start_timeout_s(self, object_bytes: int) -> float:

@@ -20,6 +20,7 @@ from random import SystemRandom
 import msgspec
 
 from colla.api.paths import IDENTITY_NAME, PID_NAME, archive_group_directory
+from colla.client.service_platforms import get_node_platform
 from colla.core.contract.codec import UnknownMessageError
 from colla.core.contract.config import CoreConfig
 from colla.core.contract.effects import LocalEvent
@@ -332,6 +333,7 @@ class NodeDaemon:
             [item.object for item in listed if not item.complete],
             disk_full=disk_full,
             previous_start_number=start_before,
+            platform=get_node_platform(),
         )
         if founding:
             core.outbox.persist(*founding)

@@ -11,6 +11,7 @@ import subprocess
 import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -47,13 +48,16 @@ from colla.client.compose.ports import COMMON_HTTP_PORTS, NON_HTTP_PORTS, Compos
 from colla.client.compose.variables import ADDRESS_VARIABLE, ComposeVariables
 from colla.client.deploy_plan import CONTAINER, SETTINGS_NAME, DeployPlan, request_privileges, to_dns_label
 from colla.client.grants import require_grants
+from colla.client.image_variants import build_variants, list_image_platforms, pull_variants
 from colla.client.images import read_exposed_ports, read_image_volumes
+from colla.client.service_platforms import find_image_platforms
 from colla.client.volumes import VolumeSettings, build_volume_spec
 from colla.model import legacy_names
 from colla.model.contribution import UNTRUSTED_PROCESSES_MAX
 from colla.model.errors import CollaError
 from colla.model.ids import check_name
 from colla.model.manifest import CACHE_NAMES, EXCLUDED_NAMES
+from colla.model.node_platform import NodePlatform
 from colla.model.service import (
     EGRESS_USE,
     PROGRAMS_MAX,
@@ -504,13 +508,16 @@ class _ProjectReader:
 
 
 @contextmanager
-def stage_project(project: ComposeProject, report: engine.ProgressReporter) -> Iterator[DeployPlan]:
+def stage_project(
+    project: ComposeProject, report: engine.ProgressReporter, group: Sequence[NodePlatform] = ()
+) -> Iterator[DeployPlan]:
     """Pull and build the project's images into a temporary directory, and yield the complete deploy plan.
 
     This blocks. The directory is deleted when the context exits.
 
     Args:
         report: Receives progress messages.
+        group: The platforms to get the images for, unless the Compose file names an image's platform.
     Raises:
         CollaError: A required variable has no value, or an image could not be pulled or built.
     """
@@ -518,27 +525,48 @@ def stage_project(project: ComposeProject, report: engine.ProgressReporter) -> I
     with tempfile.TemporaryDirectory(prefix="colla-deploy-") as temporary:
         directory = Path(temporary) / "files"
         left_out = write_content(project, directory)
-        for place, image in project.images.items():
-            if image.context is None:
-                engine.pull_image(image.name, directory / place, report, image.platform)
-            else:
-                _build(image, image.context, directory / place, report)
-        warnings = [
+        warnings = _stage_images(project, directory, report, list_image_platforms(group))
+        warnings += [
             f"{one} looks private and was not uploaded. Mount it as a single file to upload it as a secret."
             if one.is_file()
             else f"{one} was not uploaded, although it is in a mounted directory."
             for one in left_out
         ]
         plan = project.plan
+        platforms = find_image_platforms(directory / place for place in project.images).entries
         yield replace(
             plan,
             path=directory,
-            specification=_apply_image_metadata(project, directory),
+            specification=replace(_apply_image_metadata(project, directory), platforms=platforms),
             warnings=(*plan.warnings, *warnings),
         )
 
 
-def _build(image: ImageSource, context: Path, directory: Path, report: engine.ProgressReporter) -> None:
+def _stage_images(
+    project: ComposeProject, directory: Path, report: engine.ProgressReporter, platforms: list[str]
+) -> list[str]:
+    """Get each image for the `platforms` on which the whole pod can run, and return warnings."""
+    warnings: list[str] = []
+    # An image with a fixed platform comes first, because it rules out the other platforms for the whole pod.
+    for place, image in sorted(project.images.items(), key=lambda item: not item[1].platform):
+        target = directory / place
+        if image.context is None and image.platform:
+            engine.pull_image(image.name, target, report, image.platform)
+        elif image.context is None:
+            warnings += pull_variants(image.name, target, report, platforms)
+        elif image.platform:
+            _build(image, image.context, report, target, image.platform)
+        else:
+            build = partial(_build, image, image.context, report)
+            warnings += build_variants(image.name or str(image.context), target, platforms, build)
+        available = find_image_platforms([target]).entries
+        platforms = [one for one in platforms if one in available] or platforms
+    return warnings
+
+
+def _build(
+    image: ImageSource, context: Path, report: engine.ProgressReporter, directory: Path, platform: str
+) -> None:
     with tempfile.TemporaryDirectory(prefix="colla-build-") as temporary:
         recipe = image.dockerfile
         if isinstance(recipe, str):
@@ -553,7 +581,7 @@ def _build(image: ImageSource, context: Path, directory: Path, report: engine.Pr
                 if not path.resolve().is_relative_to(source.resolve()):
                     text = f"The build of {image.repository} refers to a path outside that repository."
                     raise CollaError("image_not_built", text, "Correct `context` or `dockerfile`.")
-        engine.build_image(context, directory, report, recipe, dict(image.args), image.target, image.platform)
+        engine.build_image(context, directory, report, recipe, dict(image.args), image.target, platform)
 
 
 def _check_out(repository: str, directory: Path) -> None:

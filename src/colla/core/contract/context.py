@@ -18,6 +18,7 @@ from colla.core.contract.views import CatalogView, MembershipView, NodeIdentity,
 from colla.model.contribution import AgentKind, Contribution
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId, ObjectId, ServiceId, short_id
+from colla.model.node_platform import UNKNOWN_PLATFORM, NodePlatform
 from colla.model.rendezvous import rank_nodes_across_members
 
 
@@ -29,9 +30,14 @@ class LocalNodeState:
     """
 
     def __init__(
-        self, contribution: Contribution, environments: tuple[str, ...], disk_full: bool = False
+        self,
+        contribution: Contribution,
+        environments: tuple[str, ...],
+        disk_full: bool = False,
+        platform: NodePlatform = UNKNOWN_PLATFORM,
     ) -> None:
         self.disk_full = disk_full
+        self.platform = platform
         self.leaving = False
         """Whether the node is about to stop or sleep and is handing over its volumes."""
         self.upgrading = False

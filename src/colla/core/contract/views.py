@@ -15,6 +15,7 @@ from colla.core.contract.roles import Permission, Role
 from colla.model.contribution import AgentKind, Contribution
 from colla.model.ids import GroupId, MemberId, NodeId, ServiceId
 from colla.model.keys import SecretKey
+from colla.model.node_platform import NodePlatform
 from colla.model.record import Record, RecordKey
 from colla.model.service import Service, SignedSpecification
 
@@ -129,6 +130,7 @@ class NodeAnnouncement(msgspec.Struct, frozen=True, array_like=True):
         unreachable: The online nodes with which it has tried and failed to exchange messages.
         forwarded: Its links that depend on another node, as (peer, forwarder).
         upgrading: Whether it claims or holds the lock with which nodes upgrade one at a time.
+        platform: Its operating system, processor architecture and Python version.
     """
 
     node: NodeId
@@ -145,6 +147,7 @@ class NodeAnnouncement(msgspec.Struct, frozen=True, array_like=True):
     unreachable: tuple[NodeId, ...] = ()
     forwarded: tuple[tuple[NodeId, NodeId], ...] = ()
     upgrading: bool = False
+    platform: NodePlatform = NodePlatform()
 
 
 class PresencePhase(enum.StrEnum):

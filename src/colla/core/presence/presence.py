@@ -489,6 +489,7 @@ class Presence:
             unreachable=self._reachability.unreachable,
             forwarded=self._forwarded,
             upgrading=self._own.upgrading,
+            platform=self._own.platform,
         )
         self.duplicate_keys.on_announcement(self._identity.node, self._started_ms, now)
         signed = sign_announcement(self._identity, announcement)

@@ -1114,7 +1114,9 @@ class Executor:
         # A node that was removed from the group runs nothing for it.
         contribution = self._context.own.contribution if member is not None else NO_CONTRIBUTION
         local = self._context.own
-        return OwnerPolicy(contribution, local.environments, member, local.isolation, local.unbounded)
+        return OwnerPolicy(
+            contribution, local.environments, member, local.isolation, local.unbounded, local.platform
+        )
 
     def _flush(self, now: Instant) -> None:
         self._key_fetcher.request_missing_keys(now)

@@ -24,13 +24,14 @@ from colla.core.volumes.messages import VoterSet
 from colla.model import legacy_names
 from colla.model.contribution import AgentKind, Contribution
 from colla.model.ids import NodeId, ServiceId
+from colla.model.node_platform import UNKNOWN_PLATFORM, NodePlatform
 from colla.model.service import Service
 from colla.model.volume import NO_POSITION, VolumeStatus
 
 PORTABLE_ENVIRONMENTS = ("static", "wasm")
 """The environments whose services run on every processor architecture."""
 CONTAINER_ENVIRONMENT = "container"
-"""An image is built for one architecture, and a node of another one refuses it."""
+"""If a service lists no platforms, its image is for one architecture, and other nodes refuse it."""
 NEGLIGIBLE_LAG_S = 2.0
 """A volume replica that lags by more than this would lose more than the last few writes."""
 
@@ -127,6 +128,20 @@ def forecast_failure(context: Context, observed: GroupObservation, failed: NodeI
     return forecasts
 
 
+def list_unsupported_nodes(context: Context, service: Service) -> list[tuple[NodeId, NodePlatform]]:
+    """Return the nodes, online or not, that offer the service's environment but cannot run its files."""
+    specification = service.specification
+    entries = (context.presence.entry(one.id) for one in context.membership.nodes())
+    return [
+        (offer.node, offer.platform)
+        for offer in (entry.announcement for entry in entries if entry is not None)
+        if offer.contribution.has_agent(AgentKind.EXECUTOR)
+        and specification.environment in offer.contribution.environments
+        and context.may_run(offer.node, service.id)
+        and offer.platform.find_mismatch(specification.platforms)
+    ]
+
+
 def _predict_data_loss(volume: VolumeStatus | None, failed: NodeId, keeps_primary: bool) -> DataLoss:
     if volume is None:
         return ""
@@ -165,6 +180,10 @@ class _SurvivingGroup:
     def _contribution(self, node: NodeId) -> Contribution:
         entry = self._context.presence.entry(node)
         return entry.announcement.contribution if entry is not None else Contribution(agents=())
+
+    def _platform(self, node: NodeId) -> NodePlatform:
+        entry = self._context.presence.entry(node)
+        return entry.announcement.platform if entry is not None else UNKNOWN_PLATFORM
 
     def _report(self, node: NodeId, service: Service) -> ServiceReadiness | None:
         found = self._readiness.get((node, service.id))
@@ -257,16 +276,22 @@ class _SurvivingGroup:
             return needed
         return needed + max((one.contents.size_bytes for one in volume.replicas if one.contents), default=0)
 
-    def _accepts(self, service: Service, node: NodeId) -> bool:
-        context, report = self._context, self._report(node, service)
+    def _is_fit(self, service: Service, node: NodeId) -> bool:
+        """Return whether the node's announced contribution permits the service, whatever its platform."""
+        context = self._context
         entry, member = context.presence.entry(node), context.membership.owner_of(node)
         if entry is None or member is None:
             return False
         # The master applies constraints that the executor does not check, such as labels.
         offer, owner = entry.announcement, context.membership.member(service.owner)
         candidate = PlacementCandidate(node, member, offer.contribution, offer.environments, None, True, 0)
-        if unfit_reason(candidate, service.specification, owner.name if owner else ""):
-            return False
+        return not unfit_reason(candidate, service.specification, owner.name if owner else "")
+
+    def _is_excluded(self, service: Service, node: NodeId) -> bool:
+        return bool(self._platform(node).find_mismatch(service.specification.platforms))
+
+    def _accepts(self, service: Service, node: NodeId) -> bool:
+        report = self._report(node, service)
         if report is None:
             return not self._strict
         if not self._strict:
@@ -282,6 +307,8 @@ class _SurvivingGroup:
         environment, reports = service.specification.environment, self._observed.reports
         proven = [reports[one].platform for one in self._observed.locations[service.id] if one in reports]
         if environment in PORTABLE_ENVIRONMENTS or (node in reports and reports[node].platform in proven):
+            return True
+        if self._platform(node).is_listed(service.specification.platforms):
             return True
         is_refused = environment == CONTAINER_ENVIRONMENT and bool(proven) and node in reports
         return not self._strict and not is_refused
@@ -324,7 +351,9 @@ class _SurvivingGroup:
             if not hosts:
                 return (), "quorum" if "quorum" in blockers.values() else "data"
         checks: tuple[tuple[Blocker, Callable[[Service, NodeId], bool]], ...] = (
-            ("capacity", lambda service, node: node in executors and self._accepts(service, node)),
+            ("capacity", lambda service, node: node in executors and self._is_fit(service, node)),
+            ("platform", lambda service, node: not self._is_excluded(service, node)),
+            ("capacity", self._accepts),
             ("master", self._has_master),
             ("files", self._can_get_files),
             ("secrets", self._can_get_keys),

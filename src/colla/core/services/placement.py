@@ -35,6 +35,7 @@ import msgspec
 from colla.core.services.messages import ExecutorCapacity
 from colla.model.contribution import Contribution, check_policy
 from colla.model.ids import MemberId, NodeId
+from colla.model.node_platform import UNKNOWN_PLATFORM, NodePlatform
 from colla.model.service import SignedSpecification
 
 SITE_LABEL = "site"
@@ -276,6 +277,7 @@ class PlacementCandidate(msgspec.Struct, frozen=True):
         has_object: Whether it already has the service's files.
         present_s: How many seconds it has been online.
         missing_links: To how many other nodes it has no link.
+        platform: Its operating system, processor architecture and Python version.
     """
 
     node: NodeId
@@ -286,6 +288,7 @@ class PlacementCandidate(msgspec.Struct, frozen=True):
     has_object: bool
     present_s: float
     missing_links: int = 0
+    platform: NodePlatform = UNKNOWN_PLATFORM
 
 
 class PlacementVerdict(msgspec.Struct, frozen=True):
@@ -325,6 +328,8 @@ def unfit_reason(candidate: PlacementCandidate, specification: SignedSpecificati
         return f"its owner does not contribute the environment {specification.environment}"
     if specification.environment not in candidate.environments:
         return f"the environment {specification.environment} is not available there"
+    if mismatch := candidate.platform.find_mismatch(specification.platforms):
+        return mismatch
     if labels:
         return f"it lacks the label {labels[0]}"
     refused = check_policy(contribution, candidate.member, specification, owner_name, None)

@@ -85,6 +85,7 @@ from colla.core.services.secrets import LocalSecrets
 from colla.model.contribution import AgentKind, Contribution, check_policy, check_unbounded_policy
 from colla.model.ids import MemberId, NodeId, ObjectId, ReplicaId, ServiceId, random_id
 from colla.model.location import Replica, ReplicaPhase
+from colla.model.node_platform import UNKNOWN_PLATFORM, NodePlatform
 from colla.model.rendezvous import rank_nodes_by_hash
 from colla.model.service import Service, SignedSpecification
 
@@ -1232,6 +1233,7 @@ class OwnerPolicy(msgspec.Struct, frozen=True):
     isolation: tuple[tuple[str, str], ...] = ()
     unbounded: tuple[str, ...] = ()
     """The kinds of environment that cannot limit a program's memory or number of processes."""
+    platform: NodePlatform = UNKNOWN_PLATFORM
 
 
 def check_owner_policy(
@@ -1284,6 +1286,8 @@ def check_capacity(
         return AdmissionRefusal(
             "environment_missing", f"the environment {specification.environment} is not available"
         )
+    if mismatch := owner.platform.find_mismatch(specification.platforms):
+        return AdmissionRefusal("platform", mismatch)
     if capacity.replicas >= capacity.replicas_max:
         return AdmissionRefusal(
             "replicas_max", f"the owner's limit of {capacity.replicas_max} replicas is reached"

@@ -1087,4 +1087,5 @@ class ReplicaSupervisor:
             has_object=mastership.holders.get(node, False) or node in repositories_with_copy,
             present_s=now.boot_s - entry.since_s,
             missing_links=count_missing_links(self._context, service.id, node),
+            platform=entry.announcement.platform,
         )

@@ -80,7 +80,9 @@ def describe_candidate(context: Context, service: Service, node: NodeId) -> Volu
         return None
     announcement, owner = entry.announcement, context.membership.member(service.owner)
     contribution, owner_name = announcement.contribution, owner.name if owner is not None else ""
-    candidate = PlacementCandidate(node, member, contribution, announcement.environments, None, True, 0.0)
+    candidate = PlacementCandidate(
+        node, member, contribution, announcement.environments, None, True, 0.0, platform=announcement.platform
+    )
     runs = contribution.has_agent(AgentKind.EXECUTOR)
     able = runs and not unfit_reason(candidate, service.specification, owner_name)
     staying = not (contribution.paused or contribution.draining or announcement.disk_full)

@@ -18,6 +18,7 @@ import hashlib
 import io
 import json
 import lzma
+import platform
 import posixpath
 import re
 import tarfile
@@ -29,6 +30,7 @@ from typing import IO, Any, Final, NamedTuple
 import msgspec
 
 from colla.environments.runtime import make_error
+from colla.model.node_platform import IMAGE_ARCHITECTURES, IMAGE_VARIANTS
 from colla.model.service import HealthCheck
 
 MANIFEST: Final = "manifest.json"
@@ -175,9 +177,15 @@ class ContainerImage(msgspec.Struct, frozen=True):
 def read_image(directory: Path) -> ContainerImage:
     """Read and validate the manifest and configuration of the image in a directory.
 
+    If the directory holds a variant of the image for this node's architecture, that one is read.
+
     Raises:
         EnvironmentCallError: The image is missing, malformed or not built for Linux.
     """
+    architecture = IMAGE_ARCHITECTURES.get(f"linux-{platform.machine()}", "unknown")
+    variant = directory.resolve() / IMAGE_VARIANTS / architecture
+    if (variant / MANIFEST).is_file() and variant.resolve() == variant:
+        directory = variant
     try:
         entries = msgspec.json.decode(
             _read(directory / MANIFEST, MANIFEST_BYTES_MAX), type=list[ImageManifestEntry]

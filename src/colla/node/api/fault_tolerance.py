@@ -11,10 +11,16 @@ from typing import Any, Final
 
 from colla.api import types
 from colla.core.services.discovery import LocateService
-from colla.core.services.fault_tolerance import GroupObservation, ServiceForecast, forecast_failure
+from colla.core.services.fault_tolerance import (
+    GroupObservation,
+    ServiceForecast,
+    forecast_failure,
+    list_unsupported_nodes,
+)
 from colla.core.volumes.requests import DescribeVolume
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId
+from colla.model.node_platform import NodePlatform, format_platforms
 from colla.model.service import Service
 from colla.model.volume import VolumeStatus
 from colla.node.api.routes import ApiCall, RouteTable
@@ -25,7 +31,7 @@ NODES_ASKED_MAX: Final = 32
 NODES_NAMED_MAX: Final = 3
 STOP_REASONS: Final = {
     "capacity": "no other node can run it",
-    "platform": "no other node that can run it has the same processor architecture",
+    "platform": "its files are not built for the platform of any other node that could run it",
     "files": "no other online node has its files",
     "secrets": "no other online node has the keys to its secrets",
     "master": "no other node that is allowed to run it is a dispatcher",
@@ -139,6 +145,9 @@ async def _describe_tolerance(
     else:
         lossy = any(one.data_loss not in ("", "none") for one in infos.values())
         summary = f"{name} survives the failure of any one node{', but may lose its latest writes' * lossy}."
+    unsupported = {node_name(node): one for node, one in list_unsupported_nodes(call.core.context, service)}
+    if unsupported:
+        summary += f" {_describe_unsupported(service, unsupported)}"
     return types.FaultToleranceInfo(
         name,
         "stops" if critical else "unknown" if uncertain else "survives",
@@ -148,6 +157,19 @@ async def _describe_tolerance(
         infos,
         f"{name}: {volume.guarantee_warning}." if volume and volume.guarantee_warning else "",
         await describe_fullness(call, service, volume) if volume else "",
+        unsupported_nodes=tuple(sorted(unsupported)),
+    )
+
+
+def _describe_unsupported(service: Service, nodes: dict[str, NodePlatform]) -> str:
+    """Return sentences that name the nodes that cannot run the service's files, and say what would help."""
+    platforms = service.specification.platforms
+    named = [f"{name} ({one.describe(platforms)})" for name, one in sorted(nodes.items())]
+    more = f" and {len(named) - NODES_NAMED_MAX} more" * (len(named) > NODES_NAMED_MAX)
+    return (
+        f"It cannot run on {', '.join(named[:NODES_NAMED_MAX])}{more}, because its files are built for "
+        f"{format_platforms(platforms)}. Each deploy includes the wheels and images that exist for the nodes "
+        "that the group has at that time."
     )
 
 

@@ -180,6 +180,8 @@ def _describe_node(node: NodeComponents, info: NodeInfo) -> types.NodeSummary:
         forwarder=core.node_name(path.forwarder) if path is not None and path.forwarder else "",
         rtt_ms=float(path.rtt_ms) if path is not None else 0.0,
         version=entry.announcement.version if entry is not None else "",
+        platform=entry.announcement.platform.name if entry is not None else "",
+        python=entry.announcement.platform.python if entry is not None else "",
     )
 
 

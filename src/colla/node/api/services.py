@@ -316,7 +316,14 @@ async def check_placement(call: ApiCall[types.PlacementCheckRequest]) -> types.E
         runs_replica = any(one.node == node for one in core.user.locations(service))
         # Use the contributed environments instead of the running ones, because one may still be starting.
         candidate = PlacementCandidate(
-            node, member, contributed, contributed.environments, capacity, runs_replica, 0.0
+            node,
+            member,
+            contributed,
+            contributed.environments,
+            capacity,
+            runs_replica,
+            0.0,
+            platform=entry.announcement.platform,
         )
         return unfit_reason(candidate, wanted, core.member_name(me))
 

@@ -1,0 +1,76 @@
+"""The platform of a node, and the rule that decides whether a service's files run on it.
+
+A deploy lists in `Specification.platforms` where the files that it uploads can run. An entry is
+
+- a platform such as `linux-aarch64`, for a container image or a native program;
+- a Python version on a platform, such as `python3.11-linux-aarch64`, for compiled wheels; or
+- `any`, for files that contain no machine code.
+
+Invariant: missing information excludes no node. Earlier versions of colla announce no platform and list none.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from typing import Annotated, Final
+
+import msgspec
+from msgspec import Meta
+
+from colla.model.bundle_header import LINUX_AARCH64, LINUX_X86_64
+
+ANY_PLATFORM: Final = "any"
+PLATFORMS_MAX: Final = 32
+IMAGE_ARCHITECTURES: Final = {LINUX_X86_64: "amd64", LINUX_AARCH64: "arm64"}
+"""The platforms that run programs, with the names that container images use for their processors."""
+IMAGE_VARIANTS: Final = "platforms/linux"
+"""The directory in an image's directory that holds the image for each further architecture.
+
+It is too deep for earlier versions of colla to find, because they would try to load every image.
+"""
+_PYTHON_ENTRY: Final = re.compile(r"python(\d{1,2}\.\d{1,3})-(.+)")
+
+PlatformName = Annotated[str, Meta(pattern=r"^[a-z0-9_.-]{0,64}$(?!\n)")]
+
+
+class NodePlatform(msgspec.Struct, frozen=True, array_like=True, order=True):
+    """What a node runs on. Both fields are empty if its version of colla does not announce them.
+
+    Attributes:
+        name: The operating system and processor architecture, as bundles name them: `linux-aarch64`.
+        python: The version of the Python that runs the node's Python services, such as "3.11".
+    """
+
+    name: PlatformName = ""
+    python: PlatformName = ""
+
+    @property
+    def python_entry(self) -> str:
+        """The entry of `Specification.platforms` for wheels that fit this node."""
+        return f"python{self.python}-{self.name}"
+
+    def is_listed(self, platforms: Sequence[str]) -> bool:
+        """Return whether a service's `platforms` confirm that its files run here."""
+        return any(one in platforms for one in (ANY_PLATFORM, self.name, self.python_entry) if one)
+
+    def describe(self, platforms: Sequence[str]) -> str:
+        """Return this platform in words, with the Python version if a service's `platforms` name one."""
+        has_wheels = any(map(_PYTHON_ENTRY.fullmatch, platforms))
+        return format_platforms([self.python_entry if has_wheels else self.name])
+
+    def find_mismatch(self, platforms: Sequence[str]) -> str:
+        """Return why a service with these `platforms` cannot run here, as a clause, or "" if it may."""
+        if not platforms or not self.name or self.is_listed(platforms):
+            return ""
+        own = self.describe(platforms)
+        return f"the service's files are built for {format_platforms(platforms)}, not for {own}"
+
+
+UNKNOWN_PLATFORM: Final = NodePlatform()
+
+
+def format_platforms(platforms: Sequence[str]) -> str:
+    """Return entries of `Specification.platforms` in words, such as "Python 3.11 on linux-x86_64"."""
+    matches = ((one, _PYTHON_ENTRY.fullmatch(one)) for one in platforms)
+    return " or ".join(f"Python {found[1]} on {found[2]}" if found else one for one, found in matches)
