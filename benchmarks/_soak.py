@@ -24,7 +24,7 @@ from _cluster_group import LATE_S, BenchmarkCluster, LoadGenerator
 from real_nodes import RealNode, deploy, get_replica_locations
 from waiting import eventually
 
-from colla.environments.runtime import raise_open_file_limit
+from colla.platforms.processes import raise_open_file_limit
 
 SERVICES = ("site", "program")
 PROGRAM = ("sh", "-c", 'exec python3 -m http.server --bind 127.0.0.1 "$PORT"')

@@ -7,6 +7,8 @@ import os
 from collections.abc import Callable
 from pathlib import Path
 
+from colla.platforms.files import rename_over
+
 
 def write_atomically(
     path: Path, data: bytes, write: Callable[[Path, bytes], object] = Path.write_bytes
@@ -22,7 +24,7 @@ def write_atomically(
     temporary = path.with_name(f".{path.name}.{os.urandom(4).hex()}")
     try:
         write(temporary, data)
-        temporary.replace(path)
+        rename_over(temporary, path)
     except BaseException:
         with contextlib.suppress(OSError):  # The original error is the one to report.
             temporary.unlink()

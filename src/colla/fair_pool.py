@@ -19,11 +19,11 @@ from __future__ import annotations
 import asyncio
 import ipaddress
 import math
-import resource
-import socket
-import sys
 from collections.abc import Callable, Hashable
 from typing import Final
+
+from colla.platforms.local_sockets import find_peer_pid
+from colla.platforms.processes import get_open_file_limit
 
 SharePath = tuple[Hashable, ...]
 
@@ -54,19 +54,16 @@ MEMBERS, PUBLIC, SERVICES, UNIDENTIFIED = "members", "public", "services", "unid
 
 def fit_to_file_limit(slots: int, divisor: int) -> int:
     """Return `slots`, or fewer if they would use more than 1/`divisor` of this process's file descriptors."""
-    files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if files == resource.RLIM_INFINITY:
+    files = get_open_file_limit()
+    if files is None:
         return slots
     return min(slots, max(CAPACITY_MIN, (files - RESERVED_FILES) // divisor))
 
 
 def identify_client(transport: asyncio.BaseTransport) -> str:
     """Return the peer's IPv4 address, its IPv6 /64 prefix, or on a Unix socket its pid ("" if unknown)."""
-    own = transport.get_extra_info("socket")
-    if sys.platform == "linux" and own is not None and own.family == socket.AF_UNIX:
-        return str(
-            int.from_bytes(own.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12)[:4], sys.byteorder)
-        )
+    if (pid := find_peer_pid(transport.get_extra_info("socket"))) is not None:
+        return str(pid)
     peer = transport.get_extra_info("peername")
     if not isinstance(peer, tuple):
         return ""

@@ -7,13 +7,14 @@ stores or keeps while it waits is therefore a `ProcessIdentity`, and signals go 
 from __future__ import annotations
 
 import os
-import signal
-import sys
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
 
 import msgspec
+
+from colla.platforms import IS_LINUX
+from colla.platforms.processes import open_pidfd, signal_process
 
 
 class ProcessIdentity(msgspec.Struct, frozen=True, array_like=True):
@@ -31,7 +32,8 @@ class ProcessIdentity(msgspec.Struct, frozen=True, array_like=True):
             OSError: The process could not be examined, for example for lack of file descriptors.
         """
         started = _read_start_time(pid) if pid > 0 else None
-        return None if started is None else cls(pid, _read_boot_id(), started)
+        # Other systems report the start as a date, which is unique without a boot ID.
+        return None if started is None else cls(pid, read_boot_id() if IS_LINUX else "", started)
 
     def is_alive(self) -> bool:
         """Return whether this exact process is still running."""
@@ -42,10 +44,7 @@ class ProcessIdentity(msgspec.Struct, frozen=True, array_like=True):
 
         The descriptor refers to this process only if `is_alive` is true after this call.
         """
-        try:
-            return os.pidfd_open(self.pid)
-        except (AttributeError, OSError, OverflowError):
-            return None
+        return open_pidfd(self.pid)
 
     def send_signal(self, number: int) -> None:
         """Send a signal to this process if it is still running, and never to another that has its pid."""
@@ -54,17 +53,15 @@ class ProcessIdentity(msgspec.Struct, frozen=True, array_like=True):
             with suppress(ProcessLookupError):
                 if not self.is_alive():
                     return
-                if pidfd is None:
-                    os.kill(self.pid, number)
-                else:
-                    signal.pidfd_send_signal(pidfd, number)
+                signal_process(self.pid, pidfd, number)
         finally:
             if pidfd is not None:
                 os.close(pidfd)
 
 
 @cache
-def _read_boot_id() -> str:
+def read_boot_id() -> str:
+    """Return a string that differs after each boot. Outside Linux, it may also change with the clock."""
     try:
         return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
     except (FileNotFoundError, PermissionError):
@@ -74,7 +71,7 @@ def _read_boot_id() -> str:
 
 
 def _read_start_time(pid: int) -> str | None:
-    if sys.platform == "linux":
+    if IS_LINUX:
         try:
             fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
         except (FileNotFoundError, ProcessLookupError, PermissionError):

@@ -15,8 +15,8 @@ from real_nodes import RealNode, deploy, everything, fetch_front_page
 from waiting import eventually
 
 from colla.api import types
-from colla.environments.runtime import raise_open_file_limit
 from colla.fair_pool import STALLED_MAX
+from colla.platforms.processes import raise_open_file_limit
 
 FILES_HARD_LIMIT = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
 pytestmark = [

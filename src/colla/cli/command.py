@@ -43,6 +43,8 @@ from colla.cli.help_text import format_help
 from colla.cli.output import CommandOutput, format_stored_on
 from colla.client.client import Client
 from colla.model.errors import CollaError
+from colla.platforms.files import open_descriptor
+from colla.platforms.processes import HANGUP_SIGNAL, handle_signal
 from colla.process_identity import ProcessIdentity
 
 OK, FAILED, BAD_USAGE, NOT_RUNNING, NOT_FOUND, TIMED_OUT, INTERRUPTED = 0, 1, 2, 3, 4, 5, 130
@@ -322,9 +324,9 @@ def run_command(context: CommandContext, handler: Callable[[], Awaitable[None]])
         # Treat SIGTERM and a closed terminal like Ctrl-C, so that cleanup code runs.
         running = asyncio.current_task()
         if running is not None and threading.current_thread() is threading.main_thread():
-            for number in (signal.SIGTERM, signal.SIGHUP):
+            for number in (signal.SIGTERM, HANGUP_SIGNAL):
                 if signal.getsignal(number) != signal.SIG_IGN:  # `nohup` ignores SIGHUP.
-                    asyncio.get_running_loop().add_signal_handler(number, running.cancel)
+                    handle_signal(number, running.cancel)
         await handler()
 
     try:
@@ -341,7 +343,7 @@ def run_command(context: CommandContext, handler: Callable[[], Awaitable[None]])
         return INTERRUPTED
     except BrokenPipeError:
         # The reader closed the pipe, as `head` does. Redirect stdout so that the flush at exit cannot fail.
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+        os.dup2(open_descriptor(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return OK
     except (typer.Exit, typer.BadParameter, typer.Abort):
         raise

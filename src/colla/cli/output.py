@@ -30,6 +30,7 @@ from colla.cli.wrapping import COLUMN_GAP, fit_columns, wrap_words
 from colla.model.errors import CollaError
 from colla.model.public_json import encode_public
 from colla.model.text import escape_controls, escape_json_controls
+from colla.platforms.processes import HANGUP_SIGNAL
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -341,7 +342,7 @@ class CommandOutput:
 @contextmanager
 def _raise_on_signals() -> Iterator[None]:
     """Let signals raise `KeyboardInterrupt`. The event loop would handle them only after a blocking read."""
-    numbers = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+    numbers = (signal.SIGINT, signal.SIGTERM, HANGUP_SIGNAL)
     is_main = threading.current_thread() is threading.main_thread()
     handled = [number for number in numbers if is_main and callable(signal.getsignal(number))]
     before = {number: signal.signal(number, signal.default_int_handler) for number in handled}

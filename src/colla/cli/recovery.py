@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import os
 import shlex
-import stat
 from pathlib import Path
 from typing import Annotated
 
@@ -30,6 +29,7 @@ from colla.cli.up import (
 from colla.client.client import Client
 from colla.client.recovery_file import RecoveryFile, read_recovery_file
 from colla.model.errors import CollaError
+from colla.platforms.files import create_private_file, is_private_file, sync_directory, sync_file
 
 RESTORE_TIMEOUT_S = 120.0
 
@@ -55,7 +55,7 @@ async def export_recovery_file(context: CommandContext, file: FileArgument) -> N
                 group=node.group_name, member=node.member_name, id=invite.id, join_token=invite.join_token
             )
             _write_durably(descriptor, file, content.encode())
-            is_private = not stat.S_IMODE(os.fstat(descriptor).st_mode) & 0o077
+            is_private = is_private_file(file)
             if read_recovery_file(file) != content:
                 raise CollaError("disk_failed", f"{file} differs from what was written.", "Use another disk.")
             is_submitted = True
@@ -95,7 +95,7 @@ async def _revoke_if_recorded(client: Client, token_id: str) -> None:
 def _create_private_file(path: Path) -> int:
     """Create `path` with mode 0600 and return its descriptor. Raises `file_exists` or `not_writable`."""
     try:
-        return os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+        return create_private_file(path)
     except FileExistsError:
         raise CollaError("file_exists", f"{path} already exists.", "Choose another name.") from None
     except OSError as error:
@@ -108,12 +108,8 @@ def _write_durably(descriptor: int, path: Path, data: bytes) -> None:
     try:
         with open(descriptor, "wb", closefd=False) as stream:
             stream.write(data)
-        os.fsync(descriptor)
-        directory = os.open(path.absolute().parent, os.O_RDONLY)
-        try:
-            os.fsync(directory)
-        finally:
-            os.close(directory)
+        sync_file(descriptor)
+        sync_directory(path.absolute().parent)
     except OSError as error:
         message = f"{path} could not be written: {error.strerror}."
         raise CollaError("disk_failed", message, "Free some space, or use another disk.") from None

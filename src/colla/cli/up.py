@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import enum
 import getpass
-import os
 import re
 import shutil
 import socket
@@ -41,6 +40,7 @@ from colla.cli.service_access import build_dashboard_url, open_dashboard_in_brow
 from colla.client.client import Client
 from colla.model.contribution import NO_CONTRIBUTION, Contribution
 from colla.model.errors import CollaError, disk_full_error
+from colla.platforms.processes import TERMINAL_PATH, replace_process, start_detached
 from colla.process_identity import ProcessIdentity
 
 START_TIMEOUT_S = 40.0
@@ -319,7 +319,7 @@ def _attach_terminal() -> bool:
     """Return whether prompts are possible. If the token was piped in, reopen stdin on the terminal."""
     if not sys.stdin.isatty() and sys.stdout.isatty():
         try:
-            sys.stdin = Path("/dev/tty").open()  # noqa: SIM115 (for as long as the command runs)
+            sys.stdin = Path(TERMINAL_PATH).open()  # noqa: SIM115 (for as long as the command runs)
         except OSError:
             return False
     return sys.stdin.isatty()
@@ -453,7 +453,7 @@ async def up(
     words = [("--quiet", quiet), ("--verbose", verbose), ("--json", context.out.json)]
     # The node replaces this process, so that the CLI's libraries do not stay in memory.
     line = [sys.executable, "-m", "colla.node", str(directory), *(word for word, wanted in words if wanted)]
-    os.execv(sys.executable, line)
+    replace_process(line)
 
 
 async def _start_all(context: CommandContext) -> None:
@@ -541,12 +541,11 @@ def _terminate(process: subprocess.Popen[bytes]) -> None:
 def _spawn(directory: Path, errors: Path) -> subprocess.Popen[bytes]:
     line = [sys.executable, "-m", "colla.node", str(directory.absolute()), "--quiet", "--json"]
     with errors.open("wb") as stream:
-        return subprocess.Popen(
+        return start_detached(
             line,
             stdin=subprocess.DEVNULL,
             stdout=subprocess.DEVNULL,
             stderr=stream,
-            start_new_session=True,
             cwd=directory,
         )
 

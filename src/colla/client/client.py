@@ -14,7 +14,7 @@ import asyncio
 import contextlib
 import os
 from collections import deque
-from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from types import TracebackType
@@ -28,6 +28,7 @@ from colla.http_head import HEAD_END, HttpResponseHead, encode_head, parse_respo
 from colla.model.contribution import Contribution
 from colla.model.errors import CollaError
 from colla.model.public_json import decode_public, encode_public
+from colla.platforms.local_sockets import open_local_connection
 
 T = TypeVar("T")
 
@@ -38,8 +39,6 @@ BACKUP_TIMEOUT_S = 30 * TRANSFER_TIMEOUT_S
 """A backup of 200 GB takes two days at 10 Mbit/s. The node itself ends a transfer that stalls."""
 ACK_EVERY_EVENTS = 64
 """A subscription acknowledges after this many events, which limits redelivery after a crash."""
-SOCKET_PATH_BYTES_MAX = 100
-"""The longest Unix socket path that is used directly. macOS allows 104 bytes and Linux 108."""
 CHANGES_MAX = 64
 
 
@@ -76,7 +75,6 @@ class Client:
         self.directory = directory
         self.changes: deque[ChangeRequest] = deque(maxlen=CHANGES_MAX)
         """The latest requests that may have changed something, for a report after an interruption."""
-        self._stack = contextlib.ExitStack()
         self._socket = self._token = ""
         self._connections: dict[asyncio.StreamWriter, None] = {}
 
@@ -90,7 +88,7 @@ class Client:
         if not token.exists() or not socket.exists():
             raise _not_running_error()
         self._token = token.read_text().strip()
-        self._socket = self._stack.enter_context(_short_socket_path(socket))
+        self._socket = str(socket)
         return self
 
     async def __aexit__(
@@ -99,7 +97,6 @@ class Client:
         for connection in list(self._connections):
             connection.close()
         self._socket = ""
-        self._stack.close()
 
     async def _call(
         self,
@@ -162,7 +159,7 @@ class Client:
             headers[types.OPERATION_HEADER] = operation
         head = encode_head(f"{method} {target} HTTP/1.1", headers.items(), "utf-8")
         try:
-            reader, writer = await asyncio.open_unix_connection(self._socket)
+            reader, writer = await open_local_connection(self._socket)
             self._connections[writer] = None
             try:
                 writer.write(head + data)
@@ -1261,17 +1258,3 @@ def _not_running_error() -> CollaError:
     return CollaError(
         "not_running", "colla is not running for this group on this machine.", "Start it with `colla up`."
     )
-
-
-@contextlib.contextmanager
-def _short_socket_path(path: Path) -> Iterator[str]:
-    """Yield a path to the socket that fits the length limit, using a temporary symlink if necessary."""
-    if len(os.fsencode(path)) < SOCKET_PATH_BYTES_MAX:
-        yield str(path)
-        return
-    import tempfile
-
-    with tempfile.TemporaryDirectory(prefix="colla-") as short:
-        link = Path(short) / "f"
-        link.symlink_to(path.parent.absolute(), target_is_directory=True)
-        yield str(link / path.name)

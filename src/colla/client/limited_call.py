@@ -9,15 +9,14 @@ from __future__ import annotations
 
 import os
 import pickle
-import resource
-import signal
 import subprocess
 import sys
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Final, TypeVar
 
 from colla.model.errors import CollaError
+from colla.platforms import IS_WINDOWS
+from colla.platforms.processes import limit_own_resources, ran_out_of_real_time, was_killed
 
 T = TypeVar("T")
 
@@ -41,21 +40,22 @@ def call_with_limits(work: Callable[[], T], subject: str, cpu_s: int = 0) -> T:
         OSError: `work` raised it, or the process could not be started.
     """
     cpu_s = cpu_s or CPU_S_MAX
-    child = subprocess.run(
-        [sys.executable, "-P", "-m", __name__, str(cpu_s), str(MEMORY_BYTES_MAX)],
-        input=pickle.dumps(work),
-        capture_output=True,
-    )
-    if child.returncode < 0 or child.returncode == EXIT_NO_MEMORY:
-        limit = {
-            EXIT_NO_MEMORY: f"{MEMORY_BYTES_MAX >> 20} MiB of memory",
-            -signal.SIGALRM: f"{cpu_s * REAL_TIME_FACTOR} s",
-        }.get(child.returncode, f"{cpu_s} s of processor time, or more memory than is free")
-        raise CollaError(
-            "too_large",
-            f"{subject} was not read, because that would take more than {limit}.",
-            "It may have been made to cause that. If you trust it, make it smaller and try again.",
+    real_time_s = cpu_s * REAL_TIME_FACTOR
+    try:
+        child = subprocess.run(
+            [sys.executable, "-P", "-m", __name__, str(cpu_s), str(MEMORY_BYTES_MAX)],
+            input=pickle.dumps(work),
+            capture_output=True,
+            timeout=real_time_s if IS_WINDOWS else None,  # Elsewhere, the child limits itself.
         )
+    except subprocess.TimeoutExpired:
+        raise _too_large_error(subject, f"{real_time_s} s") from None
+    if ran_out_of_real_time(child.returncode):
+        raise _too_large_error(subject, f"{real_time_s} s")
+    if child.returncode == EXIT_NO_MEMORY:
+        raise _too_large_error(subject, f"{MEMORY_BYTES_MAX >> 20} MiB of memory")
+    if was_killed(child.returncode):
+        raise _too_large_error(subject, f"{cpu_s} s of processor time, or more memory than is free")
     if child.returncode:
         raise RuntimeError(f"reading {subject} failed: {child.stderr.decode(errors='replace')[-2000:]}")
     outcome: tuple[T, Exception | None] = pickle.loads(child.stdout)
@@ -64,12 +64,17 @@ def call_with_limits(work: Callable[[], T], subject: str, cpu_s: int = 0) -> T:
     return outcome[0]
 
 
+def _too_large_error(subject: str, limit: str) -> CollaError:
+    return CollaError(
+        "too_large",
+        f"{subject} was not read, because that would take more than {limit}.",
+        "It may have been made to cause that. If you trust it, make it smaller and try again.",
+    )
+
+
 def _serve(cpu_s: int, memory_bytes: int) -> None:
     """Run the call that arrives on stdin. The process limits itself, so it also ends if its parent dies."""
-    signal.alarm(cpu_s * REAL_TIME_FACTOR)
-    for kind, limit in ((resource.RLIMIT_CPU, cpu_s), (resource.RLIMIT_DATA, memory_bytes)):
-        with suppress(ValueError):  # A lower limit is already in force.
-            resource.setrlimit(kind, (limit, limit))
+    limit_own_resources(cpu_s, memory_bytes, cpu_s * REAL_TIME_FACTOR)
     results, sys.stdout = sys.stdout.buffer, sys.stderr
     try:
         outcome = pickle.dumps((pickle.load(sys.stdin.buffer)(), None))

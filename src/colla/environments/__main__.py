@@ -17,13 +17,12 @@ from pathlib import Path
 from typing import Final
 
 from colla.environments import server
-from colla.environments.cgroups import enter_user_scope
-from colla.environments.process import ProcessDriver
 from colla.environments.protocol import EnvironmentCallError
 from colla.environments.runtime import RuntimeDirectory
 from colla.environments.server import EnvironmentDriver
 from colla.environments.static import StaticDriver
 from colla.model.errors import install_hint
+from colla.platforms import IS_LINUX, LINUX_HINT
 
 EXIT_ALREADY_RUNNING: Final = 75
 """The exit code when another server already uses the runtime directory (EX_TEMPFAIL)."""
@@ -42,7 +41,11 @@ def make_driver(kind: str, instance: str, directory: RuntimeDirectory, isolation
     """
     if kind == "static":
         return StaticDriver(instance)
+    if not IS_LINUX:
+        raise EnvironmentCallError("linux_only", f"The {kind} environment runs only on Linux.", LINUX_HINT)
     if kind == "process":
+        from colla.environments.process import ProcessDriver
+
         return ProcessDriver(instance, directory, isolation)
     # These drivers need optional dependencies, so they are imported only on demand.
     try:
@@ -94,7 +97,9 @@ def main(arguments: list[str] | None = None) -> int:
         return 0
     if options.runtime is None:
         parser.error("--runtime is required")
-    if options.kind == "process" and arguments is None:
+    if options.kind == "process" and arguments is None and IS_LINUX:
+        from colla.environments.cgroups import enter_user_scope
+
         enter_user_scope()
     try:
         return asyncio.run(run(options.kind, options.runtime, options.isolation))

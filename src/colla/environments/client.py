@@ -54,6 +54,8 @@ from colla.environments.protocol import (
 from colla.environments.runtime import RuntimeDirectory, kill, wait_for_process_exit
 from colla.model.ids import ReplicaId
 from colla.model.public_json import encode_public
+from colla.platforms.local_http import create_local_connector
+from colla.platforms.processes import start_detached
 from colla.process_identity import ProcessIdentity
 from colla.tasks import start_thread
 
@@ -219,7 +221,7 @@ class EnvironmentClient:
         self._socket = handshake.socket
         self._session = aiohttp.ClientSession(
             "http://environment",
-            connector=aiohttp.UnixConnector(handshake.socket, limit=0),
+            connector=create_local_connector(handshake.socket),
             timeout=aiohttp.ClientTimeout(),
             read_bufsize=LINE_BYTES_MAX,
         )
@@ -239,9 +241,7 @@ class EnvironmentClient:
         with self._directory.log.open("wb") as log:
             pipe, nothing = subprocess.PIPE, subprocess.DEVNULL
             try:
-                return subprocess.Popen(
-                    command, stdin=nothing, stdout=pipe, stderr=log, start_new_session=True, cwd="/"
-                )
+                return start_detached(command, stdin=nothing, stdout=pipe, stderr=log, cwd="/")
             except OSError as error:
                 raise EnvironmentCallError(
                     "environment_missing",

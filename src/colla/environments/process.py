@@ -64,7 +64,6 @@ from colla.environments.runtime import (
     kill_shims,
     kill_tree,
     list_process_tree,
-    listen_on,
     make_error,
     wait_for_process_exit,
 )
@@ -72,6 +71,7 @@ from colla.environments.sandbox import Bubblewrap, Landlock, find_containment, l
 from colla.environments.server import make_builtin_info
 from colla.environments.volume_mounts import VolumeMounts, limits_with_sidecar
 from colla.model.service import EGRESS_USE, HealthCheck, LimitName, ResourceLimits, Specification
+from colla.platforms.local_sockets import listen_on
 from colla.process_identity import ProcessIdentity
 from colla.tasks import spawn_awaited
 

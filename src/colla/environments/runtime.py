@@ -16,11 +16,8 @@ from __future__ import annotations
 
 import asyncio
 import os
-import resource
 import shutil
-import signal
 import socket
-import stat
 import subprocess
 import sys
 import tempfile
@@ -42,14 +39,14 @@ from colla.environments.protocol import (
     ReplicaSpec,
 )
 from colla.model.ids import ReplicaId, digest
+from colla.platforms import get_user_id
+from colla.platforms.files import is_own_directory, make_private
+from colla.platforms.local_sockets import fits_socket_address, has_listener, listen_on
+from colla.platforms.processes import KILL_SIGNAL
 from colla.process_identity import ProcessIdentity
 
 SHIM_MODULES = ("shim.main", "bridge.main")
 """What identifies a shim by its command line. Shims that earlier versions started have the second name."""
-SOCKET_PATH_BYTES_MAX: Final = 100
-"""The longest socket path that colla uses. macOS allows 104 bytes and Linux 108."""
-LISTEN_BACKLOG: Final = 4096
-OPEN_FILES_MAX: Final = 65_536
 LOG_SEGMENT_BYTES_MAX: Final = 512 << 10
 """The maximum size of each of the two segments of a replica's log."""
 SOCKET_NAME_HEX: Final = 16
@@ -104,14 +101,13 @@ def make_private_directory(path: Path) -> Path:
         EnvironmentCallError: The path is a symlink or belongs to another user.
     """
     path.mkdir(mode=0o700, parents=True, exist_ok=True)
-    found = path.lstat()
-    if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.getuid():
+    if not is_own_directory(path):
         raise EnvironmentCallError(
             "directory_not_owned",
             f"{path} is not a directory that this user owns.",
             "Choose another directory.",
         )
-    path.chmod(0o700)
+    make_private(path)
     return path
 
 
@@ -250,14 +246,14 @@ def choose_socket_directory(wanted: Path, name_bytes: int) -> Path:
     Socket paths are limited to about 100 bytes. The result is `wanted` if that fits. Otherwise it is a path
     in the system's temporary directory that is always the same for the same `wanted`. Nothing is created.
     """
-    if len(os.fsencode(wanted)) + 1 + name_bytes <= SOCKET_PATH_BYTES_MAX:
+    if fits_socket_address(wanted / ("x" * name_bytes)):
         return wanted
     name = f"{_short_prefix()}{digest(os.fsencode(wanted.parent)).hex()[:12]}"
     return Path(tempfile.gettempdir()) / name
 
 
 def _short_prefix() -> str:
-    return f"colla-{os.getuid()}-"
+    return f"colla-{get_user_id()}-"
 
 
 def remove_stale_socket_directories() -> None:
@@ -270,36 +266,9 @@ def remove_stale_socket_directories() -> None:
         with suppress(OSError):
             found = directory.lstat()
             young = time.time() - found.st_mtime < SOCKET_DIR_GRACE_S
-            ours = stat.S_ISDIR(found.st_mode) and found.st_uid == os.getuid()
-            if ours and not young and not any(_has_listener(path) for path in directory.iterdir()):
+            ours = is_own_directory(directory)
+            if ours and not young and not any(has_listener(path) for path in directory.iterdir()):
                 remove_tree(directory)
-
-
-def _has_listener(path: Path) -> bool:
-    """Return whether a process listens on the socket. A full backlog counts as listening."""
-    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe:
-        probe.setblocking(False)
-        try:
-            probe.connect(str(path))
-        except (ConnectionRefusedError, FileNotFoundError):
-            return False
-        except OSError:
-            return True
-        return True
-
-
-def listen_on(path: Path) -> socket.socket:
-    """Create a listening Unix socket that only its owner can access, replacing any file at `path`."""
-    path.unlink(missing_ok=True)
-    listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-    try:
-        listener.bind(str(path))
-        path.chmod(0o600)
-        listener.listen(LISTEN_BACKLOG)
-    except BaseException:
-        listener.close()
-        raise
-    return listener
 
 
 def remove_tree(path: Path) -> None:
@@ -411,7 +380,7 @@ async def wait_for_process_exit(process: ProcessIdentity) -> None:
 
 def kill(process: ProcessIdentity) -> None:
     """Send SIGKILL to the process if it is still running, and not to another that reuses its pid."""
-    process.send_signal(signal.SIGKILL)
+    process.send_signal(KILL_SIGNAL)
 
 
 def list_process_tree(process: ProcessIdentity) -> list[psutil.Process]:
@@ -459,11 +428,3 @@ def _kill_by_command_line(matches: Callable[[list[str]], bool]) -> None:
     for process in psutil.process_iter(["cmdline"]):
         if matches(process.info["cmdline"] or [""]) and (found := ProcessIdentity.of(process.pid)):
             kill_tree(found)
-
-
-def raise_open_file_limit() -> None:
-    """Raise this process's soft limit on open files to its hard limit, up to `OPEN_FILES_MAX`."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = OPEN_FILES_MAX if hard == resource.RLIM_INFINITY else min(hard, OPEN_FILES_MAX)
-    if soft != resource.RLIM_INFINITY and soft < wanted:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))

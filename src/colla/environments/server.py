@@ -14,7 +14,6 @@ running where their kind allows it. Only the `shut_down` call stops them.
 from __future__ import annotations
 
 import asyncio
-import fcntl
 import os
 import re
 import signal
@@ -77,7 +76,6 @@ from colla.environments.runtime import (
     ReplicaPaths,
     ReplicaRecord,
     RuntimeDirectory,
-    listen_on,
     log_warning,
     make_error,
     remove_stale_socket_directories,
@@ -87,6 +85,10 @@ from colla.http_head import probe
 from colla.http_server import RedactingAppRunner
 from colla.model.public_json import decode_public
 from colla.model.service import HealthCheck, LimitName
+from colla.platforms.files import lock_exclusively, open_descriptor
+from colla.platforms.local_http import LocalSocketSite
+from colla.platforms.local_sockets import open_local_connection
+from colla.platforms.processes import handle_signal
 from colla.tasks import TaskFailureLog, describe_failure, spawn, spawn_awaited, spawn_restarting
 
 # -- interfaces that each kind of environment implements --
@@ -283,7 +285,7 @@ async def probe_http(socket: Path, path: str, timeout_s: float) -> str:
     """Send `GET path` to a Unix socket. Return "" if the status is below 400, or else what went wrong."""
     try:
         async with asyncio.timeout(timeout_s):
-            connect = asyncio.open_unix_connection(str(socket))
+            connect = open_local_connection(socket)
             status = await probe(connect, path, ("Host", "localhost"), ("User-Agent", "colla-health"))
     except TimeoutError:
         return f"no response to GET {path} within {timeout_s:g} s"
@@ -302,7 +304,7 @@ async def probe_tcp(socket: Path, timeout_s: float) -> str:
     """
     try:
         async with asyncio.timeout(timeout_s):
-            reader, writer = await asyncio.open_unix_connection(str(socket))
+            reader, writer = await open_local_connection(socket)
     except TimeoutError:
         return f"no connection within {timeout_s:g} s"
     except OSError as error:
@@ -1134,9 +1136,9 @@ def take_lock(directory: RuntimeDirectory) -> int | None:
     Returns:
         The lock's file descriptor, or None if another server holds the lock.
     """
-    fd = os.open(directory.lock, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    fd = open_descriptor(directory.lock, os.O_RDWR | os.O_CREAT)
     try:
-        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        lock_exclusively(fd)
     except BlockingIOError:
         os.close(fd)
         return None
@@ -1155,12 +1157,11 @@ async def serve(driver: EnvironmentDriver, directory: RuntimeDirectory) -> None:
     program.task_failures.install()
     await program.recover_all()
     await asyncio.to_thread(remove_stale_socket_directories)
-    loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, program.exit_requested.set)
+        handle_signal(number, program.exit_requested.set)
     runner = RedactingAppRunner(program.application(), access_log=None, shutdown_timeout=STREAMS_END_S)
     await runner.setup()
-    await web.SockSite(runner, listen_on(directory.control)).start()
+    await LocalSocketSite(runner, directory.control).start()
     handshake = EnvironmentHandshake(
         colla_environment=PROTOCOL_VERSION,
         kind=driver.info.kind,
@@ -1171,7 +1172,7 @@ async def serve(driver: EnvironmentDriver, directory: RuntimeDirectory) -> None:
     write_atomically(directory.handshake, line)
     print(line.decode(), flush=True)
     # Nobody reads stdout from now on, and writing to a closed pipe would fail.
-    null_fd = os.open(os.devnull, os.O_WRONLY)
+    null_fd = open_descriptor(os.devnull, os.O_WRONLY)
     os.dup2(null_fd, 1)
     os.close(null_fd)
     try:

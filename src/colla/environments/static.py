@@ -35,17 +35,13 @@ from colla.environments.protocol import (
     ReplicaStats,
     StopSignal,
 )
-from colla.environments.runtime import (
-    LISTEN_BACKLOG,
-    ReplicaPaths,
-    check_artifact,
-    count_artifact,
-    make_error,
-    raise_open_file_limit,
-)
+from colla.environments.runtime import ReplicaPaths, check_artifact, count_artifact, make_error
 from colla.environments.server import make_builtin_info
 from colla.http_server import RedactingServer
 from colla.model.service import LimitName
+from colla.platforms.files import has_exact_spelling
+from colla.platforms.local_sockets import start_local_server
+from colla.platforms.processes import raise_open_file_limit
 
 CHUNK_BYTES: Final = 256 << 10
 CACHED_FILE_BYTES_MAX: Final = 64 << 10
@@ -252,6 +248,10 @@ class StaticSite:
 
     def _file(self, path: Path) -> StaticFile | None:
         try:
+            if not path.is_relative_to(self.root):
+                return None  # On Windows, a name such as `C:` starts another path.
+            if not has_exact_spelling(self.root, path.relative_to(self.root).parts):
+                return None
             real = path.resolve(strict=True)
             if not real.is_relative_to(self.root):
                 return None
@@ -374,10 +374,7 @@ class StaticReplica:
 
     async def open(self) -> None:
         """Start serving the site on the replica's Unix socket. Raises `OSError` if it cannot be created."""
-        loop = asyncio.get_running_loop()
-        self._listener = await loop.create_unix_server(
-            self._connection, sock=self._paths.listen(), backlog=LISTEN_BACKLOG
-        )
+        self._listener = await start_local_server(self._connection, self._paths.endpoint)
 
     def _connection(self) -> asyncio.Protocol:
         return self._server() if len(self._server.connections) < CONNECTIONS_MAX else RejectingProtocol()

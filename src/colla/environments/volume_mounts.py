@@ -12,7 +12,6 @@ into a sandbox.
 
 from __future__ import annotations
 
-import fcntl
 import os
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -27,6 +26,7 @@ from colla.environments.protocol import ReplicaSpec
 from colla.environments.runtime import check_artifact, make_error, make_private_directory
 from colla.model.service import ResourceLimits, VolumeSpec
 from colla.model.volume import add_reserve
+from colla.platforms.files import lock_exclusively
 
 ROOT, DEPLOYED = "/run/colla/kept", "/run/colla/deployed"
 """The sandbox paths at which the capture sidecar finds the volume and the deployed files."""
@@ -125,7 +125,7 @@ class VolumeMounts:
         lock = os.open(make_private_directory(self._root), os.O_RDONLY | os.O_DIRECTORY)
         stack.callback(os.close, lock)
         try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            lock_exclusively(lock)
         except BlockingIOError:
             raise OSError("another replica is still using its volume directories") from None
         for top in self.mount_roots:

@@ -19,6 +19,7 @@ from msgspec import Meta
 from colla.model.errors import CollaError
 from colla.model.ids import RANDOM_ID_BYTES, NodeId, ReplicaId, ServiceId, digest
 from colla.model.service import ContainerPort
+from colla.platforms.local_sockets import reserve_address
 
 TunnelErrorCode = Literal[
     "no_such_replica",  # The node does not run this replica (any longer).
@@ -303,7 +304,7 @@ def listen(address: str, port: int, purpose: str, option: str = "--port") -> soc
     except (OSError, UnicodeError) as error:
         raise _explain_listen_error(error, address, port, purpose, option) from error
     try:
-        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        reserve_address(listener)
         listener.bind(target)
         listener.listen(BACKLOG)
         listener.setblocking(False)

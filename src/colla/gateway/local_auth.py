@@ -2,8 +2,8 @@
 
 Every user of this machine can connect to a loopback port, and so can every web page open in a browser. On
 Linux, the kernel reports which user owns the other end of a connection (sock_diag(7), or else
-`/proc/net/tcp`). A browser that runs as another user, or on another operating system, uses a session cookie
-instead.
+`/proc/net/tcp`). Windows reports its process. A browser that runs as another user, or on macOS, uses a
+session cookie instead.
 
 Invariants:
 - A session requires a login code, which is valid once and for `LOGIN_CODE_TTL_S`. Only the member's own node
@@ -17,7 +17,6 @@ from __future__ import annotations
 
 import hashlib
 import hmac
-import os
 import secrets
 import socket
 import struct
@@ -28,6 +27,9 @@ from pathlib import Path
 from weakref import WeakKeyDictionary
 
 from aiohttp import web
+
+from colla.platforms import IS_WINDOWS, get_user_id
+from colla.platforms.local_sockets import find_windows_tcp_user, find_windows_udp_users
 
 SESSION_COOKIE = "colla-session"
 TOKEN_COOKIE_PREFIX = "colla-token-"
@@ -47,7 +49,7 @@ _DIAG_RESPONSE = struct.Struct("=4xH10x 4x 4s44x 12xII")
 
 def can_identify_peers() -> bool:
     """Return whether this operating system reports which user owns a local TCP connection."""
-    return CONNECTION_TABLES[0].exists()
+    return IS_WINDOWS or CONNECTION_TABLES[0].exists()
 
 
 def find_connection_uid(end: tuple[str, int], other: tuple[str, int]) -> int | None:
@@ -57,6 +59,8 @@ def find_connection_uid(end: tuple[str, int], other: tuple[str, int]) -> int | N
         end: The address and port of the socket whose owner is wanted.
         other: The address and port of its peer.
     """
+    if IS_WINDOWS:
+        return find_windows_tcp_user((_pack_address(end[0]), end[1]), (_pack_address(other[0]), other[1]))
     try:
         return _query_sock_diag(end, other)
     # sock_diag exists only on Linux, and not in every kernel.
@@ -107,6 +111,8 @@ def find_listener_uid(port: int) -> int | None:
 
 def find_udp_port_uids(port: int) -> set[int]:
     """Return the UIDs of the users who have bound the local UDP port `port`."""
+    if IS_WINDOWS:
+        return find_windows_udp_users(port)
     tables = (table.with_name(table.name.replace("tcp", "udp")) for table in CONNECTION_TABLES)
     rows = (row for table in tables for row in _read_matching_rows(table, b":%04X " % port))
     return {int(row[7]) for row in rows if row[1].endswith(b":%04X" % port)}
@@ -166,7 +172,7 @@ class LocalAuthenticator:
     def runs_as_member(self, request: web.BaseRequest) -> bool:
         """Return whether the sender runs as the node's operating system user, and so needs no login."""
         user = self._get_peer_uid(request)
-        return user is not None and user == os.geteuid()
+        return user is not None and user == get_user_id()
 
     def create_login_code(self) -> str:
         """Return a new random code for a login link, which a browser exchanges for a session cookie.

@@ -19,6 +19,8 @@ from typing import Final, NamedTuple
 
 import psutil
 
+from colla.platforms import IS_LINUX
+
 Address = ipaddress.IPv4Address | ipaddress.IPv6Address
 Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 
@@ -60,7 +62,7 @@ def list_local_networks() -> list[Network]:
         for one in addresses
         if one.family in (socket.AF_INET, socket.AF_INET6)
     ]
-    if sys.platform == "linux":
+    if IS_LINUX:
         flags = {name: stats.flags for name, stats in psutil.net_if_stats().items()}
         tunnels = {index for index, name in socket.if_nameindex() if "pointopoint" in flags.get(name, "")}
         for destination, gateways, interface in _read_routes():

@@ -17,7 +17,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import os
 import re
 from collections.abc import Callable
 from contextlib import suppress
@@ -58,6 +57,7 @@ from colla.gateway.upstream import ReplicaBalancer
 from colla.http_head import HEAD_END, split_head
 from colla.model.errors import CollaError
 from colla.model.service import ContainerPort
+from colla.platforms import get_user_id
 from colla.tasks import spawn, spawn_awaited
 
 log = logging.getLogger(__name__)
@@ -127,7 +127,7 @@ class PortForward:
     async def _serve(self, client: SocketStream, slot: PoolSlot) -> None:
         if is_loopback(self.address) and can_identify_peers():
             user = find_peer_uid(client.writer.get_extra_info("socket"))
-            if user != os.geteuid():
+            if user != get_user_id():
                 raise TunnelError("refused", f"local user {user} is not the user who runs this node")
         slot.move((MEMBERS, identify_client(client.writer.transport)))
         stream = await self._forwards.connect(self.host_name, MEMBER_CALLER, self.to)
@@ -190,15 +190,22 @@ class UdpPortForward(PortForward):
         self._socket = listener
         self._senders: dict[tuple[str, int], tuple[_UdpSession, asyncio.Task[None]]] = {}
         listener.setblocking(False)
-        asyncio.get_running_loop().add_reader(listener, self._receive)
+        self._receiver = spawn(self._receive())
 
-    def _receive(self) -> None:
-        with suppress(BlockingIOError, asyncio.QueueFull):
-            data, source = self._socket.recvfrom(0xFFFF)
+    async def _receive(self) -> None:
+        loop = asyncio.get_running_loop()
+        while True:
+            # Windows reports here that an earlier reply found its port closed.
+            with suppress(ConnectionResetError):
+                self._dispatch(*await loop.sock_recvfrom(self._socket, 0xFFFF))
+            await asyncio.sleep(0)  # While datagrams are waiting, nothing above lets other tasks run.
+
+    def _dispatch(self, data: bytes, source: tuple[str, int]) -> None:
+        with suppress(asyncio.QueueFull):
             if source not in self._senders:
                 check_uid = is_loopback(self.address) and can_identify_peers()
                 if len(self._senders) >= UDP_SENDERS_MAX or (
-                    check_uid and find_udp_port_uids(source[1]) != {os.geteuid()}
+                    check_uid and find_udp_port_uids(source[1]) != {get_user_id()}
                 ):
                     return
                 sender = _UdpSession(lambda reply: self._socket.sendto(reply, source))
@@ -216,8 +223,7 @@ class UdpPortForward(PortForward):
     async def close(self) -> None:
         """Close the socket and the tunnels of all senders."""
         await super().close()
-        asyncio.get_running_loop().remove_reader(self._socket)
-        tasks = [task for _, task in self._senders.values()]
+        tasks = [self._receiver, *(task for _, task in self._senders.values())]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)

@@ -8,10 +8,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import fcntl
-import sys
-import termios
 from collections.abc import AsyncIterator
+
+from colla.platforms.local_sockets import count_queued_bytes
 
 CHECKS_PER_TIMEOUT = 4
 
@@ -23,11 +22,7 @@ def count_unsent_bytes(transport: asyncio.Transport | None) -> int:
     """
     if transport is None or transport.is_closing():
         return 0
-    unsent = transport.get_write_buffer_size()
-    if sys.platform == "linux":
-        queued = fcntl.ioctl(transport.get_extra_info("socket").fileno(), termios.TIOCOUTQ, bytes(4))
-        unsent += int.from_bytes(queued, sys.byteorder)
-    return unsent
+    return transport.get_write_buffer_size() + count_queued_bytes(transport.get_extra_info("socket"))
 
 
 @contextlib.asynccontextmanager

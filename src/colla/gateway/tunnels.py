@@ -27,6 +27,7 @@ from colla.fair_pool import UNIDENTIFIED, FairPool, PoolSlot, identify_client
 from colla.gateway.interface import ANONYMOUS_CALLER, ByteStream, CallerClaim, TunnelError, TunnelErrorCode
 from colla.model.errors import DECODE_ERRORS
 from colla.model.ids import ReplicaId, ServiceId
+from colla.platforms.local_sockets import open_local_connection
 from colla.tasks import spawn_awaited
 
 log = logging.getLogger(__name__)
@@ -106,7 +107,7 @@ async def connect(endpoint: Endpoint, timeout_s: float) -> SocketStream:
         async with asyncio.timeout(timeout_s):
             match endpoint:
                 case UnixEndpoint(path):
-                    pair = await asyncio.open_unix_connection(path, limit=BUFFER_BYTES // 2)
+                    pair = await open_local_connection(path, limit=BUFFER_BYTES // 2)
                 case TcpEndpoint(address, port):
                     pair = await asyncio.open_connection(address, port, limit=BUFFER_BYTES // 2)
                 case _:

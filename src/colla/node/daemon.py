@@ -39,7 +39,6 @@ from colla.core.members.requests import LeaveGroup
 from colla.core.node import ContributionApplied, Core, SetContribution
 from colla.core.volumes.requests import HandOverVolumes
 from colla.dashboard.server import DashboardServer
-from colla.environments.runtime import raise_open_file_limit
 from colla.gateway.port_forward import PortForwardManager
 from colla.model.contribution import Contribution, check_contribution
 from colla.model.errors import CollaError
@@ -74,7 +73,7 @@ from colla.node.origin_file import load_origin_history
 from colla.node.record_store import RecordStore
 from colla.node.replica_rpc import REPLICA_RPC_STREAM, ReplicaRpc
 from colla.node.replicas import ReplicaManager
-from colla.node.runner import CoreClient, CoreRunner, NodeEffectPerformer, boot_s, now
+from colla.node.runner import CoreClient, CoreRunner, NodeEffectPerformer, now
 from colla.node.service_access import TUNNEL_STREAM, GatewayListeners, NodeResolver, NodeTunnels
 from colla.node.settings import MEMBER_KEY, SettingsStore, read_key, read_node_key
 from colla.node.shutdown import ShutdownTimer
@@ -85,6 +84,8 @@ from colla.node.volumes.import_service import IMPORT_STREAM, ImportService
 from colla.node.volumes.snapshots.rpc import SNAPSHOT_STREAM
 from colla.node.volumes.snapshots.service import SnapshotService
 from colla.node.workload_api import EgressServer, WorkloadApiServer, build_workload_access
+from colla.platforms.clock import boot_s
+from colla.platforms.processes import handle_signal, raise_open_file_limit
 from colla.process_identity import ProcessIdentity
 from colla.tasks import TaskFailureLog, spawn_awaited
 from colla.version import build_version
@@ -752,9 +753,8 @@ async def run_node(directory: Path) -> int:
     raise_open_file_limit()
     node = await NodeDaemon.open(directory)
     node.task_failures.install()
-    loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, node.stop_requested.set)
+        handle_signal(number, node.stop_requested.set)
     stop_waiter = spawn_awaited(node.stop_requested.wait())
     stop_waiter.add_done_callback(lambda _: shutdown.schedule_forced_exit(directory))
     with ignore_disk_full():

@@ -16,6 +16,7 @@ from pathlib import Path
 
 from colla.atomic_file import write_atomically
 from colla.model.errors import CollaError, disk_full_error
+from colla.platforms.files import drop_page_cache, open_descriptor, sync_file
 
 PROBE_BYTES = 256 * 1024
 """The size of a test write. It is needed because disk quotas are not reflected in the reported free space."""
@@ -28,10 +29,10 @@ _UNREADABLE = (errno.EACCES, errno.EPERM)
 def write_durably(temporary: Path, data: bytes) -> None:
     """Write `data` to the new file `temporary` and fsync it. On failure, the file is removed."""
     try:
-        descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+        descriptor = open_descriptor(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL)
         try:
             write_all(descriptor, data)
-            os.fsync(descriptor)
+            sync_file(descriptor)
         finally:
             os.close(descriptor)
     except BaseException:
@@ -59,28 +60,11 @@ def write_all(descriptor: int, data: bytes | memoryview) -> None:
 
 def read_file_bytes(path: Path, *, from_disk: bool = False) -> bytes:
     """Return a file's contents. With `from_disk`, bypass the page cache if the OS supports that."""
-    descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+    descriptor = open_descriptor(path, os.O_RDONLY)
     with os.fdopen(descriptor, "rb", buffering=0) as file:
         if from_disk:
             drop_page_cache(descriptor)
         return file.read()
-
-
-def drop_page_cache(descriptor: int) -> None:
-    """Evict the file from the OS page cache, where supported, so that the next read goes to the disk."""
-    if hasattr(os, "posix_fadvise"):
-        os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
-
-
-def sync_directory(directory: Path) -> None:
-    """Fsync a directory to make its entries durable. This does nothing on Windows, which does not need it."""
-    if os.name == "nt":
-        return
-    descriptor = os.open(directory, os.O_RDONLY | os.O_CLOEXEC)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
 
 
 def remove_tree(path: Path) -> None:

@@ -37,7 +37,7 @@ from colla.model.contribution import Contribution, check_contribution
 from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.ids import GroupId, check_name
 from colla.model.record import TOPIC_MEMBERSHIP, SignedRecord, verify_record
-from colla.node.durable_files import replace_file, sync_directory, translate_disk_errors
+from colla.node.durable_files import replace_file, translate_disk_errors
 from colla.node.settings import (
     DEFAULT_GATEWAY_PORT,
     MEMBER_KEY,
@@ -50,6 +50,7 @@ from colla.node.settings import (
     write_directory_version,
     write_settings,
 )
+from colla.platforms.files import make_private, rename_over, sync_directory
 
 log = logging.getLogger(__name__)
 
@@ -460,10 +461,11 @@ def _create_directory_atomically(data_dir: Path, name: str) -> Iterator[Path]:
             "Choose another data directory with `--home`.",
         ) from None
     try:
+        make_private(temp_directory)
         write_directory_version(temp_directory)
         yield temp_directory
         try:
-            temp_directory.rename(directory)
+            rename_over(temp_directory, directory)
         except OSError:
             if directory.exists():
                 raise _group_exists_error(directory) from None  # Another process created it first.

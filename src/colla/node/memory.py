@@ -7,8 +7,9 @@ calls are skipped.
 from __future__ import annotations
 
 import asyncio
-import ctypes
 import gc
+
+from colla.platforms.processes import find_c_function
 
 ARENA_MAX_PARAMETER = -8
 """The value of `M_ARENA_MAX` for glibc's `mallopt`."""
@@ -22,7 +23,7 @@ def limit_arenas() -> None:
 
     Call this before any thread starts. It does nothing if the C library has no `mallopt`.
     """
-    mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
+    mallopt = find_c_function("mallopt")
     if mallopt is not None:
         mallopt(ARENA_MAX_PARAMETER, ARENAS)
 
@@ -33,7 +34,7 @@ async def trim_periodically() -> None:
     It first exempts all existing Python objects from garbage collection (`gc.freeze`). Without glibc's
     `malloc_trim`, no memory is returned. Runs until canceled.
     """
-    trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
+    trim = find_c_function("malloc_trim")
     # Imported objects live as long as the process, so exclude them from garbage collection.
     gc.collect()
     gc.freeze()

@@ -45,14 +45,10 @@ from colla.model.errors import CollaError, disk_full_error
 from colla.model.formats import check_format_version
 from colla.model.ids import digest
 from colla.model.record import SignedRecord
-from colla.node.durable_files import ignore_disk_full, sync_directory, translate_disk_errors
+from colla.node.durable_files import ignore_disk_full, translate_disk_errors
 from colla.node.sqlite_salvage import WriteAheadLog, copy_with_wal_applied, readable_rows
+from colla.platforms.files import lock_exclusively, sync_directory
 from colla.tasks import describe_failure, start_thread
-
-try:
-    import fcntl
-except ImportError:  # On Windows, SQLite's own exclusive lock must suffice. See `_connect`.
-    fcntl = None  # type: ignore[assignment]
 
 SCHEMA_VERSION = 1
 PERSISTS_WAITING_MAX = 4096
@@ -384,8 +380,7 @@ def _lock(path: Path) -> IO[str]:
         path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
         file = path.with_name(path.name + ".lock").open("a+", encoding="ascii")
         try:
-            if fcntl is not None:
-                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            lock_exclusively(file.fileno())
             file.truncate(0)
             with ignore_disk_full():
                 os.write(file.fileno(), str(os.getpid()).encode())

@@ -10,8 +10,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
-import os
-import pwd
 import socket
 from collections.abc import Awaitable, Callable, Sequence
 from random import SystemRandom
@@ -65,6 +63,7 @@ from colla.node.runner import CoreClient, now
 from colla.node.tunnel_monitor import TunnelMonitor
 from colla.node.volumes import VolumeManager
 from colla.node.volumes.request_bodies import VolumeRequestPolicy
+from colla.platforms import get_user_id, get_user_name
 from colla.tasks import spawn_awaited
 
 TUNNEL_STREAM = "tunnel"
@@ -608,12 +607,9 @@ class GatewayListeners:
 def _describe_port_conflict(port: int, error: CollaError) -> str:
     """Describe a port conflict. Warn if another OS user listens there and could intercept requests."""
     uid = find_listener_uid(port)
-    if uid is None or uid == os.geteuid():
+    if uid is None or uid == get_user_id():
         return error.message
-    try:
-        name = pwd.getpwuid(uid).pw_name
-    except KeyError:
-        name = str(uid)
+    name = get_user_name(uid)
     return (
         f"A program of another OS user, {name}, is listening on port {port}, which your services used "
         "before. Do not use the old URLs, because they no longer lead to your group."

@@ -12,7 +12,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-import signal
 import threading
 import time
 from collections.abc import Awaitable
@@ -21,6 +20,7 @@ from pathlib import Path
 
 from colla.api.paths import PID_NAME, STOPPING_LOG_PREFIX
 from colla.environments.runtime import RuntimeDirectory
+from colla.platforms.processes import KILL_SIGNAL
 from colla.process_identity import ProcessIdentity
 from colla.tasks import spawn_awaited
 
@@ -96,7 +96,7 @@ def kill_node(directory: Path, process: ProcessIdentity, *, keep_replicas: bool)
     This is the last resort of `colla down`. The node's replicas are killed too, unless `keep_replicas` is
     set.
     """
-    process.send_signal(signal.SIGKILL)
+    process.send_signal(KILL_SIGNAL)
     if not keep_replicas:
         for replicas in sorted((directory / RUN_DIRECTORY).glob("*/replicas")):
             RuntimeDirectory(replicas.parent).kill_all()

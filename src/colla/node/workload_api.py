@@ -36,7 +36,7 @@ from colla.environments.protocol import (
     ProtocolStruct,
     WorkloadApiAccess,
 )
-from colla.environments.runtime import choose_socket_directory, listen_on, make_private_directory
+from colla.environments.runtime import choose_socket_directory, make_private_directory
 from colla.fair_pool import SERVICES, FairPool, PooledConnection, PoolSlot, fit_to_file_limit
 from colla.gateway.egress_proxy import HEAD_BYTES_MAX, serve_egress
 from colla.gateway.interface import ByteStream, CallerClaim, Resolver, ServiceCaller, TunnelError
@@ -52,6 +52,7 @@ from colla.node.replicas import ReplicaManager
 from colla.node.runner import CoreClient
 from colla.node.service_access import wrap_in_output_gate
 from colla.node.volumes import VolumeManager
+from colla.platforms.local_sockets import start_local_server
 
 log = logging.getLogger(__name__)
 
@@ -158,8 +159,8 @@ class WorkloadApiServer:
         make_private_directory(socket.parent)
         server = self._server.server
         assert server is not None
-        self._listener = await asyncio.get_running_loop().create_unix_server(
-            lambda: PooledConnection(server(), self._connections), sock=listen_on(socket)
+        self._listener = await start_local_server(
+            lambda: PooledConnection(server(), self._connections), socket
         )
 
     async def close(self) -> None:
@@ -460,8 +461,9 @@ class EgressServer:
         socket = Path(build_workload_access(self._replicas.directory).egress_socket)
         make_private_directory(socket.parent)
         limit = max(HEAD_BYTES_MAX, BUFFER_BYTES // 2)
-        self._server = await asyncio.start_unix_server(
-            self._connections.accept, sock=listen_on(socket), limit=limit
+        self._server = await start_local_server(
+            lambda: asyncio.StreamReaderProtocol(asyncio.StreamReader(limit), self._connections.accept),
+            socket,
         )
 
     async def close(self) -> None:

@@ -27,7 +27,6 @@ from colla.environments.runtime import (
     choose_socket_directory,
     kill,
     kill_tree,
-    listen_on,
     remove_stale_socket_directories,
     remove_tree,
     wait_for_process_exit,
@@ -35,6 +34,7 @@ from colla.environments.runtime import (
 from colla.environments.server import probe_http, validate_health_check
 from colla.environments.shim.main import LINE_BYTES_MAX, LogSegments, OutputPipeReader
 from colla.model.service import HealthCheck, ResourceLimits
+from colla.platforms.local_sockets import listen_on
 from colla.process_identity import ProcessIdentity
 
 SPEC = make_replica_spec("/a", name="garden", replica="ab" * 16)

@@ -206,7 +206,7 @@ async def test_sqlite_excludes_second_opener_without_file_lock(
     opener: StoreOpener, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     opener().load()
-    monkeypatch.setattr(store_module, "fcntl", None)
+    monkeypatch.setattr(store_module, "lock_exclusively", lambda _: None)
     second = opener()
     with pytest.raises(CollaError) as caught:
         second.load()

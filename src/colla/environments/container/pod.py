@@ -46,7 +46,6 @@ from colla.environments.container.image import ContainerImage
 from colla.environments.protocol import EnvironmentCallError, ReplicaExit
 from colla.environments.runtime import (
     ReplicaPaths,
-    listen_on,
     log_warning,
     make_error,
     make_private_directory,
@@ -54,6 +53,7 @@ from colla.environments.runtime import (
 )
 from colla.model.service import VOLUMES, Condition, ContainerPort, ContainerSpec, HealthCheck, VolumeSpec
 from colla.model.volume import add_reserve
+from colla.platforms.local_sockets import listen_on
 from colla.process_identity import ProcessIdentity
 from colla.tasks import describe_failure, spawn
 

@@ -21,11 +21,9 @@ import functools
 import hmac
 import inspect
 import logging
-import os
 import re
 import secrets
-import tempfile
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, Generic, Protocol, TypeVar, get_args, get_origin, get_type_hints
@@ -67,6 +65,7 @@ from colla.node.upgrades.release_store import ReleaseStore
 from colla.node.volumes import VolumeManager
 from colla.node.volumes.import_service import ImportService
 from colla.node.volumes.snapshots.service import SnapshotService
+from colla.platforms.local_http import LocalSocketSite
 from colla.tasks import TaskFailureLog, describe_error, format_traceback, spawn_awaited
 
 log = logging.getLogger(__name__)
@@ -336,11 +335,7 @@ class LocalApiServer:
             if len(previous_token) != len(self._token):
                 raise
             self._token = previous_token
-        path = self._directory / types.SOCKET_NAME
-        path.unlink(missing_ok=True)
-        with _short_path(path) as short_path:
-            await web.UnixSite(self._app_runner, short_path).start()
-        path.chmod(0o600)
+        await LocalSocketSite(self._app_runner, self._directory / types.SOCKET_NAME).start()
 
     async def close(self) -> None:
         """Stop listening and remove the socket."""
@@ -487,18 +482,6 @@ def _json_response(value: Any, status: int = 200, headers: Any = None) -> web.Re
     allow = {"Allow": headers["Allow"]} if headers and "Allow" in headers else None
     body = encode_public(value)
     return web.Response(body=body, status=status, content_type="application/json", headers=allow)
-
-
-@contextlib.contextmanager
-def _short_path(path: Path) -> Iterator[str]:
-    """Yield a bindable path for the socket, using a symlink if `path` nears the limit of 107 bytes."""
-    if len(os.fsencode(path)) < 100:
-        yield str(path)
-        return
-    with tempfile.TemporaryDirectory(prefix="colla-") as short:
-        link = Path(short) / "f"
-        link.symlink_to(path.parent, target_is_directory=True)
-        yield str(link / path.name)
 
 
 def build_openapi_document(routes: Sequence[ApiRoute[Any, Any]]) -> dict[str, Any]:

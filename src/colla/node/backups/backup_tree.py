@@ -17,7 +17,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import fcntl
 import os
 import shutil
 import stat
@@ -46,8 +45,9 @@ from colla.capture.protocol import (
 from colla.model.errors import DECODE_ERRORS, CollaError, disk_full_error
 from colla.model.formats import FormatHeader, check_format_version
 from colla.model.service import SettingOrigins, SignedSpecification
-from colla.node.durable_files import replace_file, sync_directory, translate_disk_errors, write_all
+from colla.node.durable_files import replace_file, translate_disk_errors, write_all
 from colla.node.volumes.snapshots.tree_stream import BATCH_BYTES
+from colla.platforms.files import lock_exclusively, sync_directory
 from colla.tasks import spawn_awaited
 
 BACKUP_VERSION: Final = 1
@@ -142,7 +142,7 @@ class BackupTree:
             lock = self._lock_path.open("ab")
         with lock:
             try:
-                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                lock_exclusively(lock.fileno())
             except BlockingIOError:
                 text = "A restic from before this node's restart is still backing up the service."
                 raise CollaError("busy", text, "Try again when it has finished.") from None

@@ -24,7 +24,6 @@ import mmap
 import re
 import socket
 import struct
-import sys
 from collections.abc import Callable
 from functools import cache
 from importlib.metadata import version
@@ -37,6 +36,8 @@ from iroh import iroh_ffi
 
 from colla.model.errors import CollaError
 from colla.model.keys import SecretKey
+from colla.platforms import IS_LINUX, IS_MACOS
+from colla.platforms.processes import patch_windows_library
 from colla.tasks import start_thread
 
 logger = logging.getLogger("colla.links")
@@ -110,13 +111,22 @@ def install_finalizer_thread() -> None:
 
 @cache
 def disable_iroh_upnp() -> None:
-    """Prevent iroh from opening router ports through UPnP. This works only on Linux.
+    """Prevent iroh from opening router ports through UPnP. This does not work on macOS.
 
     iroh opens a port for every endpoint, even on loopback, and never closes it. Its binding has no option for
     this (iroh#2871), so the UPnP discovery address is overwritten in this process's copy of the library.
     """
-    if sys.platform != "linux":
+    if IS_MACOS:
         return
+    if not (
+        patch_windows_library(iroh_ffi._UniffiLib, SSDP_ADDRESS, SSDP_BLACKHOLE) or _patch_linux_library()
+    ):
+        logger.warning("cannot disable iroh's built-in UPnP; it may open a port on the router")
+
+
+def _patch_linux_library() -> bool:
+    if not IS_LINUX:
+        return False
     protect = ctypes.CDLL(None).mprotect
     protect.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int)
     changed = False
@@ -132,8 +142,7 @@ def disable_iroh_upnp() -> None:
                 ctypes.memmove(begin + at, SSDP_BLACKHOLE, len(SSDP_ADDRESS))
                 protect(*pages, before)
                 changed = True
-    if not changed:
-        logger.warning("cannot disable iroh's built-in UPnP; it may open a port on the router")
+    return changed
 
 
 def _find_ssdp_offsets(library: Path, offset: int, length: int) -> list[int]:

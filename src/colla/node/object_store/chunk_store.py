@@ -43,13 +43,8 @@ from colla.model.manifest import (
     direct_chunks,
     file_count,
 )
-from colla.node.durable_files import (
-    read_file_bytes,
-    remove_tree,
-    sync_directory,
-    translate_disk_errors,
-    write_durably,
-)
+from colla.node.durable_files import read_file_bytes, remove_tree, translate_disk_errors, write_durably
+from colla.platforms.files import rename_over, sync_directory
 
 QUARANTINED_MAX = 64
 """How many corrupt chunks are retained for inspection. The oldest are deleted first."""
@@ -635,7 +630,7 @@ class ChunkStore:
                 if path.parent not in self._known_directories:
                     path.parent.mkdir(exist_ok=True)
                     self._known_directories[path.parent] = self._unsynced[path.parent.parent] = None
-                temporary.replace(path)
+                rename_over(temporary, path)
             except BaseException:
                 temporary.unlink()
                 raise

@@ -27,7 +27,6 @@ from pathlib import Path
 from typing import Annotated
 
 import msgspec
-import psutil
 from msgspec import Meta
 
 from colla.model.encryption import TAG_BYTES, ContentCipher, DecryptionError
@@ -55,8 +54,18 @@ from colla.model.manifest import (
     file_slices,
     is_directory_marker,
 )
-from colla.node.durable_files import drop_page_cache, remove_tree, translate_disk_errors, write_all
+from colla.node.durable_files import remove_tree, translate_disk_errors, write_all
 from colla.node.object_store.chunk_store import ChunkStore
+from colla.platforms.files import (
+    HAS_MODE_BITS,
+    check_storable,
+    drop_page_cache,
+    get_change_time_ns,
+    open_descriptor,
+    rename_over,
+    set_mode,
+)
+from colla.process_identity import read_boot_id
 
 MARKER_BYTES_MAX = 64 * 1024
 """A marker holds two paths, so a larger file is not a valid marker."""
@@ -99,7 +108,7 @@ class ObjectMaterializer:
         self._chunk_store = chunk_store
         self._markers = chunk_store.directory / "materialised"
         self._locks = [threading.Lock() for _ in range(LOCKS)]
-        self._boot_id = _read_boot_id()
+        self._boot_id = read_boot_id()
 
     def open(self) -> None:
         """Delete the partly written files that a crash left behind, and stale bookkeeping files.
@@ -217,7 +226,7 @@ class ObjectMaterializer:
             write(unfinished)
             if _exists(target):
                 remove_tree(target)
-            unfinished.rename(target)
+            rename_over(unfinished, target)
         except BaseException:
             remove_tree(unfinished)
             marker_path.unlink()
@@ -242,6 +251,7 @@ class ObjectMaterializer:
         directories: dict[Path, None] = {destination: None}
         for directory in self._chunk_store.directory_manifests(object_id):
             for entry, slices in file_slices(directory):
+                check_storable(entry.path)
                 path = destination / entry.path
                 if path.parent not in directories:
                     path.parent.mkdir(parents=True, exist_ok=True)
@@ -251,7 +261,7 @@ class ObjectMaterializer:
                     _write_file(path, map(chunks.read, slices), mode_of_file)
         if links and (destination / LINKS_NAME).is_file():
             _make_links(destination)
-        if read_only:
+        if read_only and HAS_MODE_BITS:
             for made in directories:
                 made.chmod(0o555)
 
@@ -321,6 +331,7 @@ def _make_links(destination: Path) -> None:
         for path, target in links.items():
             check_path(path)
             check_path(path if target == "." else target)
+            check_storable(path if target == "." else f"{path}/{target}")
             directories.update(Path(path).parents)
             if len(links) + len(directories) > LINKS_MAX:
                 raise BadManifestError(
@@ -365,11 +376,11 @@ class _CachingChunkReader:
 
 def _write_file(path: Path, pieces: Iterable[bytes | memoryview], mode: int) -> None:
     # O_EXCL: on a case-insensitive file system, a colliding name must fail instead of overwriting a file.
-    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+    descriptor = open_descriptor(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL)
     try:
         for piece in pieces:
             write_all(descriptor, piece)
-        os.fchmod(descriptor, mode)
+        set_mode(descriptor, mode)
     finally:
         os.close(descriptor)
 
@@ -388,9 +399,9 @@ def _are_intact(
             return False
         if not stat.S_ISREG(status.st_mode) or status.st_size != size:
             return False
-        if executable is not None and bool(status.st_mode & stat.S_IXUSR) != executable:
+        if HAS_MODE_BITS and executable is not None and bool(status.st_mode & stat.S_IXUSR) != executable:
             return False
-        if unchanged_since_ns is not None and status.st_ctime_ns > unchanged_since_ns:
+        if unchanged_since_ns is not None and get_change_time_ns(status) > unchanged_since_ns:
             unchanged_since_ns = None
     return unchanged_since_ns is not None or _same_bytes([path for path, _, _ in files], chunks)
 
@@ -424,14 +435,6 @@ def _read_marker(path: Path) -> _TargetMarker | None:
         return msgspec.msgpack.decode(path.read_bytes(), type=_TargetMarker)
     except (FileNotFoundError, msgspec.MsgspecError):
         return None
-
-
-def _read_boot_id() -> str:
-    """Return a string that identifies the current boot of the operating system."""
-    try:
-        return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
-    except OSError:
-        return str(int(psutil.boot_time()))
 
 
 # -- encrypted objects ---------------------------------------------------------------------------------------
@@ -578,6 +581,7 @@ def write_decrypted(
     if reader.index.directory:
         destination.mkdir(mode=0o755)
     for entry in reader.index.entries:
+        check_storable(entry.path)
         path = destination / entry.path if reader.index.directory else destination
         path.parent.mkdir(parents=True, exist_ok=True)
         if not is_directory_marker(entry.path, entry.size):

@@ -77,6 +77,7 @@ from colla.node.object_store.materializer import (
     encrypt_into_chunks,
     write_decrypted,
 )
+from colla.platforms.files import NO_FOLLOW, is_executable, is_link, open_descriptor
 from colla.tasks import spawn_awaited
 
 JOB_THREADS = 4
@@ -185,13 +186,13 @@ def _scan_directory(root: Path, exclude: ExcludeFilter | None) -> list[SourceFil
             found.append(SourceFile(prefix + EMPTY_DIRECTORY_MARKER, directory, 0, False))
         for entry in entries:
             path = prefix + entry.name
-            if entry.is_dir(follow_symlinks=False):
+            if entry.is_dir(follow_symlinks=False) and not is_link(entry):
                 if depth >= DEPTH_MAX:
                     raise BadPathError(path, f"is nested more than {DEPTH_MAX} directories deep")
                 pending.append((Path(entry.path), path + "/", depth + 1))
                 continue
             check_path(path)
-            location = _resolve_link(root, Path(entry.path), path) if entry.is_symlink() else Path(entry.path)
+            location = _resolve_link(root, Path(entry.path), path) if is_link(entry) else Path(entry.path)
             try:
                 status = location.stat(follow_symlinks=False)
             except OSError as error:
@@ -230,7 +231,10 @@ def _source_file(path: str, location: Path, status: os.stat_result) -> SourceFil
         hint = "Sockets, pipes and devices cannot be stored. Remove it or exclude it."
         raise CollaError("not_a_file", f"{path!r} is not a regular file.", hint)
     check_size(path, status.st_size)
-    return SourceFile(path, location, status.st_size, bool(status.st_mode & stat.S_IXUSR))
+    try:
+        return SourceFile(path, location, status.st_size, is_executable(location, status))
+    except OSError as error:
+        raise _unreadable_error(location, error) from error
 
 
 def _unreadable_error(path: Path, error: OSError) -> CollaError:
@@ -246,10 +250,10 @@ def read_file(file: SourceFile) -> Iterator[bytes]:
     if is_directory_marker(file.path, file.size):
         return
     # Repeat the scan's checks on the opened file: it must not be a link, or a pipe that would block forever.
-    flags = os.O_RDONLY | os.O_CLOEXEC | getattr(os, "O_NOFOLLOW", 0) | getattr(os, "O_NONBLOCK", 0)
+    flags = os.O_RDONLY | NO_FOLLOW
     left = file.size
     try:
-        descriptor = os.open(file.location, flags)
+        descriptor = open_descriptor(file.location, flags)
     except FileNotFoundError:
         raise file_changed_error(file.path) from None
     except OSError as error:
@@ -317,9 +321,7 @@ class PutJournal:
             self._chunks[chunk] = None
             with translate_disk_errors(self.path):
                 if self._descriptor < 0:
-                    self._descriptor = os.open(
-                        self.path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600
-                    )
+                    self._descriptor = open_descriptor(self.path, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
                 os.write(self._descriptor, chunk)
 
     def content_key(self, fresh: bytes) -> bytes:
@@ -328,7 +330,7 @@ class PutJournal:
         with translate_disk_errors(path):
             if path.exists() and path.stat().st_size == len(fresh):
                 return path.read_bytes()
-            descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
+            descriptor = open_descriptor(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
             with os.fdopen(descriptor, "wb") as file:
                 file.write(fresh)
         return fresh

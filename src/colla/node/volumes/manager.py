@@ -46,7 +46,6 @@ from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ReplicaId, ServiceId, short_id
 from colla.model.volume import NO_POSITION, GateState, VolumePosition, add_reserve
 from colla.node.background import BackgroundTasks
-from colla.node.durable_files import sync_directory
 from colla.node.links import LinkStream
 from colla.node.volumes import replication, wire
 from colla.node.volumes.chunk_transfer import ChunkTransfer
@@ -61,6 +60,7 @@ from colla.node.volumes.warm_cache import (
     remove_untrusted_caches,
     revoke_stat_cache,
 )
+from colla.platforms.files import sync_directory
 
 log = logging.getLogger(__name__)
 

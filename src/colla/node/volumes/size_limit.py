@@ -15,6 +15,7 @@ from colla.capture.protocol import SIZE_LIMIT_FILE, SizeLimit, encode
 from colla.model.ids import short_id
 from colla.model.volume import add_reserve
 from colla.node.volumes.volume_replica import VolumeReplica
+from colla.platforms.files import open_descriptor
 
 log = logging.getLogger(__name__)
 
@@ -27,9 +28,9 @@ async def write_size_limit(volume_replica: VolumeReplica) -> int:
 
     def write() -> None:
         # The environment keeps the file open, so it is overwritten in place with a fixed width.
-        file = os.open(volume_replica.directory / SIZE_LIMIT_FILE, os.O_WRONLY | os.O_CREAT, 0o644)
+        file = open_descriptor(volume_replica.directory / SIZE_LIMIT_FILE, os.O_WRONLY | os.O_CREAT, 0o644)
         try:
-            os.pwrite(file, b"%020d" % bytes_max, 0)
+            os.write(file, b"%020d" % bytes_max)
         finally:
             os.close(file)
 

@@ -66,9 +66,10 @@ from colla.capture.protocol import (
 from colla.model.errors import DECODE_ERRORS, CollaError, disk_full_error
 from colla.model.formats import check_format_version
 from colla.model.volume import NO_POSITION, VolumeBranch, VolumePosition
-from colla.node.durable_files import sync_directory, translate_disk_errors
+from colla.node.durable_files import translate_disk_errors
 from colla.node.volumes import chunks
 from colla.node.volumes.chunks import CHUNK_ROW_BYTES, ChunkTable, VolumeChunk
+from colla.platforms.files import open_descriptor, sync_directory, sync_file
 
 STORE_VERSION = 2
 """The format version of `seat.db`, stored as SQLite's `user_version`. SQLite reports 0 if it is unset."""
@@ -103,6 +104,7 @@ _HEAD_RECORD, _BACKFILL_RECORD, _SNAPSHOTS_RECORD = range(3)
 _PRAGMAS = """
 PRAGMA locking_mode = EXCLUSIVE; PRAGMA synchronous = NORMAL; PRAGMA secure_delete = OFF;
 PRAGMA cell_size_check = ON; PRAGMA journal_size_limit = 8388608; PRAGMA temp_store = MEMORY;
+PRAGMA fullfsync = ON;
 """
 _SCHEMA = """
 PRAGMA auto_vacuum = INCREMENTAL; PRAGMA journal_mode = WAL; BEGIN;
@@ -281,7 +283,7 @@ class VolumeStore:
             self._load_metadata()
             self.snapshots = self._load_record(_SNAPSHOTS_RECORD, SnapshotVersions()).versions
             self.backfill = BackfillStore(self)
-            self._wal_fd = os.open(f"{path}-wal", os.O_RDWR | os.O_CLOEXEC)
+            self._wal_fd = open_descriptor(f"{path}-wal", os.O_RDWR)
             stack.callback(os.close, self._wal_fd)
             self.sync()
             for directory in path.parents[:3]:
@@ -320,7 +322,7 @@ class VolumeStore:
 
         Unlike the other methods, this may be called from any thread, so that writes can continue meanwhile.
         """
-        getattr(os, "fdatasync", os.fsync)(self._wal_fd)
+        sync_file(self._wal_fd, data_only=True)
 
     @property
     def open_version(self) -> VolumeVersion:

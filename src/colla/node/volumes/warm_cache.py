@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import os
 import shutil
 import time
 from collections.abc import Callable, Iterator
@@ -25,6 +24,7 @@ from colla.node.volumes.scrub_schedule import compute_scrub_delay_s
 from colla.node.volumes.store import PlannedChange, VolumeStore, VolumeVersion, diff_inventories
 from colla.node.volumes.volume_replica import VolumeReplica
 from colla.node.volumes.warm_tree import WarmTree
+from colla.platforms import get_user_id
 
 log = logging.getLogger(__name__)
 
@@ -271,7 +271,7 @@ def remove_untrusted_caches(volume_directory: Path, delete_in_background: Callab
     """Delete a revoked stat cache and a stale `WARM_MARKER` from live directories that no program uses."""
     live, marker = volume_directory / LIVE_DIRECTORY, volume_directory / REVOKED_MARKER
     # A root that belongs to a pod's user is closed to this process, and no container can reach it either.
-    if live.exists() and live.stat().st_uid == os.getuid():
+    if live.exists() and live.stat().st_uid == get_user_id():
         try:
             for name in (WARM_MARKER, STAT_CACHE) if marker.exists() else (WARM_MARKER,):
                 (live / name.decode()).unlink(missing_ok=True)

@@ -68,7 +68,7 @@ async def test_target_is_reverified_only_after_reboot(
     await store.materialize(stored.object, target)
     assert compared == []
     await store.close()
-    monkeypatch.setattr(materializer, "_read_boot_id", lambda: "after a reboot")
+    monkeypatch.setattr(materializer, "read_boot_id", lambda: "after a reboot")
     again = await stores.open()
     await again.materialize(stored.object, target)
     assert len(compared) == 1
@@ -114,7 +114,7 @@ async def test_modified_target_is_rejected_or_replaced(
     harm(target)
     if rebooted:
         await store.close()
-        monkeypatch.setattr(materializer, "_read_boot_id", lambda: "after a reboot")
+        monkeypatch.setattr(materializer, "read_boot_id", lambda: "after a reboot")
         store = await stores.open()
     with pytest.raises(CollaError) as caught:
         await store.materialize(stored.object, target)

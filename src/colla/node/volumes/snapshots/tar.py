@@ -38,8 +38,9 @@ from colla.capture.protocol import (
 )
 from colla.model.errors import CollaError
 from colla.model.formats import check_format_version
-from colla.node.durable_files import sync_directory, translate_disk_errors
+from colla.node.durable_files import translate_disk_errors
 from colla.node.volumes.snapshots.tree_stream import BATCH_BYTES, TreeBatch, TreeStream, validated_batches
+from colla.platforms.files import create_private_file, sync_directory, sync_file
 
 EXPORT_VERSION: Final = 1
 VERSION_COMMENT: Final = "colla export format "
@@ -109,7 +110,7 @@ class _TarWriter:
         self._file.seek(self._end)
         self._file.write(bytes(2 * tarfile.BLOCKSIZE))
         self._file.flush()
-        os.fsync(self._file.fileno())
+        sync_file(self._file.fileno())
         return self._file.tell()
 
 
@@ -160,7 +161,7 @@ async def write_archive(
         tempfile.TemporaryDirectory(prefix=".colla-", dir=target.parent) as directory,
     ):
         unfinished = Path(directory) / "archive"
-        with os.fdopen(os.open(unfinished, os.O_WRONLY | os.O_CREAT, 0o600), "wb") as file:
+        with os.fdopen(create_private_file(unfinished), "wb") as file:
             writer = _TarWriter(file, _volume_roots(directories))
             if secrets:
                 text = msgspec.json.format(msgspec.json.encode(secrets)) + b"\n"

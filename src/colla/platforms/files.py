@@ -1,0 +1,213 @@
+"""File operations that differ between operating systems. All of them block, and raise `OSError`.
+
+Windows has no permission bits. A *private* file there has an access control list that names only its user and
+the system, and whatever is created in a private directory inherits that list.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import re
+import stat
+import sys
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+
+from colla.platforms import IS_LINUX, IS_WINDOWS
+
+if sys.platform == "win32":
+    import msvcrt
+
+    from colla.platforms import windows
+else:
+    import fcntl
+
+HAS_MODE_BITS: Final = not IS_WINDOWS
+"""Whether files have POSIX permission bits, and so can be executable."""
+NO_FOLLOW: Final[int] = getattr(os, "O_NOFOLLOW", 0) | getattr(os, "O_NONBLOCK", 0)
+"""Flags with which `open_descriptor` neither follows a link nor waits for a pipe, except on Windows."""
+REPLACE_ATTEMPTS, REPLACE_PAUSE_S = 20, 0.05
+LOCK_OFFSET: Final = 1 << 30
+"""The byte that is locked on Windows. It lies beyond the content, because nobody can read a locked byte."""
+EXECUTABLE_PREFIXES: Final = (b"#!", b"\x7fELF")
+_WINDOWS_CHARACTERS: Final = re.compile(r'[<>:"|?*]')
+_WINDOWS_DEVICES: Final = re.compile(r"con|prn|aux|nul|conin\$|conout\$|(com|lpt)[0-9¹²³]", re.IGNORECASE)
+
+
+def open_descriptor(path: Path | str, flags: int, mode: int = 0o600) -> int:
+    """Like `os.open`, but Windows does not translate line endings. Children do not inherit the result."""
+    return os.open(path, flags | getattr(os, "O_BINARY", 0), mode)
+
+
+# -- durability ----------------------------------------------------------------------------------------------
+
+
+def sync_file(descriptor: int, *, data_only: bool = False) -> None:
+    """Make an open file's content survive a power failure.
+
+    Args:
+        data_only: Skip metadata that is not needed to read the content, where the system can.
+    Source: fsync(2) of macOS, whose `fsync` leaves the data in the drive's cache.
+    """
+    if sys.platform == "darwin":
+        try:
+            fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)
+        except OSError as error:
+            # Network file systems lack the call. Any other error may mean that data was lost.
+            if error.errno not in (errno.ENOTSUP, errno.ENOTTY, errno.EINVAL):
+                raise
+            os.fsync(descriptor)
+    elif sys.platform == "linux" and data_only:
+        os.fdatasync(descriptor)
+    else:
+        os.fsync(descriptor)
+
+
+def sync_directory(directory: Path) -> None:
+    """Make a directory's entries durable. Windows cannot sync a directory, and relies on NTFS's journal."""
+    if IS_WINDOWS:
+        return
+    descriptor = os.open(directory, os.O_RDONLY)
+    try:
+        sync_file(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+def drop_page_cache(descriptor: int) -> None:
+    """Evict the file from the OS page cache, where supported, so that the next read goes to the disk."""
+    if sys.platform == "linux":
+        os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
+
+
+def rename_over(source: Path, target: Path) -> None:
+    """Rename `source` to `target`, replacing a file of that name.
+
+    Windows refuses that while a reader or a virus scanner has either file open, so it gets up to a second.
+    """
+    for attempts_left in reversed(range(REPLACE_ATTEMPTS if IS_WINDOWS else 1)):
+        try:
+            source.replace(target)
+            return
+        except PermissionError:
+            if not attempts_left:
+                raise
+            time.sleep(REPLACE_PAUSE_S)
+
+
+def lock_exclusively(descriptor: int) -> None:
+    """Lock an open file until it is closed. Raises `BlockingIOError` if someone else has locked it."""
+    if sys.platform == "win32":
+        position = os.lseek(descriptor, 0, os.SEEK_CUR)
+        os.lseek(descriptor, LOCK_OFFSET, os.SEEK_SET)
+        try:
+            msvcrt.locking(descriptor, msvcrt.LK_NBLCK, 1)
+        except PermissionError:
+            raise BlockingIOError(errno.EAGAIN, "the file is locked") from None
+        finally:
+            os.lseek(descriptor, position, os.SEEK_SET)
+    else:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+
+
+# -- permissions ---------------------------------------------------------------------------------------------
+
+
+def make_private(directory: Path) -> None:
+    """Close an existing directory, with everything in it, to all other users."""
+    if sys.platform == "win32":
+        windows.restrict_to_user(directory)
+    else:
+        directory.chmod(0o700)
+
+
+def create_private_file(path: Path) -> int:
+    """Create a file that only this user can read, and return a descriptor for writing.
+
+    Raises:
+        FileExistsError: Something has that name already.
+    """
+    if sys.platform == "win32":
+        return windows.create_private_file(path)
+    return os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+
+
+def is_private_file(path: Path) -> bool:
+    """Return whether a file from `create_private_file` is private, which it is not on a FAT file system."""
+    if sys.platform == "win32":
+        return windows.has_access_control(path)
+    return not stat.S_IMODE(path.stat().st_mode) & 0o077
+
+
+def is_own_directory(path: Path) -> bool:
+    """Return whether `path` is a directory, and not a link, that belongs to this user.
+
+    The owner is not checked on Windows, where colla creates nothing in directories that users share.
+    """
+    found = path.lstat()
+    if sys.platform == "win32":
+        return stat.S_ISDIR(found.st_mode) and not _is_junction(found)
+    return stat.S_ISDIR(found.st_mode) and found.st_uid == os.getuid()
+
+
+def set_mode(descriptor: int, mode: int) -> None:
+    """Set an open file's permission bits. On Windows it stays writable, or else it could not be deleted."""
+    if sys.platform != "win32":
+        os.fchmod(descriptor, mode)
+
+
+def is_executable(path: Path, status: os.stat_result) -> bool:
+    """Return whether the regular file `path` should be executable on Linux.
+
+    Windows does not record that, so scripts with a `#!` line and Linux binaries count there.
+    """
+    if HAS_MODE_BITS:
+        return bool(status.st_mode & stat.S_IXUSR)
+    with path.open("rb") as file:
+        return file.read(4).startswith(EXECUTABLE_PREFIXES)
+
+
+def get_change_time_ns(status: os.stat_result) -> int:
+    """Return when a file last changed. On Windows, `st_ctime` is only the time of its creation."""
+    return max(status.st_ctime_ns, status.st_mtime_ns) if IS_WINDOWS else status.st_ctime_ns
+
+
+# -- names ---------------------------------------------------------------------------------------------------
+
+
+def is_link(entry: os.DirEntry[str]) -> bool:
+    """Return whether a directory entry is a symbolic link, or a junction, which is Windows's older kind."""
+    return entry.is_symlink() or (IS_WINDOWS and _is_junction(entry.stat(follow_symlinks=False)))
+
+
+def _is_junction(status: os.stat_result) -> bool:
+    return sys.platform == "win32" and status.st_reparse_tag == stat.IO_REPARSE_TAG_MOUNT_POINT
+
+
+def check_storable(path: str) -> None:
+    """Raise `OSError` if this system would store something else than a file at the relative POSIX `path`.
+
+    Source: "Naming Files, Paths, and Namespaces" in the documentation of the Windows API.
+    """
+    for name in path.split("/") if IS_WINDOWS else ():
+        is_device = _WINDOWS_DEVICES.fullmatch(name.partition(".")[0].rstrip(" "))
+        if is_device or _WINDOWS_CHARACTERS.search(name) or name.endswith((".", " ")):
+            raise OSError(errno.EINVAL, "Windows does not allow this file name", path)
+
+
+def has_exact_spelling(root: Path, names: Sequence[str]) -> bool:
+    """Return False if the path `names` below `root` could reach a file that is listed under another name.
+
+    macOS and Windows ignore case, and Windows has short names (`ENV~1` for `.env`), streams and devices. Each
+    of these would bypass a rule about names.
+    """
+    if IS_LINUX:
+        return True
+    for name in names:
+        if name not in os.listdir(root):  # noqa: PTH208 - only the names are needed
+            return False
+        root /= name
+    return True

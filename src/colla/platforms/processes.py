@@ -1,0 +1,141 @@
+"""Starting, stopping and limiting processes.
+
+Windows cannot send a signal to another process: `os.kill` ends it at once. A node is therefore stopped
+through its API, and signals are only the last resort.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Any, Final, NoReturn
+
+if sys.platform == "win32":
+    from colla.platforms import windows
+
+    KILL_SIGNAL: Final = signal.SIGTERM
+    HANGUP_SIGNAL: Final = signal.SIGBREAK
+    TERMINAL_PATH: Final = "CONIN$"
+else:
+    import resource
+
+    KILL_SIGNAL: Final = signal.SIGKILL
+    """The signal that a process cannot handle."""
+    HANGUP_SIGNAL: Final = signal.SIGHUP
+    """The signal that a process receives when its terminal closes."""
+    TERMINAL_PATH: Final = "/dev/tty"
+    """The file that reads from the user's terminal even if stdin is a pipe."""
+
+OPEN_FILES_MAX: Final = 65_536
+MACOS_OPEN_FILES_MAX: Final = 10_240
+"""`OPEN_MAX` of macOS, which may refuse a higher limit although it reports none."""
+WINDOWS_EXITS_OVER_QUOTA: Final = (1816, 0xC0000044)
+"""`ERROR_NOT_ENOUGH_QUOTA` and `STATUS_QUOTA_EXCEEDED`, with which Windows ends a process of a job."""
+
+
+def start_detached(command: Sequence[str], **options: Any) -> subprocess.Popen[bytes]:
+    """Start a process that outlives this one and its terminal. An event loop can read its pipes.
+
+    Args:
+        options: As for `subprocess.Popen`.
+    """
+    if sys.platform == "win32":
+        from asyncio.windows_utils import Popen
+
+        # A console without a window, unlike none at all, keeps the process's children from opening one.
+        flags = subprocess.CREATE_NO_WINDOW | subprocess.CREATE_NEW_PROCESS_GROUP
+        environment = {**options.pop("env", os.environ), "PYTHONUTF8": "1"}
+        return Popen(command, creationflags=flags, env=environment, **options)
+    return subprocess.Popen(command, start_new_session=True, **options)
+
+
+def replace_process(command: Sequence[str]) -> NoReturn:
+    """Run `command` instead of this process. Windows cannot, so it waits and passes on the status."""
+    if sys.platform == "win32":
+        signal.signal(signal.SIGINT, lambda *_: None)  # The child receives Ctrl-C too, and handles it.
+        os._exit(subprocess.call(command))
+    os.execv(command[0], list(command))
+
+
+def handle_signal(number: int, callback: Callable[[], object]) -> None:
+    """Call `callback` in the running event loop whenever this process receives the signal."""
+    loop = asyncio.get_running_loop()
+    if sys.platform == "win32":
+        signal.signal(number, lambda *_: loop.is_closed() or loop.call_soon_threadsafe(callback))
+    else:
+        loop.add_signal_handler(number, callback)
+
+
+def open_pidfd(pid: int) -> int | None:
+    """Return a descriptor that refers to a process, or None if the system gives none, for whatever reason."""
+    if sys.platform == "linux":
+        with suppress(AttributeError, OSError, OverflowError):
+            return os.pidfd_open(pid)
+    return None
+
+
+def signal_process(pid: int, pidfd: int | None, number: int) -> None:
+    """Send a signal through the result of `open_pidfd`, or to the pid if there was none."""
+    if sys.platform == "linux" and pidfd is not None:
+        signal.pidfd_send_signal(pidfd, number)
+    else:
+        os.kill(pid, number)
+
+
+def get_open_file_limit() -> int | None:
+    """Return how many files and sockets this process may open, or None if there is no limit."""
+    if sys.platform == "win32":
+        return None
+    soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    return None if soft == resource.RLIM_INFINITY else soft
+
+
+def raise_open_file_limit() -> None:
+    """Raise this process's soft limit on open files to its hard limit, up to `OPEN_FILES_MAX`."""
+    if sys.platform != "win32":
+        soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+        most = MACOS_OPEN_FILES_MAX if sys.platform == "darwin" else OPEN_FILES_MAX
+        wanted = most if hard == resource.RLIM_INFINITY else min(hard, most)
+        if soft != resource.RLIM_INFINITY and soft < wanted:
+            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+
+
+def limit_own_resources(cpu_s: int, memory_bytes: int, real_time_s: int) -> None:
+    """Make the system end this process after the given times, and fail its allocations beyond the size.
+
+    Windows does not limit the real time, and macOS does not enforce the limit on memory.
+    """
+    if sys.platform == "win32":
+        windows.join_limited_job(cpu_s, memory_bytes)
+    else:
+        signal.alarm(real_time_s)
+        for kind, limit in ((resource.RLIMIT_CPU, cpu_s), (resource.RLIMIT_DATA, memory_bytes)):
+            with suppress(ValueError):  # A lower limit is already in force.
+                resource.setrlimit(kind, (limit, limit))
+
+
+def was_killed(status: int) -> bool:
+    """Return whether the system ended a process, as it does at a limit of `limit_own_resources`."""
+    return status < 0 or status in WINDOWS_EXITS_OVER_QUOTA
+
+
+def ran_out_of_real_time(status: int) -> bool:
+    """Return whether a process ended at the `real_time_s` of `limit_own_resources`."""
+    return sys.platform != "win32" and status == -signal.SIGALRM
+
+
+def find_c_function(name: str) -> Callable[..., int] | None:
+    """Return a function of Linux's C library, or None if there is no such function or library."""
+    import ctypes
+
+    return getattr(ctypes.CDLL(None), name, None) if sys.platform == "linux" else None
+
+
+def patch_windows_library(library: Any, old: bytes, new: bytes) -> bool:
+    """Replace a constant in a `ctypes.CDLL` in memory. Return False if it is missing, and outside Windows."""
+    return sys.platform == "win32" and windows.overwrite_constant(library, old, new)
