@@ -32,6 +32,7 @@ import msgspec
 from colla.atomic_file import write_atomically
 from colla.model.errors import CollaError
 from colla.model.versions import is_newer, is_version, version_key
+from colla.platforms.files import sync_path
 
 ROOT_NAME = "colla-program"
 CURRENT = "current"
@@ -115,13 +116,13 @@ class Installation:
             fresh.chmod(0o755)
             for path in (*fresh.rglob("*"), fresh):
                 if not path.is_symlink():
-                    _sync(path)
+                    sync_path(path)
             try:
                 fresh.rename(target)
             except OSError:
                 if not target.is_dir():  # Otherwise another node of this user was faster.
                     raise
-            _sync(self.root)
+            sync_path(self.root)
         finally:
             shutil.rmtree(fresh, ignore_errors=True)
         return target
@@ -139,7 +140,7 @@ class Installation:
         temporary = self.root / f".{name}.{os.urandom(4).hex()}"
         temporary.symlink_to(version, target_is_directory=True)
         temporary.replace(self.root / name)
-        _sync(self.root)
+        sync_path(self.root)
 
     def register_node(self, directory: Path) -> None:
         """Note that the node of a group directory uses this installation, so that its programs are kept."""
@@ -236,15 +237,7 @@ def write_program_state(directory: Path, state: ProgramState) -> None:
 def _replace_durably(path: Path, data: bytes) -> None:
     def write(temporary: Path, content: bytes) -> None:
         temporary.write_bytes(content)
-        _sync(temporary)
+        sync_path(temporary)
 
     write_atomically(path, data, write)
-    _sync(path.parent)
-
-
-def _sync(path: Path) -> None:
-    descriptor = os.open(path, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
+    sync_path(path.parent)

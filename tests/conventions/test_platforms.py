@@ -21,6 +21,7 @@ LINUX_ONLY = (
 )  # fmt: skip
 """The path prefixes of modules whose functions are called only on Linux. Windows may still import them."""
 GUARDED = {
+    "cli/autostart.py": {"a test of sys.platform"},
     "environments/runtime.py": {"add_reader", "remove_reader"},  # Only with a pidfd.
     "gateway/local_auth.py": {"socket.AF_NETLINK", "socket.MSG_DONTWAIT"},  # Its absence is handled.
     "gateway/local_networks.py": {"socket.AF_NETLINK", "socket.NETLINK_ROUTE"},  # Only if `IS_LINUX`.
@@ -32,7 +33,7 @@ NOT_PORTABLE = re.compile(
     r"|sched_\w+|posix_\w+|pidfd_open|memfd_create|name|O_(CLOEXEC|NOFOLLOW|NONBLOCK|DIRECTORY|PATH|TMPFILE))"
     r"|signal\.(SIG(KILL|HUP|ALRM|CHLD|CONT|STOP|QUIT|PIPE|USR[12]|WINCH)|alarm|setitimer|pidfd_send_signal)"
     r"|socket\.(AF_(UNIX|NETLINK)|NETLINK_\w+|SO_(PEERCRED|REUSEPORT|REUSEADDR)|MSG_DONTWAIT|(send|recv)_fds)"
-    r"|time\.(clock_gettime|CLOCK_\w+|tzset)|sys\.platform|platform\.system"
+    r"|time\.(clock_gettime|CLOCK_\w+|tzset)|platform\.system"
 )
 """What Windows lacks, what behaves differently there or on macOS, and tests of the platform."""
 NOT_PORTABLE_NAMES = frozenset({
@@ -61,6 +62,8 @@ def find_unportable_uses(tree: ast.AST) -> Iterator[tuple[int, str]]:
                 yield node.lineno, dotted
             elif node.attr in NOT_PORTABLE_NAMES:
                 yield node.lineno, node.attr
+        elif isinstance(node, ast.Compare | ast.Call) and is_platform_test(node):
+            yield node.lineno, "a test of sys.platform"
         elif isinstance(node, ast.keyword) and node.arg in NOT_PORTABLE_NAMES:
             yield node.lineno, node.arg
         elif isinstance(node, ast.Import | ast.ImportFrom):
@@ -69,12 +72,19 @@ def find_unportable_uses(tree: ast.AST) -> Iterator[tuple[int, str]]:
                     yield node.lineno, name
 
 
+def is_platform_test(node: ast.Compare | ast.Call) -> bool:
+    """Return whether the code compares `sys.platform`. Passing it on as a name for the platform is fine."""
+    tested = node.left if isinstance(node, ast.Compare) else getattr(node.func, "value", None)
+    return isinstance(tested, ast.Attribute) and ast.unparse(tested) == "sys.platform"
+
+
 def list_imported_names(node: ast.Import | ast.ImportFrom) -> list[str]:
     if isinstance(node, ast.Import):
         return [alias.name for alias in node.names]
     return [str(node.module), *(f"{node.module}.{alias.name}" for alias in node.names)]
 
 
+@pytest.mark.extended
 def test_portable_modules_use_only_portable_calls(modules: dict[str, ast.Module]) -> None:
     found = [
         f"{name}:{line} {use}"
@@ -86,6 +96,7 @@ def test_portable_modules_use_only_portable_calls(modules: dict[str, ast.Module]
     assert not found, "Use colla.platforms instead of:\n" + "\n".join(found)
 
 
+@pytest.mark.extended
 def test_windows_can_import_every_portable_module(modules: dict[str, ast.Module]) -> None:
     """Follow the top-level imports from the portable modules, also into the modules for Linux."""
     pending = [name for name in modules if is_portable(name)]
@@ -107,7 +118,14 @@ def test_windows_can_import_every_portable_module(modules: dict[str, ast.Module]
 
 @pytest.mark.parametrize(
     "code",
-    ["import fcntl", "os.getuid()", "from signal import SIGKILL", "f(pass_fds=[3])", "a.b().add_reader(1)"],
+    [
+        "import fcntl",
+        "os.getuid()",
+        "from signal import SIGKILL",
+        "f(pass_fds=[3])",
+        "a.b().add_reader(1)",
+        "sys.platform == 1",
+    ],
 )
 def test_unportable_use_is_found(code: str) -> None:
     assert list(find_unportable_uses(ast.parse(code)))

@@ -38,7 +38,7 @@ SHARED_AND_WRITABLE: Final = re.compile(rb" [r-]w[x-]s \S+ \S+ (\d+)")
 FLAGS: Final = re.compile(rb"flags:\s*(\d+)")
 TICK_S: Final = 0.02
 
-_libc = ctypes.CDLL(None, use_errno=True)
+_libc = ctypes.CDLL(None if os.name == "posix" else "msvcrt", use_errno=True)  # Windows only imports this.
 
 
 class InotifyWatcher:

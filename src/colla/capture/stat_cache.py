@@ -48,7 +48,7 @@ VERIFY_INTERVAL_S, SAVE_INTERVAL_S = 1.0, 10.0
 SAVE_SPACING: Final = 20
 """The time between two saves, as a multiple of the duration of the last one."""
 
-_libc = ctypes.CDLL(None, use_errno=True)
+_libc = ctypes.CDLL(None if os.name == "posix" else "msvcrt", use_errno=True)  # Windows only imports this.
 
 
 def measure_read_cost(size_bytes: int, entries: int) -> int:

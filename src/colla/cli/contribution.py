@@ -9,7 +9,6 @@ from __future__ import annotations
 import importlib
 import os
 import shutil
-import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -41,6 +40,7 @@ from colla.model.contribution import (
     full_contribution,
 )
 from colla.model.service import KIND_PATTERN
+from colla.platforms import IS_LINUX
 
 DEFAULT_DISK_BYTES_MAX = 10_000_000_000
 BUILT_IN_ENVIRONMENTS = ("static", "process", "wasm", "container")
@@ -271,7 +271,7 @@ def inspect_host(home: Path) -> HostResources:
         disk_free_bytes=disk.free,
         disk_bytes=disk.total,
         has_sandbox=not bubblewrap.find_problem(),
-        has_webassembly=importlib.util.find_spec("wasmtime") is not None,
+        has_webassembly=IS_LINUX and importlib.util.find_spec("wasmtime") is not None,
     )
 
 
@@ -291,7 +291,7 @@ def build_default_contribution(host: HostResources) -> Contribution:
     defaults = msgspec.structs.replace(defaults, forwarding=True)
     return (
         defaults
-        if host.has_sandbox or sys.platform != "linux"
+        if host.has_sandbox or not IS_LINUX
         else msgspec.structs.replace(defaults, awaits_sandbox=True)
     )
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import shutil
-import sys
 from pathlib import Path
 
 from colla.api.paths import list_group_directories
@@ -14,6 +13,7 @@ from colla.cli.output import MIB, format_size
 from colla.client import bubblewrap
 from colla.client.client import Client
 from colla.model.errors import CollaError
+from colla.platforms import IS_LINUX, LINUX_HINT
 from colla.version import build_version
 
 DISK_FREE_BYTES_MIN = 500 * MIB
@@ -125,11 +125,11 @@ def _check_memory() -> DoctorCheck:
 
 
 def _check_sandbox() -> DoctorCheck:
+    if not IS_LINUX:
+        return DoctorCheck(
+            OK, "sandbox", "This node serves websites. Programs run only on Linux.", LINUX_HINT
+        )
     if not (problem := bubblewrap.find_problem()):
         return DoctorCheck(OK, "sandbox", "bubblewrap is installed, so programs run in a sandbox.")
-    hint = (
-        bubblewrap.suggest_fix(problem)
-        if sys.platform.startswith("linux")
-        else "This node can serve websites. Other members' programs need --unsandboxed, which is dangerous."
-    )
+    hint = bubblewrap.suggest_fix(problem)
     return DoctorCheck(WARNING, "sandbox", f"{problem}, so this node runs no programs by default.", hint)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 import socket
-import sys
 from typing import Annotated
 from urllib.parse import urlsplit
 
@@ -17,6 +16,7 @@ from colla.cli.command import CommandContext, ServiceArgument, node_stopped_erro
 from colla.cli.completion import complete_nodes
 from colla.client.client import Client
 from colla.model.errors import CollaError
+from colla.platforms import IS_LINUX
 
 PrintOption = Annotated[bool, typer.Option("--print", help="Print the URL without opening a browser.")]
 LoginOption = Annotated[
@@ -71,7 +71,7 @@ def _has_display() -> bool:
     if os.environ.get("CI") or os.environ.get("SSH_CONNECTION"):
         return False
     named = any(os.environ.get(name) for name in ("DISPLAY", "WAYLAND_DISPLAY"))
-    return named or sys.platform in ("darwin", "win32")
+    return named or not IS_LINUX
 
 
 class OpenServiceOutput(msgspec.Struct, frozen=True):

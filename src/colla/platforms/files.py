@@ -77,6 +77,18 @@ def sync_directory(directory: Path) -> None:
         os.close(descriptor)
 
 
+def sync_path(path: Path) -> None:
+    """Make a file or a directory durable. On Windows, a file must be writable for that."""
+    if path.is_dir():
+        sync_directory(path)
+        return
+    descriptor = open_descriptor(path, os.O_RDWR if IS_WINDOWS else os.O_RDONLY)
+    try:
+        sync_file(descriptor)
+    finally:
+        os.close(descriptor)
+
+
 def drop_page_cache(descriptor: int) -> None:
     """Evict the file from the OS page cache, where supported, so that the next read goes to the disk."""
     if sys.platform == "linux":
