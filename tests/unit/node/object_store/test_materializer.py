@@ -161,7 +161,7 @@ async def test_unfinished_target_is_removed_at_startup(
         raise Crash
 
     # A real crash runs no cleanup.
-    monkeypatch.setattr(Path, "rename", crash)
+    monkeypatch.setattr(Path, "replace", crash)
     monkeypatch.setattr(materializer, "remove_tree", lambda path: None)
     monkeypatch.setattr(Path, "unlink", lambda self, missing_ok=False: None)
     with pytest.raises(Crash):
