@@ -54,6 +54,8 @@ def main() -> None:
             missing[platform] = error
     for platform, why in missing.items():
         print(f"make: the bundle for {platform} was NOT built: {why}", file=sys.stderr)
+    if not chosen.file and len(missing) < len(required or BUILDERS):
+        print(f"To let every member's invites install them, run: colla upgrade {chosen.directory}/colla-*")
     if missing and (required or len(missing) == len(BUILDERS)):
         sys.exit(1)
 

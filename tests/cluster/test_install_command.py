@@ -19,7 +19,7 @@ from real_nodes import RealNode, everything
 from waiting import eventually
 
 from colla.api import types
-from colla.client.bundle import build_install_command, write_invite_file
+from colla.client.bundle import build_install_command, read_installer, write_invite_file
 from colla.node.group_directory import extract_join_token
 from colla.node.installer_server import PENDING_CONNECTIONS_MAX
 from colla.node.settings import SettingsStore
@@ -150,15 +150,16 @@ async def test_reachable_node_serves_installer_for_offline_inviter(tmp_path: Pat
 
 
 def test_addresses_cannot_inject_shell_commands() -> None:
+    addresses = ["a;reboot:1", "$(reboot):1", "a:1\nreboot", "a.example:7"]
     line = build_install_command(
-        "colla1abc", ["a;reboot:1", "$(reboot):1", "a:1\nreboot", "a.example:7"], "0", "0", 1
+        "colla1abc", addresses, [types.InstallerInfo("", "", "", "0", 1)], lambda _: "0"
     )
     assert "for a in a.example:7;" in line
 
 
 async def test_invite_file_is_private_and_overwrites_nothing(tmp_path: Path, bundle: Path) -> None:
     files = {
-        join_token: write_invite_file(tmp_path, "club", join_token, bundle)
+        join_token: write_invite_file(tmp_path, "club", join_token, [read_installer(bundle, "")])
         for join_token in ("colla1a", "colla1c")
     }
     for join_token, file in files.items():

@@ -1245,6 +1245,46 @@ class InviteRequest(msgspec.Struct, frozen=True):
     saved_token: str = ""
 
 
+class InstallerInfo(msgspec.Struct, frozen=True):
+    """A bundle that an invite can install.
+
+    Attributes:
+        platform: Its platform, or "" for a bundle of an earlier version, which has no header.
+        version: The version of colla in it, or "" likewise.
+        requirements: The systems on which it runs, in words.
+        sha256: The file's hash in hexadecimal.
+        file: Its path on the node's machine, or "" if only the group stores it.
+    """
+
+    platform: str
+    version: str
+    requirements: str
+    sha256: str
+    size_bytes: int
+    file: str = ""
+
+
+class InstallersQuery(msgspec.Struct, frozen=True):
+    """A query for the installers of an invite file.
+
+    Attributes:
+        platform: One platform, such as `linux-aarch64`. By default, all whose installer is a shell script.
+    """
+
+    platform: str = ""
+
+
+class InstallersResponse(msgspec.Struct, frozen=True):
+    """The installers for an invite file, each of which has a file.
+
+    Attributes:
+        warning: What the inviter should know about them, or empty.
+    """
+
+    installers: tuple[InstallerInfo, ...]
+    warning: str = ""
+
+
 class InstallCommandInfo(msgspec.Struct, frozen=True):
     """A shell command that installs colla and joins the group in one step.
 
@@ -1254,12 +1294,16 @@ class InstallCommandInfo(msgspec.Struct, frozen=True):
             LAN.
         requirements: The systems on which the installer runs, in words.
         error: Why this node cannot serve the installer.
+        warning: What the inviter should know, such as that one platform's installer could not be fetched.
+        platforms: The platforms for which this node has installers, including those that need an invite file.
     """
 
     command: str
     works_outside_lan: bool
     requirements: str
     error: str = ""
+    warning: str = ""
+    platforms: tuple[str, ...] = ()
 
 
 class InviteResponse(msgspec.Struct, frozen=True):

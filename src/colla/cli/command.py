@@ -46,6 +46,7 @@ from colla.model.errors import CollaError
 from colla.platforms.files import open_descriptor
 from colla.platforms.processes import HANGUP_SIGNAL, handle_signal
 from colla.process_identity import ProcessIdentity
+from colla.progress_deadline import ProgressDeadline
 
 OK, FAILED, BAD_USAGE, NOT_RUNNING, NOT_FOUND, TIMED_OUT, INTERRUPTED = 0, 1, 2, 3, 4, 5, 130
 EXIT_CODES = {
@@ -380,16 +381,20 @@ async def poll_until(
     is_done: Callable[[T], bool],
     timeout_s: float,
     interval_s: float = POLL_INTERVAL_S,
+    *,
+    pid: int | None = None,
 ) -> T:
     """Call `fetch` every `interval_s` seconds until `is_done` accepts the result or `timeout_s` has passed.
 
+    Args:
+        pid: The process that is waited for. The time in which it works does not count toward the timeout.
     Returns:
         The last result, also after a timeout.
     """
-    deadline = time.monotonic() + timeout_s
+    deadline = ProgressDeadline(pid, timeout_s)
     while True:
         response = await fetch()
-        if is_done(response) or time.monotonic() >= deadline:
+        if is_done(response) or deadline.has_expired():
             return response
         await asyncio.sleep(interval_s)
 
@@ -561,12 +566,14 @@ async def wait_for_replicas(
 
 
 async def wait_for_exit(process: ProcessIdentity | None, timeout_s: float) -> bool:
-    """Wait for a process to exit. Return False if it still runs after `timeout_s` seconds."""
+    """Wait for a process to exit. Return False if it is idle for `timeout_s` seconds instead."""
 
     async def check_running() -> bool:
         return process is not None and process.is_alive()
 
-    return not await poll_until(check_running, lambda alive: not alive, timeout_s)
+    return not await poll_until(
+        check_running, lambda alive: not alive, timeout_s, pid=process.pid if process else None
+    )
 
 
 def read_node_identity(directory: Path) -> ProcessIdentity | None:

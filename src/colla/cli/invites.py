@@ -7,16 +7,23 @@ from typing import Annotated
 
 import typer
 
-from colla.api.types import InviteInfo, InviteRequest, InviteResponse
+from colla.api.types import InstallersResponse, InviteInfo, InviteRequest, InviteResponse
 from colla.cli.command import CommandContext, parse_option, report_group_change
 from colla.cli.completion import complete_members
 from colla.cli.output import format_count, format_list, format_qr_code, format_time, parse_duration
-from colla.client.bundle import MAKE_HINT, find_bundle, read_requirements, write_invite_file
-from colla.model.errors import CollaError
+from colla.client.bundle import MAKE_HINT, format_requirements, is_shell_script, write_invite_file
+from colla.model.bundle_header import BUNDLE_PLATFORMS, WINDOWS_X86_64
 from colla.model.public_json import to_public
 
 INSTALL_LINE = "# Install colla from its source code first; see its README."
 EXPIRY_S_MAX = 366 * 24 * 3600.0
+PlatformOption = Annotated[
+    str,
+    typer.Option(
+        "--platform",
+        help=f"Write the file for one platform only: {', '.join(BUNDLE_PLATFORMS)}. Windows needs this.",
+    ),
+]
 ExternalRelayOption = Annotated[
     str,
     typer.Option(
@@ -54,6 +61,7 @@ async def create_invite(
     file: Annotated[
         bool, typer.Option("--file", help="Write a single file that installs colla and joins the group.")
     ] = False,
+    platform: PlatformOption = "",
     qr: Annotated[bool, typer.Option("--qr", help="Also show the join token as a QR code.")] = False,
     external_relay: ExternalRelayOption = "",
 ) -> None:
@@ -67,6 +75,7 @@ async def create_invite(
     Examples:
         colla invite
         colla invite --file
+        colla invite --platform linux-aarch64
         colla invite --expires 12h --qr
         colla invite --role guest --uses 20
         colla invite --my-node
@@ -75,21 +84,24 @@ async def create_invite(
     expiry_s = parse_option(parse_duration, expires, "--expires")
     if not 0 < expiry_s <= EXPIRY_S_MAX:
         raise typer.BadParameter("the duration must be positive and at most one year", param_hint="--expires")
-    bundle = find_bundle() if file else None
-    if file and bundle is None:
-        raise CollaError(
-            "no_bundle", "--file needs an installer bundle, and this computer has none.", MAKE_HINT
-        )
+    if platform not in ("", *BUNDLE_PLATFORMS):
+        raise typer.BadParameter(f"choose one of {', '.join(BUNDLE_PLATFORMS)}", param_hint="--platform")
     request = InviteRequest(my_node, expiry_s, role, uses, member, external_relay)
     async with context.open_client() as client:
+        bundles = None
+        if file or platform:
+            with context.out.show_progress("getting the installers"):
+                bundles = await client.fetch_installers(platform)
         response = await client.create_invite(request)
     invite_file = (
-        write_invite_file(Path(), response.group_name, response.join_token, bundle) if bundle else None
+        write_invite_file(Path(), response.group_name, response.join_token, bundles.installers)
+        if bundles
+        else None
     )
     if context.out.json:
         context.out.print_json({**to_public(response), "file": str(invite_file)} if invite_file else response)
         return
-    _print_invite(context, request, response, bundle, invite_file)
+    _print_invite(context, request, response, bundles, invite_file)
     if qr:
         context.out.print_verbatim(format_qr_code(response.join_token))
     if response.connectivity_warning:
@@ -100,7 +112,7 @@ def _print_invite(
     context: CommandContext,
     request: InviteRequest,
     response: InviteResponse,
-    bundle: Path | None,
+    bundles: InstallersResponse | None,
     invite_file: Path | None,
 ) -> None:
     uses, member, role = request.uses, request.member, request.role
@@ -114,14 +126,20 @@ def _print_invite(
     context.out.note(
         f"This invite is for {invitees} and is valid until {until}. Send {what}, and keep it secret."
     )
-    if bundle and invite_file:
+    if bundles and invite_file:
         context.out.print_verbatim(str(invite_file))
+        action = f"runs `sh {invite_file}`" if is_shell_script(bundles.installers[0]) else "opens it"
         context.out.note(
-            f"The recipient saves the file and runs `sh {invite_file}` to install colla and join. "
-            f"This requires {read_requirements(bundle)}."
+            f"The recipient saves the file and {action} to install colla and join. "
+            f"This requires {format_requirements(bundles.installers)}."
         )
     else:
         _print_join_command(context, response)
+    platforms = response.install.platforms if response.install else ()
+    if WINDOWS_X86_64 in platforms and not (invite_file and invite_file.suffix == ".cmd"):
+        context.out.note(f"For Windows, run `colla invite --platform {WINDOWS_X86_64}` and send that file.")
+    if warning := bundles.warning if bundles else response.install and response.install.warning:
+        context.out.note(warning, "yellow")
 
 
 def _print_join_command(context: CommandContext, response: InviteResponse) -> None:
@@ -131,7 +149,7 @@ def _print_join_command(context: CommandContext, response: InviteResponse) -> No
         out.print_verbatim(INSTALL_LINE)
         # `echo` is a shell builtin, so the join token never appears in the arguments of a process.
         out.print_verbatim(f"echo {response.join_token} | colla join")
-        out.note(f"{install.error} {as_file}" if install else MAKE_HINT)
+        out.note(f"{install.error} {as_file}".strip() if install else MAKE_HINT)
         return
     out.note("")
     out.print_verbatim(install.command)

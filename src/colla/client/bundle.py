@@ -1,9 +1,9 @@
-"""Finds the installer bundle and builds invites from it. The bundle is one file with colla and its own
-Python.
+"""Finds the installer bundles and builds invites from them. A bundle is one file with colla and its own
+Python, for one platform.
 
 Invariants:
-- A node distributes only the bundle that it was installed from, or one that its owner built.
-- The install command runs a download only if its SHA-256 matches.
+- The install command downloads nothing on a system for which it has no bundle.
+- The install command and the invite file run a bundle only if its SHA-256 matches.
 - The join token never appears in the arguments of a process.
 """
 
@@ -14,11 +14,17 @@ import platform
 import re
 import shutil
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
+from colla.api.types import InstallerInfo
 from colla.model.bundle_header import (
+    BUNDLE_PLATFORMS,
     HEADER_BYTES_MAX,
+    LINUX_AARCH64,
+    LINUX_X86_64,
+    MACOS_ARM64,
+    WINDOWS_X86_64,
     BundleHeader,
     name_bundle_file,
     name_bundle_platform,
@@ -27,13 +33,21 @@ from colla.model.bundle_header import (
 from colla.model.errors import CollaError
 
 BUNDLE_VARIABLE = "COLLA_BUNDLE"
-"""The environment variable with the path of the bundle to distribute. An empty value disables that."""
-INSTALLED_BUNDLE = Path(sys.prefix, "bundle.sh")
+"""The environment variable with a bundle, or a directory of bundles, to distribute. It may be empty."""
+INSTALLED_BUNDLES = tuple(Path(sys.prefix).resolve() / name for name in ("bundle.sh", "bundle.cmd"))
 CHECKOUT_BUNDLES = Path(__file__).parents[3] / "dist"
 """The directory into which `make bundle` writes one bundle per platform."""
 MAKE_HINT = "Run `make bundle` in colla's checkout to create invites that also install colla."
 SAFE_ADDRESS = re.compile(r"[A-Za-z0-9][A-Za-z0-9.-]{0,252}:[0-9]{1,5}")
 """The addresses allowed in the install command. They contain no shell metacharacters."""
+SHELL_SYSTEMS = {
+    LINUX_X86_64: "Linux x86_64 64-bit",
+    LINUX_AARCH64: "Linux aarch64 64-bit",
+    MACOS_ARM64: "Darwin arm64 64-bit",
+}
+"""How `uname` and `getconf` describe each platform. A 32-bit Raspberry Pi OS can have an aarch64 kernel."""
+GLIBC_MINOR_MIN = 28
+"""iroh's wheels need glibc 2.28."""
 
 
 def get_local_platform() -> str:
@@ -56,78 +70,143 @@ def read_bundle_header(file: Path) -> BundleHeader:
         raise CollaError("not_a_bundle", f"{file} is not a bundle of colla: {why}.", hint) from None
 
 
-def find_bundle() -> Path | None:
-    """Return the path of this machine's installer bundle, or None if it has none.
+def find_bundles() -> list[Path]:
+    """Return the bundles on this machine: the one that colla was installed from, or those that were built."""
+    if BUNDLE_VARIABLE in os.environ:
+        sources = [Path(os.environ[BUNDLE_VARIABLE])] if os.environ[BUNDLE_VARIABLE] else []
+    else:
+        sources = [file for file in INSTALLED_BUNDLES if file.is_file()] or [CHECKOUT_BUNDLES]
+    names = [name_bundle_file(one) for one in BUNDLE_PLATFORMS]
+    return [file for one in sources for file in (one, *(one / name for name in names)) if file.is_file()]
 
-    The bundle is a self-extracting shell script that installs colla on another machine.
-    """
-    places = (
-        (Path(os.environ[BUNDLE_VARIABLE]),)
-        if BUNDLE_VARIABLE in os.environ
-        else (INSTALLED_BUNDLE, CHECKOUT_BUNDLES / name_bundle_file(get_local_platform()))
+
+def read_installer(file: Path, sha256: str) -> InstallerInfo:
+    """Describe a bundle whose hash is known. Raises `OSError` if it cannot be read."""
+    with file.open("rb") as content:
+        start = content.read(HEADER_BYTES_MAX)
+    try:
+        header = parse_bundle_header(start)
+    except ValueError:
+        found = re.search(rb"^# needs: ([ -~]+)$", start, re.MULTILINE)
+        header = BundleHeader("", "", found[1].decode() if found else "computers like this one")
+    return InstallerInfo(
+        header.platform, header.version, header.requirements, sha256, file.stat().st_size, str(file)
     )
-    return next((place for place in places if place.is_file()), None)
 
 
-def read_requirements(bundle: Path) -> str:
-    """Return which computers the installer script `bundle` runs on, as a phrase to show with an invite.
+def is_shell_script(installer: InstallerInfo) -> bool:
+    """Return whether `sh` runs the installer, as opposed to Windows."""
+    return installer.platform in ("", *SHELL_SYSTEMS)
 
-    The phrase comes from the script's `# needs:` header line. Without one, it is "computers like this one".
+
+def format_requirements(installers: Sequence[InstallerInfo]) -> str:
+    """Return the systems on which one of the installers runs, as a phrase."""
+    return ", or ".join(one.requirements for one in installers)
+
+
+def _build_selection(installers: Sequence[InstallerInfo], locate: Callable[[InstallerInfo], str]) -> str:
+    """Return shell code that picks the installer for the system that runs it, or exits with an explanation.
+
+    The code sets `h` to the installer's hash, `z` to its size, `p` to the result of `locate`, and `k` to a
+    command that prints the hash of its input. It has no `*`, which chat programs take for formatting.
     """
-    with bundle.open("rb") as file:
-        found = re.search(rb"^# needs: ([ -~]+)$", file.read(256), re.MULTILINE)
-    return found[1].decode() if found else "computers like this one"
+    hasher = 'k=sha256sum;type $k>/dev/null 2>&1||k="shasum -a256";'
+    settings = [f"h={one.sha256} z={one.size_bytes} p={locate(one)}" for one in installers]
+    if not installers[0].platform:
+        return f"{settings[0]};{hasher}"
+    branches, offered = [], []
+    for one, setting in zip(installers, settings, strict=True):
+        found = re.search(r"glibc 2\.([0-9]{1,3})", one.requirements)
+        glibc = 0 if one.platform == MACOS_ARM64 else int(found[1]) if found else GLIBC_MINOR_MIN
+        branches.append(f'"{SHELL_SYSTEMS[one.platform]}")m={glibc} {setting};;')
+        offered.append(one.platform + f" with glibc 2.{glibc}+" * bool(glibc))
+    return (
+        'u="$(uname -sm) $(getconf LONG_BIT 2>/dev/null)-bit";'
+        "g=$(getconf GNU_LIBC_VERSION 2>/dev/null);m=999;"
+        f"case $u in {''.join(branches)}esac;[ 0$(echo $g|cut -d. -f2) -ge $m ]||"
+        f'{{ echo "This invite is for {" or ".join(offered)}, not for $u with ${{g:-no glibc}}. '
+        f'colla does not run on Intel Macs, 32-bit systems or Alpine.">&2;exit 1;}};{hasher}'
+    )
 
 
 def build_install_command(
-    join_token: str, addresses: Sequence[str], path: str, sha256: str, size_bytes: int
+    join_token: str,
+    addresses: Sequence[str],
+    installers: Sequence[InstallerInfo],
+    locate: Callable[[InstallerInfo], str],
 ) -> str:
     """Return the shell command in an invite, which downloads colla's installer, runs it and joins the group.
 
-    The installer runs only if its hash matches. Arguments appended to the command are passed to `colla join`.
+    The command picks the installer for the system that runs it, cuts the download off at the installer's
+    size, and checks its hash. Arguments appended to the command are passed to `colla join`.
 
     Args:
         join_token: The credential with which the new node joins.
-        addresses: The `host:port` addresses that serve the installer, which are tried in order. Any that are
+        addresses: The `host:port` addresses that serve the installers, which are tried in order. Any that are
             not safe to put in a shell command are dropped.
-        path: The installer's URL path on those servers.
-        sha256: The installer's hash in hexadecimal.
-        size_bytes: The installer's size, at which the download is cut off.
+        installers: At least one shell script.
+        locate: Returns an installer's URL path on those servers.
     """
     where = " ".join(filter(SAFE_ADDRESS.fullmatch, addresses))
     return (
-        f"echo {join_token} | sh -c '"
+        f"echo {join_token} | sh -c '{_build_selection(installers, locate)}"
         'f=$(mktemp)||exit;trap "rm $f" 0;g="wget -qO- -t1 -T9";type wget>/dev/null 2>&1||g="curl -fs -y9 '
         '--connect-timeout 9";'
-        f'for a in {where};do echo Fetching colla from $a>&2;$g http://$a/{path}|head -c{size_bytes} >"$f";'
-        f'echo {sha256} "$f"|sha256sum -c --status&&{{ sh "$f" join "$@";exit;}};done;'
+        f'for a in {where};do echo Fetching colla from $a>&2;$g http://$a/$p|head -c$z >"$f";'
+        '[ "$($k <"$f"|head -c64)" = $h ]&&{ sh "$f" join "$@";exit;};done;'
         "echo The download failed. Ask for a new invite as a file: colla invite --file>&2;exit 1' colla"
     )
 
 
-def write_invite_file(directory: Path, group_name: str, join_token: str, bundle: Path) -> Path:
-    """Write a shell script into `directory` that installs colla and joins the group, and return its path.
-
-    The script consists of `join_token` (the credential for joining) and a copy of the self-extracting
-    installer `bundle`. Only the current user can read it. If its name is taken, a number is appended.
-
-    Raises:
-        CollaError: `not_written` if the file could not be written.
-    """
-    target, number = directory / f"join-{group_name}.sh", 1
-    while os.path.lexists(target):
-        number += 1
-        target = directory / f"join-{group_name}-{number}.sh"
+def _build_invite_head(join_token: str, installers: Sequence[InstallerInfo]) -> str:
+    """Return the script that precedes the installers in an invite file."""
+    if installers[0].platform == WINDOWS_X86_64:
+        return f"@setlocal\r\n@set colla_join_token={join_token}\r\n"
     head = (
         "#!/bin/sh\n# An invitation. In a terminal, type: sh THIS-FILE\nunset colla_join_token\n"
         f"colla_join_token={join_token}\n"
     )
+    if len(installers) == 1:
+        return head
+
+    def count_bytes_to_end(installer: InstallerInfo) -> str:
+        return str(sum(one.size_bytes for one in installers[installers.index(installer) :]))
+
+    return (
+        f"{head}{_build_selection(installers, count_bytes_to_end)}\n"
+        'f=$(mktemp) || exit\ntrap \'rm "$f"\' 0\ntail -c $p <"$0" | head -c $z >"$f"\n'
+        '[ "$($k <"$f" | head -c64)" = $h ] || {\n'
+        '  echo "colla: This file is incomplete or was modified, or the disk is full." >&2\n  exit 1\n}\n'
+        'echo "$colla_join_token" | sh "$f" join "$@"\nexit\n'
+    )
+
+
+def write_invite_file(
+    directory: Path, group_name: str, join_token: str, installers: Sequence[InstallerInfo]
+) -> Path:
+    """Write a script into `directory` that installs colla and joins the group, and return its path.
+
+    The script consists of `join_token` (the credential for joining) and copies of the installers, of which it
+    runs the one that fits. Only the current user can read it. If its name is taken, a number is appended.
+
+    Args:
+        installers: One or more shell scripts, or the installer for Windows. Each must have a file.
+    Raises:
+        CollaError: `not_written` if the file could not be written.
+    """
+    suffix = "sh" if is_shell_script(installers[0]) else "cmd"
+    target, number = directory / f"join-{group_name}.{suffix}", 1
+    while os.path.lexists(target):
+        number += 1
+        target = directory / f"join-{group_name}-{number}.{suffix}"
     try:
         target.touch(0o600, exist_ok=False)
         try:
-            with target.open("wb") as file, bundle.open("rb") as source:
-                file.write(head.encode())
-                shutil.copyfileobj(source, file)
+            with target.open("wb") as file:
+                file.write(_build_invite_head(join_token, installers).encode())
+                for installer in installers:
+                    with Path(installer.file).open("rb") as source:
+                        shutil.copyfileobj(source, file)
         except BaseException:
             target.unlink()
             raise

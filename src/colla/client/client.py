@@ -303,6 +303,13 @@ class Client:
         path = f"nodes/{_quote_segment(node)}"
         return await self._call("DELETE", path, types.GroupChangeResponse, query={"reason": reason})
 
+    async def fetch_installers(self, platform: str = "") -> types.InstallersResponse:
+        """Return the installers for an invite file. The node first downloads those that the group stores."""
+        query = {"platform": platform}
+        return await self._call(
+            "GET", "installers", types.InstallersResponse, query=query, timeout_s=TRANSFER_TIMEOUT_S
+        )
+
     async def list_invites(self) -> tuple[types.InviteInfo, ...]:
         """Return all invites of the group, including used, expired and revoked ones."""
         return await self._call("GET", "invites", tuple[types.InviteInfo, ...])

@@ -57,6 +57,7 @@ from colla.model.public_json import encode_public
 from colla.platforms.local_http import create_local_connector
 from colla.platforms.processes import start_detached
 from colla.process_identity import ProcessIdentity
+from colla.progress_deadline import SAMPLE_INTERVAL_S, ProgressDeadline
 from colla.tasks import start_thread
 
 HANDSHAKE_TIMEOUT_S: Final = 15.0
@@ -722,8 +723,12 @@ async def _read_handshake_line(process: subprocess.Popen[bytes]) -> bytes:
     transport, _ = await asyncio.get_running_loop().connect_read_pipe(
         lambda: asyncio.StreamReaderProtocol(reader), process.stdout
     )
+    deadline = ProgressDeadline(process.pid, HANDSHAKE_TIMEOUT_S)
     try:
-        async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
-            return await reader.readline()
+        while not deadline.has_expired():
+            with suppress(TimeoutError):
+                async with asyncio.timeout(SAMPLE_INTERVAL_S):
+                    return await reader.readline()
+        raise TimeoutError
     finally:
         transport.close()

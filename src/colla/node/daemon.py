@@ -283,7 +283,7 @@ class NodeDaemon:
         self.egress_server = EgressServer(
             core, replicas, self.forwards.connect, lambda: host_names(links.my_addresses()), self.volumes
         )
-        self.installer_server = InstallerServer(core, links, self.settings)
+        self.installer_server = InstallerServer(core, links, self.settings, self.releases)
         self.custom_environments = CustomEnvironments(self.settings, replicas, self.contribute)
         self.joiner = GroupJoiner(
             self.settings, read_key(self.directory, MEMBER_KEY).seed, core_client.submit

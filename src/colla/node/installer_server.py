@@ -5,37 +5,44 @@ mapped on the router, only while this node has a bundle and an invite is open. T
 created here, unless this node admits new members and is reachable. An invite's install command therefore
 works even if the inviter is offline or behind NAT.
 
-Invariants: only this node's own bundle is sent, and only to a client that requests the path of an open
-invite. Other clients receive no bytes at all. The path reveals nothing about the join token, because it
-appears on the `wget` command line.
+Invariants: only a bundle that `invite_bundles` has chosen is sent, and only to a client that requests the
+path of an open invite. Other clients receive no bytes at all. The path reveals nothing about the join
+token, because it appears on the `wget` command line.
 """
 
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import logging
 import time
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
-import msgspec
-
-from colla.api.types import InstallCommandInfo
-from colla.client.bundle import SAFE_ADDRESS, build_install_command, find_bundle, read_requirements
+from colla.api.types import InstallCommandInfo, InstallerInfo, InstallersResponse
+from colla.client.bundle import (
+    MAKE_HINT,
+    SAFE_ADDRESS,
+    build_install_command,
+    format_requirements,
+    is_shell_script,
+)
 from colla.core.members.administrators import is_recovery_token
 from colla.core.members.join_tokens import decode_join_token, join_token_state
 from colla.core.node import Core
 from colla.fair_pool import FairPool, identify_client
 from colla.http_head import HEAD_END, MalformedHeadError, encode_head, parse_request_head
 from colla.model.contribution import AgentKind
+from colla.model.errors import CollaError
 from colla.model.ids import NodeId, digest
 from colla.model.keys import SecretKey
 from colla.node.background import BackgroundTasks
+from colla.node.invite_bundles import InviteBundles, describe_age
 from colla.node.links import LinkError, Links, LinkStream
 from colla.node.links.addresses import format_address, is_public_ip, local_ips, with_default_port
 from colla.node.links.port_mapping import PortMapper
 from colla.node.settings import SettingsStore
+from colla.node.upgrades.release_store import ReleaseStore
 
 log = logging.getLogger(__name__)
 
@@ -61,40 +68,34 @@ DOWNLOADS_MAX = 32
 """Limit on concurrent downloads, which addresses share fairly."""
 ADDRESSES_MAX = 2
 """Limit on own and on peer addresses in an install command. Each dead one delays the invitee by 9 s."""
+PUBLISH_HINT = (
+    "Name one of those with --platform, or ask an administrator to publish the bundles of this version for "
+    "all platforms."
+)
+FETCH_WAIT_S = 20.0
+"""How long an invite waits for the installers that the group stores. Their download then goes on."""
 
 
-class InstallerBundle(msgspec.Struct, frozen=True):
-    """The metadata of the file that installs colla on an invited person's machine, at the time it was read.
+def derive_download_path(installer: InstallerInfo, join_token: bytes) -> str:
+    """Return the unguessable URL path at which the holder of one invite may download an installer.
 
-    Attributes:
-        file: Where the installer is on this node's disk.
-        mtime_ns: The file's modification time, which shows whether `sha256` must be computed again.
-        requirements: Text that describes the systems on which the installer runs.
+    `join_token` is the public key of the invite's credential. The path is a hash of that key and of the
+    installer's checksum, so it does not reveal the credential.
     """
-
-    file: Path
-    mtime_ns: int
-    size_bytes: int
-    sha256: str
-    requirements: str
-
-    def download_path(self, join_token: bytes) -> str:
-        """Return the unguessable URL path at which the holder of one invite may download this installer.
-
-        `join_token` is the public key of the invite's credential. The path is a hash of that key and of the
-        installer's checksum, so it does not reveal the credential.
-        """
-        return digest(b"colla bundle" + join_token + self.sha256.encode())[:10].hex()
+    return digest(b"colla bundle" + join_token + installer.sha256.encode())[:10].hex()
 
 
 class InstallerServer:
     """Serves the colla installer over HTTP to invitees while an invite is open."""
 
-    def __init__(self, core: Callable[[], Core], links: Links, settings: SettingsStore) -> None:
+    def __init__(
+        self, core: Callable[[], Core], links: Links, settings: SettingsStore, releases: ReleaseStore
+    ) -> None:
         self._core = core
         self._links = links
         self._settings = settings
-        self._bundle: InstallerBundle | None = None
+        self._bundles = InviteBundles(core, releases)
+        self._installers: list[InstallerInfo] = []
         self._listener: asyncio.Server | None = None
         self._port_mapper: PortMapper | None = None
         self._error = ""
@@ -114,6 +115,10 @@ class InstallerServer:
 
     async def close(self) -> None:
         """Close the port and its router mapping, and abort running downloads."""
+        await self._stop_listening()
+        await self._bundles.close()
+
+    async def _stop_listening(self) -> None:
         listener, router, self._listener, self._port_mapper = self._listener, self._port_mapper, None, None
         if listener is not None:
             listener.close()
@@ -121,44 +126,90 @@ class InstallerServer:
         if router is not None:
             await router.close()
 
+    async def fetch_installers(self, platform: str) -> InstallersResponse:
+        """Return the installer of one platform, or with "" all shell scripts, each with its file.
+
+        Raises:
+            CollaError: `no_bundle`, or as `InviteBundles.fetch`.
+        """
+        try:
+            offered = await self._bundles.list_installers()
+        except OSError as error:
+            raise CollaError("no_bundle", f"The installer cannot be read: {error}.", MAKE_HINT) from None
+        chosen = [one for one in offered if (one.platform == platform if platform else is_shell_script(one))]
+        if not offered:
+            raise CollaError(
+                "no_bundle", "--file needs an installer bundle, and this node has none.", MAKE_HINT
+            )
+        if not chosen:
+            known = ", ".join(one.platform or "this computer's platform" for one in offered)
+            raise CollaError("no_bundle", f"This node has installers only for {known}.", PUBLISH_HINT)
+        return InstallersResponse(
+            tuple([await self._bundles.fetch(one) for one in chosen]), describe_age(chosen)
+        )
+
     async def build_install_command(self, join_token: str) -> InstallCommandInfo | None:
         """Build the shell command that installs colla and joins with a newly created join token.
 
         Returns None if this node has no installer bundle.
         """
         await self._refresh()
-        if (bundle := self._bundle) is None:
+        if not (offered := self._installers):
             return None
-        core, settings = self._core(), self._settings.current
-        path = bundle.download_path(SecretKey(decode_join_token(join_token).seed).public)
-        others = [
-            self._query_peer(node, f"{bundle.sha256} {path}")
-            for node in self._list_reachable_nodes()[: 2 * ADDRESSES_MAX + 1]
-            if node != core.identity.node
-        ]
-        own_address, *peer_addresses = await asyncio.gather(self._get_public_address(), *others)
-        public = [
-            address
-            for address in (own_address, *[one for one in peer_addresses if one][:ADDRESSES_MAX])
-            if address
-        ]
-        local = []
-        if self._listener is not None:
-            ips = [ip for ip in local_ips()[0] if ":" not in ip][:ADDRESSES_MAX] or ["127.0.0.1"]
-            # A manually forwarded port may be UDP only, so this address is worth trying but not counted as
-            # public.
-            local = [
-                with_default_port(name, settings.port)
-                for name in (settings.contribution.address, *ips)
-                if name
-            ]
-        addresses = list(dict.fromkeys((*public, *local)))
-        line = (
-            build_install_command(join_token, addresses, path, bundle.sha256, bundle.size_bytes)
-            if addresses
-            else ""
+        installers, warnings = await self._fetch_for_invite([one for one in offered if is_shell_script(one)])
+        key = SecretKey(decode_join_token(join_token).seed).public
+        locate = partial(derive_download_path, join_token=key)
+        queries = asyncio.gather(*(self._find_peer_addresses(one, locate(one)) for one in installers))
+        own_address, by_installer = await asyncio.gather(self._get_public_address(), queries)
+        public = filter(None, (own_address, *(address for found in by_installer for address in found)))
+        addresses = list(dict.fromkeys((*public, *self._list_local_addresses())))
+        return InstallCommandInfo(
+            build_install_command(join_token, addresses, installers, locate)
+            if addresses and installers
+            else "",
+            bool(own_address) or all(by_installer),
+            format_requirements(installers),
+            self._error,
+            " ".join(filter(None, (*warnings, describe_age(offered)))),
+            tuple(one.platform for one in offered if one.platform),
         )
-        return InstallCommandInfo(line, bool(public), bundle.requirements, self._error)
+
+    async def _fetch_for_invite(self, offered: list[InstallerInfo]) -> tuple[list[InstallerInfo], list[str]]:
+        """Return the installers that this node has or is still downloading, and warnings about the others."""
+        fetches = {one: self._bundles.start_fetch(one) for one in offered if not one.file}
+        if fetches:
+            await asyncio.wait(fetches.values(), timeout=FETCH_WAIT_S)
+        installers, warnings = [], []
+        for one in offered:
+            result = fetches[one].result() if one in fetches and fetches[one].done() else one
+            if isinstance(result, CollaError):
+                warnings.append(f"The installer for {one.platform} could not be fetched: {result.message}")
+                continue
+            installers.append(result)
+            if not result.file:
+                warnings.append(
+                    f"The line works on {one.platform} once this node has fetched that installer."
+                )
+        return installers, warnings
+
+    async def _find_peer_addresses(self, installer: InstallerInfo, path: str) -> list[str]:
+        """Return the public addresses of other nodes that serve the installer."""
+        me = self._core().identity.node
+        peers = [node for node in self._list_reachable_nodes()[: 2 * ADDRESSES_MAX + 1] if node != me]
+        found = await asyncio.gather(
+            *(self._query_peer(node, f"{installer.sha256} {path}") for node in peers)
+        )
+        return [address for address in found if address][:ADDRESSES_MAX]
+
+    def _list_local_addresses(self) -> list[str]:
+        if self._listener is None:
+            return []
+        settings = self._settings.current
+        ips = [ip for ip in local_ips()[0] if ":" not in ip][:ADDRESSES_MAX] or ["127.0.0.1"]
+        # A manually forwarded port may be UDP only, so its address is tried but not counted as public.
+        return [
+            with_default_port(name, settings.port) for name in (settings.contribution.address, *ips) if name
+        ]
 
     def _list_reachable_nodes(self) -> list[NodeId]:
         """Return the online nodes that admit new members and announce that they are publicly reachable."""
@@ -180,13 +231,11 @@ class InstallerServer:
     async def _refresh(self) -> None:
         async with self._refresh_lock:
             try:
-                file = find_bundle()
-                wanted = file is not None and self._list_open_join_tokens()
-                self._bundle = (
-                    await asyncio.to_thread(_load_bundle, file, self._bundle) if file and wanted else None
+                self._installers = (
+                    await self._bundles.list_installers() if self._list_open_join_tokens() else []
                 )
-                if self._bundle is None:
-                    await self.close()
+                if not self._installers:
+                    await self._stop_listening()
                 elif self._listener is None:
                     await self._listen()
                 self._error = ""
@@ -225,28 +274,37 @@ class InstallerServer:
                 head = await asyncio.wait_for(reader.readuntil(HEAD_END), HEAD_TIMEOUT_S)
             finally:
                 slot.release()
-            request, bundle = parse_request_head(head), self._bundle
-            paths = (
-                [f"/{bundle.download_path(token)}" for token in self._list_open_join_tokens()]
-                if bundle
-                else []
-            )
-            if bundle and request.method == "GET" and request.target in paths:
-                await self._send_bundle(bundle, writer)
+            request = parse_request_head(head)
+            if request.method == "GET" and (installer := self._find_installer(request.target)):
+                await self._send_bundle(installer, writer)
+        except CollaError as error:
+            log.info("an installer that an invite names is not available: %s", error)
         except (OSError, MalformedHeadError, asyncio.IncompleteReadError, asyncio.LimitOverrunError) as error:
             log.debug("an installer download ended early: %r", error)
         finally:
             writer.close()
 
-    async def _send_bundle(self, bundle: InstallerBundle, writer: asyncio.StreamWriter) -> None:
+    def _find_installer(self, target: str) -> InstallerInfo | None:
+        """Return the installer that a URL path names for an open invite."""
+        tokens = self._list_open_join_tokens()
+        found = (
+            one
+            for one in self._installers
+            for key in tokens
+            if target == f"/{derive_download_path(one, key)}"
+        )
+        return next(found, None)
+
+    async def _send_bundle(self, bundle: InstallerInfo, writer: asyncio.StreamWriter) -> None:
         task = asyncio.current_task()
         assert task is not None
         slot = self._downloads.acquire((identify_client(writer.transport),), task.cancel)
         if slot is None:
             return
-        writer.write(encode_head("HTTP/1.0 200 OK", [("Content-Length", bundle.size_bytes)]))
         try:
-            with bundle.file.open("rb") as file:
+            bundle = await self._bundles.fetch(bundle)
+            writer.write(encode_head("HTTP/1.0 200 OK", [("Content-Length", bundle.size_bytes)]))
+            with Path(bundle.file).open("rb") as file:  # noqa: ASYNC230 - only the descriptor is needed
                 for offset in range(0, bundle.size_bytes, SEND_BYTES):
                     async with asyncio.timeout(SEND_TIMEOUT_S):
                         await asyncio.get_running_loop().sendfile(writer.transport, file, offset, SEND_BYTES)
@@ -289,25 +347,15 @@ class InstallerServer:
             await stream.abort()
 
     async def _address_for(self, sha256: str, path: str) -> str:
-        while find_bundle() is not None:
+        while any(one.sha256 == sha256 for one in await self._bundles.list_installers()):
             await self._refresh()
-            if (bundle := self._bundle) is not None:
-                if bundle.sha256 != sha256:
-                    break
-                if path in map(bundle.download_path, self._list_open_join_tokens()):
-                    return await self._get_public_address()
+            if installer := self._find_installer(f"/{path}"):
+                if not installer.file:
+                    self._bundles.start_fetch(installer)
+                return await self._get_public_address()
             # The query arrived before the join token's record did.
             await asyncio.sleep(JOIN_TOKEN_POLL_S)
         return ""
-
-
-def _load_bundle(file: Path, known: InstallerBundle | None) -> InstallerBundle:
-    status = file.stat()
-    if known is not None and (known.file, known.mtime_ns) == (file, status.st_mtime_ns):
-        return known
-    with file.open("rb") as content:
-        sha256 = hashlib.file_digest(content, "sha256").hexdigest()
-    return InstallerBundle(file, status.st_mtime_ns, status.st_size, sha256, read_requirements(file))
 
 
 async def _read_line(stream: LinkStream) -> str:

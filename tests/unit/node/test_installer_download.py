@@ -8,6 +8,7 @@ from pathlib import Path
 from random import Random
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -20,7 +21,8 @@ async def test_the_parts_add_up_to_the_file(tmp_path: Path, monkeypatch: pytest.
     content = Random(0).randbytes(2500)
     (tmp_path / "bundle").write_bytes(content)
     bundle: Any = SimpleNamespace(file=tmp_path / "bundle", size_bytes=len(content))
-    server: Any = SimpleNamespace(_downloads=FairPool(1))
+    bundles = SimpleNamespace(fetch=AsyncMock(return_value=bundle))
+    server: Any = SimpleNamespace(_downloads=FairPool(1), _bundles=bundles)
     with socket.create_server(("127.0.0.1", 0)) as listener:
         there, here = socket.create_connection(listener.getsockname()), listener.accept()[0]
     (_, writer), (reader, client) = [await asyncio.open_connection(sock=one) for one in (here, there)]

@@ -185,6 +185,12 @@ def _describe_node(node: NodeComponents, info: NodeInfo) -> types.NodeSummary:
     )
 
 
+@routes.get("installers", "no_bundle", "fetch_failed", "object_lost", "bad_release")
+async def _fetch_installers(call: ApiCall[types.InstallersQuery]) -> types.InstallersResponse:
+    """Get the installers for an invite file, after downloading those that only the group stores."""
+    return await call.node.installer_server.fetch_installers(call.body.platform)
+
+
 @routes.post(
     "invites",
     "not_allowed",
