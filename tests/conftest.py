@@ -43,7 +43,7 @@ PARALLEL_CLUSTER_FILES = tuple(
     f"tests/cluster/test_{name}.py"
     for name in (
         *("partition", "nat", "port_mapping", "primary_loss", "survival", "membership", "byzantine_member"),
-        *("messaging", "corruption", "objects", "resource_shares", "caller_identity"),
+        *("messaging", "corruption", "objects", "resource_shares", "caller_identity", "https"),
     )
 )
 """These files use network namespaces or ephemeral ports, so they can run beside other cluster tests."""

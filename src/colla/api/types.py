@@ -230,7 +230,7 @@ class DoctorCheck(msgspec.Struct, frozen=True):
     """The result of one diagnostic check of `colla doctor`.
 
     Attributes:
-        status: `ok`, `warning` or `problem`.
+        status: `ok`, `warning` or `problem`. A check of a domain can also be `waiting`.
         subject: What was checked.
         text: What the check found.
         hint: How to fix it. May be empty.
@@ -1182,6 +1182,7 @@ class NodeSummary(msgspec.Struct, frozen=True):
         forwarder: The name of the node on which a `forwarded` path depends.
         platform: Its operating system and processor, such as `linux-aarch64`, or empty if it is unknown.
         python: The version of its Python, such as `3.11`, or empty if it is unknown.
+        https: Whether its owner lets it be a gateway for the group's domains.
     """
 
     node: str
@@ -1204,6 +1205,7 @@ class NodeSummary(msgspec.Struct, frozen=True):
     forwarder: str = ""
     platform: str = ""
     python: str = ""
+    https: bool = False
 
 
 class GroupStatusResponse(msgspec.Struct, frozen=True):
@@ -1409,6 +1411,69 @@ class TokenCreateRequest(msgspec.Struct, frozen=True):
     name: str
     services: tuple[str, ...] = ()
     ttl_s: float = 90 * 24 * 3600.0
+
+
+class DomainGatewayInfo(msgspec.Struct, frozen=True):
+    """A node that may terminate TLS for a domain.
+
+    Attributes:
+        status: `serving`, or the first thing that it lacks: `offline`, `no-consent`, `not-listening`,
+            `no-address` or `no-certificate`. This is what the node reports; `colla domain check` tests it.
+        addresses: Its public IP addresses, or its last ones if it is offline.
+    """
+
+    node_name: str
+    status: str
+    addresses: tuple[str, ...]
+
+
+class DomainInfo(msgspec.Struct, frozen=True):
+    """A domain that the group serves over HTTPS.
+
+    Attributes:
+        owner: The member who decides on its gateways and host names.
+        dns: Who maintains its address records: `manual`, `provider` or `zone`.
+        acme_directory: The URL of its certificate authority.
+        hosts: The service that each host name leads to.
+    """
+
+    name: str
+    owner: str
+    dns: str
+    acme_directory: str
+    gateways: tuple[DomainGatewayInfo, ...]
+    hosts: dict[str, str]
+
+
+class DomainAddRequest(msgspec.Struct, frozen=True):
+    """A request to add a domain or to change it. Empty fields leave an existing domain as it is.
+
+    Attributes:
+        gateways: The nodes to add to its gateways.
+        removed_gateways: The nodes to remove from them. Their certificates are revoked.
+        owner: The member who owns the domain. The default is the caller.
+        acme_directory: The URL of the certificate authority. The default is Let's Encrypt.
+    """
+
+    name: str
+    gateways: tuple[str, ...] = ()
+    removed_gateways: tuple[str, ...] = ()
+    owner: str = ""
+    acme_directory: str = ""
+
+
+class HostBindRequest(msgspec.Struct, frozen=True):
+    """A request to make the name `host`, in one of the group's domains, lead to `service`."""
+
+    host: str
+    service: str
+
+
+class DomainChangeResponse(msgspec.Struct, frozen=True):
+    """A domain after a change or before its removal, and the number of nodes that store the change."""
+
+    domain: DomainInfo
+    durable_nodes: int
 
 
 class AccessTokenInfo(msgspec.Struct, frozen=True):

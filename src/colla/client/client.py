@@ -207,6 +207,41 @@ class Client:
         """Return the people who left the group or were removed from it."""
         return await self._call("GET", "members/former", tuple[types.FormerMemberInfo, ...])
 
+    async def list_domains(self) -> tuple[types.DomainInfo, ...]:
+        """Return the domains that the group serves over HTTPS, sorted by name."""
+        return await self._call("GET", "domains", tuple[types.DomainInfo, ...])
+
+    async def add_domain(self, request: types.DomainAddRequest) -> types.DomainChangeResponse:
+        """Add a domain, or change its owner, gateways or certificate authority.
+
+        Raises:
+            CollaError: `bad_domain`, `not_found` for an unknown node or member, or `not_allowed`.
+        """
+        return await self._call("POST", "domains", types.DomainChangeResponse, request)
+
+    async def remove_domain(self, name: str) -> types.DomainChangeResponse:
+        """Stop serving a domain over HTTPS. Raises `CollaError` (`not_found` or `not_allowed`)."""
+        return await self._call("DELETE", f"domains/{_quote_segment(name)}", types.DomainChangeResponse)
+
+    async def check_domain(self, name: str) -> tuple[types.DoctorCheck, ...]:
+        """Test a domain, and return the findings in the order in which they should be fixed."""
+        path = f"domains/{_quote_segment(name)}/checks"
+        return await self._call("GET", path, tuple[types.DoctorCheck, ...], timeout_s=2 * REQUEST_TIMEOUT_S)
+
+    async def bind_host(self, host: str, service: str) -> types.DomainChangeResponse:
+        """Make a name in one of the group's domains lead to a service.
+
+        Raises:
+            CollaError: `not_found`, `not_allowed`, `bad_domain` or `domain_taken`.
+        """
+        return await self._call(
+            "POST", "hosts", types.DomainChangeResponse, types.HostBindRequest(host, service)
+        )
+
+    async def unbind_host(self, host: str) -> types.DomainChangeResponse:
+        """Undo `bind_host`. Raises `CollaError` (`not_found` or `not_allowed`)."""
+        return await self._call("DELETE", f"hosts/{_quote_segment(host)}", types.DomainChangeResponse)
+
     async def create_token(self, request: types.TokenCreateRequest) -> types.TokenCreateResponse:
         """Create an access token, a password with which a device without colla uses services.
 

@@ -51,6 +51,8 @@ from colla.node.backups.committed_state import BACKUP_STREAM, CommittedStateRead
 from colla.node.backups.service import BackupService
 from colla.node.custom_environments import CustomEnvironments
 from colla.node.diagnostics import DISK_FULL, CorruptionMonitor
+from colla.node.domains.rpc import DOMAIN_STREAM
+from colla.node.domains.service import HttpsService
 from colla.node.durable_files import has_free_space, ignore_disk_full
 from colla.node.group_directory import GroupJoiner, reconcile_founding_records
 from colla.node.installer_server import BUNDLE_STREAM, InstallerServer
@@ -148,6 +150,7 @@ class NodeDaemon:
             await node._open_core(stack)
             node._create_servers(stack)
             node._create_backup_service(stack)
+            node._create_https_service(stack)
             node._opened = True
             node._stack = stack.pop_all()
         return node
@@ -316,6 +319,18 @@ class NodeDaemon:
         )
         stack.push_async_callback(self.backups.close)
 
+    def _create_https_service(self, stack: contextlib.AsyncExitStack) -> None:
+        self.https = HttpsService(
+            self.directory / "https",
+            lambda: self.core,
+            self.links,
+            self.settings,
+            self.gateway,
+            self.core_client,
+            self.node_events.publish,
+        )
+        stack.push_async_callback(self.https.close)
+
     def _make_core(self, *, disk_full: bool = False, start_before: int = 0) -> Core:
         listed = self.objects.list_objects()
         durable = self.store.load()
@@ -408,6 +423,7 @@ class NodeDaemon:
             spawn(self.installer_server.run)
             await self.gateway.open_local(settings.gateway_port, fixed=settings.gateway_port_fixed)
             await self.gateway.contribute(contributed.gateway)
+            self.https.start()
             await self.relaying.start(contributed.relay)
             spawn(self._resolve_configured_names)
             await self.api.start()
@@ -455,7 +471,9 @@ class NodeDaemon:
         self.core_client.fail_all(
             CollaError("not_running", "The node is shutting down.", "Start it with `colla up`.")
         )
-        await asyncio.gather(self.api.close(), self.gateway.close())
+        # Caddy stops before the gateway. A browser retries a refused connection elsewhere, but not a 502.
+        await asyncio.gather(self.api.close(), self.https.close())
+        await self.gateway.close()
 
     async def _stop_core(self, runner_task: asyncio.Task[None]) -> None:
         self.runner.post(StopRequested())
@@ -735,6 +753,8 @@ class NodeDaemon:
             self._tasks.spawn(self.installer_server.serve(stream), abort)
         elif kind == REPLICA_RPC_STREAM:
             self._tasks.spawn(self.replica_rpc.serve(peer, stream), abort)
+        elif kind == DOMAIN_STREAM:
+            self._tasks.spawn(self.https.rpc.serve(peer, stream), abort)
         elif kind in FORWARDING_STREAMS:
             self.forwarding.accept_stream(peer, kind, stream)
         else:

@@ -89,11 +89,13 @@ class IssuedCertificate(msgspec.Struct, frozen=True):
         proof: A signature of the gateway's node id with the certificate's key. Without it, a gateway could
             have the certificates of others revoked by calling them its own.
         expires_s: The expiry as Unix time.
+        issued_s: When the gateway obtained it, as Unix time.
     """
 
     der: bytes
     proof: bytes
     expires_s: int
+    issued_s: int = 0
 
 
 class CertificateBody(msgspec.Struct, frozen=True):

@@ -89,6 +89,7 @@ async def _run_doctor(call: ApiCall[None]) -> tuple[types.DoctorCheck, ...]:
     await call.node.port_mapper.wait_for_mapping()
     return (
         *_collect_doctor_checks(call.node),
+        *call.node.https.checker.diagnose(),
         *await diagnose_tasks(call.node.task_failures, call.node.replicas),
         *await check_watch_limit([*map(call.node.volumes.get_volume_replica, call.node.volumes.services())]),
     )

@@ -166,6 +166,7 @@ def _describe_node(node: NodeComponents, info: NodeInfo) -> types.NodeSummary:
         environments=entry.announcement.environments if entry is not None else (),
         draining=contribution.draining,
         paused=contribution.paused,
+        https=contribution.allows_https,
         cpus=contribution.cpus,
         memory_bytes=contribution.memory_bytes,
         disk_bytes=contribution.disk_bytes,

@@ -45,6 +45,7 @@ from colla.model.service import Service
 from colla.node.backups.service import BackupService
 from colla.node.custom_environments import CustomEnvironments
 from colla.node.diagnostics import CorruptionMonitor
+from colla.node.domains.service import HttpsService
 from colla.node.durable_files import replace_file
 from colla.node.group_directory import GroupJoiner
 from colla.node.installer_server import InstallerServer
@@ -130,6 +131,7 @@ class NodeComponents(Protocol):
     backups: BackupService
     forwards: PortForwardManager
     gateway: GatewayListeners
+    https: HttpsService
     relaying: RelayManager
     forwarding: PacketForwarding
     installer_server: InstallerServer

@@ -1,8 +1,8 @@
 """Maintains a port mapping on the local router through PCP (RFC 6887), NAT-PMP (RFC 6886) or UPnP-IGD.
 
-The external port equals the internal one if the router allows it, so that invites stay valid across restarts.
-The mapping is renewed every two minutes, because routers restart and change addresses, and it is removed on
-shutdown.
+Unless the caller fixes it, the external port equals the internal one if the router allows it, so that
+invites stay valid across restarts. The mapping is renewed every two minutes, because routers restart and
+change addresses, and it is removed on shutdown.
 
 Invariants:
 - On Linux, only the default route's router is contacted. Elsewhere, the device that answers the UPnP search
@@ -111,14 +111,19 @@ class PortMapper:
         protocol: Literal["UDP", "TCP"],
         secret: bytes,
         on_changed: Callable[[PortMapping], None] = lambda _: None,
+        *,
+        external_port: int = 0,
     ) -> None:
         """Create the mapper. Nothing is sent until `start` is called.
 
         Args:
             secret: The source of the PCP nonce. It must be stable across restarts, because PCP renews a
                 mapping only for the same nonce. It is not sent.
+            external_port: The only acceptable port on the router's outside, or 0 to accept any.
         """
-        self.port = self._external_port = port
+        self.port = port
+        self._external_port = external_port or port
+        self._is_port_fixed = bool(external_port)
         self.mapping = PortMapping()
         self.enabled = False
         """Whether the router is being contacted at all."""
@@ -215,6 +220,9 @@ class PortMapper:
         ip, port, granted_s = await _try_request(method, LIFETIME_S) or ("", 0, 0)
         if not port or not granted_s:
             return None
+        if self._is_port_fixed and version == 4 and port != self._external_port:
+            await _try_request(method, 0)
+            return None
         self._granted[version] = method
         self._pause_s = min(self._pause_s, RENEW_S, granted_s / 2)
         return ip, port
@@ -260,7 +268,7 @@ class PortMapper:
             error_code = _element(page, "errorCode")
             if error_code == ONLY_PERMANENT_LEASES:
                 lease_s = 0
-            elif error_code == PORT_TAKEN:
+            elif error_code == PORT_TAKEN and not self._is_port_fixed:
                 port = port + 1 if port < 65535 else 1024
             else:
                 break

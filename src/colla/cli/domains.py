@@ -1,0 +1,246 @@
+"""`colla domain`: commands that put the group's services on the Internet, with HTTPS."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Annotated
+
+import typer
+from msgspec.structs import replace
+
+from colla.api.types import DoctorCheck, DomainAddRequest, DomainChangeResponse, DomainInfo
+from colla.cli.command import CommandContext, poll_until
+from colla.cli.completion import complete_services
+from colla.cli.output import format_list, format_stored_on
+from colla.client.client import Client
+from colla.model.domains import GATEWAYS_MAX, check_domains
+from colla.model.errors import CollaError
+
+WAIT_S = 90.0
+CHECK_INTERVAL_S = 2.0
+
+DomainArgument = Annotated[str, typer.Argument(metavar="DOMAIN", help="The domain, such as our-club.org.")]
+HostArgument = Annotated[
+    str, typer.Argument(metavar="HOST", help="The host name, such as wiki.our-club.org.")
+]
+WaitOption = Annotated[
+    bool,
+    typer.Option("--wait/--no-wait", help="Wait for the certificates and test the result (the default)."),
+]
+
+
+async def add_domain(
+    context: CommandContext,
+    name: DomainArgument,
+    gateways: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--gateway",
+            metavar="NODE",
+            help="Let this node terminate TLS. Repeatable. Default for a new domain: the nodes that "
+            "contribute --https, or else this node.",
+        ),
+    ] = None,
+    removed_gateways: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--remove-gateway", metavar="NODE", help="Remove a gateway and revoke its certificates."
+        ),
+    ] = None,
+    owner: Annotated[
+        str,
+        typer.Option(
+            "--owner", metavar="MEMBER", help="Who decides on its gateways and names. Default: you."
+        ),
+    ] = "",
+    acme_directory: Annotated[
+        str,
+        typer.Option(
+            "--acme-directory", metavar="URL", help="The certificate authority. Default: Let's Encrypt."
+        ),
+    ] = "",
+    wait: WaitOption = True,
+) -> None:
+    """Serve a domain over HTTPS, or change its gateways.
+
+    Only an administrator can add a domain. Its gateways can read all of its traffic. They obtain certificates
+    by themselves, and thereby accept the subscriber agreement of the certificate authority. The command ends
+    by listing the steps that are still missing, such as DNS records.
+
+    Examples:
+        colla domain add our-club.org
+        colla domain add our-club.org --gateway vps --gateway attic
+        colla domain add our-club.org --remove-gateway attic
+    """
+    (name,) = check_domains([name])
+    async with context.open_client() as client:
+        is_new = all(one.name != name for one in await client.list_domains())
+        chosen = tuple(gateways or (await _choose_gateways(context, client) if is_new else ()))
+        response = await client.add_domain(
+            DomainAddRequest(name, chosen, tuple(removed_gateways or ()), owner, acme_directory)
+        )
+        names = format_list([one.node_name for one in response.domain.gateways], "none")
+        text = (
+            f"{'Added' if is_new else 'Updated'} {name}. Its gateways, which can read its traffic: {names}."
+        )
+        _report_change(context, response, text)
+        await _offer_consent(context, client, response.domain)
+        if wait:
+            await _show_remaining_steps(context, client, name)
+
+
+async def _choose_gateways(context: CommandContext, client: Client) -> list[str]:
+    nodes = await client.list_nodes()
+    willing = [one.name for one in nodes if one.https]
+    question = f"{format_list(willing)} can serve HTTPS. A gateway reads all traffic of the domain. Use them?"
+    if len(willing) > GATEWAYS_MAX or (willing and not context.out.ask_yes_no(question, default=True)):
+        hint = f"Choose up to {GATEWAYS_MAX} of {format_list(willing)} with --gateway."
+        raise CollaError("bad_domain", "The domain was not added, because its gateways are undecided.", hint)
+    return willing or [one.name for one in nodes if one.me]
+
+
+async def _offer_consent(context: CommandContext, client: Client, domain: DomainInfo) -> None:
+    node = await client.get_node()
+    if node.contribution.allows_https or all(one.node_name != node.name for one in domain.gateways):
+        return
+    question = "Open ports 80 and 443 of this computer to the Internet, also on your router?"
+    if context.out.ask_yes_no(question, default=False):
+        await client.contribute(replace(node.contribution, https=True))
+        context.out.note("This node is now a gateway. Turn this off with `colla node contribute --no-https`.")
+
+
+def _report_change(context: CommandContext, response: DomainChangeResponse, text: str) -> None:
+    context.out.print_result(response, f"{text} {format_stored_on(response.durable_nodes)}")
+
+
+async def _run_checks(context: CommandContext, client: Client, name: str) -> Sequence[DoctorCheck]:
+    """Check a domain until a step is missing or nothing is in progress."""
+    shown: set[str] = set()
+
+    def is_final(checks: Sequence[DoctorCheck]) -> bool:
+        waiting = [one.subject for one in checks if one.status == "waiting"]
+        # The records to add are known only when all gateways have found their addresses.
+        if not waiting or ("gateways" not in waiting and any(one.status == "problem" for one in checks)):
+            return True
+        if waiting[0] not in shown:
+            context.out.note(f"Waiting for the {waiting[0]}.")
+            shown.add(waiting[0])
+        return False
+
+    return await poll_until(lambda: client.check_domain(name), is_final, WAIT_S, CHECK_INTERVAL_S)
+
+
+def _print_checks(context: CommandContext, checks: Sequence[DoctorCheck]) -> None:
+    rows = [
+        (one.status, one.subject, one.text, context.out.complete_commands(one.hint) or "–") for one in checks
+    ]
+    context.out.print_table(("STATUS", "CHECK", "RESULT", "ACTION"), rows)
+
+
+def _find_missing_step(name: str, checks: Sequence[DoctorCheck]) -> CollaError | None:
+    """Return the first problem as an error, or a timeout if something is still in progress, or None."""
+    again = f"Then run `colla domain check {name}`."
+    if first := next((one for one in checks if one.status == "problem"), None):
+        # Nothing may follow a record or a shell command, which the user copies.
+        hint = f"{first.hint} {again}" if first.hint.endswith(".") else first.hint
+        return CollaError("problems", f"{name} needs another step. {first.text}", hint)
+    if first := next((one for one in checks if one.status == "waiting"), None):
+        return CollaError("timeout", f"{name} is not ready yet. {first.text}", f"Wait a little. {again}")
+    return None
+
+
+async def _show_remaining_steps(context: CommandContext, client: Client, name: str) -> None:
+    checks = await _run_checks(context, client, name)
+    if not context.out.json:
+        _print_checks(context, checks)
+    if missing := _find_missing_step(name, checks):
+        context.out.warn(str(missing))
+
+
+async def check_domain(context: CommandContext, name: DomainArgument) -> None:
+    """Test a domain and name the steps that are missing. The exit code is 1 if there are any.
+
+    The checks cover the delegation, the gateways, the DNS records, ports 80 and 443 from another network, the
+    certificates, and the first page of each service.
+
+    Examples:
+        colla domain check our-club.org
+    """
+    async with context.open_client() as client:
+        checks = await _run_checks(context, client, name)
+    if context.out.json:
+        context.out.print_json(checks)
+    else:
+        _print_checks(context, checks)
+    if missing := _find_missing_step(name, checks):
+        raise missing
+
+
+async def list_domains(context: CommandContext) -> None:
+    """List the domains of the group, with their gateways and host names.
+
+    Examples:
+        colla domain ls
+    """
+    async with context.open_client() as client:
+        found = await client.list_domains()
+    context.out.print_rows(found, ("DOMAIN", "OWNER", "DNS", "GATEWAYS", "HOSTS"), _format_row)
+
+
+def _format_row(domain: DomainInfo) -> tuple[str, ...]:
+    gateways = format_list([f"{one.node_name} ({one.status})" for one in domain.gateways])
+    hosts = format_list([f"{host} ({service})" for host, service in domain.hosts.items()])
+    return domain.name, domain.owner, domain.dns, gateways, hosts
+
+
+async def remove_domain(context: CommandContext, name: DomainArgument) -> None:
+    """Stop serving a domain over HTTPS. Only an administrator can do this.
+
+    The services keep running. The gateways keep their certificates until these expire, so that the domain can
+    be added again without reaching the authority's limits. To revoke them, remove the gateways first.
+
+    Examples:
+        colla domain rm our-club.org
+    """
+    async with context.open_client() as client:
+        response = await client.remove_domain(name)
+    _report_change(context, response, f"Removed {response.domain.name}.")
+    context.out.note("Delete its address records at your DNS provider.")
+
+
+async def bind_host(
+    context: CommandContext,
+    host: HostArgument,
+    service: Annotated[
+        str, typer.Argument(metavar="SERVICE", help="The service.", autocompletion=complete_services)
+    ],
+    wait: WaitOption = True,
+) -> None:
+    """Make a name in one of the group's domains lead to a service.
+
+    The domain's owner and administrators can do this. Their own services can also get a name with `--domain`
+    in a deploy. The name becomes public, because certificates are logged. A private service stays private.
+
+    Examples:
+        colla domain bind wiki.our-club.org wiki
+    """
+    async with context.open_client() as client:
+        response = await client.bind_host(host, service)
+        _report_change(context, response, f"{host} now leads to {service}.")
+        if wait:
+            await _show_remaining_steps(context, client, response.domain.name)
+
+
+async def unbind_host(context: CommandContext, host: HostArgument) -> None:
+    """Undo `colla domain bind`.
+
+    Examples:
+        colla domain unbind wiki.our-club.org
+    """
+    async with context.open_client() as client:
+        response = await client.unbind_host(host)
+    _report_change(context, response, f"{host} is no longer bound to a service.")
+    if service := response.domain.hosts.get(host):
+        context.out.warn(
+            f"It still leads to {service}, until you run `colla service release {service} {host}`."
+        )

@@ -1,0 +1,163 @@
+"""API routes that add, list, check and remove the group's domains, and bind their host names to services."""
+
+from __future__ import annotations
+
+import dataclasses
+from typing import Any
+from urllib.parse import urlsplit
+
+from msgspec.structs import replace
+
+from colla.api import types
+from colla.core.domains.registry import RemoveDomain, SetDomain
+from colla.core.node import Core
+from colla.model.domains import DomainSettings, GroupDomain, HostBinding, check_domains
+from colla.model.errors import CollaError
+from colla.node.api.routes import WRITE_ERRORS, ApiCall, RouteTable
+from colla.node.runner import now
+
+LOCAL_SUFFIXES = ("local", "localhost", "internal", "lan", "arpa")
+"""Top-level names that are never in public DNS."""
+_CHANGE_ERRORS = ("bad_domain", "not_found", "not_a_member", *WRITE_ERRORS)
+
+routes = RouteTable()
+
+
+@routes.get("domains")
+async def _list_domains(call: ApiCall[None]) -> tuple[types.DomainInfo, ...]:
+    """List the domains that the group serves over HTTPS."""
+    return tuple(describe_domain(call.core, one) for one in call.core.domains.list_all())
+
+
+@routes.post("domains", *_CHANGE_ERRORS)
+async def _add_domain(call: ApiCall[types.DomainAddRequest]) -> types.DomainChangeResponse:
+    """Add a domain, or change the owner, gateways or certificate authority of an existing one."""
+    body, (name,) = call.body, check_domains([call.body.name])
+    if (suffix := name.rpartition(".")[2]).isdigit() or suffix in LOCAL_SUFFIXES:
+        hint = "Use a domain that you have registered. Providers such as deSEC (dedyn.io) offer free ones."
+        raise CollaError("bad_domain", f"{name} is not a name in public DNS.", hint)
+    domain = call.core.domains.find(name)
+    if domain is None or domain.name != name:
+        domain = GroupDomain(name, call.core.context.require_member(), DomainSettings())
+    removed = [call.resolve_node(one) for one in body.removed_gateways]
+    # Nodes that have left the group make room, and the core remembers them as former gateways.
+    kept = [one.node for one in call.core.domains.list_gateways(domain) if one.node not in removed]
+    settings = replace(
+        domain.settings,
+        gateways=tuple(dict.fromkeys((*kept, *map(call.resolve_node, body.gateways)))),
+        acme_directory=_check_directory(body.acme_directory or domain.settings.acme_directory),
+    )
+    return await change_domain(
+        call, GroupDomain(name, call.resolve_member(body.owner) if body.owner else domain.owner, settings)
+    )
+
+
+@routes.delete("domains/{name}", *_CHANGE_ERRORS)
+async def _remove_domain(call: ApiCall[None]) -> types.DomainChangeResponse:
+    """Remove a domain. Its gateways stop serving it over HTTPS."""
+    domain = resolve_domain(call)
+    described = describe_domain(call.core, domain)
+    return types.DomainChangeResponse(described, await call.submit(RemoveDomain(domain.name)))
+
+
+@routes.get("domains/{name}/checks", "bad_domain", "not_found")
+async def _check_domain(call: ApiCall[None]) -> tuple[types.DoctorCheck, ...]:
+    """Test a domain's delegation, gateways, records, ports, certificates and services."""
+    return tuple(await call.node.https.checker.check(resolve_domain(call)))
+
+
+@routes.post("hosts", "domain_taken", *_CHANGE_ERRORS)
+async def _bind_host(call: ApiCall[types.HostBindRequest]) -> types.DomainChangeResponse:
+    """Make a host name in one of the group's domains lead to a service."""
+    host, domain = _resolve_host(call, call.body.host)
+    service = dataclasses.replace(call, path={"name": call.body.service}).resolve_service()
+    if "_" in host:
+        raise CollaError("bad_domain", f"No certificate can be issued for {host}.", "Use hyphens instead.")
+    call.core.domains.check_claims([host], service.id)
+    others = [
+        one
+        for one in domain.settings.hosts
+        if one.host != host and not call.core.catalog.is_removed(one.service)
+    ]
+    settings = replace(domain.settings, hosts=(*others, HostBinding(host, service.id)))
+    return await change_domain(call, replace(domain, settings=settings))
+
+
+@routes.delete("hosts/{name}", *_CHANGE_ERRORS)
+async def _unbind_host(call: ApiCall[None]) -> types.DomainChangeResponse:
+    """Undo the binding of a host name to a service."""
+    host, domain = _resolve_host(call, call.path["name"])
+    others = tuple(one for one in domain.settings.hosts if one.host != host)
+    if others == domain.settings.hosts:
+        hint = "Run `colla domain ls` to list the host names."
+        if (holder := call.core.domains.find_service(host)) is not None:
+            hint = f"A deploy set it. Run `colla service release {call.core.display_name(holder)} {host}`."
+        raise CollaError("not_found", f"{host} is not bound to a service.", hint)
+    return await change_domain(call, replace(domain, settings=replace(domain.settings, hosts=others)))
+
+
+async def change_domain(call: ApiCall[Any], domain: GroupDomain) -> types.DomainChangeResponse:
+    """Write a domain's new owner and settings, and return the response. Raises the errors of `SetDomain`."""
+    durable_nodes = await call.submit(SetDomain(domain))
+    return types.DomainChangeResponse(
+        describe_domain(call.core, call.core.domains.find(domain.name) or domain), durable_nodes
+    )
+
+
+def resolve_domain(call: ApiCall[Any]) -> GroupDomain:
+    """Return the domain that the path parameter `{name}` names.
+
+    Raises:
+        CollaError: `bad_domain` or `not_found`.
+    """
+    (name,) = check_domains([call.path["name"]])
+    domain = call.core.domains.find(name)
+    if domain is None or domain.name != name:
+        hint = f"It is a name in {domain.name}." if domain else "Run `colla domain ls` to list the domains."
+        raise CollaError("not_found", f"The group has no domain {name}.", hint)
+    return domain
+
+
+def _resolve_host(call: ApiCall[Any], text: str) -> tuple[str, GroupDomain]:
+    (host,) = check_domains([text])
+    if (domain := call.core.domains.find(host)) is None:
+        hint = "Run `colla domain ls` to list them, or `colla domain add DOMAIN` to add one."
+        raise CollaError("not_found", f"{host} is not in any of the group's domains.", hint)
+    return host, domain
+
+
+def _check_directory(url: str) -> str:
+    try:
+        parts = urlsplit(url)
+        is_valid = parts.scheme == "https" and parts.hostname and parts.port != 0 and not parts.username
+    except ValueError:
+        is_valid = False
+    if not is_valid:
+        hint = "Use an https URL, such as https://acme-staging-v02.api.letsencrypt.org/directory."
+        raise CollaError("bad_domain", f"{url!r} is not the URL of an ACME directory.", hint)
+    return url
+
+
+def describe_domain(core: Core, domain: GroupDomain) -> types.DomainInfo:
+    """Return what this node knows about a domain, without any network request."""
+    registry = core.domains
+    serving = [one.node for one in registry.list_serving(domain, now())]
+    gateways = []
+    for one in registry.list_gateways(domain):
+        steps = (
+            (one.is_online, "offline"),
+            (one.consents, "no-consent"),
+            (one.is_listening, "not-listening"),
+            (bool(one.addresses), "no-address"),
+            (one.node in serving, "no-certificate"),
+        )
+        status = next((status for is_done, status in steps if not is_done), "serving")
+        gateways.append(types.DomainGatewayInfo(core.node_name(one.node), status, one.addresses))
+    return types.DomainInfo(
+        domain.name,
+        core.member_name(domain.owner),
+        domain.settings.dns,
+        domain.settings.acme_directory,
+        tuple(gateways),
+        {host: core.display_name(service) for host, service in registry.list_hosts(domain).items()},
+    )

@@ -1,0 +1,12 @@
+"""HTTPS for the group's domains, on the nodes that are their gateways (decisions 0085 and 0086).
+
+- `service`: starts and stops everything below as the domains and the contribution change.
+- `public_ports`: ports 80 and 443, their mappings on the router, and the public addresses.
+- `caddy`: the process that terminates TLS.
+- `certificate_store`: keys, certificates and schedules on disk.
+- `certificates`: orders, renewals and revocations. `core/domains/renewal.py` decides when.
+- `acme_jobs`, `acme_worker`: the child process that speaks ACME.
+- `challenges`: the challenges that gateways answer for each other, and the solver for HTTP-01.
+- `rpc`, `probes`, `witnesses`: requests to other nodes, and to public ports from here and from outside.
+- `checks`: the findings of `colla domain check` and `colla doctor`.
+"""

@@ -1,0 +1,293 @@
+"""Runs Caddy as a TLS terminator: it holds the certificates and passes every request to the node.
+
+Caddy orders nothing and stores nothing. It inherits the two listening sockets, answers HTTP-01 challenges
+from a directory that the node fills, and redirects all other plain HTTP. See decision 0086.
+
+Invariants:
+- Caddy ends when the node does, even if the node is killed, and it holds the only copy of the listening
+  sockets. A visitor is then refused at once and tries another gateway.
+- Where bubblewrap works, Caddy sees neither the node's files nor any network but its inherited sockets.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import re
+import secrets
+import shutil
+import socket
+import sys
+from collections import deque
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import aiohttp
+import msgspec
+
+from colla.client import bubblewrap
+from colla.model.errors import CollaError
+from colla.node.domains.probes import CHALLENGE_PATH, PROBE_HOST
+from colla.node.durable_files import remove_tree
+from colla.tasks import spawn
+
+VERSION_MIN = (2, 9)
+"""The first version that can use inherited sockets."""
+START_TIMEOUT_S = 30.0
+START_POLL_S = 0.05
+STOP_TIMEOUT_S = 1.0
+LOG_LINES_MAX = 3
+PROXY_SOCKET, ADMIN_DIRECTORY, CHALLENGES_DIRECTORY = "proxy.sock", "admin", "challenges"
+ADMIN_SOCKET = f"{ADMIN_DIRECTORY}/admin.sock"
+INSTALL_HINT = (
+    "Install Caddy 2.9 or newer from caddyserver.com or conda-forge on the node's PATH, and do not start it "
+    "as a service."
+)
+_DIE_WITH_PARENT = """
+import ctypes, os, sys
+ctypes.CDLL(None).prctl(1, 9)  # PR_SET_PDEATHSIG, SIGKILL
+if os.getppid() == int(sys.argv[1]):
+    os.execv(sys.argv[2], sys.argv[2:])
+"""
+
+
+class ServedCertificate(msgspec.Struct, frozen=True):
+    """A certificate chain and its private key in PEM, in the form that Caddy loads."""
+
+    certificate: str
+    key: str
+
+
+async def check_caddy(program: Path | None) -> Path:
+    """Return the real path of `program`, or else of `caddy` on the PATH, after checking its version.
+
+    Raises:
+        CollaError: `caddy_missing` if there is none, it does not run, or it is too old.
+    """
+    found = program or shutil.which("caddy")
+    if found is None:
+        raise CollaError("caddy_missing", "Caddy, which terminates TLS, is not installed.", INSTALL_HINT)
+    try:
+        process = await asyncio.create_subprocess_exec(
+            found, "version", stdin=asyncio.subprocess.DEVNULL, stdout=asyncio.subprocess.PIPE
+        )
+        try:
+            output, _ = await asyncio.wait_for(process.communicate(), START_TIMEOUT_S)
+        finally:
+            await kill_process(process)
+    except OSError as error:
+        raise CollaError("caddy_missing", f"{found} cannot be run: {error!r}.", INSTALL_HINT) from None
+    version = re.match(r"v?(\d{1,4})\.(\d{1,4})", output.decode(errors="replace"))
+    if version is None or (int(version[1]), int(version[2])) < VERSION_MIN:
+        what = f"is version {version[1]}.{version[2]}, which is too old" if version else "reports no version"
+        raise CollaError("caddy_missing", f"{found} {what}.", INSTALL_HINT)
+    return await asyncio.to_thread(Path(found).resolve)
+
+
+async def kill_process(process: asyncio.subprocess.Process) -> None:
+    """Kill a child process if it still runs, and wait for it."""
+    if process.returncode is None:
+        with contextlib.suppress(ProcessLookupError):
+            process.kill()
+    await process.wait()
+
+
+def build_config(fds: Sequence[int], certificates: Sequence[ServedCertificate], nonce: str) -> dict[str, Any]:
+    """Return Caddy's whole configuration. Paths are relative to its working directory.
+
+    Args:
+        fds: The inherited sockets for HTTP and HTTPS.
+        nonce: The response to requests for `PROBE_HOST`, by which a probe recognizes this gateway.
+    """
+    probe = {"match": [{"host": [PROBE_HOST]}], "handle": [{"handler": "static_response", "body": nonce}]}
+    challenge = {
+        "match": [{"path_regexp": {"pattern": f"^{re.escape(CHALLENGE_PATH)}[A-Za-z0-9_-]+$"}}],
+        # Each host has its own directory, so that a gateway of one domain cannot answer for another.
+        "handle": [{"handler": "file_server", "root": CHALLENGES_DIRECTORY + "/{http.request.host}"}],
+    }
+    location = {"Location": ["https://{http.request.host}{http.request.uri}"]}
+    redirect = {"handler": "static_response", "status_code": 308, "headers": location, "close": True}
+    proxy = {
+        "handler": "reverse_proxy",
+        "upstreams": [{"dial": f"unix/{PROXY_SOCKET}"}],
+        # Caddy must close an idle connection before the node does, or a request could be lost in between.
+        "transport": {"protocol": "http", "compression": False, "keep_alive": {"idle_timeout": "8s"}},
+        "stream_close_delay": "24h",  # Otherwise each new certificate would close all WebSockets.
+    }
+    server = {"automatic_https": {"disable": True}, "read_header_timeout": "10s", "idle_timeout": "75s"}
+    plain = {
+        "listen": [f"fd/{fds[0]}"],
+        "protocols": ["h1"],
+        "routes": [probe, challenge, {"handle": [redirect]}],
+    }
+    secure = {
+        "listen": [f"fd/{fds[1]}"],
+        "protocols": ["h1", "h2"],
+        "tls_connection_policies": [{}],
+        "routes": [probe, {"handle": [proxy]}],
+    }
+    return {
+        "admin": {"listen": f"unix/{ADMIN_SOCKET}", "config": {"persist": False}},
+        # Visitors must not be able to make the node read log lines.
+        "logging": {"logs": {"default": {"level": "ERROR", "exclude": ["http"]}}},
+        "apps": {
+            "tls": {
+                "certificates": {"load_pem": certificates},
+                "disable_ocsp_stapling": True,
+                "disable_storage_check": True,
+                "disable_storage_clean": True,
+            },
+            "http": {"servers": {"http": server | plain, "https": server | secure}},
+        },
+    }
+
+
+def build_command(program: Path, directory: Path, *, sandboxed: bool) -> list[str]:
+    """Return the command that runs Caddy in `directory` so that it ends with this process."""
+    arguments = ["run", "--config", "-"]
+    if not sandboxed:
+        return [sys.executable, "-IS", "-c", _DIE_WITH_PARENT, str(os.getpid()), str(program), *arguments]
+    libraries = [word for path in ("/usr", "/lib", "/lib64") for word in ("--ro-bind-try", path, path)]
+    return [
+        *(shutil.which("bwrap") or "bwrap", "--unshare-all", "--unshare-user", "--cap-drop", "ALL"),
+        *("--die-with-parent", "--new-session", *libraries, "--dev", "/dev"),
+        *("--ro-bind", str(program), "/caddy", "--ro-bind", str(directory), "/work"),
+        *("--bind", str(directory / ADMIN_DIRECTORY), f"/work/{ADMIN_DIRECTORY}", "--chdir", "/work"),
+        *("--remount-ro", "/", "/caddy", *arguments),
+    ]
+
+
+def _make_probe_certificate() -> ServedCertificate:
+    """Return a self-signed certificate, with which port 443 can be tested before there is a real one."""
+    from datetime import UTC, datetime
+
+    from cryptography import x509
+    from cryptography.hazmat.primitives import hashes, serialization
+    from cryptography.hazmat.primitives.asymmetric import ec
+
+    key, name = ec.generate_private_key(ec.SECP256R1()), x509.Name.from_rfc4514_string(f"CN={PROBE_HOST}")
+    validity = (datetime(2020, 1, 1, tzinfo=UTC), datetime(2120, 1, 1, tzinfo=UTC))
+    builder = x509.CertificateBuilder(name, name, key.public_key(), x509.random_serial_number(), *validity)
+    builder = builder.add_extension(x509.SubjectAlternativeName([x509.DNSName(PROBE_HOST)]), critical=False)
+    pem = serialization.Encoding.PEM
+    return ServedCertificate(
+        builder.sign(key, hashes.SHA256()).public_bytes(pem).decode(),
+        key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()).decode(),
+    )
+
+
+class CaddyProcess:
+    """One run of Caddy. Call `listen_for_requests`, `start`, any number of `load`, and always `close`."""
+
+    def __init__(self, directory: Path) -> None:
+        """Empty `directory`, which will hold the sockets and the challenges. Raises `OSError`."""
+        remove_tree(directory)
+        directory.mkdir(mode=0o700, parents=True)
+        for name in (ADMIN_DIRECTORY, CHALLENGES_DIRECTORY):
+            (directory / name).mkdir()
+        self.directory = directory
+        self.nonce = secrets.token_hex(16)
+        self.is_sandboxed = False
+        # The path of a Unix socket is limited to 107 bytes, and that of the data directory is not.
+        self._directory_fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
+        self._short_path = f"/proc/self/fd/{self._directory_fd}"
+        self._probe_certificate = _make_probe_certificate()
+        self._process: asyncio.subprocess.Process | None = None
+        self._fds: list[int] = []
+        self._loaded: Sequence[ServedCertificate] = ()
+        self._log: deque[str] = deque(maxlen=LOG_LINES_MAX)
+
+    @property
+    def is_running(self) -> bool:
+        return self._process is not None and self._process.returncode is None
+
+    def listen_for_requests(self) -> socket.socket:
+        """Return the listening Unix socket to which Caddy passes the visitors' requests."""
+        listener = socket.create_server(f"{self._short_path}/{PROXY_SOCKET}", family=socket.AF_UNIX)
+        listener.setblocking(False)
+        return listener
+
+    async def start(
+        self, program: Path, listeners: Sequence[socket.socket], certificates: Sequence[ServedCertificate]
+    ) -> None:
+        """Start Caddy on the sockets for HTTP and HTTPS, which the caller then closes, and wait until it
+        serves.
+
+        Raises:
+            CollaError: `caddy_failed`.
+            OSError: The process could not be created.
+        """
+        self.is_sandboxed = not await asyncio.to_thread(bubblewrap.find_problem)
+        self._fds = [one.fileno() for one in listeners]
+        self._process = process = await asyncio.create_subprocess_exec(
+            *build_command(program, self.directory, sandboxed=self.is_sandboxed),
+            stdin=asyncio.subprocess.PIPE,
+            stdout=asyncio.subprocess.DEVNULL,
+            stderr=asyncio.subprocess.PIPE,
+            pass_fds=self._fds,
+            cwd=self.directory,
+            env={"HOME": ADMIN_DIRECTORY},
+            start_new_session=True,
+        )
+        assert process.stdin is not None and process.stderr is not None
+        reading = spawn(self._read_log(process.stderr))
+        process.stdin.write(self._encode_config(certificates))
+        process.stdin.close()
+        for _ in range(int(START_TIMEOUT_S / START_POLL_S)):
+            if reading.done() or (self.directory / ADMIN_SOCKET).exists():
+                break
+            await asyncio.sleep(START_POLL_S)
+        # The admin socket opens first. It answers this request only when the configuration is in effect.
+        await self._post("load", self._encode_config(certificates), START_TIMEOUT_S)
+        self._loaded = certificates
+
+    async def load(self, certificates: Sequence[ServedCertificate]) -> None:
+        """Make Caddy serve exactly these certificates. Raises `CollaError` (`caddy_failed`)."""
+        if not self.is_running:
+            raise self._describe_failure("it has ended")
+        if certificates != self._loaded:
+            await self._post("load", self._encode_config(certificates), START_TIMEOUT_S)
+            self._loaded = certificates
+
+    async def close(self) -> None:
+        """Give requests in flight a moment to finish, and end the process."""
+        try:
+            if self._process is not None and self.is_running:
+                with contextlib.suppress(CollaError):  # Caddy usually ends without a response.
+                    await self._post("stop", b"", STOP_TIMEOUT_S)
+        finally:
+            os.close(self._directory_fd)
+            if self._process is not None:
+                await kill_process(self._process)
+
+    def _encode_config(self, certificates: Sequence[ServedCertificate]) -> bytes:
+        return msgspec.json.encode(
+            build_config(self._fds, [self._probe_certificate, *certificates], self.nonce)
+        )
+
+    async def _post(self, path: str, body: bytes, timeout_s: float) -> None:
+        connector = aiohttp.UnixConnector(f"{self._short_path}/{ADMIN_SOCKET}")
+        headers = {"Content-Type": "application/json"}
+        try:
+            async with (
+                asyncio.timeout(timeout_s),
+                aiohttp.ClientSession(connector=connector, auto_decompress=False) as session,
+                session.post(
+                    f"http://127.0.0.1/{path}", data=body, headers=headers, allow_redirects=False
+                ) as response,
+            ):
+                if response.status != 200:
+                    raise self._describe_failure((await response.content.read(500)).decode(errors="replace"))
+        except (OSError, aiohttp.ClientError):
+            raise self._describe_failure("it does not respond") from None
+
+    async def _read_log(self, stream: asyncio.StreamReader) -> None:
+        while data := await stream.read(4096):
+            self._log.extend(line[:300] for line in data.decode(errors="replace").splitlines())
+
+    def _describe_failure(self, reason: str) -> CollaError:
+        output = f" Its last output was: {' '.join(self._log)}" if self._log else ""
+        message = f"Caddy failed: {reason.strip()}.{output}"
+        return CollaError("caddy_failed", message, "The node starts it again by itself.")

@@ -1,0 +1,372 @@
+"""The findings of `colla domain check`, in the order in which a user must fix them, and those of `doctor`.
+
+A finding is `ok`, `waiting` (colla is still working on it), a `warning`, or a `problem` with the step that is
+missing. Each gateway examines its own ports and certificates. Nothing is called working unless it was tried.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Sequence
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from colla.api.types import DoctorCheck
+from colla.core.contract.roles import Permission
+from colla.core.domains.registry import GatewayState
+from colla.core.domains.renewal import DAY_S
+from colla.core.node import Core
+from colla.model.domains import DNS_MANUAL, GroupDomain
+from colla.model.errors import CollaError
+from colla.model.ids import NodeId
+from colla.node.domains.probes import HTTPS_PORT, load_trusted_roots, probe
+
+if TYPE_CHECKING:
+    import ssl
+
+    from colla.node.domains.service import HttpsService
+
+OK, WAITING, WARNING, PROBLEM = "ok", "waiting", "warning", "problem"
+SUBJECTS = ("delegation", "gateways", "records", "ports", "certificates", "services")
+DNS_TIMEOUT_S = 4.0
+GATEWAY_TIMEOUT_S = 15.0
+RECORD_TTL_S = 60
+CONCURRENT_HOSTS_MAX = 32
+
+
+class GatewayCheckRequest(msgspec.Struct, frozen=True):
+    """Asks a gateway for its findings about a domain, as a list of `DoctorCheck`."""
+
+    domain: str
+
+
+def _format_time(at_s: float) -> str:
+    return datetime.fromtimestamp(at_s, UTC).strftime("%Y-%m-%d %H:%M UTC")
+
+
+class DomainChecker:
+    """Examines a domain from this node, and this node as one of its gateways."""
+
+    def __init__(self, core: Callable[[], Core], service: HttpsService) -> None:
+        self._core = core
+        self._service = service
+        service.rpc.register(GatewayCheckRequest, self._check_own_gateway)
+
+    async def check(self, domain: GroupDomain) -> list[DoctorCheck]:
+        """Return all findings about a domain. This takes seconds if something does not answer."""
+        registry = self._core().domains
+        gateways, hosts = registry.list_gateways(domain), registry.list_certified_hosts(domain)
+        delegation, resolved, reports = await asyncio.gather(
+            _check_delegation(domain),
+            _resolve_hosts(hosts),
+            asyncio.gather(*(self._ask_gateway(domain, one) for one in gateways)),
+        )
+        found = [delegation, *(one for report in reports for one in report)]
+        if not gateways:
+            hint = f"Choose a node with a public address: `colla domain add {domain.name} --gateway NODE`."
+            found.append(DoctorCheck(PROBLEM, "gateways", "The domain has no gateway.", hint))
+        elif not any(one.is_online for one in gateways):
+            found.append(DoctorCheck(PROBLEM, "gateways", "No gateway is online.", "Start one of them."))
+        found += self._check_records(domain, resolved)
+        if all(one.status in (OK, WARNING) for one in found):
+            found += await self._check_services(domain, resolved)
+        found += self._list_unapproved(domain)
+        return sorted(found, key=lambda one: SUBJECTS.index(one.subject) if one.subject in SUBJECTS else 0)
+
+    def diagnose(self) -> list[DoctorCheck]:
+        """Return the findings for `colla doctor`, which need no network."""
+        core, found = self._core(), []
+        for domain in core.domains.list_all():
+            hint = f"Run `colla domain check {domain.name}`."
+            if domain.settings.dns == DNS_MANUAL:
+                for one in core.domains.list_gateways(domain):
+                    if not one.is_online and one.addresses:
+                        text = f"{core.node_name(one.node)}, a gateway of {domain.name}, is offline."
+                        found.append(DoctorCheck(WARNING, "domains", f"{text} DNS may still list it.", hint))
+            if domain not in core.domains.list_served_here():
+                continue
+            if (error := self._service.error) is not None:
+                found.append(DoctorCheck(PROBLEM, "domains", error.message, error.hint))
+                continue
+            failed = [one for one in self._check_certificates(domain) if one.status in (WARNING, PROBLEM)]
+            found += [DoctorCheck(one.status, "domains", one.text, hint) for one in failed[:1]]
+        return found
+
+    # -- gateways -------------------------------------------------------------------------------------------
+
+    async def _ask_gateway(self, domain: GroupDomain, gateway: GatewayState) -> list[DoctorCheck]:
+        name = self._core().node_name(gateway.node)
+        if not gateway.is_online:
+            hint = f"Start it, or run `colla domain add {domain.name} --remove-gateway {name}`."
+            return [DoctorCheck(WARNING, "gateways", f"{name} is offline.", hint)]
+        if not gateway.consents:
+            text = f"The owner of {name} has not agreed to open ports 80 and 443."
+            return [DoctorCheck(PROBLEM, "gateways", text, f"Run `colla node contribute --https` on {name}.")]
+        try:
+            request = GatewayCheckRequest(domain.name)
+            return await self._service.rpc.call(gateway.node, request, list[DoctorCheck], GATEWAY_TIMEOUT_S)
+        except CollaError as error:
+            return [DoctorCheck(PROBLEM, "gateways", error.message, error.hint)]
+
+    async def _check_own_gateway(self, caller: NodeId, request: GatewayCheckRequest) -> list[DoctorCheck]:
+        core, service = self._core(), self._service
+        role, name = core.membership.role_of(caller), core.node_name(core.identity.node)
+        if role is None or not role.has_permission(Permission.OFFER):
+            raise CollaError("not_allowed", "Guests cannot check a gateway.", "Ask a member.")
+        if service.error is not None:
+            return [DoctorCheck(PROBLEM, "gateways", f"{name}: {service.error.message}", service.error.hint)]
+        domain = next((one for one in core.domains.list_served_here() if one.name == request.domain), None)
+        caddy, ports, addresses = service.caddy, service.ports, service.addresses
+        if domain is None or caddy is None or ports is None or addresses is None:
+            return [DoctorCheck(WAITING, "gateways", f"{name} is opening its ports.")]
+        service.certificates.retry_trials()
+        found = [DoctorCheck(OK, "gateways", f"{name} terminates TLS at {', '.join(addresses)}.")]
+        if not addresses:
+            hint = f"If it has one, run `colla node contribute --address ADDRESS` on {name}."
+            if any(one.mapping.double_nat_ip for one in ports.mappers.values()):
+                hint = f"{ports.suggest_fix(HTTPS_PORT)} {hint}"
+            found = [
+                DoctorCheck(PROBLEM, "gateways", f"{name} does not know a public address of its own.", hint)
+            ]
+        if not caddy.is_sandboxed:
+            text = f"Caddy runs without a sandbox on {name}."
+            found.append(DoctorCheck(WARNING, "gateways", text, f"Run `colla doctor` on {name}."))
+
+        async def check_port(address: str, port: int) -> DoctorCheck:
+            result = await service.witnesses.probe_from_outside(address, port, caddy.nonce)
+            what = f"Port {port} of {name} at {address}"
+            if result is None:
+                text = f"{what} was not tested, because no node in another network could try it."
+                return DoctorCheck(
+                    WARNING, "ports", text, f"If visitors get no answer: {ports.suggest_fix(port)}"
+                )
+            if result.body == caddy.nonce:
+                return DoctorCheck(OK, "ports", f"{what} is reachable from another network.")
+            text = f"{what} is not reachable from another network: {result.describe_failure()}."
+            return DoctorCheck(PROBLEM, "ports", text, ports.suggest_fix(port))
+
+        found += await asyncio.gather(*(check_port(one, port) for one in addresses for port in ports.mappers))
+        return found + self._check_certificates(domain) + self._check_revocations(domain)
+
+    def _check_certificates(self, domain: GroupDomain) -> list[DoctorCheck]:
+        core, manager, now_s = self._core(), self._service.certificates, time.time()
+        node, found, valid = core.node_name(core.identity.node), [], []
+        expiries = core.domains.describe_gateway(core.identity.node).expiries
+        for name, order_s in manager.find_order_times(domain).items():
+            stored, obstacle = manager.store.certificates.get(name), manager.obstacles.get(name)
+            failure = stored.error if stored is not None and manager.ordering != name else ""
+            is_new = stored is not None and stored.schedule.expires_s > now_s and not failure and not obstacle
+            if obstacle is not None:
+                reason, hint = obstacle.reason, "Fix the records and ports. The node keeps trying by itself."
+            elif failure or (order_s > now_s and not is_new and manager.ordering != name):
+                reason = failure or "the authority's weekly limit would be exceeded"
+                hint = f"The node tries again at {_format_time(max(order_s, now_s))}."
+            else:
+                reason = hint = ""
+            if expiries.get(name, 0) > now_s:
+                valid.append(expiries[name])
+                if reason:
+                    until = _format_time(expiries[name])
+                    text = (
+                        f"{node} cannot renew its certificate for {name}, which expires at {until}: {reason}."
+                    )
+                    status = WARNING if expiries[name] > now_s + 2 * DAY_S else PROBLEM
+                    found.append(DoctorCheck(status, "certificates", text, hint))
+            elif reason and not (obstacle is not None and obstacle.is_repeating):
+                text = f"{node} has no certificate for {name}: {reason}."
+                found.append(DoctorCheck(PROBLEM, "certificates", text, hint))
+            else:
+                last = f" At the last attempt, {reason}." if reason else ""
+                found.append(
+                    DoctorCheck(
+                        WAITING, "certificates", f"{node} is ordering a certificate for {name}.{last}"
+                    )
+                )
+        if valid and not found:
+            text = f"{node} has a certificate for each name. The first expires at {_format_time(min(valid))}."
+            found.append(DoctorCheck(OK, "certificates", text))
+        return found
+
+    def _check_revocations(self, domain: GroupDomain) -> list[DoctorCheck]:
+        manager, found = self._service.certificates, {}
+        for due in manager.list_revocations():
+            stored = manager.store.revocations.get(due.digest)
+            if due.domain == domain and not (stored and stored.is_done):
+                text = (
+                    f"The certificate of the former gateway {self._core().node_name(due.node)} for {due.name}"
+                )
+                reason = f": {stored.error}" if stored and stored.error else ""
+                hint = f"The gateways try every hour. It expires at {_format_time(due.issued.expires_s)}."
+                found[due.node] = DoctorCheck(
+                    WARNING, "certificates", f"{text} is not revoked yet{reason}.", hint
+                )
+        return list(found.values())
+
+    # -- records and services -------------------------------------------------------------------------------
+
+    def _check_records(self, domain: GroupDomain, resolved: dict[str, list[str] | None]) -> list[DoctorCheck]:
+        core = self._core()
+        gateways = core.domains.list_gateways(domain)
+        working = [one for one in gateways if one.is_online and one.consents and one.is_listening]
+        wanted = [address for one in working for address in one.addresses]
+        if not wanted:
+            return []  # The findings about the gateways say why no address is known.
+        names = {address: core.node_name(one.node) for one in gateways for address in one.addresses}
+        groups: dict[tuple[str, ...] | None, list[str]] = {}
+        for host, addresses in resolved.items():
+            groups.setdefault(None if addresses is None else tuple(addresses), []).append(host)
+        return [
+            finding
+            for addresses, hosts in groups.items()
+            for finding in compare_records(domain, hosts, addresses, wanted, names)
+        ]
+
+    async def _check_services(
+        self, domain: GroupDomain, resolved: dict[str, list[str] | None]
+    ) -> list[DoctorCheck]:
+        """Fetch the first page of each service from each gateway that DNS lists, as a browser would."""
+        core = self._core()
+        hosts = core.domains.list_hosts(domain)
+        if not hosts:
+            hint = f"Give a service a name in it: `colla domain bind wiki.{domain.name} SERVICE`."
+            return [DoctorCheck(WARNING, "services", "No service has a name in the domain yet.", hint)]
+        roots, limit = await asyncio.to_thread(load_trusted_roots), asyncio.Semaphore(CONCURRENT_HOSTS_MAX)
+        online = [
+            one
+            for gateway in core.domains.list_gateways(domain)
+            if gateway.is_online
+            for one in gateway.addresses
+        ]
+
+        async def check_host(host: str) -> list[DoctorCheck]:
+            addresses = [one for one in resolved.get(host) or () if one in online]
+            async with limit:
+                return await _fetch_first_page(host, core.display_name(hosts[host]), addresses, roots)
+
+        return [one for found in await asyncio.gather(*map(check_host, hosts)) for one in found]
+
+    def _list_unapproved(self, domain: GroupDomain) -> list[DoctorCheck]:
+        core, found = self._core(), []
+        for host, claims in core.catalog.list_claims().items():
+            if (
+                core.domains.find(host) == domain
+                and host != domain.login_host
+                and not core.domains.find_service(host)
+            ):
+                service = claims[0].service
+                name = core.display_name(service)
+                text = f"The service {name} of {core.member_name(service.owner)} asks for {host}."
+                hint = f"To allow that, the domain's owner runs `colla domain bind {host} {name}`."
+                found.append(DoctorCheck(WARNING, "services", text, hint))
+        return found
+
+
+def compare_records(
+    domain: GroupDomain,
+    hosts: Sequence[str],
+    listed: Sequence[str] | None,
+    wanted: Sequence[str],
+    gateway_names: dict[str, str],
+) -> list[DoctorCheck]:
+    """Return the findings about host names that all resolve to the addresses `listed`.
+
+    Args:
+        listed: None if the lookup failed.
+        wanted: The addresses of the working gateways.
+        gateway_names: The name of the gateway for each address, including those of offline gateways.
+    """
+    subject, found = ", ".join(hosts), []
+    if listed is None:
+        hint = "Check the domain's name servers at its registrar, and this computer's own DNS."
+        return [DoctorCheck(PROBLEM, "records", f"The DNS lookup of {subject} failed.", hint)]
+    if missing := [one for one in wanted if one not in listed]:
+        owners = dict.fromkeys(
+            host if listed or host == domain.name else f"*.{domain.name}" for host in hosts
+        )
+        records = [
+            f"{name}. {RECORD_TTL_S} IN {'AAAA' if ':' in ip else 'A'} {ip}"
+            for name in owners
+            for ip in missing
+        ]
+        hint = f"At your DNS provider, add: {' and '.join(records)}"
+        hint += " (or add the address to the wildcard record that these names use)." if listed else ""
+        status = WARNING if any(one in wanted for one in listed) else PROBLEM
+        found.append(
+            DoctorCheck(status, "records", f"DNS does not list {', '.join(missing)} for {subject}.", hint)
+        )
+    for address in (one for one in listed if one not in wanted):
+        name = gateway_names.get(address)
+        what = f"the address of {name}, which is not serving" if name else "which is not a gateway's address"
+        text = f"DNS lists {address} for {subject}, {what}. Visitors who try it first may wait for minutes."
+        hint = f"At your DNS provider, delete the {'AAAA' if ':' in address else 'A'} record with {address}."
+        found.append(DoctorCheck(PROBLEM, "records", text, hint))
+    return found or [DoctorCheck(OK, "records", f"DNS lists {', '.join(listed)} for {subject}.")]
+
+
+async def _fetch_first_page(
+    host: str, service: str, addresses: Sequence[str], roots: ssl.SSLContext
+) -> list[DoctorCheck]:
+    found, url = [], f"https://{host}/"
+    results = await asyncio.gather(*(probe(one, HTTPS_PORT, host, roots=roots) for one in addresses))
+    for address, result in zip(addresses, results, strict=True):
+        text = f"{url} cannot be opened at {address} from this computer: {result.describe_failure()}."
+        if result.outcome == "no_route":
+            found.append(DoctorCheck(WARNING, "services", text))
+        elif result.outcome == "untrusted":
+            hint = "Check this computer's clock, and that browsers trust the domain's certificate authority."
+            found.append(DoctorCheck(PROBLEM, "services", text, hint))
+        elif result.outcome != "answered":
+            hint = (
+                "If this computer is behind that gateway's router, the router lacks hairpin NAT, and "
+                "devices in this LAN need another gateway or the LAN gateway. Try it on mobile data."
+            )
+            found.append(DoctorCheck(WARNING, "services", text, hint))
+        elif result.status >= 500 or result.error_code == "service_unknown":
+            text = f"{url} responds with status {result.status} at {address}."
+            found.append(DoctorCheck(PROBLEM, "services", text, f"Run `colla why {service}`."))
+    working = [one for one, result in zip(addresses, results, strict=True) if result.outcome == "answered"]
+    if working and all(one.status != PROBLEM for one in found):
+        found.append(
+            DoctorCheck(OK, "services", f"{url} responds with a valid certificate at {', '.join(working)}.")
+        )
+    return found
+
+
+async def _check_delegation(domain: GroupDomain) -> DoctorCheck:
+    import dns.asyncresolver
+    import dns.exception
+
+    try:
+        async with asyncio.timeout(2 * DNS_TIMEOUT_S):
+            zone = await dns.asyncresolver.zone_for_name(domain.name, resolver=dns.asyncresolver.Resolver())
+    except (dns.exception.DNSException, TimeoutError):
+        hint = "Check the domain's name servers at its registrar, and this computer's own DNS."
+        return DoctorCheck(PROBLEM, "delegation", f"No name server answers for {domain.name}.", hint)
+    if "." not in (name := zone.to_text(omit_final_dot=True).strip(".")):
+        hint = "Register the domain, or enter its name servers at the registrar. That may take hours."
+        return DoctorCheck(PROBLEM, "delegation", f"{domain.name} does not exist in DNS.", hint)
+    return DoctorCheck(OK, "delegation", f"The name servers of {name} answer for the domain.")
+
+
+async def _resolve_hosts(hosts: Sequence[str]) -> dict[str, list[str] | None]:
+    """Return the sorted addresses of each name in DNS, or None where the lookup failed."""
+    import dns.asyncresolver
+    import dns.exception
+    import dns.resolver
+
+    limit = asyncio.Semaphore(CONCURRENT_HOSTS_MAX)
+
+    async def resolve(host: str) -> list[str] | None:
+        try:
+            async with limit:
+                answers = await dns.asyncresolver.Resolver().resolve_name(f"{host}.", lifetime=DNS_TIMEOUT_S)
+        except (dns.resolver.NXDOMAIN, dns.resolver.NoAnswer):
+            return []
+        except dns.exception.DNSException:
+            return None
+        return sorted(answers.addresses())
+
+    return dict(zip(hosts, await asyncio.gather(*map(resolve, hosts)), strict=True))

@@ -1,0 +1,97 @@
+"""Single requests to a gateway's public ports, which tell why a port cannot be reached.
+
+Invariant: only ports 80 and 443 of public addresses are contacted, and only with a GET.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import ssl
+from typing import Literal
+
+import aiohttp
+import msgspec
+
+from colla.node.links.addresses import format_address, is_public_ip
+
+PROBE_HOST = "colla-probe.invalid"
+"""A request for this host gets a gateway's nonce. The name exists nowhere (RFC 2606)."""
+CHALLENGE_PATH = "/.well-known/acme-challenge/"
+HTTP_PORT, HTTPS_PORT = 80, 443
+PROBE_TIMEOUT_S = 5.0
+BODY_BYTES_MAX = 256
+
+ProbeOutcome = Literal["answered", "refused", "silent", "no_route", "untrusted", "garbled"]
+
+
+class ProbeResult(msgspec.Struct, frozen=True):
+    """The result of one request.
+
+    Attributes:
+        outcome: `no_route` means that the asking computer lacks IPv6 or a network, which says nothing about
+            the gateway. `untrusted` means that the certificate was not accepted.
+        body: The start of the response's body, or for `untrusted` the reason.
+        error_code: The `X-Colla-Error` header.
+    """
+
+    outcome: ProbeOutcome
+    status: int = 0
+    body: str = ""
+    error_code: str = ""
+
+    def describe_failure(self) -> str:
+        """Return a clause that says what happened instead of the expected response."""
+        return {
+            "refused": "the connection is refused",
+            "silent": "nothing answers",
+            "no_route": "there is no route to it",
+            "untrusted": f"its certificate is not trusted ({self.body})",
+        }.get(self.outcome, "another program or device answers")
+
+
+def load_trusted_roots() -> ssl.SSLContext:
+    """Return a context that trusts the system's roots and Mozilla's. This takes tens of milliseconds."""
+    import certifi
+
+    context = ssl.create_default_context()
+    context.load_verify_locations(certifi.where())
+    return context
+
+
+async def probe(
+    address: str, port: int, host: str, path: str = "/", roots: ssl.SSLContext | None = None
+) -> ProbeResult:
+    """Request `path` of `host` at an IP address. Port 443 uses TLS, which is verified only with `roots`."""
+    if not is_public_ip(address) or port not in (HTTP_PORT, HTTPS_PORT):
+        return ProbeResult("no_route")
+    is_secure = port == HTTPS_PORT
+    url = f"{'https' if is_secure else 'http'}://{format_address(address, port)}{path}"
+    try:
+        async with (
+            asyncio.timeout(PROBE_TIMEOUT_S),
+            aiohttp.ClientSession(auto_decompress=False, skip_auto_headers=("Accept-Encoding",)) as session,
+            session.get(
+                url,
+                headers={"Host": host},
+                allow_redirects=False,
+                ssl=roots or False,
+                server_hostname=host if is_secure else None,
+            ) as response,
+        ):
+            body = (await response.content.read(BODY_BYTES_MAX)).decode(errors="replace")
+            return ProbeResult(
+                "answered", response.status, body, response.headers.get("X-Colla-Error", "")[:64]
+            )
+    except aiohttp.ClientConnectorCertificateError as error:
+        return ProbeResult("untrusted", body=str(getattr(error.certificate_error, "verify_message", "")))
+    except aiohttp.ClientSSLError:
+        return ProbeResult("garbled")
+    except TimeoutError:
+        return ProbeResult("silent")
+    except OSError as error:
+        if error.errno in (errno.ENETUNREACH, errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT):
+            return ProbeResult("no_route")
+        return ProbeResult("silent" if error.errno == errno.EHOSTUNREACH else "refused")
+    except aiohttp.ClientError:
+        return ProbeResult("garbled")

@@ -1,0 +1,193 @@
+"""Makes this node an HTTPS gateway while a domain lists it and its owner consents.
+
+One loop keeps the ports, Caddy and the published records in line with the domains. Another obtains the
+certificates. Both compare the current state with the desired one, so they recover from any failure.
+
+Invariants:
+- No port is open unless both the domain's owner and this node's owner have consented.
+- A certificate is published as served only after Caddy has loaded it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import sys
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+from colla.core.contract.effects import LocalEvent
+from colla.core.domains.registry import GatewayBody, PublishGateway
+from colla.core.node import Core
+from colla.model.domains import GroupDomain
+from colla.model.errors import CollaError
+from colla.node.background import BackgroundTasks
+from colla.node.domains.caddy import CHALLENGES_DIRECTORY, CaddyProcess, check_caddy
+from colla.node.domains.certificate_store import CertificateStore
+from colla.node.domains.certificates import CertificateManager
+from colla.node.domains.challenges import ChallengeBoard, ChallengeSolver, HttpSolver
+from colla.node.domains.checks import DomainChecker
+from colla.node.domains.probes import HTTP_PORT
+from colla.node.domains.public_ports import PublicPorts, open_listeners
+from colla.node.domains.rpc import DomainRpc
+from colla.node.domains.witnesses import PortWitnesses
+from colla.node.durable_files import translate_disk_errors
+from colla.node.links import Links
+from colla.node.runner import CoreClient
+from colla.node.service_access import GatewayListeners
+from colla.node.settings import SettingsStore
+
+log = logging.getLogger(__name__)
+
+POLL_S = 1.0
+RESTART_PAUSE_S = 5.0
+"""The shortest time between two starts of Caddy."""
+ADDRESS_POLL_S = 10.0
+DISK_PAUSE_S = 30.0
+
+
+class HttpsService:
+    """The part of a node that serves the group's domains. It also answers other gateways' requests."""
+
+    def __init__(
+        self,
+        directory: Path,
+        core: Callable[[], Core],
+        links: Links,
+        settings: SettingsStore,
+        gateway: GatewayListeners,
+        core_client: CoreClient,
+        notify: Callable[[LocalEvent], None],
+    ) -> None:
+        self.rpc = DomainRpc(core, links)
+        self.board = ChallengeBoard(core, self.rpc)
+        self.witnesses = PortWitnesses(core, links, self.rpc)
+        self.certificates = CertificateManager(CertificateStore(directory), core, self.choose_solver, notify)
+        self.caddy: CaddyProcess | None = None
+        """The running Caddy. `ports` is set whenever this is."""
+        self.ports: PublicPorts | None = None
+        self.addresses: tuple[str, ...] | None = None
+        """This gateway's public addresses, or None while it is not listening or is asking the router."""
+        self.checker = DomainChecker(core, self)
+        self.error: CollaError | None = None
+        """Why Caddy does not run although it should."""
+        self._http_solver = HttpSolver(core, self.board, self._is_port_80_closed)
+        self._directory = directory
+        self._core = core
+        self._settings = settings
+        self._gateway = gateway
+        self._core_client = core_client
+        self._notify = notify
+        self._tasks = BackgroundTasks()
+        self._listening = contextlib.AsyncExitStack()
+        self._started_with: object = None
+        self._restart_s = 0.0
+        self._addresses_due_s = 0.0
+        self._wake = asyncio.Event()
+
+    def choose_solver(self, domain: GroupDomain) -> ChallengeSolver:
+        """Return the way in which this gateway proves control of the domain's names."""
+        return self._http_solver
+
+    def start(self) -> None:
+        """Start to follow the domains in the background."""
+        self._tasks.spawn_restarting(self._reconcile_periodically)
+        self._tasks.spawn_restarting(self._keep_certificates)
+
+    async def close(self) -> None:
+        """Stop Caddy and delete the router's mappings. This is idempotent."""
+        await self._tasks.cancel_and_wait()
+        await self._stop_listening()
+
+    async def _reconcile_periodically(self) -> None:
+        while True:
+            self._wake.clear()
+            try:
+                await self._publish(await self._reconcile())
+                self.board.drop_stale()
+            except CollaError as error:  # The core is starting or the disk is full. The next round retries.
+                log.debug("the gateway's state could not be published: %s", error)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(POLL_S):
+                    await self._wake.wait()
+
+    async def _keep_certificates(self) -> None:
+        while True:
+            try:
+                is_published = self.caddy is not None and self.addresses is not None
+                if await self.certificates.work(is_listening=is_published):
+                    self._wake.set()
+                else:
+                    await asyncio.sleep(POLL_S)
+            except CollaError as error:
+                self._notify(LocalEvent("certificate_failed", f"Certificates cannot be stored. {error}"))
+                await asyncio.sleep(DISK_PAUSE_S)
+
+    async def _reconcile(self) -> list[str]:
+        """Start, reconfigure or stop Caddy, and return the names whose certificates it now serves."""
+        core = self._core()
+        is_wanted = bool(core.domains.list_served_here())
+        if not is_wanted or self._started_with != core.contribution.https_ports:
+            await self._stop_listening()
+            self._started_with, self.error, self._restart_s = core.contribution.https_ports, None, 0.0
+        if not is_wanted or (self.caddy is None and time.monotonic() < self._restart_s):
+            return []
+        served = self.certificates.list_served()
+        try:
+            caddy = self.caddy or await self._start_listening()
+            await caddy.load(list(served.values()))
+        except CollaError as error:
+            await self._stop_listening()
+            if self.error is None or self.error.code != error.code:
+                self._notify(LocalEvent("listener_failed", f"This node cannot serve HTTPS. {error}"))
+            self.error = error
+            return []
+        self.error = None
+        return list(served)
+
+    async def _start_listening(self) -> CaddyProcess:
+        self._restart_s = time.monotonic() + RESTART_PAUSE_S
+        if sys.platform != "linux":
+            raise CollaError("not_supported", "Only Linux nodes can be gateways.", "Choose another node.")
+        core, stack = self._core(), self._listening
+        program = await check_caddy(None)
+        with contextlib.ExitStack() as sockets, translate_disk_errors(self._directory):
+            listeners = [sockets.enter_context(one) for one in open_listeners(core.contribution)]
+            self._directory.mkdir(mode=0o700, exist_ok=True)
+            caddy = CaddyProcess(self._directory / "run")
+            stack.push_async_callback(self._gateway.close_proxy_socket)
+            stack.push_async_callback(caddy.close)
+            await self._gateway.open_proxy_socket(caddy.listen_for_requests())
+            await caddy.start(program, listeners, list(self.certificates.list_served().values()))
+            local_ports = tuple(one.getsockname()[1] for one in listeners)
+        use_router = self._settings.current.port_mapping
+        self.ports = PublicPorts(local_ports, core.identity.secret.seed, use_router=use_router)
+        stack.push_async_callback(self.ports.close)
+        self.caddy, self.board.web_root = caddy, caddy.directory / CHALLENGES_DIRECTORY
+        return caddy
+
+    async def _stop_listening(self) -> None:
+        self.caddy = self.ports = self.board.web_root = self.addresses = None
+        await self._listening.aclose()
+
+    async def _publish(self, served: list[str]) -> None:
+        core, ports = self._core(), self.ports
+        # While the addresses are unknown, the last ones stay published, so that DNS records can be matched.
+        addresses = core.domains.describe_gateway(core.identity.node).addresses
+        if ports is not None and ports.is_settled:
+            if not self.addresses or self._addresses_due_s < time.monotonic():
+                self.addresses = await ports.find_addresses(core.contribution.address)
+                self._addresses_due_s = time.monotonic() + ADDRESS_POLL_S
+            addresses = self.addresses
+        body = GatewayBody(addresses, is_listening=self.caddy is not None)
+        request = PublishGateway(body, self.certificates.describe_served(served))
+        if core.domains.list_unpublished(request):
+            await self._core_client.submit(request)
+
+    async def _is_port_80_closed(self, address: str) -> bool:
+        if (caddy := self.caddy) is None:
+            return True
+        result = await self.witnesses.probe_from_outside(address, HTTP_PORT, caddy.nonce)
+        return result is not None and result.body != caddy.nonce

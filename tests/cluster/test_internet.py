@@ -1,0 +1,208 @@
+"""HTTPS in the test Internet with three gateways, one of them without privileges behind a NAT router."""
+
+from __future__ import annotations
+
+import signal
+from pathlib import Path
+
+import psutil
+import pytest
+from cryptography import x509
+from internet import DOMAIN, SmallInternet, needs_internet
+from real_nodes import RealNode, deploy, everything
+from waiting import eventually
+
+from colla.api import types
+
+pytestmark = [
+    pytest.mark.cluster,
+    pytest.mark.partition,
+    pytest.mark.nat,
+    pytest.mark.nightly,
+    needs_internet,
+]
+
+WIKI = f"wiki.{DOMAIN}"
+URL = f"https://{WIKI}/"
+CURL_REFUSED, CURL_TIMED_OUT = 7, 28
+
+
+def write_site(tmp_path: Path) -> Path:
+    (site := tmp_path / "site").mkdir()
+    (site / "index.html").write_text("<script>document.write('secure: ' + isSecureContext)</script>")
+    return site
+
+
+async def list_statuses(node: RealNode) -> dict[str, str]:
+    (domain,) = await node.ask(lambda client: client.list_domains())
+    return {one.node_name: one.status for one in domain.gateways}
+
+
+async def wait_for_finding(node: RealNode, status: str, text: str) -> types.DoctorCheck:
+    """Return the first finding with this status once it contains `text`."""
+    seen: list[types.DoctorCheck] = []
+
+    async def find() -> types.DoctorCheck | None:
+        seen[:] = [
+            one for one in await node.ask(lambda client: client.check_domain(DOMAIN)) if one.status == status
+        ]
+        return seen[0] if seen and text in seen[0].text else None
+
+    try:
+        return await eventually(find, f"the check reports {text!r}")
+    except AssertionError as error:
+        raise AssertionError(f"{error}\n{seen}\n{node.log_tail()}") from None
+
+
+async def fetch_certificate(internet: SmallInternet, gateway: str) -> x509.Certificate:
+    async def fetch() -> str:
+        done = await internet.fetch(URL, "--fail", "-o", "/dev/null", "-w", "%{certs}", at=gateway)
+        return done.stdout if done.returncode == 0 else ""
+
+    return x509.load_pem_x509_certificate((await eventually(fetch, f"{gateway} serves the page")).encode())
+
+
+async def wait_for_refusal(internet: SmallInternet, gateway: str) -> None:
+    async def is_refused() -> bool:
+        return (await internet.fetch(URL, at=gateway)).returncode == CURL_REFUSED
+
+    await eventually(is_refused, f"{gateway} refuses connections")
+
+
+def find_caddy(node: RealNode) -> psutil.Process:
+    (caddy,) = (one for one in node.find_processes() if one.name() == "caddy")
+    return caddy
+
+
+def check_sandbox(caddy: psutil.Process, node: RealNode) -> None:
+    assert Path(f"/proc/{caddy.pid}/root/caddy").exists()
+    assert not Path(f"/proc/{caddy.pid}/root{node.directory}").exists()
+    assert Path(f"/proc/{caddy.pid}/ns/net").readlink() != Path(f"/proc/{node.process.pid}/ns/net").readlink()
+
+
+async def test_three_gateways_share_challenges_and_outlive_each_other(tmp_path: Path) -> None:
+    with SmallInternet(tmp_path) as internet:
+        vps, cloud, _ = (await internet.start_group(["vps", "cloud"], homes=["attic"])).values()
+        # The authority can reach only the gateway behind NAT, which must answer for the other two.
+        internet.set_records(f"*.{DOMAIN}. A {internet.addresses['attic']}")
+
+        added = await internet.run_colla(vps, "domain", "add", DOMAIN, "--acme-directory", internet.acme_url)
+        site = str(write_site(tmp_path))
+        deployed = await internet.run_colla(
+            vps, "deploy", site, "--name", "wiki", "--public", "--domain", WIKI
+        )
+        print(added.stdout, added.stderr, deployed.stdout, deployed.stderr)
+        assert (added.returncode, deployed.returncode) == (0, 0)
+        certificates = {name: await fetch_certificate(internet, name) for name in internet.nodes}
+        assert "secure: true" in await internet.browse(URL)
+        assert len({one.public_key().public_numbers().x for one in certificates.values()}) == 3
+        assert (await internet.fetch(URL, "-o", "/dev/null", "-w", "%{http_version}")).stdout == "2"
+        assert ":8643 " in (await internet.run("attic", "ss", "-ltn")).stdout, "it needed no low port"
+
+        internet.set_records(*(f"*.{DOMAIN}. A {internet.addresses[name]}" for name in internet.nodes))
+        checked = await internet.run_colla(cloud, "domain", "check", DOMAIN)
+        print(checked.stdout, checked.stderr, (await internet.run_colla(vps, "domain", "ls")).stdout)
+        assert checked.returncode == 0
+        assert {line.partition("\t")[0] for line in checked.stdout.splitlines()} == {"ok"}
+
+        await check_sandbox_and_restarts(internet, cloud, certificates["cloud"])
+
+        internet.cut_power("cloud")
+        assert (await internet.fetch(URL, "-m", "2", at="cloud")).returncode == CURL_TIMED_OUT
+        finding = await wait_for_finding(vps, "problem", "the address of cloud, which is not serving")
+        assert f"delete the A record with {internet.addresses['cloud']}" in finding.hint
+        assert any(
+            "cloud, a gateway" in one.text for one in await vps.ask(lambda client: client.run_diagnostics())
+        )
+        assert await fetch_certificate(internet, "attic") == certificates["attic"]
+
+        await check_removal(internet, vps, certificates)
+
+
+async def check_sandbox_and_restarts(
+    internet: SmallInternet, node: RealNode, certificate: x509.Certificate
+) -> None:
+    caddy = find_caddy(node)
+    check_sandbox(caddy, node)
+    caddy.kill()
+    await eventually(lambda: not caddy.is_running(), "Caddy has ended")
+    assert await fetch_certificate(internet, node.name) == certificate
+
+    caddy = find_caddy(node)
+    assert node.process is not None
+    node.process.send_signal(signal.SIGKILL)
+    await wait_for_refusal(internet, node.name)
+    await eventually(lambda: not caddy.is_running() or caddy.status() == "zombie", "Caddy ends with the node")
+    node.cut_power()
+    await node.up()
+    assert await fetch_certificate(internet, node.name) == certificate, "a restart orders nothing"
+
+
+async def check_removal(
+    internet: SmallInternet, owner: RealNode, certificates: dict[str, x509.Certificate]
+) -> None:
+    router, attic = internet.network.sites["attic-router"], internet.nodes["attic"]
+    forwarded = router.count_forwarded_ports()
+    request = types.DomainAddRequest(DOMAIN, removed_gateways=("attic",))
+    await owner.ask(lambda client: client.add_domain(request))
+
+    async def is_revoked() -> bool:
+        return await internet.fetch_certificate_status(certificates["attic"].serial_number) == "Revoked"
+
+    await eventually(is_revoked, "the removed gateway's certificate is revoked")
+    await eventually(lambda: router.count_forwarded_ports() == forwarded - 2, "the router's ports are closed")
+    assert not list((attic.directory / "https").glob("*.certificate.json"))
+    assert await internet.fetch_certificate_status(certificates["vps"].serial_number) == "Valid"
+
+    assert (await internet.run_colla(owner, "domain", "rm", DOMAIN)).returncode == 0
+    await wait_for_refusal(internet, "vps")
+
+
+async def test_the_check_names_each_missing_step(tmp_path: Path) -> None:
+    with SmallInternet(tmp_path) as internet:
+        (vps,) = (await internet.start_group(["vps"], contribution=everything())).values()
+        internet.add_home("attic", ("UPnP", "shy"))
+        attic, address = await internet.add_node("attic", everything()), internet.addresses["attic"]
+        await deploy(attic, write_site(tmp_path), "wiki", 1, public=True, domains=(WIKI,))
+        internet.delegate({})
+
+        words = ("domain", "add", DOMAIN, "--gateway", "attic", "--acme-directory", internet.acme_url)
+        assert "Only an administrator" in (await internet.run_colla(attic, *words)).stderr
+        added = await internet.run_colla(vps, *words)
+        assert added.returncode == 0 and f"{DOMAIN} does not exist in DNS" in added.stderr
+
+        internet.set_records()
+        checked = await internet.run_colla(vps, "domain", "check", DOMAIN)
+        print(checked.stdout, checked.stderr)
+        assert checked.returncode == 1 and "Run `colla node contribute --https` on attic." in checked.stderr
+        assert not any(one.name() == "caddy" for one in attic.find_processes())
+        assert (await internet.run_colla(attic, "node", "contribute", "--https")).returncode == 0
+
+        finding = await wait_for_finding(vps, "problem", "DNS does not list")
+        assert finding.hint == f"At your DNS provider, add: *.{DOMAIN}. 60 IN A {address}"
+        internet.set_records(finding.hint.partition("add: ")[2])
+
+        for port, local_port in ((80, 8680), (443, 8643)):
+            finding = await wait_for_finding(
+                vps, "problem", f"Port {port} of attic at {address} is not reachable"
+            )
+            local_ip = internet.network.addresses["attic"]
+            assert f"forward TCP port {port} to port {local_port} of {local_ip}." in finding.hint
+            if port == 80:
+                assert "POST" not in (internet.directory / "pebble.log").read_text(), "the CA was left alone"
+            internet.forward_port("attic", port, local_port)
+
+        finding = await wait_for_finding(vps, "warning", "No service has a name")
+        assert (await list_statuses(vps)) == {"attic": "serving"}
+        assert (await internet.fetch(URL)).returncode != 0, "the member's claim has no certificate"
+        checks = await vps.ask(lambda client: client.check_domain(DOMAIN))
+        assert f"`colla domain bind {WIKI} wiki`" in checks[-1].hint
+        bound = await internet.run_colla(vps, "domain", "bind", WIKI, "wiki")
+        assert f"{URL} responds with a valid certificate" in bound.stdout
+        unbound = await internet.run_colla(vps, "domain", "unbind", WIKI)
+        assert unbound.returncode == 0
+
+        async def is_gone() -> bool:
+            return "secure" not in (await internet.fetch(URL)).stdout
+
+        await eventually(is_gone, "the name leads nowhere")
