@@ -303,6 +303,8 @@ class ServiceInfo(msgspec.Struct, frozen=True):
     """Where its settings came from, which decides whether a later deploy keeps them."""
     lost_domains: tuple[str, ...] = ()
     """The domains that it lists but does not hold, because another service claims them too."""
+    sign_in_page: str = ""
+    """The URL at which a browser signs in to use it, or "" if it has no name in the group's domains."""
 
 
 class NodePlacementInfo(msgspec.Struct, frozen=True):
@@ -1406,11 +1408,13 @@ class TokenCreateRequest(msgspec.Struct, frozen=True):
         name: A label for the token's holder.
         services: The services that the token may access. If empty, it may access all, including future ones.
         ttl_s: The token's lifetime in seconds.
+        personal: Whether single sign-on treats the holder as the member, and not as a user of its own.
     """
 
     name: str
     services: tuple[str, ...] = ()
     ttl_s: float = 90 * 24 * 3600.0
+    personal: bool = False
 
 
 class DomainGatewayInfo(msgspec.Struct, frozen=True):
@@ -1485,6 +1489,7 @@ class AccessTokenInfo(msgspec.Struct, frozen=True):
         services: The services that the token may access. Empty means all.
         status: `valid`, `expired`, `revoked` or `void`. A token is void if the node that created it is no
             longer in the group, or if two nodes claim to have created it.
+        user: The user name with which single sign-on presents the holder to services.
     """
 
     id: str
@@ -1493,22 +1498,41 @@ class AccessTokenInfo(msgspec.Struct, frozen=True):
     services: tuple[str, ...]
     expires_at_s: float
     status: str
+    user: str = ""
+
+
+class AccessLink(msgspec.Struct, frozen=True):
+    """One way in which a device reaches services with a new access token.
+
+    Attributes:
+        network: From where it works: `internet`, `lan` or `vpn`.
+        link: A URL that signs a browser in with the token, or "" if the password must be typed.
+        addresses: The URL of each accessible service, by service name.
+        warning: Why it does not work yet, or "".
+    """
+
+    network: str
+    link: str
+    addresses: dict[str, str]
+    warning: str = ""
 
 
 class TokenCreateResponse(msgspec.Struct, frozen=True):
     """A newly created access token. This is the only response that contains its password.
 
-    `link` and `addresses` are empty unless this node runs a gateway for other devices in its LAN.
+    `link` and `addresses` are those of the best entry of `links`, or empty if there is none.
 
     Attributes:
         link: A URL that logs a browser in with the token.
         addresses: The URL of each accessible service, by service name.
+        links: The ways to use the token: at the group's domains, and at this node's LAN and VPN addresses.
     """
 
     token: AccessTokenInfo
     password: str
     link: str
     addresses: dict[str, str]
+    links: tuple[AccessLink, ...] = ()
 
 
 class TokenRevokeResponse(msgspec.Struct, frozen=True):

@@ -9,7 +9,7 @@ from __future__ import annotations
 import importlib
 import os
 import shutil
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Any
@@ -37,8 +37,11 @@ from colla.model.contribution import (
     NO_CONTRIBUTION,
     AgentKind,
     Contribution,
+    check_trusted_proxy,
+    check_vpn_address,
     full_contribution,
 )
+from colla.model.errors import CollaError
 from colla.model.service import KIND_PATTERN
 from colla.platforms import IS_LINUX
 
@@ -47,6 +50,7 @@ BUILT_IN_ENVIRONMENTS = ("static", "process", "wasm", "container")
 ENVIRONMENTS_WAIT_S = 20.0
 PANEL = "Contribution of this node"
 ANY, NONE = "any", "none"
+LOCAL_PROXIES = ("127.0.0.1", "::1")
 STORED_LAN_PREFIX, LAN_PREFIX = legacy_names.LAN_GATEWAY_PREFIXES
 
 
@@ -210,6 +214,31 @@ class ContributionOptions:
             "ADDRESS:PORT",
         ),
     ] = None
+    behind_proxy: Annotated[
+        bool | None,
+        _declare_option(
+            "--behind-proxy/--no-behind-proxy",
+            "Trust a reverse proxy on this computer, in front of --gateway, to report each visitor's address "
+            "and scheme. Access tokens then work over its HTTPS.",
+        ),
+    ] = None
+    trusted_proxies: Annotated[
+        list[str] | None,
+        _declare_option(
+            "--trusted-proxy",
+            "Like --behind-proxy, for a proxy at this IP address or in this network, or `none`. Repeatable.",
+            "ADDRESS",
+        ),
+    ] = None
+    vpn_addresses: Annotated[
+        list[str] | None,
+        _declare_option(
+            "--vpn-address",
+            "This computer's IP address in a VPN such as Tailscale, at which --gateway accepts access "
+            "tokens, or `none`. Repeatable.",
+            "ADDRESS",
+        ),
+    ] = None
     address: Annotated[
         str | None,
         _declare_option(
@@ -340,6 +369,8 @@ def apply_contribution_options(
             ("own_only", options.own_only),
             ("replicas_max", options.replicas_max),
             ("gateway", _parse_gateway(options.gateway)),
+            ("trusted_proxies", _parse_trusted_proxies(options, result.trusted_proxies or ())),
+            ("vpn_addresses", _parse_addresses(options.vpn_addresses, check_vpn_address, "--vpn-address")),
             ("relay", _parse_relay(options.relay)),
             ("address", _parse_address(options.address)),
             ("denied_members", _parse_member_list(options.denied_members)),
@@ -503,6 +534,28 @@ def _parse_https_ports(text: str | None) -> tuple[int, ...] | msgspec.UnsetType 
     return ports
 
 
+def _parse_trusted_proxies(
+    options: ContributionOptions, current: tuple[str, ...]
+) -> tuple[str, ...] | msgspec.UnsetType | None:
+    listed = _parse_addresses(options.trusted_proxies, check_trusted_proxy, "--trusted-proxy")
+    if options.behind_proxy is None:
+        return listed
+    others = [one for one in (current if listed is None else listed or ()) if one not in LOCAL_PROXIES]
+    return (*(LOCAL_PROXIES if options.behind_proxy else ()), *others) or msgspec.UNSET
+
+
+def _parse_addresses(
+    texts: list[str] | None, check: Callable[[str], str], option: str
+) -> tuple[str, ...] | msgspec.UnsetType | None:
+    """Return the checked addresses. `none` unsets the setting, so that older versions can read the file."""
+    if texts is None or NONE in texts:
+        return None if texts is None else msgspec.UNSET
+    try:
+        return tuple(dict.fromkeys(check(one.strip()) for text in texts for one in text.split(",")))
+    except CollaError as error:
+        raise typer.BadParameter(f"{error.message} {error.hint}", param_hint=option) from None
+
+
 def _parse_relay(text: str | None) -> str | None:
     if text is None or text == NONE:
         return None if text is None else ""
@@ -589,6 +642,8 @@ def describe_contribution(contribution: Contribution) -> list[tuple[str, str]]:
         ("maximum replicas", str(contribution.replicas_max)),
         ("labels", format_list([f"{key}={value}" for key, value in contribution.labels])),
         ("gateway", gateway or "this computer only"),
+        ("trusted proxies", format_list(contribution.trusted_proxies or ())),
+        ("VPN addresses", format_list(contribution.vpn_addresses or ())),
         ("https", _describe_https(contribution)),
         ("relay", contribution.relay or "no"),
         ("forwarding", _describe_forwarding(contribution)),
@@ -616,12 +671,36 @@ def report_contribution_changes(out: CommandOutput, before: Contribution, after:
                 "agents": f" To undo that, run `colla node contribute --agents {edits}`.",
             }
             out.warn(f"This removed {format_list(removed)} from the {label}.{undo.get(label, '')}")
+    if _get_gateway_settings(before) != _get_gateway_settings(after):
+        _warn_about_gateway(out, after)
+
+
+def _get_gateway_settings(contribution: Contribution) -> tuple[object, ...]:
+    return contribution.gateway, contribution.trusted_proxies, contribution.vpn_addresses
+
+
+def _warn_about_gateway(out: CommandOutput, contribution: Contribution) -> None:
+    """Point out proxy and VPN settings that have no effect, and a gateway that seems to need them."""
+    import psutil
+
+    if not contribution.gateway and (contribution.trusted_proxies or contribution.vpn_addresses):
+        out.warn("Trusted proxies and VPN addresses have no effect until you open a gateway with --gateway.")
+    if contribution.gateway.startswith(("127.", "[::1]", "localhost:")) and not (
+        contribution.trusted_proxies or contribution.vpn_addresses
+    ):
+        out.note("If a reverse proxy such as Caddy or nginx forwards to this gateway, add --behind-proxy.")
+    own = {one.address for entries in psutil.net_if_addrs().values() for one in entries}
+    for address in contribution.vpn_addresses or ():
+        if address not in own:
+            out.warn(f"This computer does not have the address {address} now. It is used once the VPN is up.")
 
 
 def _list_entries(contribution: Contribution) -> dict[str, Sequence[str]]:
     return {
         "environments": contribution.environments,
         "agents": contribution.agents,
+        "trusted proxies": contribution.trusted_proxies or (),
+        "VPN addresses": contribution.vpn_addresses or (),
         "allowed members": contribution.allowed_members,
         "denied members": contribution.denied_members,
         "allowed labels": ["=".join(one) for one in contribution.allowed_labels],

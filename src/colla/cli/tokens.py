@@ -7,11 +7,12 @@ from typing import Annotated
 import typer
 from msgspec.structs import replace
 
-from colla.api.types import AccessTokenInfo, TokenCreateRequest
+from colla.api.types import AccessTokenInfo, TokenCreateRequest, TokenCreateResponse
 from colla.cli.command import CommandContext, parse_option
 from colla.cli.completion import complete_services
 from colla.cli.contribution import STORED_LAN_PREFIX
 from colla.cli.output import (
+    CommandOutput,
     format_list,
     format_qr_code,
     format_stored_on,
@@ -22,6 +23,7 @@ from colla.cli.output import (
 from colla.client.client import Client
 
 ALL_SERVICES = "all services"
+NETWORK_LABELS = {"internet": "from anywhere", "lan": "on the LAN", "vpn": "in the VPN"}
 
 
 async def create_token(
@@ -38,53 +40,74 @@ async def create_token(
     expires: Annotated[
         str, typer.Option("--expires", metavar="DURATION", help="How long it is valid, at most one year.")
     ] = "90d",
-    lan_gateway: Annotated[
+    personal: Annotated[
         bool,
         typer.Option(
-            "--lan-gateway/--no-lan-gateway",
-            help="Make this node a gateway for its LAN if it is not one yet (the default).",
+            "--personal",
+            help="The token is for your own device, so single sign-on opens your own accounts in apps.",
         ),
-    ] = True,
+    ] = False,
+    lan_gateway: Annotated[
+        bool | None,
+        typer.Option(
+            "--lan-gateway/--no-lan-gateway",
+            help="Make this node a gateway for its LAN if it is not one yet. This is the default unless the "
+            "token's services have addresses in the group's domains.",
+        ),
+    ] = None,
 ) -> None:
-    """Create an access token, so that a phone or a visitor on your LAN can use services on your behalf.
+    """Create an access token, so that a phone or a visitor can use services on your behalf.
 
-    The token is shown once, as a QR code and as a password.
+    The token is shown once, as a QR code, a link and a password. It works on your LAN, and from anywhere at
+    the group's domains.
 
     Examples:
-        colla token create my-phone
+        colla token create my-phone --personal
         colla token create grandma photos calendar --expires 2w
     """
-    request = TokenCreateRequest(
-        name, tuple(services or ()), parse_option(parse_duration, expires, "--expires")
-    )
+    ttl_s = parse_option(parse_duration, expires, "--expires")
+    request = TokenCreateRequest(name, tuple(services or ()), ttl_s, personal)
     async with context.open_client() as client:
-        for service in request.services:
-            await client.get_service(service)  # A mistyped name must fail before the gateway opens.
+        # A mistyped name must fail before the gateway opens.
+        named = [await client.get_service(service) for service in request.services]
+        if lan_gateway is None:
+            chosen = named or await client.list_services()
+            lan_gateway = not (chosen and all(one.sign_in_page for one in chosen))
         if lan_gateway:
             await _enable_lan_gateway(context, client)
         response = await client.create_token(request)
-    if not response.link:
+    if not response.links:
         context.out.warn(
             "Phones cannot reach this node, because it has no LAN address or is not a LAN gateway. The "
             "password works on every LAN gateway of the group. To open one on a node that is connected to a "
             "LAN, run `colla node contribute --gateway lan:8642`."
         )
+    for one in response.links:
+        if one.warning:
+            context.out.warn(one.warning)
     if context.out.json:
         context.out.print_json(response)
-        return
+    else:
+        _print_token(context.out, response)
+
+
+def _print_token(out: CommandOutput, response: TokenCreateResponse) -> None:
     token = response.token
-    context.out.note(
+    out.note(
         f"The token for {token.name} can access {format_list(token.services, ALL_SERVICES)} on your "
-        "behalf until "
-        f"{format_time(token.expires_at_s)}. It is shown only once. Keep it secret."
+        f"behalf until {format_time(token.expires_at_s)}. It is shown only once. Keep it secret."
     )
-    if response.link and context.out.is_terminal:
-        context.out.print_verbatim(format_qr_code(response.link))
-    link = [("scan or open", response.link)] if response.link else []
-    context.out.print_pairs([*link, ("password", response.password), *response.addresses.items()])
-    context.out.note(
-        "In an app such as a calendar, enter the service's URL, any user name, and this password."
-    )
+    if response.link and out.is_terminal:
+        out.print_verbatim(format_qr_code(response.link))
+    pairs = [("scan or open", response.link)] if response.link else []
+    pairs += [("password", response.password), *response.addresses.items()]
+    for one in response.links:
+        if (one.link, one.addresses) != (response.link, response.addresses):
+            where = NETWORK_LABELS.get(one.network, one.network)
+            pairs += [(f"or open {where}", one.link)] if one.link else []
+            pairs += [(f"{service} {where}", url) for service, url in one.addresses.items()]
+    out.print_pairs(pairs)
+    out.note("In an app such as a calendar, enter the service's URL, any user name, and this password.")
 
 
 async def _enable_lan_gateway(context: CommandContext, client: Client) -> None:

@@ -46,7 +46,7 @@ EXPIRED_COOKIES_MAX = 24
 """The most cookies that one response expires by name. Proxies limit the size of a response's headers."""
 
 _CLEAR_STORAGE = '"cache", "storage"'
-_COOKIE_NAME = re.compile(r"(?:^|;) *(?!colla-)([!#-'*+.^-`|~0-9A-Za-z-]{1,64})=")
+_COOKIE_NAME = re.compile(r"(?:^|;) *(?!(?:__Host-|__Secure-)?colla-)([!#-'*+.^-`|~0-9A-Za-z-]{1,64})=")
 _WORKER = """oninstall = () => skipWaiting()
 onactivate = event => event.waitUntil(registration.unregister().then(() => clients.matchAll())
   .then(pages => Promise.allSettled(pages.map(page => page.navigate(page.url)))))
@@ -149,9 +149,9 @@ class BrowserStateCleaner:
             f"{cookie}={marker}; Max-Age={MARKER_LIFETIME_S}; Path=/; HttpOnly; SameSite=Lax",
         )
         if marker in presented or not (presented or binding.nonce):
-            return [renewal] if _is_navigation(request) or _is_worker_script(request) else []
-        if _is_worker_script(request):
-            return web.Response(text=_WORKER, content_type="text/javascript", headers=_HEADERS)
+            return [renewal] if _is_navigation(request) or is_worker_script(request) else []
+        if is_worker_script(request):
+            return make_worker_response()
         if _is_navigation(request):
             if self._needs_clearing_page(request, name, address):
                 return _make_clearing_page(request, name, cookies)
@@ -176,6 +176,11 @@ class BrowserStateCleaner:
         if len(self._reload_deadlines) > RELOADS_MAX:
             del self._reload_deadlines[next(iter(self._reload_deadlines))]
         return True
+
+
+def make_worker_response() -> web.Response:
+    """Return the script of a service worker that unregisters itself and reloads its pages."""
+    return web.Response(text=_WORKER, content_type="text/javascript", headers=_HEADERS)
 
 
 def _make_clearing_page(request: web.BaseRequest, name: str, cookies: str) -> web.Response:
@@ -207,7 +212,7 @@ def require_revalidation(request: web.BaseRequest, head: UpstreamResponseHead) -
         return
     kinds = ",".join(value.lower() for name, value in head.headers if name.lower() == "content-type")
     is_page = "/" not in kinds or any(kind in kinds for kind in ("html", "xml", "unknown", "*"))
-    if is_page or 300 <= head.status < 400 or _is_navigation(request) or _is_worker_script(request):
+    if is_page or 300 <= head.status < 400 or _is_navigation(request) or is_worker_script(request):
         controls = ",".join(value for name, value in head.headers if name.lower() == "cache-control")
         if head.status != 101 and split_header_list(controls)[0] not in ("no-cache", "no-store"):
             head.headers.insert(0, ("Cache-Control", "no-cache"))
@@ -232,7 +237,8 @@ def _is_navigation(request: web.BaseRequest) -> bool:
     return "Upgrade-Insecure-Requests" in request.headers
 
 
-def _is_worker_script(request: web.BaseRequest) -> bool:
+def is_worker_script(request: web.BaseRequest) -> bool:
+    """Return whether a browser requests the script of a service worker, to install or update it."""
     return request.headers.get("Service-Worker") == "script"
 
 

@@ -1,37 +1,31 @@
 """The LAN gateway, which lets devices without a node use services with an access token (decision 0043).
 
 A phone cannot resolve colla's host names, and programs expect to be served at the root path. Each service
-therefore gets its own port, and a front page accepts the token and lists the services.
+therefore gets its own port, and a front page accepts the token and lists the services. Requests for a domain
+are left to `sign_in`.
 
 Invariants:
-- A service's port is open only on LAN addresses, and only while some token grants access to the service.
+- A service's port is open only on LAN addresses and on the VPN addresses that the owner has named, and only
+  while some token grants access to the service.
 - A port never passes to another service, because browsers cannot be told to clear a plain HTTP origin.
 - Without a valid token, no response names the group or a service. Wrong, expired and revoked tokens get the
   same response.
-- A token is accepted only from the LAN, or through a proxy on this machine that reports HTTPS. Replicas never
-  see its password, and a browser's cookie holds a session instead of it (`token_sessions`).
+- A token is accepted only from the LAN, at such a VPN address, or through a proxy that reports HTTPS.
+  Replicas never see its password, and a browser's cookie holds a session instead of it (`token_sessions`).
 - Cross-origin requests are rejected. Over plain HTTP, browsers send only `Origin`, so a request with a cookie
   but without `Origin` may only read.
-- When a token expires or is revoked, its active requests are aborted by the next `reconcile`.
 """
 
 from __future__ import annotations
 
 import asyncio
-import hashlib
-import re
 import socket
 import time
-from base64 import b64decode, b64encode
 from collections.abc import Sequence
-from html import escape
 from ipaddress import ip_address
 from itertools import islice
 from random import Random
-from typing import Protocol
-from urllib.parse import parse_qs
 
-import msgspec
 from aiohttp import web
 
 from colla.gateway.browser_state import OriginHistory
@@ -40,140 +34,61 @@ from colla.gateway.interface import (
     PORT_TRIES_MAX,
     SERVICE_PORTS,
     Resolver,
-    TokenCaller,
     TunnelOpener,
     listen,
     preferred_port,
 )
 from colla.gateway.local_auth import TOKEN_COOKIE_PREFIX
 from colla.gateway.server import (
-    CROSS_SITE_REQUEST,
-    PAGE_HEADERS,
     FrontPageHost,
-    Gateway,
     GatewayErrorPage,
     GatewayRejectionError,
     ListenerConfig,
-    build_upstream_request,
     classify_host,
-    inactive_service_page,
-    is_cross_site_request,
     make_error_response,
-    read_request_body,
-    render_page,
     split_host,
-    wants_websocket,
+)
+from colla.gateway.sign_in import (
+    ISOLATION_HEADERS,
+    TOKEN_REQUIRED,
+    AccessTokenLookup,
+    SignInGateway,
+    TokenCredential,
+    TokenHolder,
+    check_token_request,
+    read_form,
+)
+from colla.gateway.sign_in_pages import (
+    LAN_PAGE_HEADERS,
+    TOKEN_INVALID,
+    TOKEN_PATH,
+    make_page,
+    make_token_form,
+    render_service_list,
 )
 from colla.gateway.token_sessions import SESSION_PREFIX, create_session, read_session
-from colla.gateway.visitors import Visitor, find_visitor
+from colla.gateway.visitors import UNKNOWN_ADDRESS, Visitor, find_visitor
 from colla.model.errors import CollaError
 from colla.model.ids import ServiceId
 
 LAN_ADDRESS = "home"
 """The listener address that stands for all current LAN addresses of this machine."""
 LOCAL_NAME = "colla.local"
-TOKEN_PATH = "/.colla/token"
-"""The path at which a browser submits a token.
-
-Links carry the password after `#`, which browsers do not send.
-"""
 SERVICE_PORTS_MAX = 128
 
-TOKEN_REQUIRED = GatewayErrorPage(
-    401,
-    "token_required",
-    "Access token required",
-    "The request has no valid access token. The token may have expired or been revoked.",
-    "A member can create one with `colla token create NAME`. Use its password with any user name.",
-)
 OUTSIDE_LAN = GatewayErrorPage(
     403,
     "outside_lan",
     "Not available outside the LAN",
     "Over plain HTTP on the Internet, anyone could read the access token.",
-    "Connect to the gateway's LAN, or use an https address.",
+    "Connect to the gateway's LAN, or use an https address. For a VPN, the gateway's owner must name "
+    "its address with --vpn-address.",
 )
 
-_PASSWORD = re.compile(r"[A-Za-z0-9 -]{1,64}")
-_SCRIPT = """(onhashchange = () => {
-  const form = document.forms[0], password = location.hash.slice(1)
-  if (!password || location.pathname !== form.getAttribute('action')) return
-  history.replaceState(null, '', location.pathname)
-  form.password.value = password
-  form.submit()
-})()"""
-_STYLE = """<style>ul{list-style:none;padding:0}label{display:block;margin-top:1.4rem}
-li a,input,button{display:block;width:100%;margin:.6rem 0;padding:.9rem 1.1rem;
-font:inherit;color:inherit;background:none;
-border:1px solid var(--soft);border-radius:.8rem;
-text-decoration:none;overflow-wrap:anywhere}li a,button{font-weight:600}
-button{background:var(--ink);color:var(--page)}</style>"""
-_FORM = f"""<form method="post" action="{TOKEN_PATH}"><label>Access token password
-<input name="password" required autocomplete="off" autocapitalize="none" spellcheck="false"></label>
-<button>Log in</button></form><script>{_SCRIPT}</script>"""
-_HEADERS = PAGE_HEADERS | {
-    "Content-Security-Policy": "default-src 'none'; style-src 'unsafe-inline'; "
-    "base-uri 'none'; form-action 'self'; "
-    f"script-src 'sha256-{b64encode(hashlib.sha256(_SCRIPT.encode()).digest()).decode()}'",
-    # With `no-referrer`, a form's `Origin` header would be "null".
-    "Referrer-Policy": "same-origin",
-    "Server": "colla",
-}
 _FORWARDED = ("Forwarded", "X-Forwarded-For", "X-Forwarded-Proto", "X-Real-Ip")
 
 
-class TokenHolder(msgspec.Struct, frozen=True):
-    """The holder of a valid access token. If `services` is empty, the token grants access to all services.
-
-    Attributes:
-        name: The token's name.
-        group: The name of the group that issued the token.
-        expires_s: When the token expires, in seconds since the Unix epoch.
-    """
-
-    name: str
-    group: str
-    services: tuple[ServiceId, ...]
-    expires_s: float
-
-    def may_use(self, service: ServiceId) -> bool:
-        """Return whether the token grants access to `service`."""
-        return not self.services or service in self.services
-
-
-class AccessTokenLookup(Protocol):
-    """Looks up access tokens, the passwords with which devices without colla use specific services.
-
-    All methods read this node's copy of the group's state and never use the network.
-    """
-
-    session_key: bytes
-    """32 secret bytes that encrypt this node's session cookies. They stay the same when the node restarts."""
-
-    def find_holder(self, password: str) -> TokenHolder | None:
-        """Return the name, permitted services and expiry time of the access token that has this password.
-
-        The result is None if the password is wrong, or if the token has expired or been revoked.
-        """
-        ...
-
-    def make_caller(self, password: str, service: ServiceId) -> TokenCaller:
-        """Return proof that the sender of a request to `service` knows an access token's password.
-
-        The gateway sends this proof to the node that runs the replica, so that the password itself stays
-        here.
-        """
-        ...
-
-    def list_accessible_services(self) -> dict[ServiceId, str]:
-        """Return the host name of each service, by ID, that at least one valid access token may use.
-
-        The gateway opens a port on the LAN for each of them.
-        """
-        ...
-
-
-class LanGateway(Gateway):
+class LanGateway(SignInGateway):
     """A gateway that lets devices on the LAN, such as phones, use services with an access token.
 
     Call `open` once, and then `reconcile` every few seconds, never concurrently.
@@ -188,57 +103,51 @@ class LanGateway(Gateway):
         tokens: AccessTokenLookup,
         origins: OriginHistory | None = None,
     ) -> None:
-        super().__init__(resolver, tunnels, rng, origins=origins)
+        super().__init__(resolver, tunnels, rng, tokens, origins)
         self.config = config
         self.ips: tuple[str, ...] = ()
-        """The LAN addresses at which devices can reach the gateway."""
-        self._tokens = tokens
+        """The addresses at which devices can reach the gateway: those on the LAN, then `vpn_ips`."""
+        self.vpn_ips: tuple[str, ...] = ()
         # Cookies are shared among ports, and this machine may run gateways for other groups.
         self._cookie = f"{TOKEN_COOKIE_PREFIX}{config.port}"
         self._names: dict[ServiceId, str] = {}
         self._listening: dict[tuple[str, ServiceId | None], asyncio.Server] = {}
         self._service_by_address: dict[tuple[str, int], ServiceId] = {}
-        self._active_requests: dict[asyncio.Transport, str] = {}
 
-    async def open(self, lan_ips: Sequence[str]) -> None:
+    async def open(self, lan_ips: Sequence[str], vpn_ips: Sequence[str] = ()) -> None:
         """Start listening: on the configured port for the login page, and on one port per accessible service.
 
         A service is accessible if some valid access token may use it. At most `SERVICE_PORTS_MAX` get a port.
 
         Args:
             lan_ips: The current IP addresses of this machine on the LAN.
+            vpn_ips: Those of the VPN addresses named by the owner that this machine has now.
 
         Raises:
             CollaError: A port could not be opened.
         """
         if self.config.address != LAN_ADDRESS:
             await self.listen(self.config)
-        await self.reconcile(lan_ips)
+        await self.reconcile(lan_ips, vpn_ips)
 
-    async def reconcile(self, lan_ips: Sequence[str]) -> None:
+    async def reconcile(self, lan_ips: Sequence[str], vpn_ips: Sequence[str] = ()) -> None:
         """Open and close ports, so that each service that a valid access token may use has one on the LAN.
 
-        Call this every few seconds. It also aborts requests in progress whose token has expired or been
-        revoked.
-
-        Args:
-            lan_ips: The current IP addresses of this machine on the LAN.
+        Call this every few seconds. The arguments are those of `open`.
 
         Raises:
             CollaError: A port could not be opened. All other changes have been applied.
         """
-        ended = {one for one in set(self._active_requests.values()) if self._tokens.find_holder(one) is None}
-        for transport, password in self._active_requests.items():
-            if password in ended:
-                transport.abort()
-        self.ips = tuple(ip for ip in lan_ips if self.config.address in (LAN_ADDRESS, "0.0.0.0", "::", ip))
+        listened = (LAN_ADDRESS, "0.0.0.0", "::")
+        lan_ips = [ip for ip in lan_ips if self.config.address in (*listened, ip) and ip not in vpn_ips]
+        self.ips, self.vpn_ips = (*lan_ips, *vpn_ips), tuple(vpn_ips)
         self._names = (
             dict(list(self._tokens.list_accessible_services().items())[:SERVICE_PORTS_MAX])
             if self.ips
             else {}
         )
-        front = [None] if self.config.address == LAN_ADDRESS else []
-        wanted = dict.fromkeys((ip, service) for ip in self.ips for service in (*front, *self._names))
+        fronts = [(ip, None) for ip in self.ips if not self._has_front_listener(ip)]
+        wanted = dict.fromkeys([*fronts, *((ip, service) for ip in self.ips for service in self._names)])
         for gone in self._listening.keys() - wanted:
             self._close_listener(self._listening.pop(gone))
         self._service_by_address = {
@@ -254,12 +163,16 @@ class LanGateway(Gateway):
         if failures:
             raise failures[0]
 
+    def _has_front_listener(self, ip: str) -> bool:
+        """Return whether the listener on the configured address also accepts connections to `ip`."""
+        return self.config.address in (ip, "::") or (self.config.address == "0.0.0.0" and ":" not in ip)
+
     async def _open_port(self, ip: str, service: ServiceId | None) -> None:
         if service is None:
             listener = listen(ip, self.config.port, "the gateway", "--gateway")
         else:
             listener = self._listen_for_service(ip, service)
-            self._service_by_address[listener.getsockname()] = service
+            self._service_by_address[listener.getsockname()[:2]] = service
         port = listener.getsockname()[1]
         self._listening[ip, service] = await self._open(self.config, listener)
         if service is not None:
@@ -289,7 +202,7 @@ class LanGateway(Gateway):
             for (at, port), one in self._service_by_address.items()
             if at == ip and holder.may_use(one)
         ]
-        return dict(sorted((self._names[one], f"http://{ip}:{port}/") for one, port in here))
+        return dict(sorted((self._names[one], format_origin(ip, port) + "/") for one, port in here))
 
     async def _route_before_host(
         self, request: web.BaseRequest, target: str, host: str, visitor: Visitor
@@ -298,42 +211,48 @@ class LanGateway(Gateway):
         ip = ip.removeprefix("::ffff:")
         front = port == self.config.port
         by_local_name = (split_host(host) or ("",))[0] == LOCAL_NAME
-        if front:
-            no_service = by_local_name or isinstance(classify_host([host], public_only=True), FrontPageHost)
-            if (
-                ip not in self.ips
-                or not no_service
-                or (target != TOKEN_PATH and not _is_safe_transport(request))
-            ):
+        if front and not (
+            ip in self.ips
+            and (by_local_name or isinstance(classify_host([host], public_only=True), FrontPageHost))
+        ):
+            return await super()._route_before_host(request, target, host, visitor)
+        if not visitor.is_proxied and _is_local_https_proxy(request):
+            visitor = find_visitor(request, (visitor.address,))
+        if not _is_safe_transport(request, visitor, via_vpn=ip in self.vpn_ips):
+            if front and target != TOKEN_PATH:
                 return None
-        if not _is_safe_transport(request):
             raise GatewayRejectionError(OUTSIDE_LAN)
         if by_local_name:
             # Any device can claim this mDNS name, so redirect to the IP address before setting a cookie.
-            return web.Response(status=307, headers=_HEADERS | {"Location": f"http://{ip}:{port}/"})
+            return web.Response(
+                status=307, headers=LAN_PAGE_HEADERS | {"Location": format_origin(ip, port) + "/"}
+            )
         if target == TOKEN_PATH:
-            return await self._handle_token_login(request, host)
+            return await self._handle_token_login(request, visitor)
         cookie = request.cookies.get(self._cookie, "")
         extra: Headers = []
         if cookie.startswith(SESSION_PREFIX):
-            cookie = read_session(self._tokens.session_key, cookie)
+            cookie = read_session(self._tokens.session_key, cookie).decode()
         elif (holder := self._authenticate(cookie)) is not None:
             # Earlier versions stored the password itself in the cookie.
-            extra.append(self._build_session_header(request, cookie, holder))
-        for password, via_basic_auth in ((_parse_basic_password(request), True), (cookie, False)):
+            extra.append(self._build_session_header(visitor, cookie, holder))
+        passwords = self._list_passwords(request)
+        passwords.append((cookie, "cookie"))
+        for password, source in passwords:
             if (holder := self._authenticate(password)) is None:
                 continue
             if front:
-                page = self._render_front_page(holder, ip)
+                listed = render_service_list(
+                    holder.name, holder.expires_s, self.list_service_urls(holder, ip)
+                )
+                page = make_page(200, holder.group, listed, LAN_PAGE_HEADERS)
                 page.headers.extend(extra)
                 return page
             service = self._service_by_address.get((ip, port))
             if service is not None and holder.may_use(service):
-                return await self._serve(request, target, host, service, password, via_basic_auth, extra)
+                credential = self._make_credential(password, source, service)
+                return await self._serve(request, target, host, service, credential, visitor, extra)
         return self._require_token(request)
-
-    def _authenticate(self, password: str) -> TokenHolder | None:
-        return self._tokens.find_holder(password) if _PASSWORD.fullmatch(password) else None
 
     async def _serve(
         self,
@@ -341,115 +260,50 @@ class LanGateway(Gateway):
         target: str,
         host: str,
         service: ServiceId,
-        password: str,
-        via_basic_auth: bool,
+        credential: TokenCredential,
+        visitor: Visitor,
         extra: Headers,
     ) -> web.StreamResponse:
         """Proxy an authenticated request to `service`, after checking that it is not cross-site."""
-        name, transport = self._names[service], request.transport
-        located = self._resolver.locate(name)
-        if located is None or located.service != service or transport is None:
+        located = self._resolver.locate(self._names[service])
+        if located is None or located.service != service:
             return self._require_token(request)
-        reads = request.method in ("GET", "HEAD") and not wants_websocket(request)
-        is_csrf_safe = reads or via_basic_auth or "Origin" in request.headers
-        if not is_csrf_safe or is_cross_site_request(
-            request.method, request.headers, host, located.allowed_origins
-        ):
-            raise GatewayRejectionError(CROSS_SITE_REQUEST)
-        if not located.active:
-            raise GatewayRejectionError(inactive_service_page(located, show_details=False))
-        # Browsers treat all ports of an address as one site, so another service's page could embed this one
-        # with its cookie.
-        isolation_headers = [
-            ("Cross-Origin-Resource-Policy", "same-origin"),
-            ("Content-Security-Policy", "frame-ancestors 'self'"),
-        ]
-        caller = self._tokens.make_caller(password, service)
-        visitor = find_visitor(request, (request.remote or "",) if _is_local_https_proxy(request) else ())
-        self._active_requests[transport] = password
-        try:
-            upstream_request = await build_upstream_request(
-                request,
-                target,
-                host,
-                name,
-                caller=caller,
-                visitor=visitor,
-                authorization=not via_basic_auth,
-                base_url=located.base_url,
-            )
-            return await self._proxy(request, upstream_request, located, isolation_headers + extra, visitor)
-        finally:
-            del self._active_requests[transport]
+        check_token_request(request, host, located, credential, visitor)
+        extra = ISOLATION_HEADERS + extra
+        return await self._serve_token(request, target, host, located, credential, visitor, extra)
 
-    async def _handle_token_login(self, request: web.BaseRequest, host: str) -> web.Response:
+    async def _handle_token_login(self, request: web.BaseRequest, visitor: Visitor) -> web.Response:
         if request.method != "POST":
-            return _render_form(200)
-        if "Origin" not in request.headers or is_cross_site_request("POST", request.headers, host):
-            raise GatewayRejectionError(CROSS_SITE_REQUEST)
-        body, _, _ = await read_request_body(request)
-        password = parse_qs(body[:256].decode("latin-1")).get("password", [""])[0].replace(" ", "")
+            return make_token_form(200, "", LAN_PAGE_HEADERS)
+        password = (await read_form(request)).get("password", "").replace(" ", "")
         holder = self._authenticate(password)
         if holder is None:
-            return _render_form(
-                403, "That access token is not valid. It may be mistyped, expired or revoked."
-            )
-        reply = web.Response(status=303, headers=_HEADERS | {"Location": "/"})
-        reply.headers.add(*self._build_session_header(request, password, holder))
+            return make_token_form(403, TOKEN_INVALID, LAN_PAGE_HEADERS)
+        reply = web.Response(status=303, headers=LAN_PAGE_HEADERS | {"Location": "/"})
+        reply.headers.add(*self._build_session_header(visitor, password, holder))
         return reply
 
-    def _build_session_header(
-        self, request: web.BaseRequest, password: str, holder: TokenHolder
-    ) -> tuple[str, str]:
+    def _build_session_header(self, visitor: Visitor, password: str, holder: TokenHolder) -> tuple[str, str]:
         """Return the Set-Cookie header of a new session, which lasts as long as the token."""
-        session = create_session(self._tokens.session_key, password)
+        session = create_session(self._tokens.session_key, password.encode())
         attributes = f"Max-Age={int(holder.expires_s - time.time())}; Path=/; HttpOnly; SameSite=Lax"
-        secure = "; Secure" if _is_local_https_proxy(request) else ""
+        secure = "; Secure" if visitor.scheme == "https" else ""
         return "Set-Cookie", f"{self._cookie}={session}; {attributes}{secure}"
-
-    def _render_front_page(self, holder: TokenHolder, ip: str) -> web.Response:
-        found = self.list_service_urls(holder, ip)
-        links = "".join(f'<li><a href="{url}">{escape(name)}</a></li>' for name, url in found.items())
-        until = time.strftime("%d %B %Y", time.localtime(holder.expires_s))
-        body = f"<p>For {escape(holder.name)}, until {until}.</p>"
-        return _render_response(
-            200,
-            holder.group,
-            body + (f"<ul>{links}</ul>" if links else "<p>No services are available yet.</p>"),
-        )
 
     def _require_token(self, request: web.BaseRequest) -> web.Response:
         had_cookie = self._cookie in request.cookies
         if request.method in ("GET", "POST") and "text/html" in request.headers.get("Accept", ""):
-            return _render_form(
-                403,
-                "Your access token is no longer valid, or does not include this service."
-                if had_cookie
-                else "",
-            )
+            why = "Your access token is no longer valid, or does not include this service."
+            return make_token_form(403, why if had_cookie else "", LAN_PAGE_HEADERS)
         reply = make_error_response(request, TOKEN_REQUIRED)
         if not had_cookie:
             reply.headers["WWW-Authenticate"] = 'Basic realm="colla"'
         return reply
 
 
-def _render_form(status: int, why: str = "") -> web.Response:
-    how = "Scan the QR code that a member of the group shows you, or enter the token's password."
-    return _render_response(status, TOKEN_REQUIRED.title, f"<p>{why} {how}</p>{_FORM}")
-
-
-def _render_response(status: int, title: str, body: str) -> web.Response:
-    text = render_page(title, f"{_STYLE}<h1>{escape(title)}</h1>{body}")
-    return web.Response(status=status, text=text, content_type="text/html", headers=_HEADERS)
-
-
-def _parse_basic_password(request: web.BaseRequest) -> str:
-    """Return the password from HTTP Basic authentication (RFC 7617), or "" if there is none."""
-    scheme, _, encoded = request.headers.get("Authorization", "").partition(" ")
-    try:
-        return b64decode(encoded).decode("latin-1").partition(":")[2] if scheme.lower() == "basic" else ""
-    except ValueError:
-        return ""
+def format_origin(ip: str, port: int) -> str:
+    """Return the URL of a port on an IPv4 or IPv6 address, without a path."""
+    return f"http://[{ip}]:{port}" if ":" in ip else f"http://{ip}:{port}"
 
 
 def _is_local_https_proxy(request: web.BaseRequest) -> bool:
@@ -458,7 +312,13 @@ def _is_local_https_proxy(request: web.BaseRequest) -> bool:
     return bool(here) and request.headers.get("X-Forwarded-Proto", "").lower() == "https"
 
 
-def _is_safe_transport(request: web.BaseRequest) -> bool:
-    if any(name in request.headers for name in _FORWARDED):
-        return _is_local_https_proxy(request)
-    return request.remote is not None and ip_address(request.remote.removeprefix("::ffff:")).is_private
+def _is_safe_transport(request: web.BaseRequest, visitor: Visitor, *, via_vpn: bool) -> bool:
+    """Return whether a token in the request has not crossed the Internet unencrypted."""
+    if visitor.is_proxied or any(name in request.headers for name in _FORWARDED):
+        return visitor.scheme == "https"
+    if visitor.address == UNKNOWN_ADDRESS:
+        return False
+    # Only the address at which the request arrived tells a VPN from carrier-grade NAT, which uses the same
+    # range as Tailscale. A public source address has been forwarded into the VPN from the Internet.
+    address = ip_address(visitor.address)
+    return address.is_private or (via_vpn and not address.is_global)

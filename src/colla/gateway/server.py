@@ -452,7 +452,14 @@ succeeded.
 """
 STICKY_COOKIE_PREFIX = "colla-replica-"
 """The name prefix of the sticky session cookie, which pins a client to a replica. Replicas never see it."""
-_GATEWAY_COOKIES = (SESSION_COOKIE + "=", TOKEN_COOKIE_PREFIX, STICKY_COOKIE_PREFIX, MARKER_COOKIE_PREFIX)
+_GATEWAY_COOKIES = (
+    SESSION_COOKIE + "=",
+    TOKEN_COOKIE_PREFIX,
+    STICKY_COOKIE_PREFIX,
+    MARKER_COOKIE_PREFIX,
+    "__Host-colla-",
+    "__Secure-colla-",
+)
 REFUSED_METHODS = frozenset(("CONNECT", "TRACE"))
 
 _DROPPED_HEADERS = HOP_BY_HOP | frozenset(("host", "expect", "content-length", "forwarded", "x-real-ip"))

@@ -1,10 +1,10 @@
-"""The session cookies with which browsers use an access token at a LAN gateway (decision 0065).
+"""The encrypted cookie values with which browsers use an access token. Gateways store no sessions.
 
-The gateway needs the token's password for every request, to sign a proof for the serving node. A session is
-therefore the password, encrypted with a key that only this node has, and the gateway stores nothing.
+At a LAN gateway, a session is the token's password, encrypted with a key that only this node has (decision
+0065). Over HTTPS, `sign_in` chooses the content and the keys (decision 0089).
 
 Invariants:
-- A session reveals nothing about the password, and no other gateway accepts it.
+- A value reveals nothing about its content, and any change makes it unreadable.
 - A session grants nothing by itself. The caller looks up the token for each request, so expiry and revocation
   apply.
 """
@@ -22,17 +22,29 @@ SESSION_PREFIX = "s1."
 NONCE_BYTES = 12
 
 
-def create_session(key: bytes, password: str) -> str:
-    """Return a new cookie value for the token `password`. `key` is 32 secret bytes."""
-    nonce = os.urandom(NONCE_BYTES)
-    encrypted = nonce + ChaCha20Poly1305(key).encrypt(nonce, password.encode(), None)
-    return SESSION_PREFIX + urlsafe_b64encode(encrypted).decode().rstrip("=")
+def encode_cookie(data: bytes) -> str:
+    """Return `data` as text that is safe in a cookie and in a URL."""
+    return urlsafe_b64encode(data).decode().rstrip("=")
 
 
-def read_session(key: bytes, session: str) -> str:
-    """Return the password in a value from `create_session`, or "" if it was altered or has another key."""
+def decode_cookie(text: str) -> bytes:
+    """Return the bytes in a value from `encode_cookie`, or `b""` if it is malformed."""
     try:
-        encrypted = urlsafe_b64decode(session.removeprefix(SESSION_PREFIX) + "==")
-        return ChaCha20Poly1305(key).decrypt(encrypted[:NONCE_BYTES], encrypted[NONCE_BYTES:], None).decode()
+        return urlsafe_b64decode(text + "==")
+    except ValueError:
+        return b""
+
+
+def create_session(key: bytes, content: bytes) -> str:
+    """Return a new cookie value that holds `content`. `key` is 32 bytes."""
+    nonce = os.urandom(NONCE_BYTES)
+    return SESSION_PREFIX + encode_cookie(nonce + ChaCha20Poly1305(key).encrypt(nonce, content, None))
+
+
+def read_session(key: bytes, session: str) -> bytes:
+    """Return the content of a value from `create_session`, or `b""` if it was altered or has another key."""
+    encrypted = decode_cookie(session.removeprefix(SESSION_PREFIX))
+    try:
+        return ChaCha20Poly1305(key).decrypt(encrypted[:NONCE_BYTES], encrypted[NONCE_BYTES:], None)
     except (ValueError, InvalidTag):
-        return ""
+        return b""

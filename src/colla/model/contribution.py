@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Mapping
+from ipaddress import ip_address, ip_network
 from typing import Annotated, Final
 
 import msgspec
@@ -75,6 +76,10 @@ class Contribution(msgspec.Struct, frozen=True):
     ports 80 and 443 to the Internet, also on the router. Unset means no. `https_ports` are the local ports
     for HTTP and HTTPS. Unset means 80 and 443 if the node may use them, and otherwise two high ports.
 
+    Proxies and VPNs: `trusted_proxies` are the IP addresses and networks of reverse proxies in front of
+    `gateway`, whose `X-Forwarded-For` and `X-Forwarded-Proto` headers count. `vpn_addresses` are this node's
+    own IP addresses in encrypted networks, at which `gateway` accepts access tokens as it does on the LAN.
+
     State: `paused` refuses new replicas and stops running ones at once. `draining` refuses new replicas and
     lets running ones move first.
 
@@ -111,6 +116,8 @@ class Contribution(msgspec.Struct, frozen=True):
     forwarding: bool | msgspec.UnsetType = msgspec.UNSET
     https: bool | msgspec.UnsetType = msgspec.UNSET
     https_ports: tuple[_Port, _Port] | msgspec.UnsetType = msgspec.UNSET
+    trusted_proxies: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
+    vpn_addresses: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def share(self) -> Contribution | None:
@@ -225,7 +232,44 @@ def check_contribution(contribution: Contribution) -> Contribution:
             f"{ENCODED_BYTES_MAX}.",
             "Use fewer or shorter labels, members and environments.",
         )
+    for one in contribution.trusted_proxies or ():
+        check_trusted_proxy(one)
+    for one in contribution.vpn_addresses or ():
+        check_vpn_address(one)
     return contribution
+
+
+def check_trusted_proxy(text: str) -> str:
+    """Return a proxy's IP address or network in canonical form.
+
+    Raises:
+        CollaError: `bad_contribution` if it is malformed or includes every address.
+    """
+    try:
+        network = ip_network(text)
+    except ValueError:
+        hint = "Specify an IP address such as 192.168.1.5, or a network such as 172.18.0.0/16."
+        raise CollaError("bad_contribution", f"{text!r} is not a valid trusted proxy.", hint) from None
+    if not network.prefixlen:
+        message = f"{text} cannot be a trusted proxy, because every visitor could then claim any address."
+        raise CollaError("bad_contribution", message, "Specify the address from which the proxy connects.")
+    return str(network.network_address if network.num_addresses == 1 else network)
+
+
+def check_vpn_address(text: str) -> str:
+    """Return this node's address in a VPN in canonical form.
+
+    Raises:
+        CollaError: `bad_contribution` unless it is a single IP address that the Internet cannot reach.
+    """
+    hint = "Specify this computer's own address in the VPN, such as the one that `tailscale ip -4` prints."
+    try:
+        address = ip_address(text)
+    except ValueError:
+        raise CollaError("bad_contribution", f"{text!r} is not a single IP address.", hint) from None
+    if address.is_global or address.is_unspecified or address.is_multicast or address.is_link_local:
+        raise CollaError("bad_contribution", f"{text} is not an address in a private network.", hint)
+    return str(address)
 
 
 def check_policy(

@@ -56,7 +56,6 @@ from colla.node.domains.service import HttpsService
 from colla.node.durable_files import has_free_space, ignore_disk_full
 from colla.node.group_directory import GroupJoiner, reconcile_founding_records
 from colla.node.installer_server import BUNDLE_STREAM, InstallerServer
-from colla.node.lan_gateway import NodeAccessTokens
 from colla.node.links import LinkStream
 from colla.node.links.addresses import host_names
 from colla.node.links.discovery import LanDiscovery
@@ -80,6 +79,7 @@ from colla.node.service_access import TUNNEL_STREAM, GatewayListeners, NodeResol
 from colla.node.settings import MEMBER_KEY, SettingsStore, read_key, read_node_key
 from colla.node.shutdown import ShutdownTimer
 from colla.node.sleep_inhibitor import hand_over_on_sleep
+from colla.node.token_lookup import NodeAccessTokens
 from colla.node.upgrades.release_store import ReleaseStore
 from colla.node.volumes import VOLUME_STREAM, UploadLimiter, VolumeContext, VolumeManager
 from colla.node.volumes.import_service import IMPORT_STREAM, ImportService
@@ -422,7 +422,7 @@ class NodeDaemon:
             spawn(partial(self.corruption.verify_periodically, self.replicas))
             spawn(self.installer_server.run)
             await self.gateway.open_local(settings.gateway_port, fixed=settings.gateway_port_fixed)
-            await self.gateway.contribute(contributed.gateway)
+            await self.gateway.contribute(contributed)
             self.https.start()
             await self.relaying.start(contributed.relay)
             spawn(self._resolve_configured_names)
@@ -505,7 +505,7 @@ class NodeDaemon:
         try:
             # The relay goes first, because a refused relay changes nothing, so no connection is dropped.
             await self.relaying.set_relay_url(contribution.relay)
-            await self.gateway.contribute(contribution.gateway)
+            await self.gateway.contribute(contribution)
             self.settings.update(contribution=contribution)
         except CollaError:
             await self._restore_listeners(before)
@@ -518,12 +518,12 @@ class NodeDaemon:
 
     async def _restore_listeners(self, contribution: Contribution) -> None:
         """Reopen the gateway and the relay of `contribution` after a change that failed halfway."""
-        for what, restore, address in (
-            ("gateway", self.gateway.contribute, contribution.gateway),
-            ("relay", self.relaying.set_relay_url, contribution.relay),
+        for what, restore in (
+            ("gateway", partial(self.gateway.contribute, contribution)),
+            ("relay", partial(self.relaying.set_relay_url, contribution.relay)),
         ):
             try:
-                await restore(address)
+                await restore()
             except CollaError as error:
                 log.warning("the previous %s could not be reopened: %s", what, error)
 

@@ -43,6 +43,7 @@ from colla.gateway.lan import LanGateway
 from colla.gateway.local_auth import find_listener_uid
 from colla.gateway.output_gate import OutputGateStream
 from colla.gateway.server import LOGIN_PATH, DashboardHandler, Gateway, ListenerConfig
+from colla.gateway.sign_in import SignInGateway
 from colla.gateway.tunnel_pool import TunnelPool
 from colla.gateway.tunnels import (
     EndpointLookup,
@@ -53,13 +54,14 @@ from colla.gateway.tunnels import (
     open_tunnel,
     serve_tunnel,
 )
-from colla.model.contribution import AgentKind
+from colla.model.contribution import AgentKind, Contribution, check_trusted_proxy, check_vpn_address
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ReplicaId, ServiceId
 from colla.model.service import ContainerPort, Service
-from colla.node.lan_gateway import LanGatewayManager, NodeAccessTokens
+from colla.node.lan_gateway import LanGatewayManager
 from colla.node.links import LinkError, Links
 from colla.node.runner import CoreClient, now
+from colla.node.token_lookup import NodeAccessTokens
 from colla.node.tunnel_monitor import TunnelMonitor
 from colla.node.volumes import VolumeManager
 from colla.node.volumes.request_bodies import VolumeRequestPolicy
@@ -489,8 +491,8 @@ class GatewayListeners:
         resolver: Resolver,
         tunnels: TunnelOpener,
         notify: Callable[[LocalEvent], None],
-        dashboard: DashboardHandler | None = None,
-        access_tokens: NodeAccessTokens | None = None,
+        dashboard: DashboardHandler,
+        access_tokens: NodeAccessTokens,
         origins: OriginHistory | None = None,
     ) -> None:
         self._notify = notify
@@ -498,9 +500,10 @@ class GatewayListeners:
         self._tunnels = tunnels
         self._origins = origins or OriginHistory()
         self._local = Gateway(resolver, tunnels, SystemRandom(), page=dashboard, origins=self._origins)
-        self._access_tokens = access_tokens
-        self._contributed: Gateway | LanGatewayManager | None = None
-        self._contribution = ""
+        self.access_tokens = access_tokens
+        self.lan_gateway: LanGatewayManager | None = None
+        """The contributed gateway, or None if this node runs none."""
+        self._contribution: tuple[object, ...] = ()
         self._proxied: Gateway | None = None
         self.address = ""
         """The `HOST:PORT` of the loopback gateway, or "" until it is open."""
@@ -528,11 +531,6 @@ class GatewayListeners:
             )
         self.address = f"{LOOPBACK}:{port}"
 
-    @property
-    def lan_gateway(self) -> LanGatewayManager | None:
-        """The gateway that serves devices in the LAN by access token, or None if this node runs none."""
-        return self._contributed if isinstance(self._contributed, LanGatewayManager) else None
-
     async def links_home(self, host_name: str) -> bool:
         """Fetch the front page of the service `host_name`, and return whether it links to its base URL.
 
@@ -550,30 +548,31 @@ class GatewayListeners:
         port = self.address.rpartition(":")[2]
         return f"http://localhost:{port}{LOGIN_PATH}?code={self._local.authenticator.create_login_code()}&to={host_name}"
 
-    async def contribute(self, gateway: str) -> None:
+    async def contribute(self, contribution: Contribution) -> None:
         """Set where this node accepts HTTP requests from other hosts for the group's services.
 
-        `gateway` is `ADDRESS:PORT`, or empty to accept none. Nothing happens if it is unchanged. Otherwise
-        the old listener is closed first, and stays closed if the new one cannot be opened.
+        Nothing happens if the contribution's gateway, trusted proxies and VPN addresses are unchanged.
+        Otherwise the old listener is closed first, and stays closed if the new one cannot be opened.
 
         Raises:
-            CollaError: `bad_gateway` or `port_in_use`.
+            CollaError: `bad_gateway`, `bad_contribution` or `port_in_use`.
         """
-        if gateway == self._contribution:
+        proxies = tuple(map(check_trusted_proxy, contribution.trusted_proxies or ()))
+        vpn_addresses = tuple(map(check_vpn_address, contribution.vpn_addresses or ()))
+        wanted = (contribution.gateway, proxies, vpn_addresses)
+        if wanted == self._contribution:
             return
-        listener = parse_gateway_address(gateway) if gateway else None
+        listener = parse_gateway_address(contribution.gateway) if contribution.gateway else None
         await self._close_contributed()
-        if listener is not None and self._access_tokens is not None:
+        if listener is not None:
+            listener = msgspec.structs.replace(listener, proxies=proxies)
             lan_server = LanGateway(
-                self._resolver, self._tunnels, SystemRandom(), listener, self._access_tokens, self._origins
+                self._resolver, self._tunnels, SystemRandom(), listener, self.access_tokens, self._origins
             )
-            lan_gateway = LanGatewayManager(lan_server, self._access_tokens, self._notify)
+            lan_gateway = LanGatewayManager(lan_server, self.access_tokens, self._notify, vpn_addresses)
             await lan_gateway.open()
-            self._contributed = lan_gateway
-        elif listener is not None:
-            self._contributed = Gateway(self._resolver, self._tunnels, SystemRandom(), origins=self._origins)
-            await self._contributed.listen(listener)
-        self._contribution = gateway
+            self.lan_gateway = lan_gateway
+        self._contribution = wanted
 
     async def open_proxy_socket(self, listener: socket.socket) -> None:
         """Serve other hosts through a listening Unix socket, in place of any earlier one.
@@ -582,7 +581,9 @@ class GatewayListeners:
         node's own TLS proxy may have access to it.
         """
         await self.close_proxy_socket()
-        self._proxied = Gateway(self._resolver, self._tunnels, SystemRandom(), origins=self._origins)
+        self._proxied = SignInGateway(
+            self._resolver, self._tunnels, SystemRandom(), self.access_tokens, self._origins
+        )
         await self._proxied.serve_proxy(listener)
 
     async def close_proxy_socket(self) -> None:
@@ -598,8 +599,8 @@ class GatewayListeners:
         await self._local.close()
 
     async def _close_contributed(self) -> None:
-        contributed, self._contributed = self._contributed, None
-        self._contribution = ""
+        contributed, self.lan_gateway = self.lan_gateway, None
+        self._contribution = ()
         if contributed is not None:
             await contributed.close()
 

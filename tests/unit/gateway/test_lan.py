@@ -16,8 +16,10 @@ import aiohttp
 import pytest
 
 from colla.gateway.interface import ResolvedService, TokenCaller, UpstreamLocation
-from colla.gateway.lan import LAN_ADDRESS, TOKEN_PATH, LanGateway, TokenHolder
+from colla.gateway.lan import LAN_ADDRESS, LanGateway
 from colla.gateway.server import ListenerConfig
+from colla.gateway.sign_in import TokenHolder
+from colla.gateway.sign_in_pages import TOKEN_PATH
 from colla.gateway.tunnels import SocketStream
 
 ON_LAN = "127.0.0.2"
@@ -177,3 +179,16 @@ async def test_a_port_never_passes_to_another_service(lan: Any, monkeypatch: pyt
     await lan.gateway.reconcile([ON_LAN])
     urls = lan.gateway.list_service_urls(HOLDERS["all"], ON_LAN)
     assert urls["wiki"] == lan.wiki != urls["impostor"]
+
+
+async def test_carrier_grade_nat_counts_as_a_vpn_only_at_a_named_address(
+    lan: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await lan.gateway.reconcile([ON_LAN], ["127.0.0.3"])
+    in_vpn = lan.gateway.list_service_urls(HOLDERS["all"], "127.0.0.3")["wiki"]
+    monkeypatch.setattr("aiohttp.web.BaseRequest.remote", "100.64.0.9")
+    assert "outside_lan" in (await send_request(lan.wiki, Authorization=BASIC))[1]
+    assert (await send_request(in_vpn, X_Colla_Access_Token="sesame"))[0] == 200
+    assert in_vpn in (await send_request(lan.front.replace(ON_LAN, "127.0.0.3"), Authorization=BASIC))[1]
+    monkeypatch.setattr("aiohttp.web.BaseRequest.remote", "192.88.99.1")
+    assert "outside_lan" in (await send_request(in_vpn, Authorization=BASIC))[1]

@@ -59,12 +59,14 @@ class AccessTokenBody(msgspec.Struct, frozen=True):
         expires_s: The expiry as Unix time.
         proof: A signature over the issuing node's id with the key derived from the password. It shows that
             the issuer knew the password.
+        personal: Whether it is for the issuer's own device, so that single sign-on presents it as the issuer.
     """
 
     name: Annotated[str, Meta(min_length=1, max_length=NAME_CHARS_MAX)]
     services: Annotated[tuple[ServiceId, ...], Meta(max_length=SERVICES_MAX)]
     expires_s: Annotated[int, Meta(ge=0, le=EXPIRES_S_MAX)]
     proof: bytes
+    personal: bool = False
 
 
 class AccessToken(msgspec.Struct, frozen=True):
@@ -102,6 +104,7 @@ class CreateAccessToken(WriteRequest, frozen=True):
         name: Who or what the token is for.
         services: The services that it grants access to. Empty means all.
         lifetime_s: For how many seconds from now it is valid.
+        personal: Whether it is for the member's own device.
     """
 
     record_topic: ClassVar[str] = TOPIC_ACCESS_TOKENS
@@ -109,6 +112,7 @@ class CreateAccessToken(WriteRequest, frozen=True):
     name: str
     services: tuple[ServiceId, ...]
     lifetime_s: float
+    personal: bool = False
 
 
 class RevokeAccessToken(WriteRequest, frozen=True):
@@ -284,7 +288,9 @@ class AccessTokens:
             )
         proof = request.key.sign(issuer_statement(self._context.me))
         body = encode_body(
-            AccessTokenBody(name, request.services, int(now.wall_s + request.lifetime_s), proof)
+            AccessTokenBody(
+                name, request.services, int(now.wall_s + request.lifetime_s), proof, request.personal
+            )
         )
         self._writes.submit_for_request(
             request_id, TOPIC_ACCESS_TOKENS, [(RecordKey(KIND_ISSUED, request.key.public), body)], int, now

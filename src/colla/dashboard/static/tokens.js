@@ -18,7 +18,8 @@ export function AccessTokens({ status, me, tokens, refresh }) {
 }
 
 function TokenForm({ status, tokens, refresh }) {
-  const needsGateway = !status.node.contribution.gateway
+  const hasDomain = status.services.length > 0 && status.services.every(service => service.sign_in_page)
+  const needsGateway = !status.node.contribution.gateway && !hasDomain
   const [create, busy, error, created] = useAction(async form => {
     const fields = new FormData(form)
     if (needsGateway) await updateContribution({ gateway: `lan:${status.node.gateway.split(':').at(-1)}` })
@@ -26,6 +27,7 @@ function TokenForm({ status, tokens, refresh }) {
       name: fields.get('device'),
       services: fields.get('service') === ALL_SERVICES ? [] : [fields.get('service')],
       ttl_s: fields.get('days') * DAY_S,
+      personal: fields.has('personal'),
     })
     return { ...response, qr: response.link && await request('POST', 'qr', { text: response.link }) }
   }, refresh)
@@ -41,6 +43,7 @@ function TokenForm({ status, tokens, refresh }) {
       <label>${labels.lifetime}<select name="days">
         ${labels.lifetimes.map(([days, text]) => html`<option key=${days} value=${days}>${text}</option>`)}
       </select></label>
+      <label class="choice"><input type="checkbox" name="personal" />${labels.personal}</label>
       <p class="muted">${labels.identityHint} ${needsGateway && labels.gatewayHint}</p>
       <button disabled=${busy}>${labels.create}</button>
     </form>
@@ -48,7 +51,8 @@ function TokenForm({ status, tokens, refresh }) {
     ${created && !hasEnded && html`<div class="credential" role="status">
       ${created.qr && html`<${QrCode} qr=${created.qr} label=${labels.qrCode} />`}
       <div>
-        <b>${created.link ? labels.scan : labels.noGateway}</b>
+        <b>${describeLink(created)}</b>
+        ${created.links.map(({ warning }) => warning && html`<p key=${warning}>${warning}</p>`)}
         ${created.link && html`<code tabindex="0">${created.link}</code>`}
         <p class="muted">${labels.passwordHint}</p>
         <code tabindex="0">${created.password}</code>
@@ -57,6 +61,11 @@ function TokenForm({ status, tokens, refresh }) {
       </div>
     </div>`}
   <//>`
+}
+
+function describeLink({ link, links }) {
+  if (!link) return links.length ? labels.noLink : labels.noGateway
+  return link.startsWith('https:') ? labels.scanAnywhere : labels.scan
 }
 
 function TokenList({ tokens, me, refresh }) {

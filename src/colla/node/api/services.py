@@ -72,6 +72,7 @@ from colla.node.api.volume_size import list_contributed_disks
 from colla.node.api.volumes import fetch_capture_report, snapshot_before_change
 from colla.node.diagnostics import list_name_conflicts
 from colla.node.runner import now
+from colla.node.token_lookup import find_sign_in_page
 from colla.node.volumes.snapshots.service import purge_at_s
 
 STATIC_ENVIRONMENT: Final = "static"
@@ -145,6 +146,7 @@ def _describe_service(node: NodeComponents, service: Service) -> types.ServiceIn
         dispatcher_missing=not core.context.dispatchers_for(service.id),
         origins=service.origins,
         lost_domains=service.lost_domains,
+        sign_in_page=find_sign_in_page(core, service),
     )
 
 

@@ -20,6 +20,7 @@ from colla.model.ids import short_id
 from colla.model.record import Record
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, RouteTable
 from colla.node.runner import now
+from colla.node.single_sign_on import describe_token_user
 
 ID_CHARS_MIN = 6
 
@@ -38,12 +39,15 @@ async def _create_token(call: ApiCall[types.TokenCreateRequest]) -> types.TokenC
     services = tuple(replace(call, path={"name": name}).resolve_service().id for name in call.body.services)
     password = make_password(secrets.token_bytes(16))
     key = derive_token_key(call.core.identity.group, password)
-    await call.submit(CreateAccessToken(key, call.body.name, services, call.body.ttl_s))
+    await call.submit(CreateAccessToken(key, call.body.name, services, call.body.ttl_s, call.body.personal))
     lan_gateway = call.node.gateway.lan_gateway
-    link, addresses = await lan_gateway.build_access_links(password) if lan_gateway is not None else ("", {})
-    return types.TokenCreateResponse(
-        _describe_token(call.core, _find_token(call.core, key.public.hex())), password, link, addresses
-    )
+    links = call.node.gateway.access_tokens.build_https_links(password)
+    links += await lan_gateway.build_access_links(password) if lan_gateway is not None else []
+    # The first of equally good links wins, so one that works from anywhere is preferred.
+    best = min(links, key=lambda one: (not one.link, bool(one.warning), one.network == "lan"), default=None)
+    token = _describe_token(call.core, _find_token(call.core, key.public.hex()))
+    link, addresses = (best.link, best.addresses) if best else ("", {})
+    return types.TokenCreateResponse(token, password, link, addresses, tuple(links))
 
 
 @routes.delete("tokens/{id}", "not_found", "bad_token", "not_a_member", *WRITE_ERRORS)
@@ -71,8 +75,10 @@ def _find_token(core: Core, text: str) -> AccessToken:
 def _describe_token(core: Core, one: AccessToken) -> types.AccessTokenInfo:
     known = [(service, core.catalog.service(service)) for service in one.grant.services]
     names = tuple(core.display_name(found) if found else short_id(service) for service, found in known)
-    issuer = core.member_name(one.member)
-    return types.AccessTokenInfo(one.id.hex(), one.grant.name, issuer, names, one.grant.expires_s, one.state)
+    issuer, user = core.member_name(one.member), describe_token_user(core, one).name
+    return types.AccessTokenInfo(
+        one.id.hex(), one.grant.name, issuer, names, one.grant.expires_s, one.state, user
+    )
 
 
 def token_audit_entries(core: Core) -> Iterator[tuple[Record, str, str]]:

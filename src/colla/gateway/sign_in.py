@@ -1,0 +1,616 @@
+"""Access tokens over HTTPS: sign-in, sessions and sign-out on a service's own host name (decision 0089).
+
+A domain's sign-in page, `login.DOMAIN`, is the only origin that gets a browser's password, because no
+service's scripts run there. It passes a session for one service to that service's origin:
+
+1. The service's origin sets a nonce cookie, and redirects to the sign-in page with the nonce's hash.
+2. The sign-in page redirects back with a session that is encrypted for that host, hash and browser.
+3. The service's origin decrypts it with the help of the nonce cookie, and stores it in a cookie.
+
+A host name outside the group's domains has no sign-in page, so it asks for the password itself.
+
+Invariants:
+- Gateways store nothing and share no key, so a session outlives the gateway that created it.
+- Without a valid token for it, a private service responds exactly like a name that does not exist.
+- No URL holds anything that is of use outside the browser that it was made for.
+- A redirect leads only to the sign-in page, or to a host name of a service that the token may use.
+- Subdomains are one site, so `SameSite` does not separate services. Credentials are in `__Host-` cookies,
+  which a sibling cannot set, and cross-origin requests get no identity.
+- Replicas see neither the password nor the cookies.
+- A request in progress is aborted within `RECHECK_S` after its token has expired or been revoked.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+import time
+from base64 import b64decode
+from collections.abc import Callable, Mapping
+from random import Random
+from typing import Literal, NamedTuple, Protocol
+from urllib.parse import parse_qs, urlencode
+
+import msgspec
+from aiohttp import web
+
+from colla.gateway import sign_in_pages as pages
+from colla.gateway.browser_state import OriginHistory, is_worker_script, make_worker_response
+from colla.gateway.http1 import Headers
+from colla.gateway.interface import ResolvedService, Resolver, TokenCaller, TunnelOpener
+from colla.gateway.server import (
+    CROSS_SITE_REQUEST,
+    PAGE_HEADERS,
+    DomainHost,
+    Gateway,
+    GatewayErrorPage,
+    GatewayRejectionError,
+    build_upstream_request,
+    classify_host,
+    inactive_service_page,
+    is_cross_site_request,
+    make_error_response,
+    read_request_body,
+    split_host,
+    wants_websocket,
+)
+from colla.gateway.sign_in_pages import HTTPS_PAGE_HEADERS, SIGN_OUT_PATH, TOKEN_INVALID, TOKEN_PATH
+from colla.gateway.token_sessions import create_session, decode_cookie, encode_cookie, read_session
+from colla.gateway.visitors import Visitor
+from colla.model.ids import KEY_BYTES, ServiceId, digest
+
+TOKEN_HEADER = "X-Colla-Access-Token"
+"""The header in which an app sends a token's password if it needs `Authorization` for itself."""
+SIGN_IN_PATH = "/.colla/login"
+"""The path at which a public service has its visitor signed in. The visitor returns to the path in `next`."""
+SESSION_PATH = "/.colla/session"
+_OWN_PATHS = frozenset((TOKEN_PATH, SIGN_IN_PATH, SESSION_PATH, SIGN_OUT_PATH))
+
+LOGIN_COOKIE = "__Host-colla-login"
+"""On the sign-in page: the browser's key and the token's key."""
+BROWSER_COOKIE = "__Secure-colla-browser"
+"""On the whole domain: the browser's key, which grants nothing. Deleting it ends all sessions at once."""
+NONCE_COOKIE = "__Host-colla-nonce"
+SERVICE_COOKIE = "__Host-colla-session"
+NONCE_LIFETIME_S = 3600
+COOKIE_VALUES_MAX = 8
+"""The most values of one cookie that are tried. A sibling service can add values of `BROWSER_COOKIE`."""
+RETURN_PATH_CHARACTERS_MAX = 2048
+RECHECK_S = 2.0
+
+TOKEN_REQUIRED = GatewayErrorPage(
+    401,
+    "token_required",
+    "Access token required",
+    "The request has no valid access token. The token may have expired or been revoked.",
+    "A member can create one with `colla token create NAME`. Use its password with any user name, or send it "
+    f"in the header {TOKEN_HEADER}.",
+)
+PAGE_UNKNOWN = GatewayErrorPage(404, "page_unknown", "No such page", "The sign-in page is at /.")
+# Browsers treat all ports of an address, and all names of a domain, as one site. Another service's page could
+# therefore embed this one with its cookie.
+ISOLATION_HEADERS = [
+    ("Cross-Origin-Resource-Policy", "same-origin"),
+    ("Content-Security-Policy", "frame-ancestors 'self'"),
+]
+_PASSWORD = re.compile(r"[A-Za-z0-9 -]{1,64}")
+_RETURN_PATH = re.compile(r"/[!-~]*")
+
+CredentialSource = Literal["header", "basic", "cookie"]
+
+
+class TokenHolder(msgspec.Struct, frozen=True):
+    """The holder of a valid access token. If `services` is empty, the token grants access to all services.
+
+    Attributes:
+        name: The token's name.
+        group: The name of the group that issued the token.
+        expires_s: When the token expires, in seconds since the Unix epoch.
+        member: The name of the member who created the token.
+    """
+
+    name: str
+    group: str
+    services: tuple[ServiceId, ...]
+    expires_s: float
+    member: str = ""
+
+    def may_use(self, service: ServiceId) -> bool:
+        """Return whether the token grants access to `service`."""
+        return not self.services or service in self.services
+
+
+class HostedService(NamedTuple):
+    """The service that a host name leads to. `name` is the one that `Resolver.locate` accepts."""
+
+    id: ServiceId
+    name: str
+    public: bool
+
+
+class AccessTokenLookup(Protocol):
+    """Looks up access tokens, the passwords with which devices without colla use specific services.
+
+    All methods read this node's copy of the group's state and never use the network.
+    """
+
+    session_key: bytes
+    """32 secret bytes that encrypt this node's LAN sessions. They stay the same when the node restarts."""
+
+    def find_holder(self, password: str) -> TokenHolder | None:
+        """Return the name, permitted services and expiry time of the access token that has this password.
+
+        The result is None if the password is wrong, or if the token has expired or been revoked.
+        """
+        ...
+
+    def make_caller(self, password: str, service: ServiceId) -> TokenCaller:
+        """Return proof that the sender of a request to `service` knows an access token's password.
+
+        The gateway sends this proof to the node that runs the replica, so that the password itself stays
+        here.
+        """
+        ...
+
+    def list_accessible_services(self) -> dict[ServiceId, str]:
+        """Return the host name of each service, by ID, that at least one valid access token may use.
+
+        The gateway opens a port on the LAN for each of them.
+        """
+        ...
+
+    def derive_key(self, password: str) -> bytes:
+        """Return the 32-byte private key of the token that has this password."""
+        ...
+
+    def find_key_holder(self, key: bytes) -> TokenHolder | None:
+        """Return what `find_holder` returns, for a result of `derive_key`."""
+        ...
+
+    def issue_session(self, key: bytes, service: ServiceId, host: str) -> bytes:
+        """Return a session with which the token that has this `key` uses only `service`.
+
+        It works at this gateway, and at the others that now serve the name `host` over HTTPS.
+        """
+        ...
+
+    def open_session(self, session: bytes, service: ServiceId) -> tuple[TokenHolder, TokenCaller] | None:
+        """Return a session's holder and the proof for the replica's node, or None if it is invalid here."""
+        ...
+
+    def find_login_host(self, host: str) -> str:
+        """Return the sign-in page's name for a host name, or "" if it is in none of the group's domains."""
+        ...
+
+    def find_hosted(self, host: str) -> HostedService | None:
+        """Return the public or private service that a host name leads to, or None."""
+        ...
+
+    def list_hosted(self, login_host: str) -> Mapping[str, HostedService]:
+        """Return the HTTP services that share a sign-in page, by host name."""
+        ...
+
+
+class TokenCredential(NamedTuple):
+    """A valid access token that a request has presented for one service.
+
+    Attributes:
+        is_valid: Returns whether the token is still valid.
+    """
+
+    caller: TokenCaller
+    source: CredentialSource
+    is_valid: Callable[[], bool]
+
+
+class _HttpsOrigin(NamedTuple):
+    """The host that a request names. `port` is "" or starts with a colon, and `login_host` may be ""."""
+
+    name: str
+    port: str
+    login_host: str
+
+    def build_url(self, name: str, path: str) -> str:
+        return f"https://{name}{self.port}{path}"
+
+
+class SignInGateway(Gateway):
+    """A gateway for other machines that also opens private services to access tokens over HTTPS."""
+
+    def __init__(
+        self,
+        resolver: Resolver,
+        tunnels: TunnelOpener,
+        rng: Random,
+        tokens: AccessTokenLookup,
+        origins: OriginHistory | None = None,
+    ) -> None:
+        super().__init__(resolver, tunnels, rng, origins=origins)
+        self._tokens = tokens
+        self._active_requests: dict[asyncio.Transport, TokenCredential] = {}
+        self._recheck: asyncio.TimerHandle | None = None
+
+    async def _route_before_host(
+        self, request: web.BaseRequest, target: str, host: str, visitor: Visitor
+    ) -> web.StreamResponse | None:
+        if visitor.scheme != "https" or not isinstance(classify_host([host], public_only=True), DomainHost):
+            return None
+        name, port = split_host(host) or ("", "")
+        origin = _HttpsOrigin(name, port and f":{port}", self._tokens.find_login_host(name))
+        path = target.partition("?")[0]
+        if name == origin.login_host:
+            return await self._handle_login_host(request, path, origin)
+        hosted = self._tokens.find_hosted(name)
+        if path in _OWN_PATHS:
+            return await self._handle_own_path(request, path, origin, hosted)
+        credential = self._find_credential(request, origin, hosted.id) if hosted else None
+        located = self._resolver.locate(hosted.name) if hosted and credential else None
+        if (
+            credential
+            and located
+            and not (located.public and _is_forged(request, host, located, credential, visitor))
+        ):
+            check_token_request(request, host, located, credential, visitor)
+            extra = await self._browsers.check(
+                request, (name, port), located.service, visitor.address, public=True
+            )
+            if isinstance(extra, web.Response):
+                return extra
+            extra += [] if located.public else ISOLATION_HEADERS
+            return await self._serve_token(request, target, host, located, credential, visitor, extra)
+        if hosted is None or not hosted.public:
+            return self._require_sign_in(request, origin, target)
+        if self._authenticate(_parse_basic_password(request)) is not None:
+            # As an anonymous request, this one would take the password to a service that must not learn it.
+            return make_error_response(request, TOKEN_REQUIRED)
+        return None
+
+    # -- credentials
+
+    def _authenticate(self, password: str) -> TokenHolder | None:
+        return self._tokens.find_holder(password) if _PASSWORD.fullmatch(password) else None
+
+    def _list_passwords(self, request: web.BaseRequest) -> list[tuple[str, CredentialSource]]:
+        """Return the passwords that a request may hold in its headers, with their sources."""
+        return [(request.headers.get(TOKEN_HEADER, ""), "header"), (_parse_basic_password(request), "basic")]
+
+    def _make_credential(
+        self, password: str, source: CredentialSource, service: ServiceId
+    ) -> TokenCredential:
+        caller = self._tokens.make_caller(password, service)
+        return TokenCredential(caller, source, lambda: self._tokens.find_holder(password) is not None)
+
+    def _find_credential(
+        self, request: web.BaseRequest, origin: _HttpsOrigin, service: ServiceId
+    ) -> TokenCredential | None:
+        for password, source in self._list_passwords(request):
+            if (holder := self._authenticate(password)) is not None and holder.may_use(service):
+                return self._make_credential(password, source, service)
+        for cookie in _list_cookies(request, SERVICE_COOKIE)[:1]:
+            keys = (_derive_key(one, origin.name) for one in _list_browser_keys(request, origin))
+            session = next(filter(None, (read_session(key, cookie) for key in keys)), b"")
+            if opened := self._tokens.open_session(session, service):
+                return self._make_session_credential(opened[1], session, service)
+        return None
+
+    def _make_session_credential(
+        self, caller: TokenCaller, session: bytes, service: ServiceId
+    ) -> TokenCredential:
+        return TokenCredential(
+            caller, "cookie", lambda: self._tokens.open_session(session, service) is not None
+        )
+
+    async def _serve_token(
+        self,
+        request: web.BaseRequest,
+        target: str,
+        host: str,
+        located: ResolvedService,
+        credential: TokenCredential,
+        visitor: Visitor,
+        extra: Headers,
+    ) -> web.StreamResponse:
+        """Proxy a request that `check_token_request` has accepted."""
+        if (transport := request.transport) is None:
+            raise GatewayRejectionError(TOKEN_REQUIRED)
+        self._active_requests[transport] = credential
+        if self._recheck is None:
+            self._recheck = asyncio.get_running_loop().call_later(RECHECK_S, self._abort_revoked)
+        try:
+            upstream_request = await build_upstream_request(
+                request,
+                target,
+                host,
+                located.name,
+                caller=credential.caller,
+                visitor=visitor,
+                authorization=self._authenticate(_parse_basic_password(request)) is None,
+                base_url=located.base_url,
+            )
+            return await self._proxy(request, upstream_request, located, extra, visitor)
+        finally:
+            del self._active_requests[transport]
+
+    def _abort_revoked(self) -> None:
+        loop = asyncio.get_running_loop()
+        self._recheck = loop.call_later(RECHECK_S, self._abort_revoked) if self._active_requests else None
+        ones = {one.caller: one for one in self._active_requests.values()}
+        ended = {caller for caller, one in ones.items() if not one.is_valid()}
+        for transport, credential in self._active_requests.items():
+            if credential.caller in ended:
+                transport.abort()
+
+    # -- a service's origin
+
+    def _require_sign_in(
+        self, request: web.BaseRequest, origin: _HttpsOrigin, return_path: str
+    ) -> web.Response:
+        """Respond to a request without a credential. What the host leads to must make no difference."""
+        if is_worker_script(request):
+            # A worker that an earlier service left here would otherwise keep answering for this origin.
+            return make_worker_response()
+        mode = request.headers.get("Sec-Fetch-Mode")
+        is_page = "text/html" in request.headers.get("Accept", "") and mode in (None, "navigate")
+        if request.method != "GET" or not is_page:
+            reply = make_error_response(request, TOKEN_REQUIRED)
+            if mode is None:  # A browser would open a password dialog over the page.
+                reply.headers["WWW-Authenticate"] = 'Basic realm="colla"'
+            return reply
+        query = {"next": _check_return_path(return_path)}
+        if not origin.login_host:
+            return pages.make_token_form(
+                403, "", HTTPS_PAGE_HEADERS, f"?{urlencode(query)}", trusts_link=False
+            )
+        # Tabs that sign in at the same time must share the nonce.
+        nonce = _read_nonce(request) or os.urandom(KEY_BYTES)
+        query |= {"host": origin.name, "challenge": encode_cookie(digest(nonce))}
+        location = origin.build_url(origin.login_host, f"{TOKEN_PATH}?{urlencode(query)}")
+        return _redirect(location, _format_cookie(NONCE_COOKIE, encode_cookie(nonce), NONCE_LIFETIME_S))
+
+    async def _handle_own_path(
+        self, request: web.BaseRequest, path: str, origin: _HttpsOrigin, hosted: HostedService | None
+    ) -> web.Response:
+        return_path = _check_return_path(request.query.get("next", ""))
+        if path == SIGN_OUT_PATH and origin.login_host:
+            return _redirect(origin.build_url(origin.login_host, SIGN_OUT_PATH))
+        if path == SIGN_OUT_PATH:
+            return _handle_sign_out(request, _format_cookie(SERVICE_COOKIE, "", 0))
+        if path == SESSION_PATH:
+            return self._accept_session(request, origin, hosted, return_path)
+        if path == SIGN_IN_PATH or origin.login_host:
+            return self._require_sign_in(request, origin, return_path)
+        submitted = await self._read_token_form(
+            request, is_signed_in=bool(_list_cookies(request, SERVICE_COOKIE))
+        )
+        if isinstance(submitted, web.Response):
+            return submitted
+        key, holder = submitted
+        if hosted is None or not holder.may_use(hosted.id):
+            why = "That access token does not include a service at this address."
+            return pages.make_token_form(403, why, HTTPS_PAGE_HEADERS, trusts_link=False)
+        session = self._tokens.issue_session(key, hosted.id, origin.name)
+        return _start_session(origin, b"", session, holder, return_path)
+
+    def _accept_session(
+        self, request: web.BaseRequest, origin: _HttpsOrigin, hosted: HostedService | None, return_path: str
+    ) -> web.Response:
+        """Store the session that the sign-in page has sent, if this browser asked for it."""
+        if nonce := _read_nonce(request):
+            for browser_key in _list_browser_keys(request, origin) if origin.login_host else ():
+                key = _derive_key(browser_key, origin.name, digest(nonce))
+                session = read_session(key, request.query.get("session", ""))
+                if hosted and (opened := self._tokens.open_session(session, hosted.id)):
+                    return _start_session(origin, browser_key, session, opened[0], return_path)
+        # Another redirect could loop forever in a browser that refuses cookies.
+        body = '<p>It took too long, or this browser refuses cookies.</p><p><a href="/">Try again</a></p>'
+        return pages.make_page(403, "The sign-in did not complete", body, HTTPS_PAGE_HEADERS)
+
+    # -- the sign-in page
+
+    async def _handle_login_host(
+        self, request: web.BaseRequest, path: str, origin: _HttpsOrigin
+    ) -> web.Response:
+        domain = origin.name.partition(".")[2]
+        if is_worker_script(request):
+            return make_worker_response()
+        if path == pages.MANIFEST_PATH:
+            return pages.make_manifest(domain)
+        if path == pages.ICON_PATH:
+            return pages.make_icon()
+        if path == SIGN_OUT_PATH:
+            expired = (_format_cookie(LOGIN_COOKIE, "", 0), _format_cookie(BROWSER_COOKIE, "", 0, domain))
+            return _handle_sign_out(request, *expired)
+        if path not in ("/", TOKEN_PATH):
+            raise GatewayRejectionError(PAGE_UNKNOWN)
+        stored = decode_cookie(next(iter(_list_cookies(request, LOGIN_COOKIE)), ""))
+        browser_key, key = stored[:KEY_BYTES], stored[KEY_BYTES:]
+        holder = self._tokens.find_key_holder(key) if len(key) == KEY_BYTES else None
+        is_link = path == TOKEN_PATH and "host" not in request.query
+        if holder is None or is_link or request.method == "POST":
+            why = "Your access token has expired or been revoked." if stored and holder is None else ""
+            submitted = await self._read_token_form(request, is_signed_in=holder is not None, why=why)
+            if isinstance(submitted, web.Response):
+                return submitted
+            if submitted[0] != key:
+                browser_key = os.urandom(KEY_BYTES)
+            key, holder = submitted
+        reply = self._lead_on(request, origin, browser_key, key, holder)
+        # Setting both cookies each time also repairs the one that a sibling service can displace.
+        lifetime_s = holder.expires_s - time.time()
+        reply.headers.add(
+            "Set-Cookie", _format_cookie(LOGIN_COOKIE, encode_cookie(browser_key + key), lifetime_s)
+        )
+        reply.headers.add(
+            "Set-Cookie", _format_cookie(BROWSER_COOKIE, encode_cookie(browser_key), lifetime_s, domain)
+        )
+        return reply
+
+    def _lead_on(
+        self,
+        request: web.BaseRequest,
+        origin: _HttpsOrigin,
+        browser_key: bytes,
+        key: bytes,
+        holder: TokenHolder,
+    ) -> web.Response:
+        """Send a signed-in browser to the service that it came from, or show it the home page."""
+        usable = {
+            host: one for host, one in self._tokens.list_hosted(origin.name).items() if holder.may_use(one.id)
+        }
+        if (host := request.query.get("host")) is None:
+            if request.method == "POST":
+                return _redirect("/")
+            urls = {one.name: origin.build_url(name, "/") for name, one in reversed(usable.items())}
+            listed = pages.render_service_list(holder.name, holder.expires_s, dict(sorted(urls.items())))
+            return pages.make_home_page(holder.group, listed)
+        challenge = decode_cookie(request.query.get("challenge", ""))
+        if host not in usable or len(challenge) != KEY_BYTES:
+            body = (
+                "<p>Your access token does not include a service at that address.</p>"
+                '<p><a href="/">Show my services</a></p>'
+            )
+            return pages.make_page(403, "Not available", body, HTTPS_PAGE_HEADERS)
+        session = self._tokens.issue_session(key, usable[host].id, host)
+        query = {
+            "session": create_session(_derive_key(browser_key, host, challenge), session),
+            "next": _check_return_path(request.query.get("next", "")),
+        }
+        return _redirect(origin.build_url(host, f"{SESSION_PATH}?{urlencode(query)}"))
+
+    async def _read_token_form(
+        self, request: web.BaseRequest, *, is_signed_in: bool, why: str = ""
+    ) -> web.Response | tuple[bytes, TokenHolder]:
+        """Return the key and holder of a token that the user has submitted, or else the next page to show.
+
+        Any page can send a browser to a link with its author's own token (login CSRF). A link therefore needs
+        a confirmation, unless it was opened from outside the browser, replaces nobody and leads to `/`.
+        """
+        query = request.rel_url.raw_query_string and f"?{request.rel_url.raw_query_string}"
+        if request.method != "POST":
+            is_direct = request.headers.get("Sec-Fetch-Site") == "none" and not (is_signed_in or query)
+            return pages.make_token_form(200, why, HTTPS_PAGE_HEADERS, query, trusts_link=is_direct)
+        fields = await read_form(request)
+        password = fields.get("password", "").replace(" ", "")
+        if (holder := self._authenticate(password)) is None:
+            return pages.make_token_form(403, TOKEN_INVALID, HTTPS_PAGE_HEADERS, query, trusts_link=False)
+        if not fields.get("confirmed"):
+            return pages.make_confirmation(holder.name, holder.member, password, query)
+        return self._tokens.derive_key(password), holder
+
+
+def check_token_request(
+    request: web.BaseRequest,
+    host: str,
+    located: ResolvedService,
+    credential: TokenCredential,
+    visitor: Visitor,
+) -> None:
+    """Raise `GatewayRejectionError` if a request with a token is cross-site, or the service is inactive."""
+    if _is_forged(request, host, located, credential, visitor):
+        raise GatewayRejectionError(CROSS_SITE_REQUEST)
+    if not located.active:
+        raise GatewayRejectionError(inactive_service_page(located, show_details=False))
+
+
+def _is_forged(
+    request: web.BaseRequest,
+    host: str,
+    located: ResolvedService,
+    credential: TokenCredential,
+    visitor: Visitor,
+) -> bool:
+    """Return whether another site's page may have made a browser send this request with its credential."""
+    if credential.source == "header":
+        return False  # A browser never adds this header by itself.
+    origin = request.headers.get("Origin")
+    reads = request.method in ("GET", "HEAD") and not wants_websocket(request)
+    if origin is None and not (reads or credential.source == "basic"):
+        return True
+    if visitor.scheme == "https" and origin == f"http://{host}":
+        return True
+    return is_cross_site_request(request.method, request.headers, host, located.allowed_origins)
+
+
+async def read_form(request: web.BaseRequest) -> dict[str, str]:
+    """Return the fields of a small form that one of the gateway's own pages has submitted.
+
+    Raises:
+        GatewayRejectionError: A page of another origin sent the request.
+    """
+    host = request.headers.get("Host", "")
+    if "Origin" not in request.headers or is_cross_site_request("POST", request.headers, host):
+        raise GatewayRejectionError(CROSS_SITE_REQUEST)
+    body, _, _ = await read_request_body(request)
+    return {name: values[0] for name, values in parse_qs(body[:256].decode("latin-1")).items()}
+
+
+def _handle_sign_out(request: web.BaseRequest, *expired_cookies: str) -> web.Response:
+    if request.method != "POST":
+        body = f"<p>You will need your link or password to sign in again.</p>{pages.SIGN_OUT_FORM}"
+        return pages.make_page(200, "Sign out?", body, HTTPS_PAGE_HEADERS)
+    if request.headers.get("Origin") != f"https://{request.headers.get('Host')}":
+        raise GatewayRejectionError(CROSS_SITE_REQUEST)
+    reply = _redirect("/", *expired_cookies)
+    # The services' own sessions must end too, or the next person at this browser would inherit them.
+    reply.headers["Clear-Site-Data"] = '"cookies"'
+    return reply
+
+
+def _start_session(
+    origin: _HttpsOrigin, browser_key: bytes, session: bytes, holder: TokenHolder, return_path: str
+) -> web.Response:
+    value = create_session(_derive_key(browser_key, origin.name), session)
+    cookie = _format_cookie(SERVICE_COOKIE, value, holder.expires_s - time.time())
+    return _redirect(origin.build_url(origin.name, return_path), cookie)
+
+
+def _derive_key(browser_key: bytes, host: str, challenge: bytes = b"") -> bytes:
+    """Return the key that encrypts a session in a host's cookie, or with `challenge` on its way there."""
+    return digest(b"colla session cookie 1" + msgspec.msgpack.encode((browser_key, host, challenge)))
+
+
+def _list_browser_keys(request: web.BaseRequest, origin: _HttpsOrigin) -> list[bytes]:
+    """Return the candidates for the browser's key. A host without a sign-in page uses the empty one."""
+    if not origin.login_host:
+        return [b""]
+    return [decode_cookie(one) for one in _list_cookies(request, BROWSER_COOKIE)]
+
+
+def _read_nonce(request: web.BaseRequest) -> bytes:
+    nonce = decode_cookie(next(iter(_list_cookies(request, NONCE_COOKIE)), ""))
+    return nonce if len(nonce) == KEY_BYTES else b""
+
+
+def _list_cookies(request: web.BaseRequest, name: str) -> list[str]:
+    """Return a cookie's values. Unlike aiohttp's parser, this is not confused by a sibling's odd cookie."""
+    pairs = (
+        one.strip(" ").partition("=")
+        for line in request.headers.getall("Cookie", ())
+        for one in line.split(";")
+    )
+    return [value for found, _, value in pairs if found == name][-COOKIE_VALUES_MAX:]
+
+
+def _format_cookie(name: str, value: str, lifetime_s: float, domain: str = "") -> str:
+    scope = f"; Domain={domain}" if domain else ""
+    return f"{name}={value}; Max-Age={int(lifetime_s)}; Path=/; Secure; HttpOnly; SameSite=Lax{scope}"
+
+
+def _check_return_path(text: str) -> str:
+    """Return `text` if it can follow a host name in a URL without changing the host, and otherwise `/`."""
+    return text if len(text) <= RETURN_PATH_CHARACTERS_MAX and _RETURN_PATH.fullmatch(text) else "/"
+
+
+def _redirect(location: str, *cookies: str) -> web.Response:
+    headers = [*PAGE_HEADERS.items(), ("Server", "colla"), ("Location", location)]
+    return web.Response(status=303, headers=headers + [("Set-Cookie", one) for one in cookies])
+
+
+def _parse_basic_password(request: web.BaseRequest) -> str:
+    """Return the password from HTTP Basic authentication (RFC 7617), or "" if there is none."""
+    scheme, _, encoded = request.headers.get("Authorization", "").partition(" ")
+    try:
+        return b64decode(encoded).decode("latin-1").partition(":")[2] if scheme.lower() == "basic" else ""
+    except ValueError:
+        return ""

@@ -1,0 +1,210 @@
+"""The gateways' view of access tokens: passwords, sessions, and the host names at which they are used.
+
+A session holds the token's signatures for one service, one for each gateway that may present it. These are
+the proofs that the replica's node has always verified, so that node needs to know nothing about sessions.
+
+Invariants:
+- A session cannot be turned into the token's key, or into a session for another service.
+- A session also holds a signature that gateways verify and never pass on. The replica's node, which sees a
+  gateway's proof, therefore cannot make a session from it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import lru_cache, partial
+
+import msgspec
+from blake3 import blake3
+
+from colla.api.types import AccessLink
+from colla.core.members.access_tokens import (
+    PROOF_CACHE_SIZE,
+    AccessToken,
+    derive_token_key,
+    make_gateway_proof,
+)
+from colla.core.node import Core
+from colla.gateway.interface import TokenCaller
+from colla.gateway.sign_in import HostedService, TokenHolder
+from colla.gateway.sign_in_pages import TOKEN_PATH
+from colla.model.errors import DECODE_ERRORS
+from colla.model.ids import KEY_BYTES, NodeId, ServiceId, digest
+from colla.model.keys import SecretKey
+from colla.model.service import Service
+from colla.node.runner import now
+
+SESSION_CONTEXT = "colla access token sessions 1"
+SESSION_GATEWAYS_MAX = 8
+"""The most gateways at which one session works. Each adds about 100 characters to the cookie."""
+NODE_PREFIX_BYTES = 8
+SHARED_ORIGIN_WARNING = (
+    "A service at an address outside the group's domains can read the password that a browser enters there. "
+    "For such a service, create a token that opens nothing else."
+)
+_ANY_GATEWAY = NodeId(digest(b"colla browser session 1"))
+"""Takes the place of a gateway's id in the signature that gateways verify. No node has the key of this id."""
+
+_decode_session = msgspec.msgpack.Decoder(tuple[bytes, dict[bytes, bytes]]).decode
+
+
+def list_service_hosts(core: Core, service: Service) -> list[str]:
+    """Return the host names that lead to `service`, inside and outside the group's domains."""
+    bound = [one.host for domain in core.domains.list_all() for one in domain.settings.hosts]
+    names = dict.fromkeys((*service.specification.domains, *bound))
+    return [name for name in names if (found := core.domains.find_service(name)) and found.id == service.id]
+
+
+def find_sign_in_page(core: Core, service: Service) -> str:
+    """Return the URL at which browsers sign in to use `service`, or "" if no domain has it."""
+    domains = (core.domains.find(host) for host in list_service_hosts(core, service))
+    return next((f"https://{one.login_host}/" for one in domains if one), "")
+
+
+class NodeAccessTokens:
+    """Looks up access tokens (passwords for devices without a node) for the gateways that serve other hosts.
+
+    It implements `AccessTokenLookup`, which describes the methods. `multicast` is whether the owner allows
+    this node to announce itself in the LAN.
+    """
+
+    def __init__(self, core: Callable[[], Core], *, multicast: bool) -> None:
+        self.multicast = multicast
+        self.session_key = blake3(core().identity.secret.seed, derive_key_context=SESSION_CONTEXT).digest()
+        self._core = core
+        self._key = lru_cache(PROOF_CACHE_SIZE)(partial(derive_token_key, core().identity.group))
+        self._make_proof = lru_cache(PROOF_CACHE_SIZE)(make_gateway_proof)
+
+    def find_holder(self, password: str) -> TokenHolder | None:
+        return self._find_holder(self._key(password))
+
+    def find_key_holder(self, key: bytes) -> TokenHolder | None:
+        return self._find_holder(SecretKey(key))
+
+    def derive_key(self, password: str) -> bytes:
+        return self._key(password).seed
+
+    def _find_holder(self, key: SecretKey) -> TokenHolder | None:
+        token = self._core().access_tokens.find_valid(key.public, now())
+        return self._describe(token) if token else None
+
+    def _describe(self, token: AccessToken) -> TokenHolder:
+        core, grant = self._core(), token.grant
+        group = core.membership.group_name
+        return TokenHolder(grant.name, group, grant.services, grant.expires_s, core.member_name(token.member))
+
+    def make_caller(self, password: str, service: ServiceId) -> TokenCaller:
+        return TokenCaller(self._make_proof(self._key(password), self._core().identity.node, service))
+
+    def list_accessible_services(self) -> dict[ServiceId, str]:
+        core = self._core()
+        scopes = [one.grant.services for one in core.access_tokens.list_all(now()) if one.state == "valid"]
+        named, grants_all = {service for one in scopes for service in one}, () in scopes
+        return {
+            one.id: core.display_name(one) for one in core.catalog.services() if grants_all or one.id in named
+        }
+
+    # -- sessions over HTTPS
+
+    def issue_session(self, key: bytes, service: ServiceId, host: str) -> bytes:
+        core, secret = self._core(), SecretKey(key)
+        domain = core.domains.find(host)
+        listed = domain.settings.gateways if domain else ()
+        gateways = list(dict.fromkeys((core.identity.node, *listed, *self._list_proxied_gateways())))
+        signatures = {
+            node[:NODE_PREFIX_BYTES]: self._make_proof(secret, node, service)[KEY_BYTES:]
+            for node in gateways[:SESSION_GATEWAYS_MAX]
+        }
+        return msgspec.msgpack.encode((self._make_proof(secret, _ANY_GATEWAY, service), signatures))
+
+    def open_session(self, session: bytes, service: ServiceId) -> tuple[TokenHolder, TokenCaller] | None:
+        try:
+            proof, signatures = _decode_session(session)
+        except DECODE_ERRORS:
+            return None
+        core = self._core()
+        token = core.access_tokens.verify_gateway_proof(proof, _ANY_GATEWAY, service, now())
+        if token is None:
+            return None
+        own = token.id + signatures.get(core.identity.node[:NODE_PREFIX_BYTES], b"")
+        # A wrong proof would make the gateway blame the replicas that refuse it.
+        if core.access_tokens.verify_gateway_proof(own, core.identity.node, service, now()) is None:
+            return None
+        return self._describe(token), TokenCaller(own)
+
+    def _list_proxied_gateways(self) -> list[NodeId]:
+        """Return the nodes, online or not, that have announced a gateway behind a reverse proxy."""
+        core = self._core()
+        return [
+            one.id
+            for one in core.membership.nodes()
+            if (entry := core.presence.entry(one.id))
+            and entry.announcement.contribution.gateway
+            and entry.announcement.contribution.trusted_proxies
+        ]
+
+    # -- host names
+
+    def find_login_host(self, host: str) -> str:
+        domain = self._core().domains.find(host)
+        return domain.login_host if domain else ""
+
+    def find_hosted(self, host: str) -> HostedService | None:
+        service = self._core().domains.find_service(host)
+        return self._describe_hosted(service) if service else None
+
+    def list_hosted(self, login_host: str) -> dict[str, HostedService]:
+        domains = self._core().domains
+        hosts = domains.list_hosts(domain) if (domain := domains.find(login_host)) else {}
+        return {host: self._describe_hosted(one) for host, one in hosts.items() if _has_pages(one)}
+
+    def _describe_hosted(self, service: Service) -> HostedService:
+        return HostedService(service.id, self._core().display_name(service), service.specification.public)
+
+    def build_https_links(self, password: str) -> list[AccessLink]:
+        """Return how a device uses a token over HTTPS: at each domain that has one of its services.
+
+        Host names outside the group's domains follow if some gateway is behind a reverse proxy.
+        """
+        core, holder = self._core(), self.find_holder(password)
+        if holder is None:
+            return []
+        links, has_proxy = [], bool(self._list_proxied_gateways())
+        for domain in core.domains.list_all():
+            hosted = reversed(self.list_hosted(domain.login_host).items())
+            urls = {one.name: f"https://{host}/" for host, one in hosted if holder.may_use(one.id)}
+            serving = core.domains.list_serving(domain, now())
+            works = any(one.has_certificate(domain.login_host, now().wall_s) for one in serving)
+            warning = (
+                f"No gateway serves {domain.login_host} yet. "
+                f"Run `colla domain check {domain.name}` to see why."
+            )
+            if urls:
+                link = f"https://{domain.login_host}{TOKEN_PATH}#{password}"
+                is_proxied = has_proxy and not domain.settings.gateways
+                links.append(
+                    AccessLink(
+                        "internet", link, dict(sorted(urls.items())), "" if works or is_proxied else warning
+                    )
+                )
+        urls = {
+            core.display_name(one): f"https://{host}/"
+            for one in core.catalog.services()
+            if has_proxy and _has_pages(one) and holder.may_use(one.id)
+            for host in reversed(list_service_hosts(core, one))
+            if core.domains.find(host) is None
+        }
+        if urls:
+            # A service can read a link that leads to its own origin, so the token must open nothing else.
+            origin = next(iter(urls.values())).removesuffix("/")
+            link = f"{origin}{TOKEN_PATH}#{password}" if len(holder.services) == 1 else ""
+            links.append(
+                AccessLink(
+                    "internet", link, dict(sorted(urls.items())), "" if link else SHARED_ORIGIN_WARNING
+                )
+            )
+        return links
+
+
+def _has_pages(service: Service) -> bool:
+    return not (service.specification.raw_tcp or service.trashed_ms)

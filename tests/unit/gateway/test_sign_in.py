@@ -1,0 +1,356 @@
+"""Sign-in over HTTPS, at real gateways of simulated nodes, for an honest browser and for attackers."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+from base64 import b64encode
+from collections.abc import AsyncIterator
+from html import unescape
+from random import Random
+from types import SimpleNamespace
+from typing import Any, NamedTuple
+from urllib.parse import parse_qs, urlencode, urljoin, urlsplit
+
+import aiohttp
+import msgspec
+import pytest
+from msgspec.structs import replace
+from sim_groups import start_sim_group
+from yarl import URL
+
+from colla.core.contract.time import Instant
+from colla.core.domains.registry import SetDomain
+from colla.core.members.access_tokens import CreateAccessToken, RevokeAccessToken, derive_token_key
+from colla.gateway.interface import ResolvedService, TokenCaller, UpstreamLocation
+from colla.gateway.server import ListenerConfig
+from colla.gateway.sign_in import BROWSER_COOKIE, SERVICE_COOKIE, TOKEN_HEADER, SignInGateway, _derive_key
+from colla.gateway.token_sessions import create_session, encode_cookie
+from colla.gateway.tunnels import SocketStream
+from colla.model.domains import DomainSettings, GroupDomain
+from colla.node.token_lookup import NodeAccessTokens
+from sim.group import SimGroup
+from sim.host import SimHost
+
+pytestmark = pytest.mark.extended
+
+LOGIN, WIKI, DIARY, BLOG, NOTHING = (
+    f"https://{name}.club.example" for name in ("login", "wiki", "diary", "blog", "nothing")
+)
+OUTSIDE = "https://notes.elsewhere.example"
+"""A private service whose name is in none of the group's domains."""
+NAVIGATION = {"Accept": "text/html", "Sec-Fetch-Mode": "navigate", "Sec-Fetch-Dest": "document"}
+
+
+class Club:
+    """Three simulated nodes with a gateway each. The first two are the gateways of the domain."""
+
+    def __init__(self, group: SimGroup) -> None:
+        self.group, self.services, self.ports = group, {}, []
+        for url in (WIKI, DIARY, BLOG, OUTSIDE):
+            host = urlsplit(url).netloc
+            request = group.make_create_request(host.partition(".")[0], group[0], 1)
+            specification = replace(request.specification, domains=(host,), public=url == BLOG)
+            created = group.call(group[0], replace(request, specification=specification, active=False))
+            self.services[url] = created.service
+        self.set_gateways(group[0], group[1])
+
+    def set_gateways(self, *hosts: SimHost) -> None:
+        settings = DomainSettings(tuple(one.node for one in hosts))
+        self.write(SetDomain(GroupDomain("club.example", self.group.get_owner(self.group[0]).id, settings)))
+
+    def write(self, request: Any) -> None:
+        assert isinstance(self.group.call(self.group[0], request), int)
+        self.group.run(1.0)
+
+    def create_token(self, name: str, *urls: str) -> str:
+        key = derive_token_key(self.group[0].core.identity.group, f"sesame-{name}")
+        self.write(CreateAccessToken(key, name, tuple(self.services[url] for url in urls), 3600))
+        return f"sesame-{name}"
+
+    def revoke(self, password: str) -> None:
+        self.write(RevokeAccessToken(derive_token_key(self.group[0].core.identity.group, password).public))
+
+
+class Page(NamedTuple):
+    status: int
+    url: str
+    headers: Any
+    text: str
+
+
+class Browser:
+    """Keeps cookies by host, follows redirects, and sends what a TLS proxy would."""
+
+    def __init__(self, club: Club) -> None:
+        self.club, self.gateway, self.history = club, 0, []
+        self.cookies: dict[tuple[str, str], str] = {}
+
+    async def send(self, url: str, method: str = "GET", data: Any = None, **headers: str) -> Page:
+        parts = urlsplit(url)
+        scopes = (parts.netloc, "." + parts.netloc.partition(".")[2])
+        cookies = "; ".join(f"{name}={one}" for (scope, name), one in self.cookies.items() if scope in scopes)
+        sent = {"Host": parts.netloc, "X-Forwarded-Proto": parts.scheme, "Cookie": cookies}
+        sent |= {name.replace("_", "-"): value for name, value in headers.items()}
+        local = f"http://127.0.0.1:{self.club.ports[self.gateway]}{url.removeprefix(f'{parts.scheme}://{parts.netloc}')}"
+        self.history.append(url)
+        async with aiohttp.request(
+            method, URL(local, encoded=True), headers=sent, data=data, allow_redirects=False
+        ) as response:
+            for line in response.headers.getall("Set-Cookie", ()):
+                name, _, value = line.partition(";")[0].partition("=")
+                assert "; Secure; HttpOnly" in line and ("Domain=" in line) != name.startswith("__Host-")
+                self.cookies[scopes["Domain=" in line], name] = value
+            self.cookies = {key: value for key, value in self.cookies.items() if value}
+            return Page(response.status, url, response.headers, await response.text("latin-1"))
+
+    async def open(self, url: str, method: str = "GET", data: Any = None, **headers: str) -> Page:
+        page = await self.send(url, method, data, **NAVIGATION, **headers)
+        while page.status == 303:
+            page = await self.send(urljoin(page.url, page.headers["Location"]), **NAVIGATION)
+        return page
+
+    async def submit(self, form: Page, **fields: str) -> Page:
+        action = unescape(re.findall(r'action="([^"]*)"', form.text)[0])
+        hidden = dict(re.findall(r'type="hidden" name="(\w+)" value="([^"]*)"', form.text))
+        origin = f"https://{urlsplit(form.url).netloc}"
+        return await self.open(origin + action, "POST", hidden | fields, Origin=origin)
+
+    async def follow_link(self, url: str, password: str, site: str = "none") -> Page:
+        """Do what the form's script does with a password after `#`."""
+        form = await self.open(url, Sec_Fetch_Site=site)
+        confirmed = re.findall(r'data-link="(\w*)"', form.text)[0]
+        return await self.submit(form, password=password, confirmed=confirmed)
+
+
+async def mirror(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    head = await reader.readline() + await reader.readuntil(b"\r\n\r\n")
+    writer.write(b"HTTP/1.1 200 OK\r\nConnection: close\r\nTransfer-Encoding: chunked\r\n\r\n")
+    writer.write(b"%x\r\n%b\r\n" % (len(head), head) + (b"" if b"/endless" in head else b"0\r\n\r\n"))
+    if b"/endless" in head:
+        await reader.read()
+    writer.close()
+
+
+@pytest.fixture
+async def club(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Club]:
+    made = Club(start_sim_group(3, settle_s=2.0))
+    monkeypatch.setattr("colla.node.token_lookup.now", lambda: Instant(0.0, 0.0))
+    program, gateways = await asyncio.start_server(mirror, "127.0.0.1", 0), []
+
+    def make_node(host: SimHost) -> Any:
+        def locate(name: str) -> ResolvedService:
+            service, where = host.core.catalog.by_name(name), UpstreamLocation(b"r", b"n", "attic", 0)
+            return ResolvedService(service.id, name, "circle", (where,), public=service.specification.public)
+
+        async def tunnel(node: bytes, service: bytes, replica: bytes, caller: Any, *_: Any, **__: Any) -> Any:
+            """Verify the caller as the replica's node does, and put the name before the mirrored head."""
+            name = "nobody"
+            if isinstance(caller, TokenCaller):
+                tokens = made.group[2].core.access_tokens
+                name = tokens.verify_gateway_proof(caller.proof, host.node, service, Instant(0, 0)).grant.name
+            stream = SocketStream(*await asyncio.open_connection(*program.sockets[0].getsockname()))
+            await stream.write(f"as {name}\n".encode())
+            return stream
+
+        return SimpleNamespace(locate=locate, locate_domain=lambda _: locate("blog"), open=tunnel)
+
+    for host in made.group.hosts:
+        node, tokens = make_node(host), NodeAccessTokens(lambda one=host: one.core, multicast=False)
+        gateways.append(SignInGateway(node, node, Random(0), tokens))
+        config = ListenerConfig(port=0, public_only=True, proxies=("127.0.0.1",))
+        made.ports.append(await gateways[-1].listen(config))
+    yield made
+    for gateway in gateways:
+        await gateway.close()
+    program.close()
+
+
+async def sign_in(club: Club, name: str, *urls: str) -> Browser:
+    browser = Browser(club)
+    home = await browser.follow_link(f"{LOGIN}/.colla/token", club.create_token(name, *urls))
+    assert home.url == f"{LOGIN}/" and f"For {name}" in home.text
+    return browser
+
+
+async def test_a_link_leads_to_the_home_page_and_a_session_works_at_every_gateway(club: Club) -> None:
+    phone = await sign_in(club, "grandma", WIKI, OUTSIDE)
+    home = await phone.open(f"{LOGIN}/")
+    assert re.findall(r'<a href="([^"]*)"', home.text) == [f"{WIKI}/"] and 'rel="manifest"' in home.text
+    page = await phone.open(f"{WIKI}/a%20page?b=c&d=%2F")
+    assert page.text.startswith("as grandma\nGET /a%20page?b=c&d=%2F ") and "colla-" not in page.text
+    assert not any("sesame" in one for one in (*phone.history, *phone.cookies.values()))
+
+    phone.gateway = 1
+    assert (await phone.send(f"{WIKI}/", "POST", Origin=WIKI)).text.startswith("as grandma")
+    club.set_gateways(club.group[2])
+    phone.gateway = 2
+    assert (await phone.open(f"{WIKI}/")).text.startswith("as grandma")
+
+
+async def test_a_stranger_who_enters_the_password_returns_to_the_page(club: Club) -> None:
+    phone = Browser(club)
+    form = await phone.open(f"{WIKI}/page")
+    assert form.url.startswith(LOGIN)
+    again = await phone.submit(form, password="wrong")
+    assert again.status == 403
+    assert (await phone.submit(again, password=club.create_token("ben"))).text.startswith(
+        "as ben\nGET /page "
+    )
+
+
+async def test_a_private_name_looks_like_one_that_does_not_exist(club: Club) -> None:
+    stranger, phone = Browser(club), await sign_in(club, "grandma", WIKI)
+    requests = [
+        NAVIGATION,
+        {},
+        {"Origin": BLOG},
+        {"Service_Worker": "script"},
+        {TOKEN_HEADER: "sesame-grandma"},
+    ]
+    for path in ("/", "/.colla/token", "/.colla/login", "/.colla/logout", "/.colla/session?session=x"):
+        for method, headers in ((method, one) for method in ("GET", "POST") for one in requests):
+            seen = []
+            for url, name in ((DIARY, "diary"), (NOTHING, "nothing")):
+                page = await stranger.send(url + path, method, **headers)
+                text = f"{page.status} {sorted(page.headers.items())} {page.text}".replace(name, "")
+                seen.append(re.sub(r"(nonce=|challenge=)[\w-]+|\d\d:\d\d:\d\d", "", text))
+            assert seen[0] == seen[1]
+    diary, nothing = await phone.open(f"{DIARY}/"), await phone.open(f"{NOTHING}/")
+    assert (diary.status, diary.text) == (403, nothing.text)
+    for path in ("/", "/manifest.webmanifest"):
+        text = (await stranger.open(LOGIN + path)).text
+        assert not any(name in text for name in ("wiki", "diary", club.group[0].core.membership.group_name))
+    icon = json.loads(text)["icons"][0]["src"]
+    assert (await stranger.send(LOGIN + icon)).text.startswith("\x89PNG")
+
+
+async def test_redirects_stay_at_the_service(club: Club) -> None:
+    phone = await sign_in(club, "grandma")
+    for path in (
+        "//evil.example",
+        "@evil.example",
+        ".evil.example",
+        "https://evil.example",
+        "/\r\nA: b",
+        "/é",
+    ):
+        page = await phone.open(f"{WIKI}/.colla/login?{urlencode({'next': path})}")
+        assert urlsplit(page.url).netloc == "wiki.club.example" and page.status == 200
+    for host in ("evil.example", "evil.club.example", "wiki.club.example@evil.example", OUTSIDE[8:], ""):
+        query = urlencode({"host": host, "challenge": encode_cookie(bytes(32))})
+        assert (await phone.send(f"{LOGIN}/.colla/token?{query}", **NAVIGATION)).status == 403
+
+
+async def test_urls_are_useless_in_another_browser(club: Club) -> None:
+    """A thief who reads the logs gets no session, and cannot plant their own in the victim's browser."""
+    victim, thief = await sign_in(club, "grandma"), await sign_in(club, "thief")
+    lure = (await thief.send(f"{WIKI}/", **NAVIGATION)).headers["Location"]
+    logged = (await victim.send(lure, **NAVIGATION)).headers["Location"]
+    assert "session" in parse_qs(urlsplit(logged).query)
+    assert (await thief.open(logged)).status == 403
+
+    planted = (await thief.send(lure, **NAVIGATION)).headers["Location"]
+    await victim.send(f"{WIKI}/", **NAVIGATION)
+    # A sibling service can set a cookie for the whole domain.
+    victim.cookies["wiki.club.example", BROWSER_COOKIE] = thief.cookies[".club.example", BROWSER_COOKIE]
+    assert (await victim.open(planted)).status == 403
+    assert (await victim.open(f"{WIKI}/")).text.startswith("as grandma")
+
+
+async def test_a_link_from_a_page_needs_a_confirmation(club: Club) -> None:
+    password, link = club.create_token("mallory"), f"{LOGIN}/.colla/token"
+    for browser, url, site in (
+        (Browser(club), link, "same-site"),
+        (Browser(club), f"{link}?host=wiki.club.example", "none"),
+        (await sign_in(club, "grandma"), link, "none"),
+    ):
+        before = dict(browser.cookies)
+        question = await browser.follow_link(url, password, site)
+        assert "Sign in as mallory?" in question.text and browser.cookies == before
+    assert "For mallory" in (await browser.submit(question)).text
+    for headers in ({"Origin": BLOG}, {"Origin": "null"}, {}):
+        for url in (link, f"{LOGIN}/.colla/logout"):
+            refused = await browser.send(url, "POST", {"password": password, "confirmed": "yes"}, **headers)
+            assert refused.status == 403 and "Set-Cookie" not in refused.headers
+
+
+async def test_a_sibling_service_gets_nothing(club: Club) -> None:
+    phone = await sign_in(club, "grandma")
+    await phone.open(f"{WIKI}/")
+    blog = await phone.open(f"{BLOG}/")
+    assert blog.text.startswith("as nobody") and "colla-" not in blog.text
+    for method, headers in (
+        ("POST", {"Origin": BLOG}),
+        ("POST", {"Origin": WIKI.replace("https", "http")}),
+        ("POST", {}),
+        ("GET", {"Origin": BLOG, "Upgrade": "websocket", "Connection": "Upgrade"}),
+        ("GET", {"Sec_Fetch_Site": "same-site", "Sec_Fetch_Mode": "no-cors"}),
+    ):
+        assert (await phone.send(f"{WIKI}/", method, **headers)).headers[
+            "X-Colla-Error"
+        ] == "cross_site_request"
+
+    assert (await phone.open(f"{BLOG}/.colla/login?next=/me")).text.startswith("as grandma\nGET /me ")
+    assert (await phone.send(f"{BLOG}/", "POST", Origin=WIKI)).text.startswith("as nobody")
+    phone.cookies["diary.club.example", SERVICE_COOKIE] = phone.cookies["wiki.club.example", SERVICE_COOKIE]
+    assert (await phone.send(f"{DIARY}/")).status == 401
+
+
+async def test_the_node_of_a_replica_cannot_make_a_session_from_a_proof(club: Club) -> None:
+    gateway, service = club.group[0], club.services[WIKI]
+    tokens = NodeAccessTokens(lambda: gateway.core, multicast=False)
+    password, thief = club.create_token("grandma"), Browser(club)
+    proof = tokens.make_caller(password, service).proof
+    forged = msgspec.msgpack.encode((proof, {gateway.node[:8]: proof[32:]}))
+    genuine = tokens.issue_session(tokens.derive_key(password), service, "wiki.club.example")
+    thief.cookies[".club.example", BROWSER_COOKIE] = encode_cookie(b"key")
+    for session, status in ((forged, 401), (genuine, 200)):
+        value = create_session(_derive_key(b"key", "wiki.club.example"), session)
+        thief.cookies["wiki.club.example", SERVICE_COOKIE] = value
+        assert (await thief.send(f"{WIKI}/")).status == status
+
+
+async def test_an_app_sends_the_token_in_a_header(club: Club) -> None:
+    app, password = Browser(club), club.create_token("tablet", WIKI)
+    basic = "Basic " + b64encode(f"me:{password}".encode()).decode()
+    page = await app.send(f"{WIKI}/", "PUT", Authorization="Bearer own", **{TOKEN_HEADER: password})
+    assert page.text.startswith("as tablet") and "Bearer own" in page.text and password not in page.text
+    page = await app.send(f"{WIKI}/", "PUT", Authorization=basic)
+    assert page.text.startswith("as tablet") and "Authorization" not in page.text
+    assert "Basic" in (await app.send(f"{WIKI}/")).headers["WWW-Authenticate"]
+    assert (await app.send(f"{BLOG}/", Authorization=basic)).status == 401
+    plain = await app.send(WIKI.replace("https", "http") + "/", **{TOKEN_HEADER: password})
+    assert "as tablet" not in plain.text
+
+
+async def test_signing_out_ends_the_sessions_of_all_services(club: Club) -> None:
+    phone = await sign_in(club, "grandma")
+    await phone.open(f"{WIKI}/")
+    await phone.submit(await phone.open(f"{WIKI}/.colla/logout"))
+    assert ("wiki.club.example", SERVICE_COOKIE) in phone.cookies
+    form = await phone.open(f"{WIKI}/")
+    assert "Access token required" in form.text
+    assert (await phone.submit(form, password=club.create_token("grandpa"))).text.startswith("as grandpa")
+
+
+async def test_revocation_ends_sessions_and_requests_in_progress(club: Club) -> None:
+    phone = await sign_in(club, "grandma")
+    await phone.open(f"{WIKI}/")
+    endless = asyncio.ensure_future(phone.send(f"{WIKI}/endless"))
+    assert not (await asyncio.wait([endless], timeout=10))[0]
+    club.revoke("sesame-grandma")
+    with pytest.raises(aiohttp.ClientPayloadError):
+        await asyncio.wait_for(endless, 10)
+    assert (await phone.send(f"{WIKI}/")).status == 401
+    assert "expired or been revoked" in (await phone.open(f"{WIKI}/")).text
+
+
+async def test_a_name_outside_the_domains_asks_for_the_password_itself(club: Club) -> None:
+    phone = Browser(club)
+    form = await phone.open(f"{OUTSIDE}/page")
+    assert form.url == f"{OUTSIDE}/page"
+    assert (await phone.submit(form, password=club.create_token("other", WIKI))).status == 403
+    assert (await phone.submit(form, password=club.create_token("ben"))).text.startswith("as ben\nGET /page ")
+    assert "Access token required" in (await phone.submit(await phone.open(f"{OUTSIDE}/.colla/logout"))).text
