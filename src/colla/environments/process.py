@@ -34,6 +34,7 @@ from colla.capture.protocol import APP, HOME
 from colla.capture.supervisor import LAST_BATCH_S_MAX
 from colla.environments import memory_watch, sandbox
 from colla.environments.cgroups import MEMORY_BYTES_MIN, CgroupManager, ReplicaCgroup
+from colla.environments.memory_file import create_memory_file
 from colla.environments.packages import VirtualenvCache, WheelBundle
 from colla.environments.protocol import (
     DATA_VARIABLE,
@@ -983,8 +984,8 @@ def validate_command(command: tuple[str, ...], variables: dict[str, str]) -> Non
 
 def _config_file(paths: ReplicaPaths) -> IO[bytes]:
     """Create a file for the shim's configuration, in memory if possible because it contains secrets."""
-    if hasattr(os, "memfd_create"):
-        return os.fdopen(os.memfd_create("shim"), "w+b")
+    if sys.platform == "linux":
+        return os.fdopen(create_memory_file("shim"), "w+b")
     return tempfile.TemporaryFile(dir=paths.path)
 
 

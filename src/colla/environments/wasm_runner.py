@@ -31,6 +31,7 @@ import msgspec
 from aiohttp import web
 from wasmtime import Config, Engine, ExitTrap, Linker, Module, Store, Trap, WasiConfig, WasmtimeError
 
+from colla.environments.memory_file import create_memory_file
 from colla.http_server import RedactingServer
 from colla.tasks import start_thread
 
@@ -133,7 +134,7 @@ class WasmInstanceRunner:
         Returns:
             The module's stdout, and why it failed ("" if it succeeded).
         """
-        files = [os.memfd_create(name) for name in ("in", "out", "err")]
+        files = [create_memory_file(name) for name in ("in", "out", "err")]
         store = Store(self._engine)
         try:
             if body:
