@@ -223,7 +223,15 @@ class DemoCluster:
         await asyncio.gather(*(node.power_on() for node in self.nodes.values()))
         election = ("--election", self.election, "--member", "ana", "--node-name", FIRST_NODE)
         await first_node.run_colla(
-            "group", "create", GROUP, *election, *contribution, "--gateway-port", "0", "--no-lan"
+            "group",
+            "create",
+            GROUP,
+            *election,
+            *contribution,
+            "--gateway-port",
+            "0",
+            "--no-lan",
+            "--no-autostart",
         )
         self.screen.print_detail(f"{FIRST_NODE} created the group (election: {self.election}).")
         await asyncio.gather(
@@ -263,7 +271,7 @@ class DemoCluster:
         async with self.nodes[inviter].open_client() as client:
             join_token = (await client.create_invite(InviteRequest(own_node=is_own_node))).join_token
         names = ("--member", node.owner, "--node-name", node.name, "--no-lan")
-        await node.run_colla("join", *names, *arguments, stdin=join_token)
+        await node.run_colla("join", "--no-autostart", *names, *arguments, stdin=join_token)
         self.screen.print_detail(f"{node.name} (owner: {node.owner}) joined with an invite from {inviter}.")
 
     # -- services and load -----------------------------------------------------------------------------------

@@ -467,7 +467,7 @@ async def test_interrupted_upload_and_departure_are_canceled(
     async def drains(expected: bool) -> bool:
         return (await cluster.attic.ask(lambda client: client.get_node())).contribution.draining == expected
 
-    command = await start_command(cluster, "group leave --yes")
+    command = await start_command(cluster, "group leave --yes --force")
     await eventually(lambda: drains(True))
     assert "This node stays in the group" in await interrupt(command, signal.SIGTERM)
     await eventually(lambda: drains(False))

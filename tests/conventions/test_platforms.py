@@ -21,7 +21,6 @@ LINUX_ONLY = (
 )  # fmt: skip
 """The path prefixes of modules whose functions are called only on Linux. Windows may still import them."""
 GUARDED = {
-    "cli/autostart.py": {"a test of sys.platform"},
     "environments/runtime.py": {"add_reader", "remove_reader"},  # Only with a pidfd.
     "gateway/local_auth.py": {"socket.AF_NETLINK", "socket.MSG_DONTWAIT"},  # Its absence is handled.
     "gateway/local_networks.py": {"socket.AF_NETLINK", "socket.NETLINK_ROUTE"},  # Only if `IS_LINUX`.

@@ -127,6 +127,7 @@ class ShellSession:
             "LANG": "C.UTF-8",
             "TERM": "dumb",
             "COLLA_PORT_MAPPING": "off",
+            "COLLA_AUTOSTART": "off",
             SESSION_MARK: self._mark,
         }
 

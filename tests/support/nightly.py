@@ -21,6 +21,7 @@ PARTS = {
         "tests/cluster/test_pods.py",
         "tests/conformance/environments/test_unprivileged_user.py",
     ),
+    "machine": ("tests/cluster/test_machine",),
     "conformance": ("tests/conformance/",),
     "deploy": (
         "tests/cluster/test_advice.py",

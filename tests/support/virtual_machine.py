@@ -173,7 +173,9 @@ class VirtualMachine:
         pin = ("taskset", "--cpu-list", str(max(os.sched_getaffinity(0))))
         devices = (f"ubd0={self.directory / 'disk.img'}", "vec0:transport=tap,ifname=cable", "con0=null,fd:1")
         options = ("mem=2G", "root=/dev/ubda", "rw", "con=null", f"uml_dir={self.directory}")
-        systemd = ("systemd.ssh_auto=no", "systemd.getty_auto=no", "systemd.default_timeout_start_sec=600")
+        # Without the mask, each login of root would spend seconds on starting a systemd instance.
+        settings = ("ssh_auto=no", "getty_auto=no", "default_timeout_start_sec=600", "mask=user@0.service")
+        systemd = [f"systemd.{setting}" for setting in settings]
         with (self.directory / "console").open("ab") as console:
             self._kernel = subprocess.Popen(
                 [*self.prefix, *pin, self._image / "kernel", *options, *devices, *systemd],

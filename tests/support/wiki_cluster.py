@@ -77,13 +77,17 @@ class WikiCluster:
         """Return the running nodes other than these."""
         return [one for one in self.running_nodes if one not in others]
 
+    def connect(self, name: str) -> list[str]:
+        """Connect a new node to the network, and return the prefix of its commands."""
+        return self.network.add(name) + self._track_unsynced
+
     async def add(self, contribution: Contribution = DEFAULT_CONTRIBUTION, *, python: str = "") -> RealNode:
         """Add another node of the founding member, without starting it.
 
         With `python`, the node runs the earlier version of colla that is installed for that interpreter.
         """
         name, join_token = f"home{len(self.nodes) + 1}", ""
-        node = RealNode(self.base, name, self.network.add(name) + self._track_unsynced)
+        node = RealNode(self.base, name, self.connect(name))
         self.stack.callback(node.cut_power)
         if self.nodes:
             invited = await self.running_nodes[-1 if python else 0].ask(

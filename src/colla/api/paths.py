@@ -19,11 +19,19 @@ DATA_DIRECTORY_VARIABLE = "COLLA_HOME"
 SETTINGS_NAME = "settings.toml"
 LOG_NAME = "node.log"
 PID_NAME = "node.pid"
+START_ERRORS_NAME = "start.err"
+"""The file that receives the stderr of a node started in the background, with the reason if it failed."""
 IDENTITY_NAME = "run/node.json"
 """The node's pid together with its boot ID and start time, as a `ProcessIdentity`."""
 STOPPING_LOG_PREFIX = "stopping: "
 """The prefix of the node's log messages that `colla down` and `colla group leave` show to the user."""
 ARCHIVE_DIRECTORY = "left"
+NODE_KEY_NAME = "node.key"
+VOLUMES_NAME = "seats"  # pinned
+CONTAINER_RUNTIME_NAME = "run/container"
+CATALOGS_NAME = ".shelf"  # pinned
+NEW_GROUP_PREFIX = ".new-"
+"""The prefix of a group directory while it is being created."""
 
 
 def find_data_directory(override: Path | None = None) -> Path:
@@ -45,6 +53,18 @@ def list_group_directories(base: Path) -> list[Path]:
         return []
     # A directory whose name starts with a dot is still being created.
     return sorted(path.parent for path in base.glob(f"[!.]*/{SETTINGS_NAME}"))
+
+
+def is_node_directory(path: Path) -> bool:
+    """Return whether colla created the directory, as opposed to a user who has a `settings.toml` too."""
+    return (path / SETTINGS_NAME).exists() and any(
+        (path / name).exists() for name in (NODE_KEY_NAME, "group.db")
+    )
+
+
+def list_archives(base: Path) -> list[Path]:
+    """Return the archived directories of the groups that this machine has left, sorted by name."""
+    return list(filter(is_node_directory, list_group_directories(base / ARCHIVE_DIRECTORY)))
 
 
 def find_group(base: Path, name: str | None) -> Path:

@@ -181,7 +181,7 @@ class LeaveRequest(msgspec.Struct, frozen=True):
 
     Attributes:
         skip_drain: Leave at once, without waiting for the replicas to move to other nodes.
-        force: Leave even if the group loses its last administrator.
+        force: Leave even if the group loses its last administrator or the last copy of some data.
         archive_directory: After the node stops, move its group directory out of this machine's list of
             groups.
     """

@@ -110,7 +110,7 @@ COMMANDS = {
     "app catalog rm": "apps.remove_catalog",
     "group create": "up.create",
     "group join": "up.join",
-    "group leave": "groups.leave",
+    "group leave": "removal.leave",
     "group ls": "groups.list_groups",
     "group inspect": "groups.inspect_group",
     "group audit": "groups.show_audit_log",
@@ -160,9 +160,11 @@ COMMANDS = {
     "status": "nodes.status",
     "dashboard": "service_access.open_dashboard",
     "doctor": "doctor.doctor",
+    "df": "disk_usage.show_disk_usage",
     "events": "event_streams.show_group_events",
     "up": "up.up",
     "down": "local_node.down",
+    "uninstall": "removal.uninstall",
     "version": "doctor.show_version",
 }
 """Maps each command to the module in `colla.cli` and the function that implement it, in help order."""

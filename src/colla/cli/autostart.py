@@ -1,189 +1,158 @@
-"""`colla node autostart`: starts the node at login, through a systemd user unit or a launchd agent.
+"""`colla node autostart`, and the same setup as a step of `colla group create` and `colla join`.
 
-The command only writes the files that it lists. It never runs `systemctl` or `launchctl`.
+`colla.service_units` owns the files. This module decides what to tell the user, and never reports a start at
+boot unless systemd has loaded the unit and lingering is on.
 """
 
 from __future__ import annotations
 
 import shlex
-import sys
 from pathlib import Path
 from typing import Annotated
 
-import msgspec
 import typer
 
+from colla import service_units
+from colla.api.types import DoctorCheck
 from colla.cli.command import CommandContext
+from colla.cli.output import CommandOutput
 from colla.model.errors import CollaError
+from colla.platforms import IS_MACOS
 
-SYSTEMD_RUNTIME_DIRECTORY = Path("/run/systemd/system")
-SYSTEMD_UNIT_TEMPLATE = """\
-[Unit]
-Description=colla node for the group {group}
-After=network-online.target
-Wants=network-online.target
-
-[Service]
-ExecStart={command}
-Restart=on-failure
-RestartSec=5
-# The node stops its own child processes. After a crash, replicas keep running and the node reattaches \
-to them.
-KillMode=process
-TimeoutStopSec=60
-
-[Install]
-WantedBy=default.target
-"""
-
-
-class AutostartPlan(msgspec.Struct, frozen=True):
-    """The changes that make a node start at login.
-
-    Attributes:
-        files: The files to write, as path -> content.
-        links: The symbolic links to create, as path -> target.
-        instructions: What the user can do next, one sentence each.
-    """
-
-    files: dict[str, bytes]
-    links: dict[str, str]
-    instructions: tuple[str, ...]
+AUTOSTART_VARIABLE = "COLLA_AUTOSTART"
+AutostartOption = Annotated[
+    bool | None,
+    typer.Option(
+        "--autostart/--no-autostart",
+        envvar=AUTOSTART_VARIABLE,
+        help="Start the node whenever this computer starts (the default).",
+    ),
+]
 
 
 async def autostart(
     context: CommandContext,
     remove: Annotated[bool, typer.Option("--remove", help="Turn automatic start off.")] = False,
 ) -> None:
-    """Start this node automatically when you log in.
+    """Start this node whenever the computer starts. Creating or joining a group sets this up by default.
 
-    The command writes a systemd user unit on Linux or a launchd agent on macOS. It does not start the node
-    now. Without --group, it applies to all groups on this computer.
+    On Linux, the node becomes a systemd user service, which also runs while you are logged out. A running
+    node is restarted as that service, and its replicas keep running. On macOS, a launchd agent starts the
+    node at login. Without --group, the command applies to all groups on this computer.
 
     Examples:
         colla node autostart
         colla node autostart --remove
     """
-    names: list[str] = []
-    instructions: list[str] = []
+    from colla.cli.up import move_to_service
+
+    paths: list[Path] = []
     for directory in context.find_group_directories():
-        plan = plan_autostart(sys.platform, Path.home(), directory, sys.executable)
-        if plan is None:
-            raise CollaError(
-                "not_supported",
-                "Automatic start is not supported on this operating system.",
-                "Configure the system to run this at login: "
-                f"{shlex.join(build_node_command(sys.executable, directory))}",
-            )
         if remove:
-            _undo_plan(plan)
+            paths += service_units.remove_autostart(directory)
         else:
-            _apply_plan(plan)
-        names += [*plan.files, *plan.links]
-        instructions += [line for line in plan.instructions if line not in instructions]
-    if context.out.json:
-        context.out.print_json({"removed" if remove else "written": names})
-        return
-    for name in names:
-        context.out.print_text(f"{'Removed' if remove else 'Wrote'} {name}")
-    for line in () if remove else instructions:
-        context.out.note(line)
+            paths += enable_autostart(context.out, directory)
+            await move_to_service(directory)
+    verb = "Removed" if remove else "Wrote"
+    context.out.print_result(
+        {"removed" if remove else "written": list(map(str, paths))},
+        "\n".join(f"{verb} {path}" for path in paths) or "Automatic start was already off.",
+    )
+    if remove and paths:
+        context.out.note("A running node continues until you run `colla down` or log out.")
 
 
-def offer_autostart(context: CommandContext, directory: Path) -> None:
-    """Ask whether the new node in `directory` should start at login, and set that up if the user agrees.
-
-    Does nothing without an interactive terminal or a supported service manager.
-    """
-    plan = plan_autostart(sys.platform, Path.home(), directory.absolute(), sys.executable)
-    if (
-        plan is None
-        or not context.out.can_ask
-        or (sys.platform == "linux" and not SYSTEMD_RUNTIME_DIRECTORY.exists())
-    ):
-        return
-    if context.out.ask_yes_no("Start this node automatically when you log in?", default=True):
-        _apply_plan(plan)
-        context.out.note("Automatic start is on. Turn it off with `colla node autostart --remove`.")
-
-
-def build_node_command(python: str, directory: Path) -> list[str]:
-    """Return the `colla up` command line that runs one group's node in the foreground.
+def offer_autostart(out: CommandOutput, directory: Path, wanted: bool | None, *, may_ask: bool) -> None:
+    """Set up the automatic start of a new node that is not running yet. A failure is only a warning.
 
     Args:
-        python: The path of the Python interpreter.
-        directory: The directory in which this computer stores its state for that group.
+        wanted: The value of `--autostart`. None means yes, unless the user is asked and declines.
     """
-    return [python, "-m", "colla", "up", "--home", str(directory.parent), "--group", directory.name]
+    if wanted is None and may_ask and out.can_ask and _is_supported():
+        wanted = out.ask_yes_no("Start this node whenever the computer starts?", default=True)
+    if wanted is False:
+        return
+    try:
+        enable_autostart(out, directory)
+    except (CollaError, OSError) as error:
+        out.warn(f"This node will not start at boot. {error}")
 
 
-def plan_autostart(platform: str, home: Path, directory: Path, python: str) -> AutostartPlan | None:
-    """Return the systemd user unit or launchd job that starts a node at login, without writing anything.
+def _is_supported() -> bool:
+    return IS_MACOS or service_units.has_systemd()
 
-    The result is None unless `platform` is Linux or macOS.
+
+def _suggest_manual_setup(directory: Path) -> str:
+    command = shlex.join([*service_units.build_node_command(directory), "--detach"])
+    return f"Have the system run this at boot, for example with an @reboot line in your crontab: {command}"
+
+
+def enable_autostart(out: CommandOutput, directory: Path) -> list[Path]:
+    """Make the node of a group directory start automatically, and return the files that were written.
+
+    Raises:
+        CollaError: `not_supported` without a service manager, or `service_failed`. No new unit then remains.
+    """
+    if not _is_supported():
+        text = "This computer has no systemd that manages your account."
+        raise CollaError("not_supported", text, _suggest_manual_setup(directory))
+    if IS_MACOS:
+        agent = service_units.write_launchd_agent(directory)
+        out.note("The node starts when you log in. Turn this off with `colla node autostart --remove`.")
+        return [agent]
+    is_new = service_units.find_unit(directory) is None
+    unit, refusal = service_units.write_unit(directory), ""
+    try:
+        # This comes first, because it starts the user's systemd instance if no login has done so.
+        service_units.enable_linger()
+    except CollaError as error:
+        refusal = error.message
+    try:
+        service_units.run_systemctl("daemon-reload")
+        service_units.run_systemctl("is-enabled", unit.path.name)
+    except CollaError as error:
+        if is_new:
+            service_units.remove_autostart(directory)
+        hint = "Log in directly as this user, not through su or sudo, and run `colla node autostart`."
+        raise CollaError(error.code, error.message, hint) from None
+    if service_units.is_lingering():
+        out.note("The node starts at boot. Turn this off with `colla node autostart --remove`.")
+    else:
+        out.warn(f"The node runs only while you are logged in. {refusal} {_suggest_linger()}")
+    return [unit.path, unit.link]
+
+
+def _suggest_linger() -> str:
+    return f"Run `sudo loginctl enable-linger {shlex.quote(service_units.get_user_name())}`."
+
+
+def check_autostart(directory: Path, pid: int | None) -> DoctorCheck:
+    """Return whether the node survives a logout and a reboot, for `colla doctor`.
 
     Args:
-        platform: A value of `sys.platform`.
-        home: The user's home directory.
-        directory: The directory in which the node stores its state for its group.
-        python: The path of the Python interpreter.
+        pid: The process of the running node, or None if it is stopped.
     """
-    arguments = build_node_command(python, directory)
-    if platform.startswith("linux"):
-        name = f"colla-{directory.name}.service"
-        units = home / ".config" / "systemd" / "user"
-        unit = SYSTEMD_UNIT_TEMPLATE.format(
-            group=directory.name, command=" ".join(_quote_for_systemd(word) for word in arguments)
-        )
-        return AutostartPlan(
-            files={str(units / name): unit.encode()},
-            # `systemctl --user enable` would create the same link.
-            links={str(units / "default.target.wants" / name): str(units / name)},
-            instructions=(
-                "The node starts when you log in. To start it at boot instead, run `loginctl enable-linger`.",
-                f"To start it now, run `systemctl --user daemon-reload && systemctl --user start {name}`.",
-            ),
-        )
-    if platform == "darwin":
-        import plistlib
 
-        label = f"org.colla.{directory.name}"
-        path = home / "Library" / "LaunchAgents" / f"{label}.plist"
-        content = plistlib.dumps(
-            {
-                "Label": label,
-                "ProgramArguments": arguments,
-                "RunAtLoad": True,
-                "KeepAlive": {"SuccessfulExit": False},
-                "AbandonProcessGroup": True,
-            }
-        )
-        instructions = (
-            "The node starts when you log in. To start it now, run `launchctl load "
-            f"{shlex.quote(str(path))}`.",
-        )
-        return AutostartPlan({str(path): content}, {}, instructions)
-    return None
+    def warn(text: str, hint: str = "Run `colla node autostart`.") -> DoctorCheck:
+        return DoctorCheck("warning", "autostart", text, hint)
 
-
-def _quote_for_systemd(word: str) -> str:
-    """Escape one argument for `ExecStart=`, where `%` and `$` are special and spaces need quotes."""
-    escaped = word.replace("\\", "\\\\").replace('"', '\\"').replace("%", "%%").replace("$", "$$")
-    return f'"{escaped}"' if any(character in word for character in " \t'\"\\;") else escaped
-
-
-def _apply_plan(plan: AutostartPlan) -> None:
-    for name, content in plan.files.items():
-        path = Path(name)
-        path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_bytes(content)
-    for name, target in plan.links.items():
-        link = Path(name)
-        link.parent.mkdir(parents=True, exist_ok=True)
-        link.unlink(missing_ok=True)
-        link.symlink_to(target)
-
-
-def _undo_plan(plan: AutostartPlan) -> None:
-    for name in (*plan.links, *plan.files):
-        Path(name).unlink(missing_ok=True)
+    off = "The node does not start at boot."
+    if not _is_supported():
+        return warn("colla cannot start the node at boot without systemd.", _suggest_manual_setup(directory))
+    if IS_MACOS:
+        is_on = service_units.find_launchd_agent(directory).exists()
+        return DoctorCheck("ok", "autostart", "The node starts when you log in.") if is_on else warn(off)
+    unit = service_units.find_unit(directory)
+    if unit is None or not unit.link.exists():
+        return warn(off)
+    if unit.is_outdated or not Path(service_units.read_unit_command(unit.path)[0]).exists():
+        return warn(f"{unit.path.name} starts another installation of colla.")
+    if not service_units.is_lingering():
+        text = "The node stops when you log out and does not start at boot, because lingering is off."
+        return warn(text, "Run `colla node autostart`, which turns it on.")
+    try:
+        if pid is not None and unit.read_main_pid() != pid:
+            return warn(f"The node was started by hand, so {unit.path.name} would not restart it.")
+    except CollaError as error:
+        return warn(error.message)
+    return DoctorCheck("ok", "autostart", f"The node starts at boot ({unit.path.name}).")

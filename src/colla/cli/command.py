@@ -148,6 +148,12 @@ class CommandContext:
         found = directories.list_group_directories(self.home)
         return [self.find_group_directory()] if self.group is not None or not found else found
 
+    def select_group(self, directory: Path) -> CommandContext:
+        """Return a context for one group directory, for a command that works on several."""
+        context = CommandContext(directory.parent, directory.name, CommandOutput(json=self.out.json))
+        context.clients = self.clients
+        return context
+
     def open_client(self) -> Client:
         """Return a client for the local node of the selected group. Use it with `async with`."""
         self.clients.append(Client(self.find_group_directory()))

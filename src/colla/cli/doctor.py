@@ -8,6 +8,7 @@ from pathlib import Path
 
 from colla.api.paths import list_group_directories
 from colla.api.types import DoctorCheck
+from colla.cli.autostart import check_autostart
 from colla.cli.command import CommandContext
 from colla.cli.output import MIB, format_size
 from colla.client import bubblewrap
@@ -56,14 +57,15 @@ async def doctor(context: CommandContext) -> None:
     """
     directory = context.find_group_directory()
     lines = [*run_local_checks(directory)]
+    pid = None
     try:
         async with Client(directory) as client:
-            lines.append(
-                DoctorCheck(OK, "node", f"The node is running (process {(await client.get_node()).pid}).")
-            )
+            pid = (await client.get_node()).pid
+            lines.append(DoctorCheck(OK, "node", f"The node is running (process {pid})."))
             lines += await client.run_diagnostics()
     except CollaError as error:
         lines.append(DoctorCheck(PROBLEM, "node", error.message, error.hint))
+    lines.append(check_autostart(directory, pid))
     if context.out.json:
         context.out.print_json(lines)
     else:

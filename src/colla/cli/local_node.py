@@ -32,7 +32,7 @@ from colla.cli.contribution import (
     warn_about_sandbox,
 )
 from colla.cli.output import format_count, format_replicas
-from colla.cli.up import kill_hung_node
+from colla.cli.up import kill_hung_node, stop_service
 from colla.client.client import Client
 from colla.model.contribution import AgentKind, Contribution
 from colla.model.errors import CollaError
@@ -59,7 +59,8 @@ async def down(
     """Stop this node. To stop a service instead, use `colla stop`.
 
     The node announces its departure, so the group replaces its replicas immediately. Shutdown takes at most
-    ten seconds. A node that hangs is killed.
+    ten seconds. A node that hangs is killed. A node that starts at boot stays stopped until `colla up` or the
+    next boot.
 
     Examples:
         colla down
@@ -78,9 +79,15 @@ async def down(
                 await client.shut_down(keep_replicas=keep_replicas)
         except TimeoutError:
             process = _find_unresponsive_node(directory)
+        except CollaError as error:
+            # The node's service may be starting, or waiting to restart it after a crash.
+            if error.code != "not_running" or not stop_service(directory):
+                raise
+            process = None
         finally:
             slow_notice.cancel()
         await wait_or_kill(context, process, until_s - time.monotonic(), keep_replicas=keep_replicas)
+        stop_service(directory)
     context.out.print_result(
         {"stopped": name}, f"Stopped the node {name}. Start it again with `colla up -d`."
     )

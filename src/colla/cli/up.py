@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import enum
 import getpass
+import os
 import re
 import shutil
 import socket
@@ -16,15 +17,17 @@ import sys
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Annotated
 
 import msgspec
 import typer
 
-from colla.api.paths import LOG_NAME, list_group_directories
+from colla import service_units
+from colla.api.paths import LOG_NAME, START_ERRORS_NAME, list_group_directories
 from colla.api.types import ApiError, LocalNodeInfo
-from colla.cli.autostart import offer_autostart
+from colla.cli.autostart import AutostartOption, offer_autostart
 from colla.cli.command import CommandContext, identify_node, poll_until, wait_for_exit
 from colla.cli.contribution import (
     ContributionOptions,
@@ -43,13 +46,12 @@ from colla.model.errors import CollaError, disk_full_error
 from colla.platforms.processes import TERMINAL_PATH, replace_process, start_detached
 from colla.process_identity import ProcessIdentity
 
-START_TIMEOUT_S = 40.0
+START_TIMEOUT_S = 300.0
+"""The first start on a small computer compiles all modules. A node that fails is noticed at once."""
 JOIN_TIMEOUT_S = 600.0
 """This is long enough for the user to send a connect-back code through a chat."""
 STOP_TIMEOUT_S = 20.0
 TERMINATE_TIMEOUT_S = 10.0
-START_ERRORS_FILE = "start.err"
-"""The file that receives the stderr of a node started in the background, with the reason if it failed."""
 ERROR_CHARACTERS_MAX = 2000
 FREE_BYTES_MIN = 1024 * 1024
 
@@ -160,6 +162,7 @@ async def create(
     gateway_port: GatewayPortOption = None,
     lan: LanOption = True,
     up: Annotated[bool, typer.Option("--up/--no-up", help="Start the node (the default).")] = True,
+    autostart: AutostartOption = None,
 ) -> None:
     """Create a group and start its first node on this computer.
 
@@ -192,19 +195,18 @@ async def create(
         gateway_port,
         lan,
     )
-    if not up:
-        _print_node_ready(context, directory, None, contribution)
-        return
     try:
+        offer_autostart(context.out, directory, autostart, may_ask=not options.is_specified)
+        if not up:
+            _print_node_ready(context, directory, None, contribution)
+            return
         with context.out.show_progress(f"starting the node for {name}"):
             node = await start_in_background(directory)
     except BaseException:
         # No other node knows this group yet, so it is safe to delete.
-        await _stop_node(directory)
-        shutil.rmtree(directory, ignore_errors=True)
+        await stop_node(directory)
+        _discard_node(directory)
         raise
-    if not options.is_specified:
-        offer_autostart(context, directory)
     _print_node_ready(context, directory, node, contribution)
     async with Client(directory) as client:
         await warn_about_sandbox(context.out, client, contribution)
@@ -222,6 +224,7 @@ async def join(
     lan: LanOption = True,
     timeout: JoinTimeoutOption = JOIN_TIMEOUT_S,
     external_relay: ExternalRelayOption = None,
+    autostart: AutostartOption = None,
 ) -> None:
     """Join a group with a join token, and start this node.
 
@@ -244,7 +247,17 @@ async def join(
         )
     text = read_join_token(context)
     await join_with_token(
-        context, text, options, member, node_name, port, gateway_port, lan, timeout, external_relay
+        context,
+        text,
+        options,
+        member,
+        node_name,
+        port,
+        gateway_port,
+        lan,
+        timeout,
+        external_relay,
+        autostart=autostart,
     )
 
 
@@ -269,6 +282,7 @@ async def join_with_token(
     timeout: float,
     external_relay: bool | None,
     contacts_from: str = "",
+    autostart: bool | None = None,
 ) -> None:
     """Join a group with the join token `text`, and start this node. Most arguments are as for `join`.
 
@@ -296,6 +310,7 @@ async def join_with_token(
         _confirm_external_relay(context, text, external_relay),
     )
     try:
+        offer_autostart(context.out, directory, autostart, may_ask=not options.is_specified)
         text = f"joining {directory.name}"
         with context.out.show_progress(text) as progress:
             await start_in_background(directory)
@@ -304,12 +319,10 @@ async def join_with_token(
             )
     except BaseException:
         # An earlier, interrupted attempt may have been admitted, so its directory and keys are kept.
-        await _stop_node(directory)
+        await stop_node(directory)
         if directory not in before:
-            shutil.rmtree(directory, ignore_errors=True)
+            _discard_node(directory)
         raise
-    if not options.is_specified:
-        offer_autostart(context, directory)
     _print_node_ready(context, directory, node, contribution)
     async with Client(directory) as client:
         await warn_about_sandbox(context.out, client, contribution)
@@ -376,13 +389,38 @@ async def _wait_until_joined(
     )
 
 
-async def _stop_node(directory: Path) -> None:
+async def stop_node(directory: Path, *, keep_replicas: bool = False) -> None:
     """Stop the node of the group directory `directory`, if it is running."""
+    await _request_shutdown(directory, keep_replicas)
+    stop_service(directory)
+
+
+async def _request_shutdown(directory: Path, keep_replicas: bool) -> None:
     with suppress(CollaError):
         async with Client(directory) as client:
             process = identify_node(directory, (await client.get_node()).pid)
-            await client.shut_down()
+            await client.shut_down(keep_replicas=keep_replicas)
             await wait_for_exit(process, STOP_TIMEOUT_S)
+
+
+def _find_service(directory: Path) -> service_units.SystemdUnit | None:
+    return service_units.find_unit(directory) if service_units.has_systemd() else None
+
+
+def stop_service(directory: Path) -> bool:
+    """Stop the node's systemd unit, so that it cannot restart the node. Return whether it was active."""
+    # Without a reachable systemd instance, nothing restarts the node either.
+    with suppress(CollaError):
+        return (unit := _find_service(directory)) is not None and unit.stop()
+    return False
+
+
+async def move_to_service(directory: Path) -> None:
+    """If the node runs, but not as its systemd unit, restart it as that unit. Its replicas keep running."""
+    unit = _find_service(directory)
+    if unit is not None and (await read_group_status(directory)).running and not unit.read_main_pid():
+        await _request_shutdown(directory, keep_replicas=True)
+        await start_in_background(directory)
 
 
 def kill_hung_node(directory: Path, process: ProcessIdentity, *, keep_replicas: bool) -> None:
@@ -395,6 +433,26 @@ def kill_hung_node(directory: Path, process: ProcessIdentity, *, keep_replicas: 
     from colla.node.shutdown import kill_node
 
     kill_node(directory.absolute(), process, keep_replicas=keep_replicas)
+
+
+def remove_node(directory: Path, *, archive: bool) -> tuple[Path | None, list[str]]:
+    """Remove what a stopped node has created. See `colla.node.cleanup.remove_node`."""
+    from colla.node import cleanup
+
+    return cleanup.remove_node(directory, archive=archive)
+
+
+def _discard_node(directory: Path) -> None:
+    """Remove a node that never became a member, with the environments that it may have been starting."""
+    with suppress(CollaError, OSError):  # The caller is about to report why the node failed.
+        remove_node(directory, archive=False)
+
+
+def delete_archive(directory: Path) -> None:
+    """Delete the archived directory of a former group. Raises `OSError`."""
+    from colla.node import cleanup
+
+    cleanup.delete_group_directory(directory)
 
 
 def _print_node_ready(
@@ -439,7 +497,7 @@ async def up(
 
     Without --detach, the node runs in the foreground and shuts down cleanly on Ctrl-C. It reattaches to
     replicas that kept running while it was stopped. With --detach and without --group, the nodes of all
-    groups on this computer start.
+    groups on this computer start. A node that starts at boot is then started as that same service.
 
     Examples:
         colla up
@@ -449,11 +507,24 @@ async def up(
         await _start_all(context)
         return
     directory = context.find_group_directory()
-    await _check_not_running(directory)
+    if os.environ.pop(service_units.SERVICE_VARIABLE, ""):
+        # Failing instead would make the service manager retry for as long as the other process runs.
+        await _request_shutdown(directory, keep_replicas=True)
+    else:
+        await _check_not_running(directory)
+        _pause_service(context, directory)
     words = [("--quiet", quiet), ("--verbose", verbose), ("--json", context.out.json)]
     # The node replaces this process, so that the CLI's libraries do not stay in memory.
     line = [sys.executable, "-m", "colla.node", str(directory), *(word for word, wanted in words if wanted)]
     replace_process(line)
+
+
+def _pause_service(context: CommandContext, directory: Path) -> None:
+    """Keep the node's unit from replacing a node that is about to run in the foreground."""
+    # The unit of an earlier version runs this very command without saying so.
+    if (unit := _find_service(directory)) is not None and not unit.is_outdated:
+        stop_service(directory)
+        context.out.note("The node stops when this command ends. `colla up -d` runs it as a service.")
 
 
 async def _start_all(context: CommandContext) -> None:
@@ -492,27 +563,23 @@ async def _check_not_running(directory: Path) -> None:
 async def start_in_background(directory: Path, timeout_s: float = START_TIMEOUT_S) -> LocalNodeInfo:
     """Start the node whose state is in `directory` as a daemon, and return its status once it is up.
 
-    If its API does not respond within `timeout_s` seconds, the process is terminated.
+    A node that has a systemd unit is started through it. Any other node is terminated if its API does not
+    respond within `timeout_s` seconds.
 
     Raises:
         CollaError: The node's own start-up error, `start_failed` or `timeout`.
     """
-    errors = directory / START_ERRORS_FILE
+    errors = directory / START_ERRORS_NAME
+    if (report := await _start_service(directory, errors, timeout_s)) is not None:
+        return report
     process = _spawn(directory, errors)
     deadline = time.monotonic() + timeout_s
-
-    async def fetch_node() -> LocalNodeInfo | None:
-        try:
-            async with Client(directory) as client:
-                return await client.get_node()
-        except CollaError:
-            return None
 
     def is_settled(report: LocalNodeInfo | None) -> bool:
         return report is not None or process.poll() is not None
 
     try:
-        report = await poll_until(fetch_node, is_settled, deadline - time.monotonic())
+        report = await poll_until(partial(_fetch_node, directory), is_settled, deadline - time.monotonic())
     except BaseException:
         _terminate(process)
         raise
@@ -526,6 +593,42 @@ async def start_in_background(directory: Path, timeout_s: float = START_TIMEOUT_
             f"See its log: {directory / LOG_NAME}",
         )
     raise _read_start_error(errors, process.returncode)
+
+
+async def _fetch_node(directory: Path) -> LocalNodeInfo | None:
+    try:
+        async with Client(directory) as client:
+            return await client.get_node()
+    except CollaError:
+        return None
+
+
+async def _start_service(directory: Path, errors: Path, timeout_s: float) -> LocalNodeInfo | None:
+    """Start the node's systemd unit. Return None if it has none, or if systemd cannot be reached."""
+    if (unit := _find_service(directory)) is None:
+        return None
+    try:
+        if unit.is_outdated:
+            service_units.write_unit(directory)
+            service_units.run_systemctl("daemon-reload")
+        process = ProcessIdentity.of(pid) if (pid := unit.start()) else None
+    except CollaError:
+        return None  # The caller starts the node by hand, which `colla doctor` reports.
+
+    def is_alive() -> bool:
+        return process is not None and process.is_alive()
+
+    report = await poll_until(
+        partial(_fetch_node, directory), lambda found: found is not None or not is_alive(), timeout_s
+    )
+    if report is not None:
+        return report
+    if is_alive():
+        text = f"The node is still starting after {timeout_s:.0f} s."
+        raise CollaError("timeout", text, f"See its log: {directory / LOG_NAME}")
+    status = service_units.run_systemctl("show", "--property=ExecMainStatus", "--value", unit.path.name)
+    unit.stop()
+    raise _read_start_error(errors, int(status))
 
 
 def _terminate(process: subprocess.Popen[bytes]) -> None:
@@ -551,7 +654,7 @@ def _spawn(directory: Path, errors: Path) -> subprocess.Popen[bytes]:
 
 
 def _read_start_error(errors: Path, code: int) -> CollaError:
-    text = errors.read_text("utf-8", "replace").strip()
+    text = errors.read_text("utf-8", "replace").strip() if errors.exists() else ""
     if not text and shutil.disk_usage(errors.parent).free < FREE_BYTES_MIN:
         # The node could not even write its error message.
         return disk_full_error(errors.parent)

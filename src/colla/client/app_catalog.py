@@ -25,6 +25,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from colla.api.paths import CATALOGS_NAME
 from colla.api.types import AppVariable
 from colla.atomic_file import write_atomically
 from colla.client.compose.context import ComposeInputs
@@ -37,7 +38,7 @@ from colla.model.formats import FORMAT_VERSION_KEY, FormatHeader, check_format_v
 from colla.model.public_json import public_names
 
 CATALOG_VERSION: Final = 1
-CATALOGS_DIRECTORY: Final = ".shelf"  # pinned
+CATALOGS_DIRECTORY: Final = CATALOGS_NAME
 CATALOG_BYTES_MAX: Final = 32 << 20
 APPS_MAX: Final = 5000
 CATALOGS_MAX: Final = 32

@@ -1176,13 +1176,20 @@ class Client:
         )
 
     async def leave(self, *, skip_drain: bool = False, force: bool = False) -> None:
-        """Leave the group permanently, and stop this node and its replicas. No other node needs to be online.
+        """Hand over this node's replicas and data, leave the group permanently, and stop the node.
 
         Args:
-            skip_drain: Do not wait for the replicas to move to other nodes.
-            force: Leave even if this member is the only administrator.
+            skip_drain: Do not wait for the replicas and volumes to move to other nodes.
+            force: Leave even as the only administrator, or with the last copy of some data.
+        Raises:
+            CollaError: `last_administrator` or `last_copy`. The node then stays.
         """
-        await self._call("POST", "leave", types.EmptyResponse, types.LeaveRequest(skip_drain, force))
+        request = types.LeaveRequest(skip_drain, force)
+        await self._call("POST", "leave", types.EmptyResponse, request, timeout_s=TRANSFER_TIMEOUT_S)
+
+    async def check_leave(self) -> None:
+        """Raise the error with which `leave` would be refused before any handover. Nothing changes."""
+        await self._call("GET", "leave-check", types.EmptyResponse, timeout_s=TRANSFER_TIMEOUT_S)
 
     async def shut_down(self, *, keep_replicas: bool = False) -> None:
         """Stop the local node until the next `colla up`.

@@ -10,6 +10,7 @@ import re
 import shutil
 import subprocess
 import tempfile
+import time
 from collections import deque
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -17,6 +18,7 @@ from typing import Final
 
 import msgspec
 
+from colla import engine_images
 from colla.client.bundle import get_local_platform
 from colla.client.images import unpack_image
 from colla.model.errors import CollaError
@@ -216,12 +218,18 @@ def build_image(
         raise CollaError(
             "image_not_built", f"{recipe} cannot be read: {error.strerror}.", "Check its path."
         ) from None
+    # The tag marks the image as colla's, which lets a node prune it later.
+    repository = engine_images.get_build_repository(
+        repr((recipe.resolve(), context.resolve(), target, platform))
+    )
+    tag = str(int(time.time()))
     with tempfile.TemporaryDirectory(prefix="colla-build-") as scratch:
         id_file = Path(scratch) / "id"
         command = [
             engine,
             "build",
             f"--iidfile={id_file}",
+            f"--tag={repository}:{tag}",
             *_format_option("target", target),
             *_format_option("platform", platform),
         ]
@@ -266,21 +274,6 @@ def qualify_dockerfile_images(dockerfile: str, args: Mapping[str, str]) -> str:
         return found[0] if no_image else found[1] + qualify_image_name(name)
 
     return _COPY_FROM.sub(full, _FROM.sub(full, dockerfile))
-
-
-def remove_with_volumes(directory: Path) -> None:
-    """Delete `directory` recursively, including volume files that rootless containers created.
-
-    Such files belong to other user IDs, so if permission is denied, this retries with `podman unshare`.
-
-    Raises:
-        OSError: The directory could not be deleted.
-    """
-    try:
-        shutil.rmtree(directory)
-    except PermissionError:
-        if not shutil.which("podman") or _run(["podman", "unshare", "rm", "-rf", "--", str(directory)])[0]:
-            raise
 
 
 def _engine() -> str:

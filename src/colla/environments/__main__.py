@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import os
 import secrets
 import sys
 from pathlib import Path
@@ -97,10 +98,11 @@ def main(arguments: list[str] | None = None) -> int:
         return 0
     if options.runtime is None:
         parser.error("--runtime is required")
-    if options.kind == "process" and arguments is None and IS_LINUX:
-        from colla.environments.cgroups import enter_user_scope
+    if options.kind != "static" and arguments is None and IS_LINUX:
+        from colla.environments.cgroups import IN_SCOPE, enter_user_scope, find_user_service
 
-        enter_user_scope()
+        if options.kind == "process" or find_user_service() or IN_SCOPE in os.environ:
+            enter_user_scope()
     try:
         return asyncio.run(run(options.kind, options.runtime, options.isolation))
     except (EnvironmentCallError, OSError) as error:

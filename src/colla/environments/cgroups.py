@@ -29,6 +29,8 @@ MEMORY_BYTES_MIN: Final = 32 << 20
 KILL_PASSES_MAX: Final = 50
 REMOVE_PASSES_MAX: Final = 50
 PROBE_TIMEOUT_S: Final = 5
+SCOPE_TIMEOUT_S: Final = 20
+"""At boot, systemd is busy, and giving up would leave the replicas without limits."""
 
 CONTROLLERS: Final[dict[LimitName, str]] = {"memory_bytes": "memory", "cpus": "cpu", "processes": "pids"}
 FREEZER_FILES: Final = {
@@ -43,20 +45,29 @@ SYSTEMD_SCOPE_COMMAND: Final = (
     "--quiet",
     "--collect",
     "--property=Delegate=yes",
-    "--",
 )
 IN_SCOPE: Final = "COLLA_IN_SCOPE"
 ROOT: Final = Path("/sys/fs/cgroup")
 OWN_CGROUP_FILE: Final = Path("/proc/self/cgroup")
 
 
+def find_user_service(proc: Path = OWN_CGROUP_FILE) -> str:
+    """Return the name of the systemd user service that this process belongs to, or ""."""
+    with contextlib.suppress(OSError):
+        parent, _, name = proc.read_text().strip().rpartition("::")[2].rpartition("/")
+        if "/user@" in parent and name.endswith(".service"):
+            return name
+    return ""
+
+
 def enter_user_scope(root: Path = ROOT, proc: Path = OWN_CGROUP_FILE) -> None:
     """Restart this process under `systemd-run --user --scope` if it needs that to create memory cgroups.
 
-    Processes of an SSH session, for example, cannot create them. The restart uses exec, so this call then
-    does not return. In the restarted process, the same call moves it into a child cgroup, which frees the
-    scope's cgroup to hold replicas. Nothing happens if memory limits already work, or without cgroup version
-    2 or a systemd user instance.
+    Processes of an SSH session, for example, cannot create them. Those of a user service can, but only beside
+    the service, where systemd resets the controllers whenever it reloads. The restart uses exec, so this call
+    then does not return. In the restarted process, the same call moves it into a child cgroup, which frees
+    the scope's cgroup to hold replicas. Nothing happens if memory limits already work elsewhere, or without
+    cgroup version 2 or a systemd user instance.
 
     Source: systemd.io/CGROUP_DELEGATION.
 
@@ -71,16 +82,15 @@ def enter_user_scope(root: Path = ROOT, proc: Path = OWN_CGROUP_FILE) -> None:
             leaf = root / proc.read_text().rpartition("::")[2].strip("/\n") / "environment"
             leaf.mkdir()
             (leaf / "cgroup.procs").write_text("0")
-        elif (root / "cgroup.controllers").exists() and "memory_bytes" not in CgroupManager.find(
-            root, proc
-        ).limits:
-            subprocess.run(
-                [*SYSTEMD_SCOPE_COMMAND, "true"], capture_output=True, timeout=PROBE_TIMEOUT_S, check=True
-            )
+        elif (root / "cgroup.controllers").exists() and (
+            (service := find_user_service(proc))
+            or "memory_bytes" not in CgroupManager.find(root, proc).limits
+        ):
+            # At shutdown, this order lets the node hand over its volumes before systemd ends the replicas.
+            command = [*SYSTEMD_SCOPE_COMMAND, *([f"--property=Before={service}"] if service else []), "--"]
+            subprocess.run([*command, "true"], capture_output=True, timeout=SCOPE_TIMEOUT_S, check=True)
             os.execvpe(
-                SYSTEMD_SCOPE_COMMAND[0],
-                [*SYSTEMD_SCOPE_COMMAND, sys.executable, *sys.orig_argv[1:]],
-                os.environ | {IN_SCOPE: "1"},
+                command[0], [*command, sys.executable, *sys.orig_argv[1:]], os.environ | {IN_SCOPE: "1"}
             )
 
 

@@ -19,7 +19,7 @@ from random import SystemRandom
 
 import msgspec
 
-from colla.api.paths import IDENTITY_NAME, PID_NAME, archive_group_directory
+from colla.api.paths import IDENTITY_NAME, PID_NAME, VOLUMES_NAME
 from colla.client.service_platforms import get_node_platform
 from colla.core.contract.codec import UnknownMessageError
 from colla.core.contract.config import CoreConfig
@@ -35,7 +35,6 @@ from colla.core.contract.events import (
     StopRequested,
 )
 from colla.core.contract.views import NodeIdentity
-from colla.core.members.requests import LeaveGroup
 from colla.core.node import ContributionApplied, Core, SetContribution
 from colla.core.volumes.requests import HandOverVolumes
 from colla.dashboard.server import DashboardServer
@@ -50,6 +49,7 @@ from colla.node.background import BackgroundTasks
 from colla.node.backups.committed_state import BACKUP_STREAM, CommittedStateReader
 from colla.node.backups.service import BackupService
 from colla.node.custom_environments import CustomEnvironments
+from colla.node.departure import GroupDeparture
 from colla.node.diagnostics import DISK_FULL, CorruptionMonitor
 from colla.node.domains.rpc import DOMAIN_STREAM
 from colla.node.domains.service import HttpsService
@@ -71,6 +71,7 @@ from colla.node.object_store.store import ChunkScrubber
 from colla.node.object_store.transfer import OBJECT_STREAM, ObjectFetcher
 from colla.node.operations import ApiOperation, OperationRegistry
 from colla.node.origin_file import load_origin_history
+from colla.node.pruning import UnusedFilePruner
 from colla.node.record_store import RecordStore
 from colla.node.replica_rpc import REPLICA_RPC_STREAM, ReplicaRpc
 from colla.node.replicas import ReplicaManager
@@ -95,7 +96,7 @@ from colla.version import build_version
 log = logging.getLogger(__name__)
 
 DATABASE = "group.db"
-VOLUMES_DIRECTORY = "seats"  # pinned
+VOLUMES_DIRECTORY = VOLUMES_NAME
 OWN_OBJECTS_BYTES = 32 * 1024**3
 """Disk space for the member's own objects, in addition to the space contributed to the group."""
 ADDRESS_CHECK_S = 5.0
@@ -107,8 +108,6 @@ NAMES_WAIT_S = 60.0
 """The time after which a started node can be expected to know all members."""
 KEY_SHARING_INTERVAL_S = 30.0
 ENVIRONMENTS_WAIT_S = 5.0
-LEAVE_WAIT_S = 30.0
-DEPART_WAIT_S = 10.0
 
 
 class NodeDaemon:
@@ -421,6 +420,7 @@ class NodeDaemon:
             spawn(partial(hand_over_on_sleep, lambda: bool(self.core.volumes.controllers), self._hand_over))
             spawn(partial(self.corruption.verify_periodically, self.replicas))
             spawn(self.installer_server.run)
+            spawn(UnusedFilePruner(self.directory, self._list_needed_objects).run)
             await self.gateway.open_local(settings.gateway_port, fixed=settings.gateway_port_fixed)
             await self.gateway.contribute(contributed)
             self.https.start()
@@ -556,46 +556,17 @@ class NodeDaemon:
     async def leave(self, *, skip_drain: bool, force: bool, operation: ApiOperation) -> None:
         """Remove this node from the group permanently, and make the daemon stop.
 
-        The node first waits for its replicas to move to other nodes, hands over its roles in replicated
-        volumes, and notifies the group. Each step has a time limit, and the node stops even if a step fails.
-
-        Args:
-            skip_drain: Do not wait for replicas to move to other nodes.
-            force: Leave even if the group loses its last administrator.
-            operation: Can cancel the departure until the replicas have moved.
-
-        Raises:
-            CollaError: `canceled`, or `last_administrator` unless `force` is set. The node then stays.
+        The arguments and errors are those of `GroupDeparture.run`.
         """
-        if self.core.joined:
-            self.core.administering.leave(now(), force=force)
-        try:
-            if not skip_drain and self.core.context.online_peers():
-                await operation.wait_unless_canceled(
-                    ShutdownTimer().wait_for("replicas to move to other nodes", self._drain(), LEAVE_WAIT_S)
-                )
-            operation.commit()
-        except CollaError:
-            await self.core_client.submit(SetContribution(self.settings.current.contribution))
-            raise
-        if self.core.volumes.controllers:
-            # Hand over first, because the group ignores a node that has left.
-            await ShutdownTimer().wait_for("the volume handover", self._hand_over(True), LEAVE_WAIT_S)
-        if self.core.joined:
-            # The node leaves even if this fails. The others then see an offline node and can remove it.
-            await ShutdownTimer().wait_for(
-                "the group to be notified", self.core_client.submit(LeaveGroup(force)), DEPART_WAIT_S
-            )
+        await GroupDeparture(self).run(skip_drain=skip_drain, force=force, operation=operation)
         self.stop_requested.set()
+
+    async def check_leave(self) -> None:
+        """Raise the error with which `leave` would be refused at once. See `GroupDeparture.check`."""
+        await GroupDeparture(self).check()
 
     async def _hand_over(self, leaving: bool) -> None:
         await self.core_client.submit(HandOverVolumes(leaving), self.core.config.volumes.hand_over_s)
-
-    async def _drain(self) -> None:
-        await self.core_client.submit(
-            SetContribution(msgspec.structs.replace(self.core.contribution, draining=True))
-        )
-        await self.replicas.wait_until_empty(LEAVE_WAIT_S)
 
     # -- periodic tasks -------------------------------------------------------------------------------------
 
@@ -608,6 +579,10 @@ class NodeDaemon:
         return any(
             one.active and one.replicas == 1 and one.specification.environment == kind for one in services
         )
+
+    def _list_needed_objects(self) -> list[str]:
+        standby = self.core.executor.standby_services(now())
+        return [*self.replicas.list_used_objects(), *(one.object.hex() for one in standby)]
 
     async def _watch_addresses(self) -> None:
         while True:
@@ -786,5 +761,8 @@ async def run_node(directory: Path) -> int:
     finally:
         (directory / PID_NAME).unlink(missing_ok=True)
     if node.archive_on_exit:
-        archive_group_directory(directory)
+        from colla.node.cleanup import remove_node
+
+        for problem in remove_node(directory, archive=True)[1]:
+            log.warning("%s", problem)
     return 0

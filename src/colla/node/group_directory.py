@@ -17,7 +17,7 @@ from random import SystemRandom
 
 import msgspec
 
-from colla.api.paths import ARCHIVE_DIRECTORY, list_group_directories
+from colla.api.paths import ARCHIVE_DIRECTORY, NEW_GROUP_PREFIX, list_group_directories
 from colla.core.contract.effects import DurableState, LocalEvent, StoreRecord
 from colla.core.contract.events import CoreRequest
 from colla.core.contract.time import Instant
@@ -60,7 +60,6 @@ FOUNDING_FILE = "founding.msgpack"
 They are also stored outside the database, so that its corruption cannot lose the group.
 """
 
-TEMP_PREFIX = ".new-"
 TEMP_STALE_AFTER_S = 3600.0
 NAME_SUFFIX_MAX = 100
 JOIN_RETRY_S = 5.0
@@ -453,7 +452,7 @@ def _create_directory_atomically(data_dir: Path, name: str) -> Iterator[Path]:
     try:
         data_dir.mkdir(parents=True, exist_ok=True)
         _remove_stale_temp_directories(data_dir)
-        temp_directory = Path(tempfile.mkdtemp(prefix=TEMP_PREFIX, dir=data_dir))
+        temp_directory = Path(tempfile.mkdtemp(prefix=NEW_GROUP_PREFIX, dir=data_dir))
     except OSError as error:
         raise CollaError(
             "bad_data_directory",
@@ -488,6 +487,6 @@ def _group_exists_error(directory: Path) -> CollaError:
 
 def _remove_stale_temp_directories(data_dir: Path) -> None:
     """Remove temporary directories left by killed processes. Recent ones may still be in use."""
-    for leftover in data_dir.glob(f"{TEMP_PREFIX}*"):
+    for leftover in data_dir.glob(f"{NEW_GROUP_PREFIX}*"):
         if time.time() - leftover.stat().st_mtime > TEMP_STALE_AFTER_S:
             shutil.rmtree(leftover, ignore_errors=True)

@@ -560,6 +560,10 @@ class ReplicaManager:
             return False
         return True
 
+    def list_used_objects(self) -> list[str]:
+        """Return the hexadecimal IDs of the service files that replicas on this node use."""
+        return [tracked.object for tracked in self._tracked.values()]
+
     def _remove_endpoint(self, replica: ReplicaId) -> None:
         self._endpoints.pop(replica, None)
         if not self._endpoints:
@@ -613,8 +617,7 @@ class ReplicaManager:
         while True:
             await asyncio.sleep(PREFETCH_INTERVAL_S)
             large = (one for one in expected() if one.object_bytes >= PREFETCH_BYTES_MIN)
-            # A container engine never frees the space of an image, so prefetch images only for stateful
-            # services.
+            # Images are large, so prefetch them only for stateful services.
             wanted = {one.object: one for one in large if one.environment in PREFETCH_KINDS or one.volume}
             sightings = {object_id: sightings.get(object_id, 0) + 1 for object_id in wanted}
             # Prefetch once, on the second sighting, to skip versions that are replaced immediately.

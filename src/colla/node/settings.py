@@ -15,7 +15,7 @@ from typing import Annotated, Any, get_args
 import msgspec
 from msgspec import Meta
 
-from colla.api.paths import SETTINGS_NAME
+from colla.api.paths import NODE_KEY_NAME, SETTINGS_NAME
 from colla.model import legacy_names
 from colla.model.contribution import ISOLATIONS, NO_CONTRIBUTION, Contribution
 from colla.model.errors import DECODE_ERRORS, CollaError
@@ -24,7 +24,7 @@ from colla.model.keys import SecretKey
 from colla.model.public_json import from_public, public_name, to_public
 from colla.node.durable_files import replace_file
 
-NODE_KEY = "node.key"
+NODE_KEY = NODE_KEY_NAME
 MEMBER_KEY = "member.key"
 DEFAULT_GATEWAY_PORT = 8642
 SETTINGS_VERSION = 2

@@ -182,6 +182,13 @@ def is_executable(path: Path, status: os.stat_result) -> bool:
         return file.read(4).startswith(EXECUTABLE_PREFIXES)
 
 
+def get_allocated_bytes(status: os.stat_result) -> int:
+    """Return the disk space that a file takes. Windows reports only its length."""
+    if sys.platform == "win32":
+        return status.st_size
+    return status.st_blocks * 512
+
+
 def get_change_time_ns(status: os.stat_result) -> int:
     """Return when a file last changed. On Windows, `st_ctime` is only the time of its creation."""
     return max(status.st_ctime_ns, status.st_mtime_ns) if IS_WINDOWS else status.st_ctime_ns

@@ -1,102 +1,192 @@
-"""`colla node autostart`: the generated systemd and launchd files. The tests do not run them."""
+"""The node as a service: its unit, `up`, `down` and `doctor`. A fake stands in for systemd."""
 
 from __future__ import annotations
 
 import io
+import json
 import plistlib
+import sys
 from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 import pytest
 from typer.testing import Result
 
-from colla.cli.autostart import offer_autostart, plan_autostart
-from colla.cli.command import CommandContext
+from colla import service_units
+from colla.cli.autostart import check_autostart, offer_autostart
 from colla.cli.output import CommandOutput
+from colla.model.errors import CollaError
 
-DIRECTORY = Path("/home/ana/my data/club")
-
-
-def test_linux_gets_a_systemd_unit() -> None:
-    plan = plan_autostart("linux", Path("/home/ana"), DIRECTORY, "/opt/50%/python")
-    assert plan is not None
-    ((path, content),) = plan.files.items()
-    assert path == "/home/ana/.config/systemd/user/colla-club.service"
-    lines = content.decode().splitlines()
-    assert 'ExecStart=/opt/50%%/python -m colla up --home "/home/ana/my data" --group club' in lines
-    assert "Restart=on-failure" in lines and "WantedBy=default.target" in lines
-    assert plan.links == {"/home/ana/.config/systemd/user/default.target.wants/colla-club.service": path}
+RunColla = Callable[..., Result]
+OLD_UNIT = """[Unit]
+Description=colla node for the group club
+[Service]
+ExecStart=/old/bin/python -m colla up --home {home} --group club
+"""
 
 
-def test_macos_gets_a_launchd_agent() -> None:
-    plan = plan_autostart("darwin", Path("/Users/ana"), DIRECTORY, "/usr/bin/python3")
-    assert plan is not None
-    ((path, content),) = plan.files.items()
-    assert path == "/Users/ana/Library/LaunchAgents/org.colla.club.plist"
-    read = plistlib.loads(content)
+class FakeSystemd:
+    """Stands in for `systemctl` and `loginctl`. A command that contains a word of `refused` fails."""
+
+    def __init__(self, user_home: Path) -> None:
+        self.units = user_home / ".config/systemd/user"
+        self.linger = user_home / "linger" / "ana"
+        self.linger.parent.mkdir(parents=True)
+        self.calls: list[str] = []
+        self.refused: list[str] = []
+        self.properties = {"MainPID": "0", "ActiveState": "inactive", "ExecMainStatus": "1"}
+
+    def run(self, *words: str) -> str:
+        if any(word in self.refused for word in words):
+            raise CollaError("service_failed", "Access denied.")
+        self.calls.append(words[2])
+        if words[2] == "enable-linger":
+            self.linger.touch()
+        elif words[2] == "disable-linger":
+            self.linger.unlink()
+        return self.properties[words[3].removeprefix("--property=")] if words[2] == "show" else ""
+
+    def list_units(self) -> list[str]:
+        return sorted(path.name for path in self.units.glob("*.service"))
+
+
+@pytest.fixture
+def systemd(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> FakeSystemd:
+    fake = FakeSystemd(tmp_path / "ana")
+    monkeypatch.setenv("HOME", str(tmp_path / "ana"))
+    monkeypatch.delenv("COLLA_AUTOSTART")
+    monkeypatch.setattr(service_units, "_run", fake.run)
+    monkeypatch.setattr(service_units, "get_user_name", lambda: "ana")
+    monkeypatch.setattr(service_units, "_read_home_of", lambda user: tmp_path / user)
+    monkeypatch.setattr(service_units, "SYSTEMD_RUNTIME_DIRECTORY", tmp_path)
+    monkeypatch.setattr(service_units, "LINGER_DIRECTORY", fake.linger.parent)
+    return fake
+
+
+def test_unit_escapes_paths_and_keeps_only_known_variables() -> None:
+    directory = Path("/home/ana/50% $data/club")
+    lines = service_units.format_unit(directory, {"PATH": "/my bin", "SECRET": "x"}).splitlines()
+    arguments = 'up --home "/home/ana/50%% $$data" --group club --quiet --json'
+    assert f"ExecStart={sys.executable} -m colla {arguments}" in lines
+    assert 'Environment=COLLA_SERVICE=1 "PATH=/my bin"' in lines
+    assert "WorkingDirectory=/home/ana/50%% $data/club" in lines
+    with pytest.raises(CollaError, match="control character"):
+        service_units.format_unit(Path("/a\nExecStartPre=evil/club"), {})
+
+
+def test_macos_gets_a_launchd_agent(systemd: FakeSystemd) -> None:
+    agent = plistlib.loads(service_units.write_launchd_agent(Path("/my data/club")).read_bytes())
     assert (
-        read["ProgramArguments"][-4:] == ["--home", "/home/ana/my data", "--group", "club"]
-        and read["RunAtLoad"]
+        agent["ProgramArguments"][-5:-1] == ["--home", "/my data", "--group", "club"] and agent["RunAtLoad"]
     )
 
 
-def test_other_platforms_have_no_plan() -> None:
-    assert plan_autostart("win32", Path("C:/"), DIRECTORY, "python") is None
-
-
-def test_files_are_written_and_removed(
-    colla: Callable[..., Result], home: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("sys.platform", "linux")
-    monkeypatch.setattr("pathlib.Path.home", lambda: tmp_path)
-    unit = tmp_path / ".config/systemd/user/colla-club.service"
-    link = tmp_path / ".config/systemd/user/default.target.wants/colla-club.service"
+def test_autostart_is_turned_on_and_off(colla: RunColla, home: Path, systemd: FakeSystemd) -> None:
     for _ in range(2):
-        assert colla("node", "autostart").exit_code == 0
-    assert str(home) in unit.read_text() and link.resolve() == unit
-    assert colla("node", "autostart", "--remove").exit_code == 0
-    assert not unit.exists() and not link.is_symlink()
-    assert colla("node", "autostart", "--remove").exit_code == 0
+        assert "starts at boot" in colla("node", "autostart").stderr
+    assert systemd.list_units() == ["colla-club.service"] and systemd.linger.exists()
+    assert check_autostart(home / "club", None).status == "ok"
+    for _ in range(2):
+        assert colla("node", "autostart", "--remove").exit_code == 0
+    assert not systemd.units.exists() and not systemd.linger.exists()
+    assert check_autostart(home / "club", None).status == "warning"
 
 
-def test_other_platforms_get_the_command_to_run(
-    colla: Callable[..., Result], home: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("why", ["it was on", "another unit needs it"])
+def test_the_users_own_lingering_stays(colla: RunColla, systemd: FakeSystemd, why: str) -> None:
+    if why == "it was on":
+        systemd.linger.touch()
+    colla("node", "autostart")
+    if why != "it was on":
+        (systemd.units / "default.target.wants/mine.service").touch()
+    colla("node", "autostart", "--remove")
+    assert systemd.linger.exists() and not systemd.list_units()
+
+
+def test_refused_lingering_is_not_called_a_start_at_boot(
+    colla: RunColla, home: Path, systemd: FakeSystemd
 ) -> None:
-    monkeypatch.setattr("sys.platform", "win32")
+    systemd.refused = ["enable-linger"]
+    printed = colla("node", "autostart").stderr
+    assert "sudo loginctl enable-linger ana" in printed and "starts at boot" not in printed
+    assert "lingering is off" in check_autostart(home / "club", None).text
+
+
+def test_unreachable_systemd_leaves_no_unit(colla: RunColla, systemd: FakeSystemd) -> None:
+    systemd.refused = ["daemon-reload"]
+    assert colla("node", "autostart").exit_code == 1
+    assert not systemd.list_units() and not systemd.linger.exists()
+
+
+def test_without_systemd_the_command_to_run_is_given(
+    colla: RunColla, home: Path, systemd: FakeSystemd, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(service_units, "SYSTEMD_RUNTIME_DIRECTORY", home / "missing")
     result = colla("node", "autostart")
-    assert result.exit_code == 1 and "-m colla up" in result.stderr
+    assert result.exit_code == 1 and f"up --home {home} --group club --detach" in result.stderr
+    created = colla("group", "create", "choir", "--no-up")
+    assert created.exit_code == 0 and "will not start at boot" in created.stderr and not systemd.calls
 
 
-def test_in_several_groups_all_start_unless_one_is_named(
-    colla: Callable[..., Result], home: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_each_group_directory_has_its_own_unit(colla: RunColla, home: Path, systemd: FakeSystemd) -> None:
+    other = home / "50% 'other'"
+    systemd.units.mkdir(parents=True)
+    (systemd.units / "colla-choir.service").write_text("[Service]\nExecStart=/bin/true\n")
+    for words in (("choir",), ("club", "--home", other), ("band", "--no-autostart")):
+        assert colla("group", "create", *words, "--no-up").exit_code == 0
+    colla("node", "autostart", "--group", "club")
+    assert {unit.directory for unit in service_units.list_units()} == {
+        home / "choir",
+        home / "club",
+        other / "club",
+    }
+    colla("node", "autostart", "--remove")
+    assert [unit.directory for unit in service_units.list_units()] == [other / "club"]
+    assert "/bin/true" in (systemd.units / "colla-choir.service").read_text() and systemd.linger.exists()
+
+
+def test_up_rewrites_an_old_unit_and_reports_why_it_failed(
+    colla: RunColla, home: Path, systemd: FakeSystemd
 ) -> None:
-    monkeypatch.setattr("sys.platform", "linux")
-    monkeypatch.setattr("pathlib.Path.home", lambda: tmp_path)
-    (home / "choir").mkdir()
-    (home / "choir" / "settings.toml").write_text("")
-    units = tmp_path / ".config/systemd/user"
-    assert colla("node", "autostart", "--group", "choir").exit_code == 0
-    assert [path.name for path in units.glob("*.service")] == ["colla-choir.service"]
-    assert colla("node", "autostart").exit_code == 0
-    assert sorted(path.name for path in units.glob("*.service")) == [
-        "colla-choir.service",
-        "colla-club.service",
-    ]
-    assert colla("node", "autostart", "--remove").exit_code == 0
-    assert not list(units.glob("*.service"))
+    systemd.units.mkdir(parents=True)
+    (systemd.units / "colla-club.service").write_text(OLD_UNIT.format(home=home))
+    (home / "club/start.err").write_text(json.dumps({"code": "port_in_use", "message": "Taken.", "hint": ""}))
+    systemd.properties["ActiveState"] = "activating"
+    result = colla("up", "-d")
+    assert result.exit_code == 1 and "Taken." in result.stderr
+    assert "/old/" not in (systemd.units / "colla-club.service").read_text()
+    assert [call for call in systemd.calls if call != "show"] == ["daemon-reload", "restart", "stop"]
+
+
+def test_down_cancels_a_pending_restart(colla: RunColla, systemd: FakeSystemd) -> None:
+    colla("node", "autostart")
+    assert colla("down").exit_code == 3
+    systemd.properties["ActiveState"] = "activating"
+    assert colla("down").exit_code == 0 and systemd.calls[-1] == "stop"
+
+
+def test_doctor_notices_a_node_outside_its_unit(colla: RunColla, home: Path, systemd: FakeSystemd) -> None:
+    colla("node", "autostart")
+    systemd.properties["MainPID"] = "7"
+    assert check_autostart(home / "club", 7).status == "ok"
+    assert "started by hand" in check_autostart(home / "club", 8).text
 
 
 @pytest.mark.parametrize(
-    ("interactive", "typed", "written"), [(True, "\n", True), (True, "n\n", False), (False, "\n", False)]
+    ("interactive", "typed", "written"), [(True, "\n", True), (True, "n\n", False), (False, "n\n", True)]
 )
-def test_autostart_is_offered_only_on_a_terminal(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, interactive: bool, typed: str, written: bool
+def test_autostart_is_the_default(
+    home: Path,
+    systemd: FakeSystemd,
+    monkeypatch: pytest.MonkeyPatch,
+    interactive: bool,
+    typed: str,
+    written: bool,
 ) -> None:
-    keys = io.StringIO(typed)
+    keys: Any = io.StringIO(typed)
     keys.isatty = lambda: interactive
     monkeypatch.setattr("sys.stdin", keys)
-    monkeypatch.setattr("colla.cli.autostart.SYSTEMD_RUNTIME_DIRECTORY", tmp_path)
-    monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.setenv("FORCE_COLOR", "1")
-    offer_autostart(CommandContext(tmp_path, None, CommandOutput()), tmp_path / "club")
-    assert any(tmp_path.rglob("*club*")) == written
+    offer_autostart(CommandOutput(), home / "club", None, may_ask=True)
+    assert bool(systemd.list_units()) == systemd.linger.exists() == written

@@ -266,23 +266,6 @@ def test_down_does_not_kill_a_process_that_has_the_pid_of_an_earlier_node(
     assert process.poll() is None and "its process ID is unknown" in result.stderr
 
 
-def test_leave_needs_confirmation_and_archives_the_directory(colla: RunColla, node: Any, home: Path) -> None:
-    node.respond("POST leave", {})
-    assert colla("group", "leave").exit_code == 1 and not node.bodies("POST leave")
-    result = colla("group", "leave", "--yes")
-    assert result.exit_code == 0 and node.bodies("POST leave")
-    (archive,) = (home / "left").iterdir()
-    assert str(archive) in result.stdout and (archive / "settings.toml").exists()
-    assert colla("status").exit_code == 4
-
-
-def test_leave_can_skip_the_drain_and_delete_the_directory(colla: RunColla, node: Any, home: Path) -> None:
-    node.respond("POST leave", {})
-    assert colla("group", "leave", "--yes", "--now", "--delete", "--force").exit_code == 0
-    assert node.bodies("POST leave") == [{"skip_drain": True, "force": True, "archive_directory": False}]
-    assert not (home / "club").exists() and not (home / "left").exists()
-
-
 def test_connect(colla: RunColla, node: Any) -> None:
     node.respond("POST connect", {})
     assert "1 other node" in colla("node", "connect", "[2001:db8::1]:4242").stdout

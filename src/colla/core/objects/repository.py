@@ -104,6 +104,11 @@ class RepositoryAgent:
             if not self._local_objects.holds(one) and self._references.describe_uses(one)
         ]
 
+    def list_members_objects(self) -> dict[ObjectId, int]:
+        """Return the complete local objects that a service or a name uses, with their sizes in bytes."""
+        sizes = self._references.members_objects()
+        return {one: size for one, size in sizes.items() if self._local_objects.holds(one)}
+
     def loss_error(self, object_id: ObjectId) -> CollaError:
         """Return the `object_lost` error for an object, with a hint on how to recover it."""
         context = self._context
@@ -352,6 +357,10 @@ class ObjectReferences:
         yield from ((one.object, one.owner) for one in self._specifications())
         yield from self._names.object_owners()
         yield from ((one, publisher) for one, _, publisher in self._release_objects())
+
+    def members_objects(self) -> dict[ObjectId, int]:
+        """Like `objects`, but only what members have stored, and so without the files of releases."""
+        return self._names.referenced() | self.service_objects()
 
     def objects(self) -> dict[ObjectId, int]:
         """Return every stored object that a service, a name or a release uses, with its size in bytes."""

@@ -123,7 +123,7 @@ function LeaveGroup({ group }) {
       throw failure
     }
   })
-  const force = error?.code === 'last_administrator'
+  const force = ['last_administrator', 'last_copy'].includes(error?.code)
   return html`<${Card} title=${labels.leave}>
     ${hasLeft ? html`<p role="status">${labels.left}</p>` : html`
       <p class="muted">${busy ? labels.leaving : labels.leaveHint}</p>

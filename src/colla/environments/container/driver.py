@@ -23,6 +23,7 @@ import msgspec
 import psutil
 
 from colla.capture.supervisor import LAST_BATCH_S_MAX
+from colla.engine_images import build_image_name
 from colla.environments.container.advisories import judge_engine
 from colla.environments.container.engine import (
     ContainerEngine,
@@ -377,18 +378,19 @@ class ContainerDriver:
             if (directory / "blobs").is_dir() and directory.resolve() == directory
         ]
         for directory in directories[:PROGRAMS_MAX] or [root]:
-            await self._load(read_image(directory))
+            await self._load(read_image(directory), root)
         async for progress in count_artifact(artifact):
             yield progress
 
-    async def _load(self, image: ContainerImage) -> None:
+    async def _load(self, image: ContainerImage, artifact: Path) -> None:
+        name = build_image_name(self._directory.path, artifact, image.id)
         # Load one image at a time, because two loads of the same image would use twice the disk space.
         async with self._loading:
-            await asyncio.to_thread(self._engine.load, image, self._directory.path)
+            await asyncio.to_thread(self._engine.load, image, self._directory.path, name)
 
     async def launch(self, spec: ReplicaSpec, paths: ReplicaPaths) -> ContainerReplica:
         for image in {image.id: image for _, image in resolve_containers(spec)}.values():
-            await self._load(image)
+            await self._load(image, check_artifact(spec.artifact))
         node_variables = {}
         if spec.workload_api is not None:
             node_variables = {

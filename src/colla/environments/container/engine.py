@@ -33,6 +33,7 @@ from urllib.parse import quote
 import msgspec
 
 from colla.atomic_file import write_atomically
+from colla.engine_images import get_image_prefix
 from colla.environments.cgroups import CONTROLLERS
 from colla.environments.container.image import ContainerImage
 from colla.environments.protocol import EnvironmentCallError
@@ -176,20 +177,25 @@ class ContainerEngine:
                 raise
             return None
 
-    def load(self, image: ContainerImage, scratch: Path) -> None:
+    def load(self, image: ContainerImage, scratch: Path, name: str) -> None:
         """Load an image into Podman or Docker, like `docker load`, unless the engine already has it.
 
-        The image is first verified and packed into a temporary archive in the directory `scratch`. Raises
+        The image gets the tag `name`, unless it is one that colla did not load (see `colla.engine_images`).
+        It is first verified and packed into a temporary archive in the directory `scratch`. Raises
         `EnvironmentCallError` if it is for another CPU architecture, is corrupt or too large, or is rejected.
         """
         wanted = ARCHITECTURES.get(platform.machine(), platform.machine())
         if image.architecture and image.architecture != wanted:
             text = f"The image is built for {image.architecture}, but this node is {wanted}."
             raise make_error("image_other_architecture", text, "Build it for this architecture too.")
-        if self.get_or_none(f"/images/{image.id}/json"):
+        if present := self.get_or_none(f"/images/{image.id}/json"):
+            tags = present.get("RepoTags") or ()
+            if name not in tags and any(tag.startswith(get_image_prefix()) for tag in tags):
+                repository, _, tag = name.rpartition(":")
+                self.call("POST", f"/images/{image.id}/tag?repo={quote(repository)}&tag={tag}")
             return
         with tempfile.TemporaryFile(dir=scratch) as file:
-            image.write_archive(file)
+            image.write_archive(file, name)
             file.seek(0)
             try:
                 self.call("POST", "/images/load", archive=file)

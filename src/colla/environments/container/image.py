@@ -129,22 +129,28 @@ class ContainerImage(msgspec.Struct, frozen=True):
         """
         return self.ports[0] if len(self.ports) == 1 else PORT_DEFAULT
 
-    def write_archive(self, file: IO[bytes]) -> None:
-        """Verify the image and write it to `file` as an untagged tar archive that engines can load.
+    def write_archive(self, file: IO[bytes], name: str = "") -> None:
+        """Verify the image and write it to `file` as a tar archive that engines can load.
+
+        Its only tag is `name`, if that is given.
 
         Raises:
             EnvironmentCallError: A file does not match its digest, or a layer is invalid or too large.
         """
-        entry = {"Config": self.files[0], "RepoTags": None, "Layers": list(self.files[1:])}
-        for name in dict.fromkeys(self.files):
-            self._verify_digest(name)
+        entry = {
+            "Config": self.files[0],
+            "RepoTags": [name] if name else None,
+            "Layers": list(self.files[1:]),
+        }
+        for path in dict.fromkeys(self.files):
+            self._verify_digest(path)
         self._check_unpacked_size()
         with tarfile.open(fileobj=file, mode="w", format=tarfile.PAX_FORMAT) as archive:
             _add(archive, MANIFEST, msgspec.json.encode([entry]))
-            for name in dict.fromkeys(self.files):
-                with (self.directory / name).open("rb") as content:
-                    member = tarfile.TarInfo(name)
-                    member.size = (self.directory / name).stat().st_size
+            for path in dict.fromkeys(self.files):
+                with (self.directory / path).open("rb") as content:
+                    member = tarfile.TarInfo(path)
+                    member.size = (self.directory / path).stat().st_size
                     archive.addfile(member, content)
 
     def _check_unpacked_size(self) -> None:

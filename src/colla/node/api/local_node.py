@@ -126,7 +126,14 @@ async def _connect_to_address(call: ApiCall[types.ConnectRequest]) -> types.Empt
     return types.EmptyResponse()
 
 
-@routes.post("leave", "last_administrator", "canceled")
+@routes.get("leave-check", "last_administrator", "last_copy")
+async def _check_leave(call: ApiCall[None]) -> types.EmptyResponse:
+    """Fail if this node is the last administrator, or has data that no online node could take over."""
+    await call.node.check_leave()
+    return types.EmptyResponse()
+
+
+@routes.post("leave", "last_administrator", "last_copy", "canceled")
 async def _leave_group(call: ApiCall[types.LeaveRequest]) -> types.EmptyResponse:
     """Remove this node from the group permanently and stop it."""
     await call.node.leave(skip_drain=call.body.skip_drain, force=call.body.force, operation=call.operation)

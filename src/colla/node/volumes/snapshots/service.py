@@ -156,8 +156,7 @@ class SnapshotService:
         """
         overdue_s, self._overdue_s = self._overdue_s, {}
         for service in self._core().catalog.services():
-            if service.id in self._volumes.services() and service.id not in self._reconciling:
-                self._reconciling[service.id] = self._background.spawn(self._reconcile(service, awake_s))
+            self.start_reconciling(service, awake_s)
             try:
                 is_primary = (
                     service.id in self._volumes.services()
@@ -179,6 +178,11 @@ class SnapshotService:
                         await self._submit(RemoveService(service.id))
             except CollaError as error:
                 log.warning("volume maintenance for %s failed; retrying in a minute: %s", service.name, error)
+
+    def start_reconciling(self, service: Service, awake_s: float) -> None:
+        """Start sending a local volume's snapshots to the nodes that lack them, unless that is under way."""
+        if service.id in self._volumes.services() and service.id not in self._reconciling:
+            self._reconciling[service.id] = self._background.spawn(self._reconcile(service, awake_s))
 
     async def _reconcile(self, service: Service, awake_s: float) -> None:
         try:

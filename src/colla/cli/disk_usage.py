@@ -1,0 +1,159 @@
+"""`colla df`, which measures colla's files and images directly, so that it also works for a stopped node."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+
+from colla import engine_images
+from colla.api import paths
+from colla.cli.command import CommandContext
+from colla.cli.output import format_size
+from colla.client.client import Client
+from colla.installation import CURRENT, PREVIOUS, find_installation
+from colla.model.errors import CollaError
+from colla.platforms.files import get_allocated_bytes
+
+KINDS = {"objects": "objects", "run": "runtime", "backups": "backup cache"}
+"""The kind that is shown for each large directory of a node, apart from its volumes."""
+
+
+class DiskUsageRow(msgspec.Struct, frozen=True):
+    """The space that one kind of colla's data takes.
+
+    Attributes:
+        group: The group that it belongs to, or "" if all share it.
+        name: The service of a volume, or the version of a program, or "".
+        location: A path, or the name of a container engine.
+    """
+
+    group: str
+    kind: str
+    name: str
+    size_bytes: int
+    location: str
+
+
+async def show_disk_usage(context: CommandContext) -> None:
+    """Show what takes space on this computer: volumes, objects, container images and versions of colla.
+
+    A volume includes its snapshots. Images may share layers, so their sizes are upper bounds. A running node
+    deletes its unused images, and all versions but the current and the previous one, within an hour.
+
+    Examples:
+        colla df
+        colla df --json
+    """
+    meter, rows = DiskUsageMeter(), []
+    try:
+        images = engine_images.list_reachable_images(engine_images.get_image_prefix())
+    except CollaError as error:
+        images = []
+        context.out.warn(f"Container images are not included. {error.message}")
+    for directory in (
+        [context.find_group_directory()] if context.group else paths.list_group_directories(context.home)
+    ):
+        rows += _measure_group(meter, directory, await _fetch_service_names(directory))
+        repository = engine_images.get_node_repository(directory / paths.CONTAINER_RUNTIME_NAME)
+        rows += _sum_images(directory.name, [one for one in images if one.repository == repository])
+    if context.group is None:
+        builds = engine_images.get_build_repository()
+        rows += _sum_images("", [one for one in images if one.repository.startswith(builds)])
+        rows += _measure_shared(meter, context.home)
+    for path in meter.unreadable[:1]:
+        context.out.warn(f"Some files are not included, because {path} cannot be read.")
+    if context.out.json:
+        context.out.print_json(rows)
+        return
+    context.out.print_table(
+        ("GROUP", "KIND", "NAME", "SIZE", "LOCATION"),
+        [
+            (row.group or "–", row.kind, row.name or "–", format_size(row.size_bytes), row.location)
+            for row in rows
+        ],
+    )
+    context.out.note(f"colla uses {format_size(sum(row.size_bytes for row in rows))} in all.")
+
+
+class DiskUsageMeter:
+    """Measures allocated disk space like `du`. Links are not followed, and a hard link counts once."""
+
+    def __init__(self) -> None:
+        self.unreadable: list[Path] = []
+        self._seen: set[tuple[int, int]] = set()
+
+    def measure(self, *roots: Path) -> int:
+        """Return the bytes of these files and directory trees. A missing one takes none."""
+        total, pending = 0, list(roots)
+        while pending:
+            path = pending.pop()
+            try:
+                found = path.lstat()
+                if found.st_nlink > 1 and (found.st_dev, found.st_ino) in self._seen:
+                    continue
+                if path.is_dir() and not path.is_symlink():
+                    pending += [Path(entry.path) for entry in os.scandir(path)]
+                elif found.st_nlink > 1:
+                    self._seen.add((found.st_dev, found.st_ino))
+                total += get_allocated_bytes(found)
+            except FileNotFoundError:
+                continue  # The node is running and has just deleted it.
+            except OSError:
+                total += self._measure_as_container(path)
+        return total
+
+    def _measure_as_container(self, path: Path) -> int:
+        """Measure a directory that belongs to a container's user, from inside Podman's user namespace."""
+        if shutil.which("podman"):
+            with suppress(CollaError):
+                kibibytes = engine_images.run_engine("podman", "unshare", "du", "-sk", str(path.absolute()))
+                return int(kibibytes.split()[0]) * 1024
+        self.unreadable.append(path)
+        return 0
+
+
+async def _fetch_service_names(directory: Path) -> dict[str, str]:
+    """Return the names of the group's services by their IDs, or nothing if the node is stopped."""
+    try:
+        async with Client(directory) as client:
+            return {service.id: service.name for service in await client.list_services()}
+    except CollaError:
+        return {}
+
+
+def _measure_group(meter: DiskUsageMeter, directory: Path, names: dict[str, str]) -> list[DiskUsageRow]:
+    parts = [
+        ("volume", names.get(path.name, path.name[:10]), path)
+        for path in sorted((directory / paths.VOLUMES_NAME).glob("*"))
+    ]
+    parts += [(kind, "", directory / name) for name, kind in KINDS.items() if (directory / name).exists()]
+    rows = [
+        DiskUsageRow(directory.name, kind, name, meter.measure(path), str(path)) for kind, name, path in parts
+    ]
+    rest = [path for path in directory.iterdir() if path.name not in (paths.VOLUMES_NAME, *KINDS)]
+    return [*rows, DiskUsageRow(directory.name, "other", "", meter.measure(*rest), str(directory))]
+
+
+def _sum_images(group: str, images: Iterable[engine_images.TaggedImage]) -> list[DiskUsageRow]:
+    sizes: dict[str, dict[str, int]] = {}
+    for image in images:
+        sizes.setdefault(image.engine, {})[image.id] = image.size_bytes
+    kind = "images" if group else "built images"
+    return [DiskUsageRow(group, kind, "", sum(by_id.values()), engine) for engine, by_id in sizes.items()]
+
+
+def _measure_shared(meter: DiskUsageMeter, home: Path) -> list[DiskUsageRow]:
+    parts = [("archive", path.name, path) for path in paths.list_archives(home)]
+    parts += [("app catalogs", "", path) for path in home.glob(paths.CATALOGS_NAME)]
+    if (installation := find_installation()) is not None:
+        roles = {installation.read_link(link): f" ({link})" for link in (PREVIOUS, CURRENT)}
+        parts += [
+            ("program", version + roles.get(version, ""), installation.program(version))
+            for version in installation.list_versions()
+        ]
+    return [DiskUsageRow("", kind, name, meter.measure(path), str(path)) for kind, name, path in parts]

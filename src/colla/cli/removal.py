@@ -1,0 +1,245 @@
+"""`colla group leave` and `colla uninstall`, which remove only what colla created (decision 0079).
+
+Invariants:
+- Without `--force`, a group directory is deleted only after its running node has verified that it holds no
+  last copy and has left its group.
+- A directory that colla shares with the user is removed only if it is empty.
+"""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from colla import engine_images, service_units
+from colla.api import paths
+from colla.cli.command import CommandContext, YesOption, identify_node, read_node_identity
+from colla.cli.local_node import STOP_TIMEOUT_S, relay_shutdown_progress, wait_or_kill
+from colla.cli.up import delete_archive, read_group_status, remove_node, start_in_background, stop_node
+from colla.installation import Installation, find_command_link, find_installation
+from colla.model.errors import CollaError
+
+NowOption = Annotated[
+    bool, typer.Option("--now", help="Do not wait for replicas and volumes to move to other nodes.")
+]
+ForceOption = Annotated[
+    bool,
+    typer.Option(
+        "--force",
+        help="Go ahead even with the last copy of some data, or as the only administrator. The "
+        "longest-standing member then becomes administrator.",
+    ),
+]
+
+
+async def leave(
+    context: CommandContext,
+    now: NowOption = False,
+    delete: Annotated[
+        bool | None,
+        typer.Option(
+            "--delete/--archive",
+            help="What happens to the node's keys and files. They are deleted, except with --force.",
+        ),
+    ] = None,
+    force: ForceOption = False,
+    yes: YesOption = False,
+) -> None:
+    """Remove this node from the group permanently. This needs no approval.
+
+    The node first hands over its replicas, volumes and objects. It refuses to leave with the last copy of any
+    data, or as the only administrator. Then it stops, and its files, service unit and container images are
+    removed. Your other nodes stay in the group. If this is your last node, your membership ends, and your
+    services stop until someone runs `colla service transfer`.
+
+    Examples:
+        colla group leave
+        colla group leave --now --yes
+    """
+    directory = context.find_group_directory()
+    archive = force if delete is None else not delete
+    outcome = f"moved to {context.home / paths.ARCHIVE_DIRECTORY}" if archive else "deleted"
+    context.out.note(f"This node will leave {directory.name} and stop. Its keys and files will be {outcome}.")
+    context.confirm("Leave the group?", yes)
+    async with _start_and_check([context], force):
+        await _depart(context, now, force)
+    archived, problems = remove_node(directory, archive=archive)
+    for problem in problems:
+        context.out.warn(problem)
+    context.out.print_result(
+        {"left": directory.name, "archive": str(archived or "")},
+        f"This node has left {directory.name}." + (f" Its files are in {archived}." if archived else ""),
+    )
+
+
+@asynccontextmanager
+async def _start_and_check(groups: Sequence[CommandContext], force: bool) -> AsyncIterator[None]:
+    """Start the stopped nodes of the groups, and raise if one must stay. Stop them again at the end."""
+    started = []
+    try:
+        for context in groups:
+            directory = context.find_group_directory()
+            try:
+                if not (await read_group_status(directory)).running:
+                    started.append(directory)
+                    with context.out.show_progress(f"starting the node for {directory.name} to hand over"):
+                        await start_in_background(directory)
+            except CollaError as error:
+                text = f"The node for {directory.name} cannot hand over its data. {error.message}"
+                if not force:
+                    raise CollaError(error.code, text, f"{error.hint} Pass --force to skip this.") from None
+                context.out.warn(f"{text} The group will see it as offline.")
+            if not force:
+                await _check_departure(context)
+        yield
+    finally:
+        for directory in started:
+            await stop_node(directory)
+
+
+async def _check_departure(context: CommandContext) -> None:
+    name = context.find_group_directory().name
+    try:
+        with context.out.show_progress(f"looking for data of {name} that only this node has"):
+            async with context.open_client() as client:
+                await client.check_leave()
+    except CollaError as error:
+        if error.code != "not_found":
+            raise CollaError(
+                error.code, f"This node cannot leave {name}. {error.message}", error.hint
+            ) from None
+        text = f"The node for {name} runs an earlier version of colla, which cannot verify the handover."
+        raise CollaError("old_node", text, "Run `colla down`, and then this command again.") from None
+
+
+async def _depart(context: CommandContext, now: bool, force: bool) -> None:
+    """Make the node of the selected group leave, and wait until its process has ended."""
+    directory = context.find_group_directory()
+    process, timeout_s = read_node_identity(directory), STOP_TIMEOUT_S
+    with relay_shutdown_progress(context), context.out.show_progress(f"leaving {directory.name}"):
+        try:
+            async with context.open_client() as client:
+                process = identify_node(directory, (await client.get_node()).pid)
+                await client.leave(skip_drain=now, force=force)
+        except CollaError as error:
+            if not force or error.code not in ("not_running", "timeout"):
+                raise
+            timeout_s = 0.0
+        await wait_or_kill(context, process, timeout_s)
+    await stop_node(directory)
+
+
+def list_node_directories(home: Path, installation: Installation | None) -> list[Path]:
+    """Return the group directories in the data directory `home`, and all others that use `installation`."""
+    found = paths.list_group_directories(home.absolute())
+    if installation is not None:
+        found += [unit.directory for unit in _list_units_of(installation)] + installation.list_nodes()
+    unique: dict[Path, Path] = {}
+    for directory in filter(paths.is_node_directory, found):
+        unique.setdefault(directory.resolve(), directory)
+    return list(unique.values())
+
+
+def _list_units_of(installation: Installation) -> list[service_units.SystemdUnit]:
+    return [
+        unit
+        for unit in service_units.list_units()
+        if Path(service_units.read_unit_command(unit.path)[0]).is_relative_to(installation.root)
+    ]
+
+
+async def uninstall(
+    context: CommandContext, now: NowOption = False, force: ForceOption = False, yes: YesOption = False
+) -> None:
+    """Leave all groups, and remove colla from this computer.
+
+    Each node first hands over its replicas, volumes and objects, as with `colla group leave`. The command
+    then deletes colla's files, service units and container images, and the program if an invite installed it.
+    Your own files, images and backups stay. With --home, only that data directory is removed.
+
+    Examples:
+        colla uninstall
+    """
+    if context.group is not None:
+        hint = "Run `colla group leave` to leave one group."
+        raise CollaError("bad_usage", "Uninstalling removes all groups, so --group does not apply.", hint)
+    is_complete = context.out.home is None
+    installation = find_installation() if is_complete else None
+    directories = list_node_directories(context.home, installation)
+    homes = list(dict.fromkeys((context.home.absolute(), *(one.parent for one in directories))))
+    archives = [archive for home in homes for archive in paths.list_archives(home)]
+    for archive in () if force else archives:
+        if any((archive / paths.VOLUMES_NAME).glob("*")):
+            text = f"The archive {archive} holds volumes of a former group, and they may be the last copy."
+            raise CollaError("last_copy", text, "Move it elsewhere to keep it, or pass --force to delete it.")
+    doomed = [*directories, *archives, *([installation.root] if installation else [])]
+    context.out.note("This computer will leave its groups. colla's units and images will be deleted, and:")
+    for path in doomed:
+        context.out.note_verbatim(f"  {path}")
+    context.confirm("Uninstall colla?", yes)
+    groups = [context.select_group(directory) for directory in directories]
+    problems = []
+    async with _start_and_check(groups, force):
+        for group, directory in zip(groups, directories, strict=True):
+            await _depart(group, now, force)
+            problems += remove_node(directory, archive=False)[1]
+            context.out.note(f"Left {directory.name}.")
+    for archive in archives:
+        delete_archive(archive)
+    for home in homes:
+        _remove_data_directory(home)
+    if is_complete:
+        problems += _remove_images(installation)
+    if installation is not None:
+        _remove_program(installation)
+    if problems:
+        text = f"colla is removed, with these exceptions. {' '.join(dict.fromkeys(problems))}"
+        raise CollaError("not_removed", text, "Remove them with Podman or Docker.")
+    text = "colla is uninstalled." if installation else f"Removed colla's data in {context.home}."
+    if is_complete and installation is None:
+        text += " No invite installed this program, so remove its checkout or package yourself."
+    context.out.print_result({"removed": list(map(str, doomed))}, text)
+
+
+def _remove_data_directory(home: Path) -> None:
+    """Remove colla's remaining files and units of a data directory, and the directory if it is then empty."""
+    for unit in service_units.list_units():
+        if unit.directory.parent.resolve() == home.resolve():
+            service_units.remove_autostart(unit.directory)
+    for path in (home / paths.CATALOGS_NAME, *home.glob(f"{paths.NEW_GROUP_PREFIX}*")):
+        if path.is_dir():
+            shutil.rmtree(path)
+    for path in (home / paths.ARCHIVE_DIRECTORY, home):
+        with suppress(OSError):  # It is missing, or holds files of the user.
+            path.rmdir()
+
+
+def _remove_images(installation: Installation | None) -> list[str]:
+    """Remove the images that belong to no node anymore. Return a sentence for each that remains."""
+    # A checkout does not know all data directories, so other nodes may still need their images.
+    prefix = engine_images.get_image_prefix() if installation else engine_images.get_build_repository()
+    problems = []
+    for image in engine_images.list_reachable_images(prefix):
+        try:
+            engine_images.remove_image(image)
+        except CollaError as error:
+            problems.append(f"The image {image.name} remains. {error}")
+    return problems
+
+
+def _remove_program(installation: Installation) -> None:
+    """Delete all installed versions. This process cannot import anything afterward."""
+    for unit in _list_units_of(installation):
+        service_units.remove_autostart(unit.directory)
+    link = find_command_link()
+    if link.is_symlink() and link.resolve().is_relative_to(installation.root):
+        link.unlink()
+    shutil.rmtree(installation.root)
+    for path in (link.parent, installation.root.parent, link.parent.parent):
+        with suppress(OSError):  # It holds other files.
+            path.rmdir()

@@ -1,0 +1,60 @@
+"""A node hands over what only it stores before it leaves, and stays if it cannot."""
+
+from __future__ import annotations
+
+import signal
+from pathlib import Path
+
+import pytest
+from wiki_cluster import signal_all, wiki_cluster
+
+from colla.model.errors import CollaError
+from colla.model.service import VolumeSpec
+
+pytestmark = [pytest.mark.cluster, pytest.mark.partition, pytest.mark.nightly]
+
+
+async def test_only_copy_of_a_volume_is_handed_over_or_the_node_stays(tmp_path: Path) -> None:
+    async with wiki_cluster(tmp_path, 1, track_unsynced=False) as cluster:
+        (first,) = cluster.nodes
+        await cluster.deploy_wiki(VolumeSpec(replicas=1))
+        await cluster.write_until_confirmed(first)
+        (tmp_path / "letter").write_text("Dear Ben")
+        await first.ask(lambda client: client.put_object(tmp_path / "letter", name="letter"))
+        with pytest.raises(CollaError, match=r"the volume of wiki.*'letter'") as refusal:
+            await first.ask(lambda client: client.leave())
+        assert refusal.value.code == "last_copy"
+
+        second = await cluster.add()
+        await second.up()
+        await cluster.wait_until_connected()
+        # The second node still looks online, so the refusal comes only after the program has stopped.
+        signal_all(second.find_processes(), signal.SIGSTOP)
+        with pytest.raises(CollaError, match="the volume of wiki"):
+            await first.ask(lambda client: client.leave(skip_drain=True))
+        signal_all(second.find_processes(), signal.SIGCONT)
+        await cluster.wait_until_connected()
+        assert not (await first.ask(lambda client: client.get_node())).contribution.draining
+        await cluster.write_until_confirmed(first)
+
+        async with cluster.background_writes([second]):
+            await cluster.wait_for_more_notes(5)
+            await first.ask(lambda client: client.leave())
+            first.cut_power()
+            await cluster.wait_for_more_notes(5)
+        assert await cluster.find_lost_notes(second) == []
+        await second.ask(lambda client: client.get_object("letter", tmp_path / "copy"))
+        assert (tmp_path / "copy").read_text() == "Dear Ben"
+
+
+async def test_volume_of_a_stopped_service_is_handed_over(tmp_path: Path) -> None:
+    async with wiki_cluster(tmp_path, 2, track_unsynced=False) as cluster:
+        await cluster.deploy_wiki(VolumeSpec(replicas=1))
+        await cluster.write_until_confirmed(cluster.nodes[0])
+        primary = await cluster.wait_for_primary(1)
+        (other,) = cluster.running_except(primary)
+        await primary.ask(lambda client: client.deactivate("wiki"))
+        await primary.ask(lambda client: client.leave())
+        primary.cut_power()
+        await other.ask(lambda client: client.activate("wiki"))
+        assert await cluster.find_lost_notes(other) == []

@@ -1,0 +1,97 @@
+"""A group of two ordinary test nodes and one node in a virtual machine, which joins through an invite."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import sys
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+from real_nodes import RealNode, sees_nodes
+from virtual_machine import HOST_NAME, USER, VirtualMachine, build_bundle
+from waiting import eventually
+from wiki_cluster import WikiCluster
+
+from colla.api import types
+
+UNIT = "colla-circle.service"
+DIRECTORY = f"/home/{USER}/.local/share/colla/circle"
+
+
+class MachineGroup(WikiCluster):
+    """The nodes in `nodes` belong to the administrator. The machine's node is `HOST_NAME`, and is Ben's."""
+
+    def __init__(self, base: Path, stack: AsyncExitStack, machine: VirtualMachine, bundle: Path) -> None:
+        super().__init__(base, stack, track_unsynced=False)
+        self.machine, self.bundle = machine, bundle
+
+    def connect(self, name: str) -> list[str]:
+        return [*self.machine.prefix, "env", f"COLLA_BUNDLE={self.bundle}"]
+
+    async def shell(self, script: str, **options: str) -> str:
+        """Run a script in the machine, as `VirtualMachine.run` does, while background writes continue."""
+        return await asyncio.to_thread(self.machine.run, script, **options)
+
+    async def query(self, words: str) -> Any:
+        """Return the JSON output of a colla command in the machine."""
+        return json.loads(await self.shell(f"colla {words} --json"))
+
+    async def colla(self, node: RealNode, *words: str | Path) -> str:
+        """Run a colla command on a node outside the machine, and return its standard output."""
+        command = [*node.prefix, sys.executable, "-m", "colla", *words, "--home", node.home]
+        pipe = asyncio.subprocess.PIPE
+        process = await asyncio.create_subprocess_exec(*command, stdout=pipe, stderr=pipe)
+        out, errors = await process.communicate()
+        assert process.returncode == 0, f"{words}: {out.decode()}{errors.decode()}"
+        return out.decode()
+
+    async def accept_invite(self) -> str:
+        """Paste an invite into a terminal of the machine and accept every default. Return what Ben sees."""
+        line = (await self.colla(self.nodes[0], "invite")).strip()
+        seen = await self.shell(line, typed="\n" * 10)
+        await self.wait_for_machine()
+        return seen
+
+    async def wait_for_machine(self, *, online: bool = True) -> None:
+        """Wait until the other nodes see the machine's node as online, or as gone. This does not log in."""
+        for node in self.nodes:
+            count = len(self.nodes) + online
+            await eventually(
+                lambda one=node, count=count: sees_nodes(one, count), f"{node.name} sees {count}"
+            )
+
+    async def move_primary_to_machine(self, name: str = "wiki") -> None:
+        """Make the machine's node the primary of a volume, with all other nodes as voters."""
+
+        def is_replicated(report: types.VolumeStatusResponse) -> bool:
+            voters = [one.node for one in report.replicas if one.role == "voter" and one.has_data]
+            return report.primary == HOST_NAME and all(node.name in voters for node in self.nodes)
+
+        for node in self.nodes:
+            await self.colla(node, "node", "drain", "--no-wait")
+        await self.wait_for_volume(self.nodes[0], lambda report: report.primary == HOST_NAME, name)
+        await self.write_until_confirmed(self.nodes[0])
+        for node in self.nodes:
+            await self.colla(node, "node", "drain", "--undo")
+        await self.wait_for_volume(self.nodes[0], is_replicated, name)
+
+    def print_logs(self) -> None:
+        """Print the ends of all nodes' logs."""
+        print(*(node.log_tail(25) for node in self.nodes), sep="\n")
+        print(self.machine.attempt(f"tail -n 40 {DIRECTORY}/node.log", user="root").stdout)
+
+
+@asynccontextmanager
+async def machine_group(base: Path) -> AsyncIterator[MachineGroup]:
+    """Boot a machine on which colla is not installed yet, and start the group's two other nodes."""
+    async with AsyncExitStack() as stack:
+        bundle = await asyncio.to_thread(build_bundle, base / "colla.sh")
+        machine = await asyncio.to_thread(lambda: stack.enter_context(VirtualMachine(base / "machine")))
+        group = MachineGroup(base, stack, machine, bundle)
+        for _ in range(2):
+            await (await group.add()).up()
+        await group.wait_until_connected()
+        yield group

@@ -1,0 +1,74 @@
+"""Pruning removes only colla's unused images, with a real Podman, and only unused versions of colla."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import oci
+import pytest
+
+from colla import engine_images, service_units
+from colla.environments.container.engine import ContainerEngine, find_engine, stop_podman_service
+from colla.environments.container.image import read_image
+from colla.environments.runtime import RuntimeDirectory
+from colla.installation import Installation, ProgramState, write_program_state
+from colla.node import pruning
+from colla.node.cleanup import remove_node
+
+
+@pytest.fixture
+def engine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ContainerEngine]:
+    for name, text in oci.podman_settings(tmp_path / "podman").items():
+        monkeypatch.setenv(name, text)
+    monkeypatch.setattr(engine_images, "list_engines", lambda: ["podman"])
+    runtime = RuntimeDirectory(tmp_path / "engine")
+    yield find_engine(runtime)
+    stop_podman_service(runtime)
+
+
+@pytest.mark.extended
+@pytest.mark.skipif(bool(oci.problem()), reason=oci.problem() or "podman works")
+async def test_only_collas_unused_images_are_removed(tmp_path: Path, engine: ContainerEngine) -> None:
+    club, choir = (RuntimeDirectory(tmp_path / name / "run/container").path for name in ("club", "choir"))
+    images = {
+        name: read_image(oci.write_directory(tmp_path / name, oci.image([name])))
+        for name in ("unused", "needed", "shared", "untagged", "adopted")
+    }
+    engine.load(images["untagged"], tmp_path, "")
+    for runtime, names in ((club, images), (choir, ["shared"])):
+        for name in names:
+            engine.load(
+                images[name], tmp_path, engine_images.build_image_name(runtime, Path(name), images[name].id)
+            )
+    engine_images.run_engine("podman", "tag", images["adopted"].id, "localhost/mine")
+
+    def list_present() -> list[str]:
+        return [name for name, image in images.items() if engine.get_or_none(f"/images/{image.id}/json")]
+
+    pruner = pruning.UnusedFilePruner(tmp_path / "club", lambda: ["needed"])
+    await pruner.prune_images()
+    assert list_present() == list(images)
+    await pruner.prune_images()
+    assert list_present() == ["needed", "shared", "untagged", "adopted"]
+    for name in ("club", "choir"):
+        assert remove_node(tmp_path / name, archive=False) == (None, [])
+    assert list_present() == ["untagged", "adopted"]
+
+
+async def test_only_unused_versions_are_removed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    installation, directory = Installation(tmp_path / "colla-program"), tmp_path / "club"
+    directory.mkdir()
+    monkeypatch.setattr(pruning, "find_installation", lambda: installation)
+    for number in range(1, 6):
+        installation.add_program(f"0.{number}.0", lambda _: None)
+        installation.set_current(f"0.{number}.0")
+    write_program_state(directory, ProgramState("0.2.0", str(installation.root)))
+    monkeypatch.setattr(service_units, "build_colla_command", lambda: [str(installation.python("0.3.0"))])
+    service_units.write_unit(directory)
+    pruner = pruning.UnusedFilePruner(directory, list)
+    await pruner.prune_programs()
+    installation.add_program("0.6.0", lambda _: None)
+    await pruner.prune_programs()
+    assert installation.list_versions() == ["0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0"]
