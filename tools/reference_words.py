@@ -334,6 +334,9 @@ NODE_EVENTS = {
     "master_stepped_down": "This node is no longer the master of a service.",
     "stop_failed": "A replica on this node could not be stopped.",
     "unpersisted_write": "A replica writes outside any volume. The message says what to add to colla.toml.",
+    "upgrading": "This node is draining in order to restart with a release.",
+    "upgraded": "This node has restarted with a release.",
+    "upgrade_failed": "A release failed its start check, so this node runs the previous version again.",
     "master_elected": "This node became the master of a service.",
     "surplus_replica_stopped": "A surplus replica is being stopped.",
 }

@@ -12,7 +12,7 @@ Service units and the user start `current/bin/colla`. The node then switches to 
 `program.json` names, because its owner accepts releases for each group separately (decision 0081).
 
 Invariants:
-- A program's directory appears atomically and is complete. It is not modified afterward.
+- A program's directory appears atomically and is complete. Its code is not modified afterward.
 - The links are relative, and are replaced atomically.
 - `list_unused_programs` never returns a program that a link or a node refers to.
 """
@@ -40,6 +40,8 @@ PREVIOUS = "previous"
 NODES_DIRECTORY = "nodes"
 BUNDLE_NAME = "bundle.sh"
 PROGRAM_STATE_NAME = "program.json"
+FROM_RELEASE_NAME = "from-release"
+"""An empty file in a program that a node unpacked. Other nodes do not switch to it without being asked."""
 UNPACKING_PREFIX = ".fresh-"
 """The prefix of a program's directory while it is being unpacked."""
 
@@ -54,6 +56,7 @@ class ProgramState(msgspec.Struct, frozen=True):
         pending: The program that the node is upgrading to, which has not passed the start check yet.
         failed: The last program that failed the start check.
         failure: Why it failed, as a sentence.
+        attempts: How often the start check of `pending` has begun.
     """
 
     version: str = ""
@@ -61,6 +64,7 @@ class ProgramState(msgspec.Struct, frozen=True):
     pending: str = ""
     failed: str = ""
     failure: str = ""
+    attempts: int = 0
 
 
 class Installation:
@@ -87,6 +91,14 @@ class Installation:
     def python(self, version: str) -> Path:
         """Return the Python interpreter of a version."""
         return self.program(version) / "bin" / "python"
+
+    def build_command(self, version: str) -> list[str]:
+        """Return the command line that runs the `colla` of a version."""
+        return [str(self.program(version) / "bin" / "colla")]
+
+    def is_from_release(self, version: str) -> bool:
+        """Return whether only a node has installed this version, and the user has not done so by hand."""
+        return (self.program(version) / FROM_RELEASE_NAME).exists()
 
     def list_versions(self) -> list[str]:
         """Return the installed versions, oldest first."""
@@ -195,7 +207,14 @@ def activate_running_program() -> None:
     if is_newer(current := installation.read_link(CURRENT), version):
         print(f"colla {current} is already installed and is newer, so it stays in use.", file=sys.stderr)
     else:
+        (installation.program(version) / FROM_RELEASE_NAME).unlink(missing_ok=True)
         installation.set_current(version)
+
+
+def build_unpack_command(bundle: Path, directory: Path) -> list[str]:
+    """Return the command line with which a bundle for this platform fills a directory with its program."""
+    shell = ["/bin/sh"] if bundle.suffix == ".sh" else []
+    return [*shell, str(bundle), "--unpack", str(directory)]
 
 
 def find_command_link() -> Path:

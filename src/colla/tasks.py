@@ -50,6 +50,7 @@ BUGS = (
 
 _running: dict[asyncio.Task[Any], None] = {}
 """The event loop holds only weak references to tasks, so a waiting task could be garbage-collected."""
+_is_restarting_disabled = False
 
 
 def report_failure(name: str, error: BaseException) -> None:
@@ -116,6 +117,12 @@ def spawn_linked(work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
     return spawn(work, lambda _: caller.cancel())
 
 
+def disable_restarting_tasks() -> None:
+    """Make `spawn_restarting` skip its work in this process, which must start a node but not let it act."""
+    global _is_restarting_disabled
+    _is_restarting_disabled = True
+
+
 def spawn_restarting(start: Callable[[], Awaitable[object]]) -> asyncio.Task[None]:
     """Start a task that awaits `start()`, and does so again each time that raises an exception.
 
@@ -125,7 +132,7 @@ def spawn_restarting(start: Callable[[], Awaitable[object]]) -> asyncio.Task[Non
 
     async def supervise() -> None:
         loop, pause_s = asyncio.get_running_loop(), RESTART_PAUSE_FIRST_S
-        while True:
+        while not _is_restarting_disabled:
             started_s = loop.time()
             try:
                 await start()

@@ -452,6 +452,9 @@ WITHOUT_CASE = {
     "The problem needs restic and a schedule. `test_backups.py` runs these commands.": (
         "backup disable", "backup enable --to", "backup run",
     ),
+    "The problem needs a release. `test_upgrades.py` runs these commands.": (
+        "upgrade", "upgrade --accept", "upgrade --policy",
+    ),
     "The problem needs two services that claimed one name during a partition.": ("service rename",),
     "The problem needs a full volume. `test_volume_size.py` runs this command.": ("volume resize",),
     "The problem needs a volume beyond its reserve, or an earlier version's sidecar.": ("service restart",),

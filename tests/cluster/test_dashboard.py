@@ -11,7 +11,7 @@ import time
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from typing import Any
-from urllib.parse import urlsplit
+from urllib.parse import urljoin, urlsplit
 
 import pytest
 import pytest_asyncio
@@ -28,9 +28,11 @@ from dashboard_group import (
 from msgspec.structs import replace
 from playwright.async_api import ConsoleMessage, Locator, Page
 from real_nodes import deploy, everything, fetch_front_page, get_replica_locations
+from release_bundles import write_failing_bundle
 from waiting import eventually
 
 from colla.model.contribution import Contribution
+from colla.model.errors import CollaError
 
 AXE = Path(sys.prefix) / "axe.min.js"
 SERIOUS = """async () => (await axe.run({resultTypes: ['violations'], preload: false})).violations
@@ -314,6 +316,38 @@ async def test_failover_matches_the_forecast(club: DashboardGroup, tab: Page) ->
     for name in SITES:
         await here.get_by_role("link", name=name).wait_for()
     await tab.locator(".forecast").wait_for(state="detached")
+
+
+@pytest.mark.extended
+async def test_a_release_runs_only_after_one_click(club: DashboardGroup, tab: Page, tmp_path: Path) -> None:
+    attic, cellar = club.nodes["attic"], club.nodes["cellar"]
+    release = write_failing_bundle(tmp_path / "release.sh", "9.1")
+    with pytest.raises(CollaError, match="Only an administrator"):
+        await cellar.ask(lambda client: client.publish_release([release]))
+    await attic.ask(lambda client: client.set_upgrade_policy("never"))
+    await attic.ask(lambda client: client.publish_release([release]))
+    await club.visit("members", "cellar")
+    version = (await cellar.ask(lambda client: client.get_node())).version
+    await tab.get_by_title(version).first.wait_for()
+    await club.visit("", "cellar")
+    await wait_for_text(tab, "anna has published colla 9.1.")
+    for path, body in (("upgrade/policy", {"policy": "automatic"}), ("releases", {"paths": [str(release)]})):
+        url = urljoin(tab.url, f"/api/{path}")
+        response = await tab.request.post(url, data=body, headers={"X-Colla-Dashboard": "1"})
+        assert "no such route" in await response.text()
+    assert not (tmp_path / "release.sh.ran").exists()
+    await button(tab, "Accept and upgrade").click()
+    await wait_for_text(tab, "This node upgrades to colla 9.1")
+    # The browser would log the failed requests while the node restarts.
+    await tab.goto("about:blank")
+
+    async def has_rolled_back() -> bool:
+        return (await cellar.ask(lambda client: client.get_upgrade())).phase == "failed"
+
+    await eventually(has_rolled_back)
+    await club.visit("settings", "cellar")
+    await wait_for_text(tab, "while starting: broken on purpose.")
+    await button(tab, "Try again").wait_for()
 
 
 @pytest.mark.nightly

@@ -11,12 +11,14 @@ from pathlib import Path
 import pytest
 from earlier_version import install_earlier_version
 from real_nodes import RealNode, everything
+from release_bundles import write_failing_bundle
 from waiting import eventually
 from wiki_cluster import WikiCluster, wiki_cluster
 
 from demo import wiki
 
 pytestmark = [pytest.mark.cluster, pytest.mark.partition, pytest.mark.nightly, pytest.mark.timeout(900)]
+WIKI_PROJECT = 'name = "wiki"\ncommand = "python3 wiki.py"\n[volume]\npaths = ["/data"]\n'
 
 
 async def run_cli(node: RealNode, *arguments: str | Path) -> str:
@@ -42,9 +44,7 @@ async def test_mixed_group_serves_fails_over_and_upgrades(tmp_path: Path) -> Non
     (site / "empty").mkdir(parents=True)
     program.mkdir()
     shutil.copy(wiki.__file__, program)
-    (program / "colla.toml").write_text(
-        'name = "wiki"\ncommand = "python3 wiki.py"\n[volume]\npaths = ["/data"]\n'
-    )
+    (program / "colla.toml").write_text(WIKI_PROJECT)
 
     async with wiki_cluster(tmp_path, 0, track_unsynced=False) as cluster:
         # Each version admits a node of the other one.
@@ -93,3 +93,40 @@ async def test_mixed_group_serves_fails_over_and_upgrades(tmp_path: Path) -> Non
                 await cluster.wait_for_more_notes(10)
             await wait_for_page(cluster, node, "page 2")
             assert not await cluster.find_lost_notes(node)
+
+
+async def test_an_earlier_group_is_upgraded_by_hand_under_writes(tmp_path: Path) -> None:
+    earlier = install_earlier_version(tmp_path / "earlier")
+    (program := tmp_path / "program").mkdir()
+    shutil.copy(wiki.__file__, program)
+    (program / "colla.toml").write_text(WIKI_PROJECT)
+    release = write_failing_bundle(tmp_path / "release.sh", "9.1", "other-platform")
+
+    async with wiki_cluster(tmp_path, 0, track_unsynced=False) as cluster:
+        for _ in range(3):
+            await (await cluster.add(python=earlier)).up()
+        await cluster.wait_until_connected()
+        await run_cli(cluster.nodes[0], "deploy", program)
+        # The primary goes second, so that it hands over within the mixed group.
+        primary = await cluster.wait_for_primary(3)
+        first, last = cluster.running_except(primary)
+        async with cluster.background_writes(cluster.nodes, 0.1):
+            for node in (first, primary, last):
+                await cluster.wait_for_more_notes(20)
+                await node.stop()
+                node.python = sys.executable
+                await node.up()
+                await cluster.wait_until_connected()
+                await cluster.wait_for_primary(3)
+                await cluster.write_until_confirmed(node)
+                assert not await cluster.find_lost_notes(node)
+                if node is first:
+                    # Earlier nodes ignore the release, and receive it once they are upgraded.
+                    await run_cli(first, "upgrade", release)
+                    assert (await run_cli(first, "node", "ls")).count("\t0.1.0\n") == 2
+            await cluster.wait_for_more_notes(20)
+        await eventually(lambda: last.ask(lambda client: client.list_releases()), "the release has spread")
+
+        # The converted standbys have every write too.
+        await asyncio.to_thread((await cluster.wait_for_primary(3)).cut_power)
+        assert not await cluster.find_lost_notes(cluster.running_nodes[0])

@@ -68,7 +68,8 @@ def make_site(base: Path, name: str) -> Path:
 @asynccontextmanager
 async def dashboard_group(base: Path) -> AsyncIterator[DashboardGroup]:
     """Start the group. Each member deploys one site, which runs on the nodes of the other two members."""
-    nodes = {name: RealNode(base, name) for name in MEMBERS}
+    # Releases must not be installed in the developer's account.
+    nodes = {name: RealNode(base, name, ("env", f"XDG_DATA_HOME={base}")) for name in MEMBERS}
     attic, *others = nodes.values()
     try:
         attic.create_group("book-club", "hashing", everything())

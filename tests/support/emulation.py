@@ -34,7 +34,11 @@ def find_problem() -> str:
     if not shutil.which("micromamba"):
         return "the bundle for arm64 needs micromamba"
     probe = ["unshare", "-Urm", "mount", "-t", "binfmt_misc", "none", "/mnt"]
-    return "a private binfmt_misc needs Linux 6.7" if subprocess.run(probe, capture_output=True).returncode else ""
+    return (
+        "a private binfmt_misc needs Linux 6.7"
+        if subprocess.run(probe, capture_output=True).returncode
+        else ""
+    )
 
 
 def build_bundles(directory: Path, platforms: Sequence[str]) -> Path:

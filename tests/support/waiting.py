@@ -53,14 +53,16 @@ def stalled_s() -> float:
 
 
 async def eventually(
-    probe: Callable[[], Awaitable[T | None] | T | None], what: str = "the condition holds"
+    probe: Callable[[], Awaitable[T | None] | T | None],
+    what: str = "the condition holds",
+    limit_s: float = LIMIT_S,
 ) -> T:
     """Call `probe` until it returns a true value, and return that value. A `CollaError` means "not yet".
 
     Raises:
         AssertionError: The timeout expired. The message includes `what` and the last result.
     """
-    deadline, pause_s = LoadAwareDeadline(), 0.001
+    deadline, pause_s = LoadAwareDeadline(limit_s), 0.001
     last: object = None
     while deadline.left_s() > 0:
         try:

@@ -186,6 +186,7 @@ class WikiCluster:
             ) as answer:
                 return GatewayResponse(answer.status, await answer.text(), answer.headers)
         except (aiohttp.ClientError, CollaError) as error:
+            self._gateways.pop(at.process, None)  # After an upgrade, the same process has another port.
             return GatewayResponse(0, repr(error))
 
     async def download_checksum(self, at: RealNode, path: str, name: str = "wiki") -> str:

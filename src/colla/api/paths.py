@@ -18,6 +18,8 @@ from colla.model.errors import CollaError
 DATA_DIRECTORY_VARIABLE = "COLLA_HOME"
 SETTINGS_NAME = "settings.toml"
 LOG_NAME = "node.log"
+START_CHECK_LOG_NAME = "start-check.log"
+"""The output of the last program that an upgrade tried to start."""
 PID_NAME = "node.pid"
 START_ERRORS_NAME = "start.err"
 """The file that receives the stderr of a node started in the background, with the reason if it failed."""

@@ -165,6 +165,7 @@ COMMANDS = {
     "up": "up.up",
     "down": "local_node.down",
     "uninstall": "removal.uninstall",
+    "upgrade": "upgrade.upgrade",
     "version": "doctor.show_version",
 }
 """Maps each command to the module in `colla.cli` and the function that implement it, in help order."""

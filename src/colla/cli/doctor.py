@@ -25,8 +25,8 @@ OK, WARNING, PROBLEM = "ok", "warning", "problem"
 async def show_version(context: CommandContext) -> None:
     """Show the version of this command and of each running node on this computer.
 
-    A version is the release number followed by a hash of the source files. The versions differ if a node has
-    not been restarted since an upgrade.
+    A version consists of the release number, the time of the sources and their hash. A node's version differs
+    if it has not been restarted since an installation, or if you accepted a release only for another group.
 
     Examples:
         colla version

@@ -39,6 +39,11 @@ _UNDO_RESTORE = (
     "`colla snapshot restore {name}@NAME`."
 )
 CHANGES: Final = {
+    "POST releases": ChangeTexts(
+        "publication of the release", "Run `colla upgrade` to see this node's state."
+    ),
+    "POST upgrade/accept": ChangeTexts("upgrade of this node", "Run `colla upgrade` to see its state."),
+    "POST upgrade/policy": ChangeTexts("change of the upgrade policy", "Run `colla upgrade` to see it."),
     f"POST {_SERVICE}/volume/(import|restore)": ChangeTexts(
         "restore of {name}", _UNDO_RESTORE, "The volume and the secrets are unchanged."
     ),

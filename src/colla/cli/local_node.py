@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import signal
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -33,6 +34,7 @@ from colla.cli.contribution import (
 )
 from colla.cli.output import format_count, format_replicas
 from colla.cli.up import kill_hung_node, stop_service
+from colla.cli.upgrade import find_upgrading_node
 from colla.client.client import Client
 from colla.model.contribution import AgentKind, Contribution
 from colla.model.errors import CollaError
@@ -68,6 +70,12 @@ async def down(
     """
     directory, until_s = context.find_group_directory(), time.monotonic() + STOP_TIMEOUT_S
     name = f"for {directory.name}"
+    if (upgrading := find_upgrading_node(directory)) is not None:
+        upgrading.send_signal(signal.SIGTERM)
+        await wait_or_kill(context, upgrading, STOP_TIMEOUT_S)
+        text = f"Stopped the node {name}. Its upgrade continues after `colla up -d`."
+        context.out.print_result({"stopped": name}, text)
+        return
     slow_notice = asyncio.get_running_loop().call_later(
         SLOW_RESPONSE_S, context.out.note, "waiting for the node to respond"
     )

@@ -35,11 +35,12 @@ NODE_COLUMNS = (
     "MEMORY",
     "DISK",
     "PATH",
+    "VERSION",
 )
 
 
 async def list_nodes(context: CommandContext) -> None:
-    """List the nodes of the group, their status, and what they contribute.
+    """List the nodes of the group, their status, what they contribute, and their versions.
 
     Examples:
         colla node ls
@@ -48,6 +49,8 @@ async def list_nodes(context: CommandContext) -> None:
     async with context.open_client() as client:
         found = await client.list_nodes()
     context.out.print_rows(found, NODE_COLUMNS, _format_node_row)
+    for text in () if context.out.json else filter(None, (node.incompatibility for node in found)):
+        context.out.warn(text)
 
 
 async def inspect_node(
@@ -97,6 +100,7 @@ def _format_node_row(node: NodeSummary) -> tuple[str, ...]:
         format_size(node.memory_bytes),
         format_size(node.disk_bytes),
         connection or "–",
+        node.version or "–",
     )
 
 
@@ -104,10 +108,10 @@ def format_node_status(node: NodeSummary) -> str:
     """Return one word for a node's state: `online`, `suspected` (not responding), `offline` or `left`.
 
     An online node is shown as `paused` if it runs no replicas for now, or `draining` if it is moving them
-    away.
+    away. A node that this one cannot see because of its version is `incompatible`.
     """
     if node.status != "online":
-        return node.status
+        return "incompatible" if node.incompatibility else node.status
     return "paused" if node.paused else "draining" if node.draining else "online"
 
 

@@ -628,6 +628,33 @@ class Client:
 
     # -- objects: the group's files
 
+    async def get_upgrade(self) -> types.UpgradeStatus:
+        """Return this node's version, its upgrade policy, and the release that is offered to it."""
+        return await self._call("GET", "upgrade", types.UpgradeStatus)
+
+    async def accept_upgrade(self, offer: str) -> types.UpgradeStatus:
+        """Accept the release with the ID from `get_upgrade`. The node upgrades and restarts afterward."""
+        return await self._call(
+            "POST", "upgrade/accept", types.UpgradeStatus, types.AcceptUpgradeRequest(offer)
+        )
+
+    async def set_upgrade_policy(self, policy: types.UpgradePolicy) -> types.UpgradeStatus:
+        """Set this node's policy. With `automatic`, administrators can run any code in this account."""
+        return await self._call(
+            "POST", "upgrade/policy", types.UpgradeStatus, types.UpgradePolicyRequest(policy)
+        )
+
+    async def list_releases(self) -> tuple[types.ReleaseSummary, ...]:
+        """Return the group's valid releases, newest first."""
+        return await self._call("GET", "releases", tuple[types.ReleaseSummary, ...])
+
+    async def publish_release(self, paths: Sequence[Path]) -> types.PublishReleaseResponse:
+        """Publish bundles of one version, and further programs named `NAME-PLATFORM`, as an administrator."""
+        request = types.PublishReleaseRequest(tuple(map(_absolute_path, paths)))
+        return await self._call(
+            "POST", "releases", types.PublishReleaseResponse, request, timeout_s=TRANSFER_TIMEOUT_S
+        )
+
     async def put_object(
         self,
         path: Path,

@@ -6,7 +6,7 @@ already verified that the request comes from the member and not from another ser
 Invariants:
 
 - `ALLOWED_ROUTES`, `UPLOADS_PATH` and `APP_CATALOG_PATH` are the only API routes. None accepts a local path
-  or a command.
+  or a command, or changes the upgrade policy.
 - An API request needs a custom header, which another origin cannot send without a CORS preflight, and
   preflights fail. It is also rejected if `Sec-Fetch-Site` shows that another site was involved, even by a
   link.
@@ -94,6 +94,7 @@ ALLOWED_ROUTES: Final = frozenset(
         "DELETE tokens/{id}",
         "POST contribute",
         "POST leave",
+        "POST upgrade/accept",
     }
 )
 """The routes of the local API that the dashboard may call."""

@@ -1,7 +1,7 @@
 """Entry point of the node daemon: `colla up` executes `python -m colla.node DIRECTORY`.
 
 This module must not import the CLI, whose libraries would stay in memory while the node runs (measured: 15
-MB).
+MB). Other versions of colla execute it too (`upgrades/program_switch.py`), so its options must stay valid.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ import argparse
 import asyncio
 import logging
 import sys
+from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -19,6 +20,9 @@ from colla.model.errors import CollaError
 from colla.node.daemon import run_node
 from colla.node.durable_files import translate_disk_errors
 from colla.node.logs import configure_logging
+from colla.node.upgrades.program_switch import UPGRADE_OPTION, choose_program, execute_node
+from colla.node.upgrades.start_check import is_start_check
+from colla.tasks import disable_restarting_tasks
 
 log = logging.getLogger("colla.node")
 
@@ -37,6 +41,9 @@ def main() -> int:
     )
     parser.add_argument("--verbose", action="store_true", help="include debug messages in the log")
     parser.add_argument("--json", action="store_true", help="print errors as JSON")
+    parser.add_argument(
+        UPGRADE_OPTION, action="store_true", help="continue the upgrade that stopped the node"
+    )
     options = parser.parse_args()
     # The path must be absolute because environments and replicas have their own working directories.
     directory = options.directory.absolute()
@@ -44,7 +51,13 @@ def main() -> int:
         configure_logging(
             directory, quiet=options.quiet, level=logging.DEBUG if options.verbose else logging.INFO
         )
-        return asyncio.run(run_node(directory))
+        if is_start_check():
+            disable_restarting_tasks()
+        elif python := choose_program(directory, upgrade=options.upgrade):
+            execute_node(python, sys.argv[1:])
+        arguments = [*(word for word in sys.argv[1:] if word != UPGRADE_OPTION), UPGRADE_OPTION]
+        restart = partial(execute_node, sys.executable, arguments)
+        return asyncio.run(run_node(directory, restart, after_upgrade=options.upgrade))
     except CollaError as error:
         failure = error
     except OSError as error:

@@ -13,6 +13,7 @@ import logging
 import os
 import signal
 import time
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from random import SystemRandom
@@ -72,7 +73,7 @@ from colla.node.object_store.transfer import OBJECT_STREAM, ObjectFetcher
 from colla.node.operations import ApiOperation, OperationRegistry
 from colla.node.origin_file import load_origin_history
 from colla.node.pruning import UnusedFilePruner
-from colla.node.record_store import RecordStore
+from colla.node.record_store import DATABASE, RecordStore
 from colla.node.replica_rpc import REPLICA_RPC_STREAM, ReplicaRpc
 from colla.node.replicas import ReplicaManager
 from colla.node.runner import CoreClient, CoreRunner, NodeEffectPerformer, now
@@ -82,6 +83,12 @@ from colla.node.shutdown import ShutdownTimer
 from colla.node.sleep_inhibitor import hand_over_on_sleep
 from colla.node.token_lookup import NodeAccessTokens
 from colla.node.upgrades.release_store import ReleaseStore
+from colla.node.upgrades.start_check import (
+    IdleCoreRunner,
+    is_start_check,
+    pass_start_check,
+)
+from colla.node.upgrades.upgrader import NodeUpgrader
 from colla.node.volumes import VOLUME_STREAM, UploadLimiter, VolumeContext, VolumeManager
 from colla.node.volumes.import_service import IMPORT_STREAM, ImportService
 from colla.node.volumes.snapshots.rpc import SNAPSHOT_STREAM
@@ -95,7 +102,6 @@ from colla.version import build_version
 
 log = logging.getLogger(__name__)
 
-DATABASE = "group.db"
 VOLUMES_DIRECTORY = VOLUMES_NAME
 OWN_OBJECTS_BYTES = 32 * 1024**3
 """Disk space for the member's own objects, in addition to the space contributed to the group."""
@@ -113,6 +119,8 @@ ENVIRONMENTS_WAIT_S = 5.0
 class NodeDaemon:
     """A running node of one group, with all of its components. Create it with `NodeDaemon.open`."""
 
+    upgrader: NodeUpgrader
+
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self.settings = SettingsStore(directory)
@@ -122,7 +130,7 @@ class NodeDaemon:
         self.operations = OperationRegistry()
         self.corruption = CorruptionMonitor(self.node_events.publish)
         self.task_failures = TaskFailureLog()
-        self.runner = CoreRunner()
+        self.runner = IdleCoreRunner() if is_start_check() else CoreRunner()
         self.core_client = CoreClient(self.runner)
         self.started_s = time.time()
         self.stop_requested = asyncio.Event()
@@ -150,6 +158,7 @@ class NodeDaemon:
             node._create_servers(stack)
             node._create_backup_service(stack)
             node._create_https_service(stack)
+            node.upgrader = NodeUpgrader(node)
             node._opened = True
             node._stack = stack.pop_all()
         return node
@@ -392,7 +401,7 @@ class NodeDaemon:
         try:
             await self.workload_api.open()
             await self.egress_server.open()
-            await self.replicas.set_kinds(contributed.environments)
+            await self.replicas.set_kinds(() if is_start_check() else contributed.environments)
             await self.replicas.wait_all_attached(ENVIRONMENTS_WAIT_S)
             for work in (
                 self._watch_addresses,
@@ -400,6 +409,7 @@ class NodeDaemon:
                 trim_periodically,
                 self.scrubber.run,
                 self._share_keys_periodically,
+                self.upgrader.run,
             ):
                 spawn(work)
             runner_task = spawn_awaited(
@@ -430,11 +440,10 @@ class NodeDaemon:
             if settings.join_token:
                 spawn(partial(self.joiner.run, lambda: self.core.joined))
             log.info("node %s of group %s is up", settings.node_name, settings.group_name)
-            stopping = spawn_awaited(self.stop_requested.wait())
+            stopping = spawn_awaited(self._wait_for_stop())
             await asyncio.wait({stopping, runner_task}, return_when=asyncio.FIRST_COMPLETED)
             stopping.cancel()
-            if runner_task.done():
-                runner_task.result()
+            (runner_task if runner_task.done() else stopping).result()
             timer = ShutdownTimer()
             log.info("the node is stopping")
             if self.core.volumes.controllers and not self.keep_replicas:
@@ -451,6 +460,18 @@ class NodeDaemon:
             )
         finally:
             await self._close(timer or ShutdownTimer())
+
+    async def _wait_for_stop(self) -> None:
+        if is_start_check():
+            await asyncio.to_thread(pass_start_check, self.directory)
+            self.keep_replicas = True  # There is nothing to hand over, and the core would not respond.
+        else:
+            await self.stop_requested.wait()
+
+    def request_stop(self) -> None:
+        """Make the node stop and stay stopped, even if it was about to restart for an upgrade."""
+        self.upgrader.wants_restart = False
+        self.stop_requested.set()
 
     async def _close(self, timer: ShutdownTimer) -> None:
         self._tasks.cancel()
@@ -559,7 +580,7 @@ class NodeDaemon:
         The arguments and errors are those of `GroupDeparture.run`.
         """
         await GroupDeparture(self).run(skip_drain=skip_drain, force=force, operation=operation)
-        self.stop_requested.set()
+        self.request_stop()
 
     async def check_leave(self) -> None:
         """Raise the error with which `leave` would be refused at once. See `GroupDeparture.check`."""
@@ -736,11 +757,14 @@ class NodeDaemon:
             self._tasks.spawn(stream.abort())
 
 
-async def run_node(directory: Path) -> int:
+async def run_node(directory: Path, restart: Callable[[], object], *, after_upgrade: bool = False) -> int:
     """Run the node of a group directory until it is stopped, and return the exit code.
 
     SIGTERM, SIGINT and the API stop the node.
 
+    Args:
+        restart: Replaces this process once the node has stopped for an upgrade. Any thread may call it.
+        after_upgrade: Whether this process stopped for an upgrade before, and so holds the upgrade lock.
     Raises:
         CollaError: If the node cannot start.
     """
@@ -748,10 +772,17 @@ async def run_node(directory: Path) -> int:
     raise_open_file_limit()
     node = await NodeDaemon.open(directory)
     node.task_failures.install()
+    if after_upgrade:
+        node.upgrader.resume_lock()
+
+    def restart_if_upgrading() -> None:
+        if node.upgrader.wants_restart:
+            restart()
+
     for number in (signal.SIGTERM, signal.SIGINT):
-        handle_signal(number, node.stop_requested.set)
+        handle_signal(number, node.request_stop)
     stop_waiter = spawn_awaited(node.stop_requested.wait())
-    stop_waiter.add_done_callback(lambda _: shutdown.schedule_forced_exit(directory))
+    stop_waiter.add_done_callback(lambda _: shutdown.schedule_forced_exit(directory, restart_if_upgrading))
     with ignore_disk_full():
         (directory / IDENTITY_NAME).parent.mkdir(mode=0o700, exist_ok=True)
         (directory / IDENTITY_NAME).write_bytes(msgspec.json.encode(ProcessIdentity.of(os.getpid())))
@@ -760,6 +791,7 @@ async def run_node(directory: Path) -> int:
         await node.run()
     finally:
         (directory / PID_NAME).unlink(missing_ok=True)
+        restart_if_upgrading()
     if node.archive_on_exit:
         from colla.node.cleanup import remove_node
 

@@ -50,6 +50,7 @@ from colla.node.sqlite_salvage import WriteAheadLog, copy_with_wal_applied, read
 from colla.platforms.files import lock_exclusively, sync_directory
 from colla.tasks import describe_failure, start_thread
 
+DATABASE = "group.db"
 SCHEMA_VERSION = 1
 PERSISTS_WAITING_MAX = 4096
 """The core never queues this many writes while the disk works. Beyond this, the disk is treated as failed."""

@@ -14,7 +14,7 @@ import logging
 import os
 import threading
 import time
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from pathlib import Path
 
@@ -68,11 +68,11 @@ class ShutdownTimer:
             )
 
 
-def schedule_forced_exit(directory: Path) -> None:
+def schedule_forced_exit(directory: Path, before_exit: Callable[[], None] = lambda: None) -> None:
     """Make sure that this process ends within 7.5 seconds, even if the orderly shutdown hangs.
 
     Timer threads log a warning, remove the PID file in the group directory `directory`, and exit with status
-    0.
+    0. `before_exit` may replace the process instead.
     """
 
     def log_and_remove_pid_file() -> None:
@@ -80,11 +80,17 @@ def schedule_forced_exit(directory: Path) -> None:
         with suppress(OSError):
             (directory / PID_NAME).unlink()
 
+    def force_exit() -> None:
+        try:
+            before_exit()
+        finally:
+            os._exit(0)
+
     # Use two threads because logging can block on the disk. Exit with 0, so that a service manager does not
     # restart a node that was asked to stop.
     for timer in (
         threading.Timer(FILES_BY_S + STEP_S_MIN, log_and_remove_pid_file),
-        threading.Timer(PROCESS_BY_S, os._exit, [0]),
+        threading.Timer(PROCESS_BY_S, force_exit),
     ):
         timer.daemon = True
         timer.start()

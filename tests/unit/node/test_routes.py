@@ -22,6 +22,7 @@ WRITES_NO_RECORD = (
     "objects/check",
     "objects/get",
     "shutdown",
+    "upgrade/",
     "dashboard/",
     "qr",
     "placement-check",

@@ -120,6 +120,14 @@ function App() {
   }, [group, title])
   // Right after navigation, `state` still holds the data of the previous route.
   const isLoaded = status && state.route.view === route.view && state.route.name === route.name
+  const isUpgrading = ['waiting', 'draining'].includes(status?.upgrade?.phase)
+  const stoppedNotice = isUpgrading ? texts.upgrade.restarting : texts.nodeStopped
+  // The scripts come from the node, so the page is reloaded after an upgrade.
+  const loadedVersion = useRef('')
+  useEffect(() => {
+    loadedVersion.current ||= status?.node.version
+    if (status && status.node.version !== loadedVersion.current) location.reload()
+  }, [status?.node.version])
   const skipToContent = event => { event.preventDefault(); main.current?.focus() }
   return html`
     <a class="skip" href="#main" onClick=${skipToContent}>${texts.skip}</a>
@@ -134,7 +142,7 @@ function App() {
       </nav>
     </header>
     <main id="main" tabindex="-1" ref=${main}>
-      <${ErrorNotice} error=${pollError?.code === 'unreachable' ? texts.nodeStopped : pollError} />
+      <${ErrorNotice} error=${pollError?.code === 'unreachable' ? stoppedNotice : pollError} />
       ${!component ? html`<h1>${texts.notFound}</h1>`
         : isLoaded ? html`
           <${component} key=${route.view + route.name} ...${state} name=${route.name} refresh=${refresh} />`

@@ -47,6 +47,7 @@ export const isUp = node => node.status === 'online' || node.status === 'suspect
 /** Describe a node that is not simply online. Returns an empty string otherwise. */
 export function describeNodeStatus(node) {
   const labels = texts.nodeStatus
+  if (node.incompatibility && !isUp(node)) return labels.incompatible
   if (node.status === 'left') return labels.shutDown
   if (node.status === 'offline') return labels.offline(formatTime(node.since_s))
   if (node.status === 'suspected') return labels.suspected

@@ -45,6 +45,8 @@ function NodeRow({ node, services }) {
     <th scope="row">
       <i class=${`dot ${isUp(node) ? 'good' : ''}`}></i>${node.name}
       ${statusText && html` <small>${statusText}</small>`}
+      ${node.version && html`<small class="version" title=${node.version}>
+        colla ${node.version.split('+')[0]}</small>`}
     </th>
     <td><${Connection} node=${node} /></td>
     <td>${node.cpus ? labels.contribution(node) : labels.noContribution}</td>

@@ -3,6 +3,7 @@
 import { request } from './api.js'
 import { Card, describeNodeStatus, ErrorNotice, isUp, runningNodes, serviceHref } from './components.js'
 import { formatTime, texts, toSentence } from './texts.js'
+import { UpgradeNotice } from './upgrade.js'
 import { html, useEffect, useLayoutEffect, useRef, useState } from './vendor/preact-htm.js'
 import { Trash, useVolumes } from './volume.js'
 
@@ -103,7 +104,8 @@ export function Overview({ status, activity, trash, refresh }) {
   const volumes = useVolumes(active, status)
   const { tolerance, error } = useFaultTolerance(status)
   const [severity, headline, detail] = assessHealth(status, tolerance)
-  const warnings = [...(tolerance || []).map(one => one.guarantee_warning), status.recovery_warning].filter(Boolean)
+  const warnings = [...(tolerance || []).map(one => one.guarantee_warning), status.recovery_warning,
+    ...status.nodes.map(node => node.incompatibility)].filter(Boolean)
   const nodes = status.nodes.filter(node => node.status !== 'left' || node.me)
   // If the selected node really fails, the diagram drops the forecast and shows the actual state.
   const selected = nodes.some(node => node.name === clicked && node.status === 'online') ? clicked : ''
@@ -123,6 +125,7 @@ export function Overview({ status, activity, trash, refresh }) {
   return html`
     <h1 aria-live="polite" aria-atomic="true"><em class=${severity}>${headline}</em> ${detail}</h1>
     <p class="subtitle">${describeUsage(status, volumes)}</p>
+    <${UpgradeNotice} upgrade=${status.upgrade} refresh=${refresh} />
     <section class="nodes" ref=${diagram} aria-label=${labels.diagram}
       onKeyDown=${event => event.key === 'Escape' && select('')}>${nodes.map(renderNode)}</section>
     <div role="status">

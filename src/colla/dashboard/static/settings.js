@@ -3,6 +3,7 @@
 import { request, updateContribution } from './api.js'
 import { Card, ConfirmButton, ErrorNotice, listOrEmpty, serviceHref, useAction } from './components.js'
 import { formatSize, texts } from './texts.js'
+import { UpgradeNotice, VersionCard } from './upgrade.js'
 import { html, useEffect, useRef, useState } from './vendor/preact-htm.js'
 
 const labels = texts.settings
@@ -45,6 +46,7 @@ export function SettingsView({ status, environments, refresh }) {
     <h1 aria-live="polite">${title(node.name)}</h1>
     <p class="subtitle">${labels.subtitle}</p>
     <${ErrorNotice} error=${error} />
+    <${UpgradeNotice} upgrade=${status.upgrade} refresh=${refresh} />
     <div class="main-action">
       <button type="button" class="primary" onClick=${() => update(changes)}>${action}</button>
       <span>${hint}</span>
@@ -59,6 +61,7 @@ export function SettingsView({ status, environments, refresh }) {
           ? html`<ul class="chips">${running.map(({ id, name }) => html`
               <li key=${id}><a class="chip" href=${serviceHref(name)}>${name}</a></li>`)}</ul>`
           : html`<p class="muted">${labels.nothingRunning}</p>`}<//>
+        <${VersionCard} upgrade=${status.upgrade} />
         <${LeaveGroup} group=${node.group_name} />
       </div>
     </div>`

@@ -84,6 +84,7 @@ export const texts = {
   nodeStatus: {
     offline: since => since ? `offline since ${since}` : 'offline',
     shutDown: 'shut down',
+    incompatible: 'incompatible version',
     suspected: 'not responding',
     paused: 'paused',
     draining: 'draining',
@@ -308,6 +309,19 @@ export const texts = {
     listTitle: 'Access tokens',
     summary: ({ services, member }, date) =>
       `${list(services) || 'All services'}, expires ${date}, created by ${member}`,
+  },
+  upgrade: {
+    title: 'Upgrades',
+    version: 'Version',
+    policy: 'New releases',
+    policies: { ask: 'Ask me', automatic: 'Install automatically', never: 'Never install' },
+    policyHint: 'You can change the policy only on this computer, with “colla upgrade --policy”.',
+    consent: 'It will run in your account on this computer, so accept it only if you trust its publisher.',
+    actions: { offered: 'Accept and upgrade', failed: 'Try again' },
+    restarting: {
+      message: 'The local node is restarting to upgrade.',
+      hint: 'The dashboard reconnects when it is back, within about two minutes.',
+    },
   },
   settings: {
     contributing: node => `${node} is contributing to the group.`,

@@ -10,6 +10,7 @@ from colla.model import legacy_names
 from colla.model.ids import NodeId
 from colla.node.api.routes import ApiCall, RouteTable
 from colla.node.api.tokens import token_audit_entries
+from colla.node.api.upgrades import release_audit_entries
 
 TIMESTAMP_MS_MAX = 10**14
 """Upper bound for timestamps. Other nodes can write any value, but dates have a limited range."""
@@ -21,7 +22,8 @@ routes = RouteTable()
 async def _get_audit_log(call: ApiCall[None]) -> tuple[types.AuditEntry, ...]:
     """List the audit log, oldest entry first.
 
-    The log covers joins, role changes, removals, access tokens, exec commands and the sharing of secret keys.
+    The log covers joins, role changes, removals, access tokens, releases, exec commands and the sharing of
+    secret keys.
     """
     roster = call.core.membership.roster
 
@@ -41,7 +43,7 @@ async def _get_audit_log(call: ApiCall[None]) -> tuple[types.AuditEntry, ...]:
     ]
     entries += [
         make_entry(record.stamp.wall_ms, record.log.node, *details)
-        for record, *details in token_audit_entries(call.core)
+        for record, *details in (*token_audit_entries(call.core), *release_audit_entries(call.core))
     ]
     return tuple(sorted(entries, key=lambda one: one.at_s))
 

@@ -151,7 +151,7 @@ async def _cancel_operation(call: ApiCall[None]) -> types.OperationCancelRespons
 async def _shut_down(call: ApiCall[types.ShutdownRequest]) -> types.EmptyResponse:
     """Stop the node. `colla up` starts it again."""
     call.node.keep_replicas = call.body.keep_replicas
-    call.node.stop_requested.set()
+    call.node.request_stop()
     return types.EmptyResponse()
 
 

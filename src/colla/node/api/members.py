@@ -35,11 +35,13 @@ from colla.model.contribution import Contribution
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId
 from colla.model.keys import SecretKey
+from colla.model.text import escape_controls
 from colla.node.api.audit import secret_rotation_warnings
 from colla.node.api.local_node import get_local_node, warn_about_missing_links
 from colla.node.api.nat_traversal import add_reachability, connectivity_warning, prepare_invite
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, NodeComponents, RouteTable
 from colla.node.api.services import list_services
+from colla.node.api.upgrades import describe_incompatibility, describe_upgrade, list_upgrade_warnings
 from colla.node.api.volumes import list_capture_warnings
 from colla.node.diagnostics import check_administrators, diagnose_core, list_name_conflicts
 from colla.node.runner import boot_to_unix_s, now
@@ -48,6 +50,8 @@ JOIN_TOKEN_ID_HEX = 16
 JOIN_TOKEN_ID_HEX_MIN = 4
 REMOVAL_ROUNDS_MAX = 8
 """How often a removal checks again for members who were invited while it was in progress."""
+
+VERSION_CHARS_MAX = 80
 
 routes = RouteTable()
 _CHANGE_ERRORS = ("not_found", "not_allowed", *WRITE_ERRORS)
@@ -115,6 +119,8 @@ async def _get_group_status(call: ApiCall[None]) -> types.GroupStatusResponse:
             kinds = ", ".join(service.conflicts)
             warnings.append(f"{service.name}: concurrent changes to {kinds}; the later change won.")
     warnings.extend(warn_about_missing_links(call.core))
+    upgrade = describe_upgrade(node)
+    warnings += list_upgrade_warnings(core, upgrade)
     recovery_warning = "".join(f"{line.text} {line.hint}" for line in check_administrators(core))
     return types.GroupStatusResponse(
         await get_local_node(call),
@@ -122,6 +128,7 @@ async def _get_group_status(call: ApiCall[None]) -> types.GroupStatusResponse:
         services,
         tuple(warnings),
         recovery_warning=recovery_warning,
+        upgrade=upgrade,
     )
 
 
@@ -180,9 +187,10 @@ def _describe_node(node: NodeComponents, info: NodeInfo) -> types.NodeSummary:
         else "relayed",
         forwarder=core.node_name(path.forwarder) if path is not None and path.forwarder else "",
         rtt_ms=float(path.rtt_ms) if path is not None else 0.0,
-        version=entry.announcement.version if entry is not None else "",
         platform=entry.announcement.platform.name if entry is not None else "",
         python=entry.announcement.platform.python if entry is not None else "",
+        version=escape_controls(entry.announcement.version[:VERSION_CHARS_MAX]) if entry is not None else "",
+        incompatibility=describe_incompatibility(core, info.id),
     )
 
 

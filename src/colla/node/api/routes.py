@@ -63,6 +63,7 @@ from colla.node.runner import CoreClient, CoreRunner
 from colla.node.service_access import GatewayListeners
 from colla.node.settings import SettingsStore
 from colla.node.upgrades.release_store import ReleaseStore
+from colla.node.upgrades.upgrader import NodeUpgrader
 from colla.node.volumes import VolumeManager
 from colla.node.volumes.import_service import ImportService
 from colla.node.volumes.snapshots.service import SnapshotService
@@ -125,6 +126,7 @@ class NodeComponents(Protocol):
     task_failures: TaskFailureLog
     files: ObjectService
     releases: ReleaseStore
+    upgrader: NodeUpgrader
     snapshot_service: SnapshotService
     import_service: ImportService
     volumes: VolumeManager
@@ -149,6 +151,7 @@ class NodeComponents(Protocol):
 
     @property
     def links(self) -> Links: ...
+    def request_stop(self) -> None: ...
     async def contribute(self, contribution: Contribution) -> ContributionApplied: ...
     async def check_leave(self) -> None: ...
     async def leave(self, *, skip_drain: bool, force: bool, operation: ApiOperation) -> None: ...

@@ -10,10 +10,10 @@ from __future__ import annotations
 
 import logging
 from pathlib import Path
-from typing import Literal
 
 import msgspec
 
+from colla.api.types import UpgradePolicy
 from colla.core.members.releases import VERSIONS_KEPT, ReleaseBody
 from colla.model.errors import DECODE_ERRORS
 from colla.node.durable_files import replace_file
@@ -31,7 +31,7 @@ class UpgradeConsent(msgspec.Struct, frozen=True):
         accepted: The latest releases for this node's platform that the owner accepted, newest first.
     """
 
-    policy: Literal["ask", "automatic", "never"] = "ask"
+    policy: UpgradePolicy = "ask"
     accepted: tuple[ReleaseBody, ...] = ()
 
 

@@ -116,7 +116,7 @@ class ReleaseStore:
         return path
 
     def prune(self) -> None:
-        """Delete the cached files of versions other than the running one. Call this before any fetch."""
+        """Delete the cached files of versions other than the running one."""
         with translate_disk_errors(self._cache):
             for directory in self._cache.glob("*"):
                 if is_version(directory.name) and directory.name != build_version():
@@ -172,7 +172,8 @@ def _group_by_platform(paths: Sequence[Path]) -> tuple[str, dict[str, dict[str, 
         return CollaError("bad_release", text, "Pass the files that one `make bundle` wrote into dist/.")
 
     found: dict[str, dict[str, Path]] = {}
-    versions, others = {}, {}
+    versions: dict[str, None] = {}
+    others = {}
     for path in paths:
         if path.exists() and (not path.is_file() or path.stat().st_size > FILE_BYTES_MAX):
             raise refuse(f"{path} is not a regular file of at most 1 GiB.")

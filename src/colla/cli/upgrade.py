@@ -1,0 +1,196 @@
+"""`colla upgrade`: publishes a release, accepts one for this node, and sets the node's upgrade policy."""
+
+from __future__ import annotations
+
+import enum
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from colla.api.paths import LOG_NAME, START_CHECK_LOG_NAME
+from colla.api.types import SOCKET_NAME, PublishReleaseResponse, UpgradeStatus
+from colla.cli.command import CommandContext, TimeoutOption, YesOption, poll_until, read_node_identity
+from colla.cli.output import format_count, format_list, format_size
+from colla.installation import read_program_state
+from colla.model.errors import CollaError
+from colla.process_identity import ProcessIdentity
+
+UPGRADE_TIMEOUT_S = 900.0
+POLL_INTERVAL_S = 0.5
+ACTIVE_PHASES = ("downloading", "waiting", "draining")
+AUTOMATIC_WARNING = (
+    "With automatic upgrades, every present and future administrator of this group can run any code in your "
+    "account on this computer, without asking you. That code can read and change all of your files, and act "
+    "for you in your other groups."
+)
+POLICY_TEXTS = {
+    "ask": "This node installs a release only after you accept it.",
+    "automatic": "This node installs the administrators' releases without asking you.",
+    "never": "This node installs no releases, including security fixes.",
+}
+
+
+class UpgradePolicyName(enum.StrEnum):
+    """What a node does with the releases that administrators publish."""
+
+    ASK = "ask"
+    AUTOMATIC = "automatic"
+    NEVER = "never"
+
+
+async def upgrade(
+    context: CommandContext,
+    files: Annotated[
+        list[Path] | None,
+        typer.Argument(
+            metavar="[FILE]...", help="Bundles to publish, and further programs named NAME-PLATFORM."
+        ),
+    ] = None,
+    accept: Annotated[
+        bool, typer.Option("--accept", help="Install the offered release on this node.")
+    ] = False,
+    policy: Annotated[
+        UpgradePolicyName | None,
+        typer.Option(
+            "--policy", metavar="POLICY", help="For this node: ask (the default), automatic or never."
+        ),
+    ] = None,
+    wait: Annotated[
+        bool, typer.Option("--wait/--no-wait", help="Wait until this node has upgraded (the default).")
+    ] = True,
+    timeout: TimeoutOption = UPGRADE_TIMEOUT_S,
+    yes: YesOption = False,
+) -> None:
+    """Upgrade colla: show, accept or publish a release.
+
+    An administrator publishes the files from `make bundle`, which also upgrades their own node. Every other
+    node waits for its owner, unless its policy is automatic. Nodes upgrade one at a time, and return to the
+    previous version if the new one does not start.
+
+    Examples:
+        colla upgrade
+        colla upgrade --accept
+        colla upgrade --policy automatic
+        colla upgrade dist/colla-linux-x86_64.sh dist/colla-linux-aarch64.sh
+    """
+    if sum(map(bool, (files, accept, policy))) > 1:
+        raise typer.BadParameter("give only one of FILE, --accept and --policy")
+    if policy is not None:
+        await _set_policy(context, policy, yes)
+        return
+    published = await _publish(context, files) if files else None
+    status = published.status if published else await _fetch_status(context)
+    if accept and status.offer:
+        async with context.open_client() as client:
+            status = await client.accept_upgrade(status.offer)
+    if (accept or files) and wait and status.phase in ACTIVE_PHASES:
+        status = await _wait_until_upgraded(context, status, timeout)
+    elif not context.out.json:
+        _show_status(context, status, is_brief=bool(accept or files))
+    if context.out.json:
+        context.out.print_json({"releases": published.releases, "status": status} if published else status)
+
+
+async def _fetch_status(context: CommandContext) -> UpgradeStatus:
+    try:
+        async with context.open_client() as client:
+            return await client.get_upgrade()
+    except CollaError as error:
+        directory = context.find_group_directory()
+        if error.code == "not_running" and find_upgrading_node(directory):
+            text = (
+                f"This node has stopped to check that colla {read_program_state(directory).pending} starts."
+            )
+            raise CollaError("not_running", text, "It is back within about two minutes.") from None
+        raise
+
+
+def find_upgrading_node(directory: Path) -> ProcessIdentity | None:
+    """Return the process of a node that has closed its API in order to check a new program, or None."""
+    if (directory / SOCKET_NAME).exists() or not _is_process_alive(directory):
+        return None
+    return read_node_identity(directory) if read_program_state(directory).pending else None
+
+
+def _is_process_alive(directory: Path) -> bool:
+    return (process := read_node_identity(directory)) is not None and process.is_alive()
+
+
+async def _set_policy(context: CommandContext, policy: UpgradePolicyName, yes: bool) -> None:
+    await _fetch_status(context)
+    if policy is UpgradePolicyName.AUTOMATIC:
+        context.out.warn(AUTOMATIC_WARNING)
+        context.confirm("Upgrade this node automatically?", yes)
+    async with context.open_client() as client:
+        status = await client.set_upgrade_policy(policy.value)
+    context.out.print_result(status, POLICY_TEXTS[status.policy])
+
+
+async def _publish(context: CommandContext, files: list[Path]) -> PublishReleaseResponse:
+    async with context.open_client() as client:
+        with context.out.show_progress("storing the release in the group"):
+            response = await client.publish_release(files)
+    if not context.out.json:
+        for release in response.releases:
+            extras = f", with {format_list(release.files)}" if release.files else ""
+            context.out.print_text(
+                f"Published colla {release.version} for {release.platform} "
+                f"({format_size(release.size_bytes)}{extras})."
+            )
+        context.out.note(
+            f"The files are stored on {format_count(response.copies, 'node')}. Other nodes upgrade when "
+            "their owners accept the release; `colla node ls` shows their versions."
+        )
+    return response
+
+
+async def _wait_until_upgraded(
+    context: CommandContext, first: UpgradeStatus, timeout_s: float
+) -> UpgradeStatus:
+    directory, wanted = context.find_group_directory(), first.offered_version
+    with context.out.show_progress(first.text) as progress:
+
+        async def fetch_status() -> UpgradeStatus | None:
+            try:
+                status = await _fetch_status(context)
+            except CollaError as error:
+                # The process keeps its identity across the restart, so its end means that it was stopped.
+                if error.code not in ("not_running", "not_allowed", "timeout") or not _is_process_alive(
+                    directory
+                ):
+                    raise
+                progress.update(f"checking that colla {wanted} starts")
+                return None
+            progress.update(status.text)
+            return status
+
+        def is_settled(status: UpgradeStatus | None) -> bool:
+            return status is not None and (status.phase not in ACTIVE_PHASES or status.is_stalled)
+
+        status = await poll_until(fetch_status, is_settled, timeout_s, POLL_INTERVAL_S)
+    if status is not None and status.version != first.version:
+        if not context.out.json:
+            context.out.print_text(f"This node now runs colla {status.version}.")
+        return status
+    if status is None or not is_settled(status):
+        hint = "It continues in the background. Run `colla upgrade` to see its state."
+        raise CollaError("timeout", f"The upgrade has not finished within {timeout_s:.0f} s.", hint)
+    details = directory / (START_CHECK_LOG_NAME if status.phase == "failed" else LOG_NAME)
+    hint = f"This node still runs colla {status.version}. See {details}"
+    raise CollaError("upgrade_failed", status.text, hint)
+
+
+def _show_status(context: CommandContext, status: UpgradeStatus, *, is_brief: bool) -> None:
+    out = context.out
+    if is_brief:
+        out.print_text(f"This node runs colla {status.version}. {status.text}")
+        return
+    pairs = [("version", status.version), ("policy", status.policy), ("status", status.text)]
+    out.print_pairs([*pairs, ("sha256", status.release.sha256)] if status.release else pairs)
+    if status.phase == "offered":
+        out.note(
+            "A release is a program that runs in your account. To install it, run `colla upgrade --accept`."
+        )
+    elif status.phase == "failed":
+        out.note("To try it again, run `colla upgrade --accept`.")

@@ -1,0 +1,26 @@
+// Upgrades: the notice with which the owner accepts a release, and the card with this node's version.
+
+import { request } from './api.js'
+import { Card, ErrorNotice, Properties, useAction } from './components.js'
+import { texts, toSentence } from './texts.js'
+import { html } from './vendor/preact-htm.js'
+
+const labels = texts.upgrade
+
+/** Report an offered, running or failed upgrade of this node. */
+export function UpgradeNotice({ upgrade, refresh }) {
+  const [accept, busy, error] = useAction(offer => request('POST', 'upgrade/accept', { offer }), refresh)
+  if (!upgrade || upgrade.phase === 'current' || upgrade.phase === 'declined') return null
+  const action = labels.actions[upgrade.phase]
+  return html`<div class="notice upgrade" role="status">
+      <p><b>${toSentence(upgrade.text)}</b> ${upgrade.phase === 'offered' && labels.consent}</p>
+      ${action && html`<button type="button" class="primary" aria-disabled=${busy}
+        onClick=${() => accept(upgrade.offer)}>${action}</button>`}
+    </div>
+    <${ErrorNotice} error=${error} />`
+}
+
+export const VersionCard = ({ upgrade }) => upgrade && html`<${Card} title=${labels.title}>
+  <${Properties} rows=${[[labels.version, upgrade.version], [labels.policy, labels.policies[upgrade.policy]]]} />
+  <p class="muted">${toSentence(upgrade.text)} ${labels.policyHint}</p>
+<//>`

@@ -1,0 +1,181 @@
+"""`colla upgrade` between real builds of this checkout, without a service manager."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import sqlite3
+import subprocess
+import sys
+from collections.abc import AsyncIterator, Sequence
+from pathlib import Path
+
+import pytest
+from real_nodes import RealNode, everything
+from release_bundles import CONVERTS_AND_CRASHES, CONVERTS_FORMATS, CRASHES_ON_IMPORT, HANGS, derive_bundle
+from virtual_machine import build_bundle
+from waiting import eventually
+from wiki_cluster import wiki_cluster
+
+from colla.api.types import UpgradeStatus
+from colla.client.bundle import read_bundle_header
+from colla.installation import CURRENT, PREVIOUS, Installation, read_program_state
+from colla.model.errors import CollaError
+from colla.model.service import VolumeSpec
+
+pytestmark = [pytest.mark.cluster, pytest.mark.partition, pytest.mark.nightly, pytest.mark.timeout(1200)]
+
+
+@pytest.fixture(scope="module")
+def bundle(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return build_bundle(tmp_path_factory.mktemp("bundle") / "colla.sh")
+
+
+def use_account(node: RealNode, home: Path, bundle: Path | None) -> Installation:
+    """Let the node run in an account with this home directory, from the bundle or else from the checkout."""
+    node.prefix += ["env", f"HOME={home}", f"XDG_DATA_HOME={home}"]
+    if bundle is not None:
+        subprocess.run([*node.prefix, "sh", bundle], check=True, capture_output=True)
+        node.python = str(home / "colla-program" / CURRENT / "bin" / "python")
+    return Installation(home / "colla-program")
+
+
+async def run_cli(node: RealNode, *arguments: str | Path, status: int = 0) -> str:
+    command = [*node.prefix, node.python, "-m", "colla", *map(str, arguments), "--home", str(node.home)]
+    done = await asyncio.to_thread(
+        subprocess.run, command, capture_output=True, text=True, stdin=subprocess.DEVNULL
+    )
+    print(f"{node.name}$ colla", *arguments, f"\n{done.stdout}{done.stderr}")
+    assert done.returncode == status, node.log_tail()
+    return done.stdout + done.stderr
+
+
+async def wait_for_phase(node: RealNode, phase: str, version: str) -> UpgradeStatus:
+    async def find() -> UpgradeStatus | None:
+        status = await node.ask(lambda client: client.get_upgrade())
+        return (
+            status if (status.phase, status.offered_version or status.version) == (phase, version) else None
+        )
+
+    return await eventually(find, f"{node.name} is {phase} for {version}", 400)
+
+
+def read_formats(node: RealNode) -> tuple[str, int]:
+    """Return the first line of the settings, and the format version of a stopped node's volume."""
+    (store,) = node.directory.glob("seats/*/seat.db")
+    with contextlib.closing(sqlite3.connect(store)) as database:
+        version = database.execute("PRAGMA user_version").fetchone()[0]
+    return (node.directory / "settings.toml").read_text().splitlines()[0], version
+
+
+@contextlib.asynccontextmanager
+async def one_at_a_time(nodes: Sequence[RealNode]) -> AsyncIterator[None]:
+    """Check that some node drains or restarts while the block runs, but never two at once."""
+    counts = set()
+
+    async def is_upgrading(node: RealNode) -> bool:
+        try:
+            return (await node.ask(lambda client: client.get_node())).contribution.draining
+        except CollaError:
+            return True
+
+    async def watch() -> None:
+        while True:
+            counts.add(sum(await asyncio.gather(*map(is_upgrading, nodes))))
+            await asyncio.sleep(0.3)
+
+    watcher = asyncio.create_task(watch())
+    try:
+        yield
+    finally:
+        watcher.cancel()
+    assert max(counts) == 1
+
+
+async def test_a_group_upgrades_under_writes_as_each_owner_chooses(tmp_path: Path, bundle: Path) -> None:
+    first = read_bundle_header(bundle).version
+    broken = derive_bundle(bundle, tmp_path / "broken.sh", "9.1", CONVERTS_AND_CRASHES)
+    good = derive_bundle(bundle, tmp_path / "good.sh", "9.2", CONVERTS_FORMATS)
+    async with wiki_cluster(tmp_path, 0, track_unsynced=False) as cluster:
+        # The publisher runs from the checkout. The other two nodes share one installation.
+        for account, installed_from in (("own", None), ("shared", bundle), ("shared", bundle)):
+            node = await cluster.add(everything(("static", "process")))
+            installation = use_account(node, tmp_path / account, installed_from)
+            await node.up()
+        publisher, automatic, declining = cluster.nodes
+        await cluster.wait_until_connected()
+        await cluster.deploy_wiki(VolumeSpec(("/data",)))
+        await cluster.wait_for_primary(3)
+        assert "any code" in await run_cli(automatic, "upgrade", "--policy", "automatic", status=1)
+        await run_cli(automatic, "upgrade", "--policy", "automatic", "--yes")
+        await run_cli(declining, "upgrade", "--policy", "never")
+        processes = [node.process for node in cluster.nodes]
+
+        async with cluster.background_writes(cluster.nodes, 0.2), one_at_a_time(cluster.nodes):
+            assert "ZeroDivisionError" in await run_cli(publisher, "upgrade", broken, status=1)
+            assert (await wait_for_phase(automatic, "failed", "9.1")).version == first
+            await cluster.wait_for_primary(3)
+            assert "rolled back" in await run_cli(automatic, "status")
+            assert installation.read_link(CURRENT) == first
+            assert "now runs colla 9.2" in await run_cli(publisher, "upgrade", good)
+            await wait_for_phase(automatic, "current", "9.2")
+            await cluster.wait_for_more_notes(10)
+        assert [node.process.poll() for node in cluster.nodes if node.process in processes] == [None] * 3
+        assert [installation.read_link(name) for name in (CURRENT, PREVIOUS)] == ["9.2", first]
+
+        # The declining node keeps its program and its formats, although the newer program now starts it.
+        await declining.stop()
+        assert read_formats(declining) == ("format_version = 2", 2)
+        assert (await declining.up()).version == first
+        listed = json.loads(await run_cli(declining, "node", "ls", "--json"))
+        assert next(node["version"] for node in listed if node["me"]) == first
+        assert "never upgrade" in await run_cli(declining, "upgrade", "--accept", status=1)
+        await run_cli(declining, "upgrade", "--policy", "ask")
+        await cluster.wait_for_primary(3)
+        assert "colla upgrade --accept" in await run_cli(declining, "status")
+        async with cluster.background_writes(cluster.nodes, 0.2):
+            assert "now runs colla 9.2" in await run_cli(declining, "upgrade", "--accept")
+            await cluster.wait_for_more_notes(10)
+        await cluster.wait_for_primary(3)
+        assert (await run_cli(publisher, "node", "ls")).count("\t9.2") == 3
+        assert "not newer" in await run_cli(publisher, "upgrade", bundle, status=1)
+
+        # The formats are converted now, and the checkout hands the node to the release.
+        await publisher.stop()
+        assert read_formats(publisher) == ("format_version = 99", 99)
+        assert publisher.python == sys.executable and (await publisher.up()).version == "9.2"
+        assert not await cluster.find_lost_notes(publisher)
+
+
+async def test_a_program_that_cannot_start_is_rolled_back(tmp_path: Path, bundle: Path) -> None:
+    first = read_bundle_header(bundle).version
+    crashing = derive_bundle(bundle, tmp_path / "crashing.sh", "9.1", CRASHES_ON_IMPORT)
+    hanging = derive_bundle(bundle, tmp_path / "hanging.sh", "9.2", HANGS)
+    async with wiki_cluster(tmp_path, 0, track_unsynced=False) as cluster:
+        node = await cluster.add(everything(("static", "process")))
+        use_account(node, tmp_path / "account", bundle)
+        await node.up()
+        await cluster.deploy_wiki(VolumeSpec(("/data",)))
+        await cluster.write_until_confirmed(node)
+        assert "ImportError: on purpose" in await run_cli(node, "upgrade", crashing, status=1)
+        await cluster.write_until_confirmed(node)
+
+        async def wait_for_check(attempts: int) -> None:
+            def is_running() -> bool:
+                has_child = (node.directory / "check" / "child.json").exists()
+                return has_child and read_program_state(node.directory).attempts == attempts
+
+            await eventually(is_running, f"start check {attempts} runs")
+
+        await run_cli(node, "upgrade", hanging, "--no-wait")
+        await wait_for_check(1)
+        assert "check that colla 9.2 starts" in await run_cli(node, "upgrade", status=3)
+        await asyncio.to_thread(node.cut_power)
+        assert (await node.up()).version == first
+        await wait_for_check(2)
+        await run_cli(node, "down")
+        await eventually(lambda: not node.find_processes(), "the program under test has ended")
+        assert (await node.up()).version == first
+        assert "had not started after 120 s" in (await wait_for_phase(node, "failed", "9.2")).text
+        assert not await cluster.find_lost_notes(node)

@@ -1,0 +1,86 @@
+"""Further releases for tests: some derived from one real bundle, and small ones that only pretend."""
+
+from __future__ import annotations
+
+import hashlib
+import io
+import re
+import tarfile
+from collections.abc import Sequence
+from pathlib import Path
+
+import colla
+from colla.client.bundle import get_local_platform, read_bundle_header
+from colla.model.bundle_header import BundleHeader, format_bundle_header
+
+SourceEdit = tuple[str, str, str]
+"""A file of the package, a text in it, and the replacement for that text."""
+
+CRASHES_ON_IMPORT = (
+    ("node/daemon.py", "\nlog = logging", '\nraise ImportError("on purpose")\nlog = logging'),
+)
+HANGS = (("node/daemon.py", "    limit_arenas()\n", "    time.sleep(10**6)\n"),)
+CONVERTS_FORMATS = (
+    ("node/volumes/store.py", "\nSTORE_VERSION = 2", "\nSTORE_VERSION = 99"),
+    ("node/volumes/store.py", "executescript(_UPGRADE_TO_VERSION_2)", 'execute("PRAGMA user_version = 99")'),
+    ("node/settings.py", "\nSETTINGS_VERSION = 2", "\nSETTINGS_VERSION = 99"),
+    (
+        "node/settings.py",
+        "= read_settings(directory)\n",
+        "= read_settings(directory)\n        self.update()\n",
+    ),
+)
+"""The program converts existing volumes and the settings to version 99 as soon as it opens them."""
+CONVERTS_AND_CRASHES = (
+    *CONVERTS_FORMATS,
+    (
+        "node/upgrades/start_check.py",
+        "    (directory / PASSED_NAME).write",
+        "    1 / 0\n    (directory).write",
+    ),
+)
+
+
+def derive_bundle(base: Path, target: Path, version: str, edits: Sequence[SourceEdit] = ()) -> Path:
+    """Write a bundle that differs from `base` in its version and in edits to this checkout's sources.
+
+    The changed files follow in a second archive, so that nothing large is compressed again.
+    """
+    content = base.read_bytes()
+    archive_bytes, bundle_bytes = (found[1] for found in re.finditer(rb"tail -c (\d+ *) <", content[:8192]))
+    script, archive = content[: -int(archive_bytes)], content[-int(archive_bytes) :]
+    sources = {".version": version}
+    for name, old, new in edits:
+        text = sources.get(name) or (Path(colla.__file__).parent / name).read_text("utf-8")
+        assert old in text, f"{name} no longer contains {old!r}"
+        sources[name] = text.replace(old, new)
+    with tarfile.open(fileobj=io.BytesIO(archive)) as tar:
+        package = next(one.name for one in tar if one.name.endswith("/site-packages/colla"))
+    with tarfile.open(fileobj=(changes := io.BytesIO()), mode="w:gz") as tar:
+        for name, text in sources.items():
+            entry = tarfile.TarInfo(f"{package}/{name}")
+            entry.size = len(text.encode())
+            tar.addfile(entry, io.BytesIO(text.encode()))
+    derived = archive + changes.getvalue()
+    for old, new in (
+        (read_bundle_header(base).version.encode(), version.encode()),
+        (hashlib.sha256(archive).hexdigest().encode(), hashlib.sha256(derived).hexdigest().encode()),
+        (b"tail -c %s <" % archive_bytes, b"tail -c %d <" % len(derived)),
+        (b"tar -xzf", b"tar --ignore-zeros -xzf"),
+    ):
+        assert old in script
+        script = script.replace(old, new)
+    size = (b"%d" % (len(script) + len(derived))).ljust(len(bundle_bytes))
+    target.write_bytes(script.replace(b"tail -c %s <" % bundle_bytes, b"tail -c %s <" % size) + derived)
+    return target
+
+
+def write_failing_bundle(target: Path, version: str, platform: str = "") -> Path:
+    """Write a bundle of a few bytes whose program fails at once. Unpacking it creates `TARGET.ran`."""
+    header = format_bundle_header(BundleHeader(version, platform or get_local_platform(), "nothing"))
+    program = r"#!/bin/sh\necho broken on purpose\nexit 7\n"
+    target.write_text(
+        f'#!/bin/sh\n{header}\ntouch {target}.ran\ncd "$2"\nmkdir bin\n'
+        f"printf '{program}' >bin/colla\nchmod +x bin/colla\n"
+    )
+    return target

@@ -1,0 +1,110 @@
+"""What a node fetches and runs of a release, with a real daemon in the test's process."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+from release_bundles import write_failing_bundle
+from waiting import eventually
+
+from colla.client.bundle import get_local_platform
+from colla.client.client import Client
+from colla.core.members.releases import PublishRelease
+from colla.model.contribution import NO_CONTRIBUTION
+from colla.model.errors import CollaError
+from colla.model.ids import NodeId
+from colla.node.api.upgrades import describe_upgrade, list_upgrade_warnings
+from colla.node.daemon import NodeDaemon
+from colla.node.group_directory import create_group
+from colla.node.upgrades.consent import ConsentStore
+from colla.version import build_version
+
+
+@pytest.fixture
+async def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[NodeDaemon]:
+    monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path))
+    directory = create_group(
+        tmp_path / "home", "club", "hashing", "ana", "attic", NO_CONTRIBUTION, 0, 0, False
+    )
+    daemon = await NodeDaemon.open(directory)
+    running = asyncio.create_task(daemon.run())
+    await eventually((directory / "api.sock").exists)
+    yield daemon
+    daemon.request_stop()
+    await running
+
+
+async def get_error_code(node: NodeDaemon, *paths: Path) -> str:
+    with pytest.raises(CollaError) as refusal:
+        await node.releases.publish(paths)
+    return refusal.value.code
+
+
+async def test_bad_files_are_not_published(node: NodeDaemon, tmp_path: Path) -> None:
+    good, other = write_failing_bundle(tmp_path / "a", "9.1"), write_failing_bundle(tmp_path / "b", "9.1")
+    (text := tmp_path / "notes.txt").write_text("text")
+    assert await get_error_code(node, good, text) == "not_a_bundle"
+    assert await get_error_code(node, tmp_path / "missing") == "not_a_bundle"
+    assert await get_error_code(node, tmp_path) == "bad_release"
+    assert await get_error_code(node, good, other) == "bad_release"
+    assert await get_error_code(node, good, write_failing_bundle(other, "9.2", "a-b")) == "bad_release"
+    assert await get_error_code(node, write_failing_bundle(other, "0.0.1")) == "release_too_old"
+    assert not node.core.releases.list_valid()
+
+
+async def test_a_further_program_needs_consent_to_its_content(node: NodeDaemon, tmp_path: Path) -> None:
+    bundle = write_failing_bundle(tmp_path / "colla.sh", build_version())
+    foreign = write_failing_bundle(tmp_path / "foreign.sh", build_version(), "other-platform")
+    (caddy := tmp_path / f"caddy-{get_local_platform()}").write_text("genuine")
+    assert await node.releases.fetch_program("caddy") is None
+    await node.releases.publish([bundle, foreign, caddy])
+    fetched = [await node.releases.fetch_bundle(one) for one in node.releases.list_running_release()]
+    assert sorted(map(Path.read_bytes, fetched)) == sorted(map(Path.read_bytes, (bundle, foreign)))
+    with pytest.raises(CollaError, match="has not accepted"):
+        await node.releases.fetch_program("caddy")
+    async with Client(node.directory) as client:
+        seen = await client.get_upgrade()
+        await client.accept_upgrade(seen.offer)
+        caddy.write_text("replaced")
+        await node.releases.publish([bundle, caddy])
+        (path := await node.releases.fetch_program("caddy")).write_text("corrupt")
+        assert (await node.releases.fetch_program("caddy")).read_text() == "genuine"
+        with pytest.raises(CollaError, match="no longer offered"):
+            await client.accept_upgrade(seen.offer)
+        await client.accept_upgrade((await client.get_upgrade()).offer)
+    assert await node.releases.fetch_program("caddy") == path and path.read_text() == "replaced"
+
+
+async def test_a_bundle_that_contradicts_its_record_never_runs(node: NodeDaemon, tmp_path: Path) -> None:
+    bundle = write_failing_bundle(tmp_path / "colla.sh", "9.1")
+    (published,), _ = await node.releases.publish([bundle])
+    await node.core_client.submit(PublishRelease((replace(published.body, version="9.2"),)))
+    node.upgrader.set_policy("automatic")
+    await eventually(lambda: describe_upgrade(node).is_stalled)
+    assert "is not what its record names" in describe_upgrade(node).text
+    assert not (tmp_path / "colla.sh.ran").exists()
+
+
+async def test_consent_can_be_withdrawn_until_the_node_stops(node: NodeDaemon, tmp_path: Path) -> None:
+    async with Client(node.directory) as client:
+        await client.publish_release([write_failing_bundle(tmp_path / "colla.sh", "9.1")])
+    await eventually(lambda: node.core.own.upgrading)
+    node.upgrader.set_policy("never")
+    await eventually(lambda: not node.core.own.upgrading and not node.upgrader.state.pending)
+    node.upgrader.set_policy("ask")
+    assert describe_upgrade(node).phase == "offered" and not node.stop_requested.is_set()
+
+
+async def test_status_names_the_node_that_is_too_old(node: NodeDaemon) -> None:
+    node.core.admission.incompatible |= {node.identity.node: False, NodeId(bytes(32)): True}
+    (warning,) = list_upgrade_warnings(node.core, describe_upgrade(node))
+    assert warning.startswith("attic runs an older version of colla that is incompatible")
+
+
+def test_an_unreadable_file_grants_nothing(tmp_path: Path) -> None:
+    (tmp_path / "upgrades.json").write_text('{"policy": "automatic", "accepted": 1}')
+    assert ConsentStore(tmp_path).current.policy == "ask"
