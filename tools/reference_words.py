@@ -167,6 +167,11 @@ PROJECT = {
         "The origins whose pages may send requests as the visiting member: `https://example.org`, or "
         "`http://NAME.localhost` for a service."
     ),
+    "user_header": (
+        "The header in which a private service is told the user's name, such as `Remote-User`. See "
+        "[single sign-on](../how-to/use-single-sign-on.md)."
+    ),
+    "oidc_redirects": "The app's OpenID Connect callbacks, as paths or URIs. Any entry enables it.",
     "public": "Whether contributed gateways may serve the service to anyone.",
     "domains": "The domains under which contributed gateways serve the service.",
     "platforms": (

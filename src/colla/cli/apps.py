@@ -14,9 +14,11 @@ from colla.cli.deploy import (
     DomainOption,
     InternetOption,
     MemoryOption,
+    OidcRedirectOption,
     PublicOption,
     SecretsOption,
     UnsetOption,
+    UserHeaderOption,
     deploy_compose,
 )
 from colla.cli.output import format_count, format_list, format_size, parse_pairs, parse_size
@@ -136,6 +138,8 @@ async def install(
     consistency: ConsistencyOption = "",
     public: PublicOption = None,
     domain: DomainOption = None,
+    user_header: UserHeaderOption = "",
+    oidc_redirect: OidcRedirectOption = None,
     unset: UnsetOption = None,
     yes: YesOption = False,
     wait: WaitOption = True,
@@ -164,6 +168,8 @@ async def install(
         consistency=consistency,
         public=public,
         domains=tuple(domain or ()),
+        user_header=user_header,
+        oidc_redirects=tuple(oidc_redirect or ()),
         unset=parse_unset(unset or ()),
     )
     async with context.open_client() as client:

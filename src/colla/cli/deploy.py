@@ -47,6 +47,7 @@ from colla.http_head import probe
 from colla.model.errors import CollaError
 from colla.model.service import REPLICAS_MAX
 from colla.model.service_settings import FLAG, OWN_RECORD_SETTINGS, format_setting, parse_unset
+from colla.model.single_sign_on import OIDC_CLIENT_ID, OIDC_CLIENT_SECRET, OIDC_PORT, OIDC_URL_VARIABLE
 
 if TYPE_CHECKING:
     from colla.client.compose.context import ComposeInputs
@@ -138,6 +139,22 @@ RequestTimeoutOption = Annotated[
         help="How long the program may take to start a response, such as 90s or 2h. Default: 1h.",
     ),
 ]
+UserHeaderOption = Annotated[
+    str,
+    typer.Option(
+        "--user-header",
+        metavar="HEADER",
+        help="Single sign-on for a private service: name the user in this header, such as Remote-User.",
+    ),
+]
+OidcRedirectOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--oidc-redirect",
+        metavar="PATH",
+        help="Single sign-on by OpenID Connect: the app's callback, as a path or a whole URI. Repeatable.",
+    ),
+]
 GrantOption = Annotated[
     list[str] | None,
     typer.Option(
@@ -183,6 +200,8 @@ async def deploy(
     ] = False,
     public: PublicOption = None,
     domain: DomainOption = None,
+    user_header: UserHeaderOption = "",
+    oidc_redirect: OidcRedirectOption = None,
     health: Annotated[
         str | None,
         typer.Option("--healthcheck", metavar="PATH", help="The URL path to request as a health check."),
@@ -224,6 +243,8 @@ async def deploy(
         activate=not inactive,
         public=public,
         domains=tuple(domain or ()),
+        user_header=user_header,
+        oidc_redirects=tuple(oidc_redirect or ()),
         env=parse_option(parse_pairs, env or [], "--env"),
         health_path=health,
         runs_on=tuple(allowed or ()),
@@ -352,6 +373,12 @@ async def _deploy_plan(
     _print_deploy_result(
         context, change, stored, report, None if wait_s is None else time.monotonic() - started_s
     )
+    if report.specification.oidc_redirects and not (before and before.specification.oidc_redirects):
+        out.note(
+            f"Configure OpenID Connect in the app with the client ID {OIDC_CLIENT_ID}, the issuer in its "
+            f"variable {OIDC_URL_VARIABLE} (in a sandbox, http://127.0.0.1:{OIDC_PORT}), and the client "
+            f"secret that `colla secret show {report.name} {OIDC_CLIENT_SECRET}` prints."
+        )
     await note_fault_tolerance(context, client, report.name)
 
 

@@ -375,6 +375,8 @@ class CollaTomlSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True)
     domains: tuple[str, ...] = ()
     stop_grace_s: float = 5.0
     request_timeout_s: float = 0.0
+    user_header: str = ""
+    oidc_redirects: tuple[str, ...] = ()
     labels: dict[str, str] = {}
     runs_on: Annotated[tuple[str, ...], msgspec.Meta(min_length=1)] = ()
     platforms: tuple[Literal["any", "linux-x86_64", "linux-aarch64"], ...] = ()
@@ -415,6 +417,8 @@ class DeployOptions(msgspec.Struct, frozen=True):
     memory_bytes: int = 0
     internet: bool | None = None
     request_timeout_s: float | None = None
+    user_header: str = ""
+    oidc_redirects: tuple[str, ...] = ()
     unset: tuple[str, ...] = ()
     recalled: tuple[str, ...] = ()
 
@@ -598,6 +602,8 @@ def plan_deploy(path: Path, options: DeployOptions = DEFAULT_OPTIONS) -> DeployP
         request_timeout_s=check_request_timeout(settings.request_timeout_s),
         public=settings.public if options.public is None else options.public,
         domains=options.domains or settings.domains,
+        user_header=options.user_header or settings.user_header,
+        oidc_redirects=options.oidc_redirects or settings.oidc_redirects,
         labels=settings.labels,
         platforms=tuple(dict.fromkeys(settings.platforms)),
         volume=build_volume_spec(volume_settings, environment, path) if has_volume else None,

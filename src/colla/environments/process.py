@@ -72,6 +72,7 @@ from colla.environments.sandbox import Bubblewrap, Landlock, find_containment, l
 from colla.environments.server import make_builtin_info
 from colla.environments.volume_mounts import VolumeMounts, limits_with_sidecar
 from colla.model.service import EGRESS_USE, HealthCheck, LimitName, ResourceLimits, Specification
+from colla.model.single_sign_on import OIDC_DESTINATION, OIDC_PORT, OIDC_URL_VARIABLE
 from colla.platforms.local_sockets import listen_on
 from colla.process_identity import ProcessIdentity
 from colla.tasks import spawn_awaited
@@ -342,6 +343,11 @@ def _build_outbound_ports(
         outbound_ports.append(_make_outbound_port(access.socket, "", {URL_VARIABLE: LOOPBACK_URL}))
     if access.egress_socket:
         socket_path = _sandbox_socket_path(access.egress_socket, isinstance(containment, Bubblewrap))
+        if spec.specification.oidc_redirects:
+            variables = {OIDC_URL_VARIABLE: LOOPBACK_URL}
+            oidc = _make_outbound_port(socket_path, f"{access.token} {OIDC_DESTINATION}\n", variables)
+            # In the host's network, a fixed port could belong to another service or user.
+            outbound_ports.append(oidc | {"port": OIDC_PORT if isinstance(containment, Bubblewrap) else 0})
         for name in spec.specification.services_used:
             variable = USES_VARIABLE + name.upper().replace("-", "_")
             outbound_ports.append(

@@ -380,6 +380,10 @@ class Specification(msgspec.Struct, frozen=True):
     """How long the program may take to start a response, in seconds. With 0, the limit is one hour, or five
     minutes for a WebAssembly module.
     """
+    user_header: str = ""
+    """The request header in which the program is told the caller's user name, such as `Remote-User`."""
+    oidc_redirects: tuple[str, ...] = ()
+    """The paths or URIs to which its OpenID Connect provider may redirect. If empty, it has none."""
     platforms: Annotated[tuple[PlatformName, ...], Meta(max_length=PLATFORMS_MAX)] = ()
     """Where the service's files can run, such as `linux-aarch64`, `python3.11-linux-x86_64` or `any`.
 

@@ -28,6 +28,7 @@ from colla.model.service import (
     Specification,
     VolumeSpec,
 )
+from colla.model.single_sign_on import SINGLE_SIGN_ON_LABEL
 
 FLAG: Final = "flag"
 FILES: Final = "files"
@@ -44,6 +45,7 @@ FLAG_NAMES: Final = {
     "domains": "domain",
     "healthcheck.path": "healthcheck",
     "limits.memory_bytes": "memory",
+    "oidc_redirects": "oidc-redirect",
     "runs_on": "allow",
     "volume.consistency": "consistency",
     VOLUME_PATHS: "volume",
@@ -273,6 +275,7 @@ def list_changes(before: ServiceSettings, after: ServiceSettings) -> list[Settin
         specification = settings.specification
         found = {"files": specification.object, "replicas": settings.replicas} | list_settings(specification)
         del found["containers"]
+        found.pop(f"labels.{SINGLE_SIGN_ON_LABEL}", None)
         for container in specification.containers:
             prefix = f"containers.{container.name}"
             found |= {f"{prefix}.{name}": value for name, value in asdict(container).items() if name != "env"}

@@ -292,7 +292,12 @@ class NodeDaemon:
             self.node_events.publish,
         )
         self.egress_server = EgressServer(
-            core, replicas, self.forwards.connect, lambda: host_names(links.my_addresses()), self.volumes
+            core,
+            replicas,
+            self.forwards.connect,
+            lambda: host_names(links.my_addresses()),
+            self.volumes,
+            tunnels.oidc.open_back_channel,
         )
         self.installer_server = InstallerServer(core, links, self.settings, self.releases)
         self.custom_environments = CustomEnvironments(self.settings, replicas, self.contribute)
@@ -432,6 +437,7 @@ class NodeDaemon:
             spawn(self.installer_server.run)
             spawn(UnusedFilePruner(self.directory, self._list_needed_objects).run)
             await self.gateway.open_local(settings.gateway_port, fixed=settings.gateway_port_fixed)
+            self.tunnels.oidc.gateway_port = int(self.gateway.address.rpartition(":")[2])
             await self.gateway.contribute(contributed)
             self.https.start()
             await self.relaying.start(contributed.relay)

@@ -46,6 +46,7 @@ from colla.gateway.tunnels import Endpoint, TcpEndpoint, UnixEndpoint
 from colla.model.errors import CollaError
 from colla.model.ids import RANDOM_ID_BYTES, MemberId, ObjectId, ReplicaId, ServiceId, parse_hex, short_id
 from colla.model.service import SignedSpecification
+from colla.model.single_sign_on import OIDC_SIGNING_KEY
 from colla.node.object_store import ObjectStore
 from colla.node.volumes import VolumeManager
 from colla.tasks import report_failure, spawn_restarting
@@ -359,7 +360,11 @@ class ReplicaManager:
                 replica=effect.replica.hex(),
                 specification=specification.unsigned,
                 artifact=str(artifact),
-                secrets={name: value.text for name, value in effect.secrets},
+                secrets={
+                    name: value.text
+                    for name, value in effect.secrets
+                    if not (name == OIDC_SIGNING_KEY and specification.oidc_redirects)
+                },
                 workload_api=self._workload_access(self.derive_token(effect.replica)),
                 labels=tracked.labels,
                 volume_dir=str(await self._volumes.prepare_live_directory(effect.service, on_progress))

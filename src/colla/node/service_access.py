@@ -23,7 +23,12 @@ from colla.core.node import Core
 from colla.core.services.discovery import LocateService
 from colla.environments.protocol import PORTS_SUFFIX
 from colla.gateway.browser_state import OriginHistory
-from colla.gateway.identity_proxy import IdentityProxyStream, RequestRejectedError, sign_identity_headers
+from colla.gateway.identity_proxy import (
+    IdentityProxyStream,
+    RequestRejectedError,
+    RequestSummary,
+    sign_identity_headers,
+)
 from colla.gateway.interface import (
     LOOPBACK,
     AnonymousCaller,
@@ -61,6 +66,7 @@ from colla.model.service import ContainerPort, Service
 from colla.node.lan_gateway import LanGatewayManager
 from colla.node.links import LinkError, Links
 from colla.node.runner import CoreClient, now
+from colla.node.single_sign_on import OidcProviders, apply_trusted_header, is_oidc_request
 from colla.node.token_lookup import NodeAccessTokens
 from colla.node.tunnel_monitor import TunnelMonitor
 from colla.node.volumes import VolumeManager
@@ -250,6 +256,7 @@ class NodeTunnels:
         self._endpoint_of = endpoint_of
         self._volumes = volumes
         self._pool = TunnelPool()
+        self.oidc = OidcProviders(core)
 
     async def open(
         self,
@@ -316,10 +323,26 @@ class NodeTunnels:
         connect = functools.partial(self._connect, header, port)
         key = self._token_of(header.replica)
 
+        policy, is_for_oidc = None, False
+
         def add_identity(head: bytes) -> bytes:
-            return (
-                head + sign_identity_headers(build_identity_headers(self._core(), peer, header), key).encode()
+            nonlocal is_for_oidc
+            core = self._core()
+            identity, service = (
+                build_identity_headers(core, peer, header),
+                core.catalog.service(header.service),
             )
+            assert service is not None
+            is_for_oidc = is_oidc_request(service, head)
+            return (
+                apply_trusted_header(core, service, head, identity)
+                + sign_identity_headers(identity, key).encode()
+            )
+
+        def prepare(request: RequestSummary) -> ByteStream | None:
+            if is_for_oidc:
+                return self.oidc.open_front_channel(header.service)
+            return policy.prepare(request) if policy else None
 
         def has_relaxed_reads() -> bool:
             service = self._core().catalog.service(header.service)
@@ -327,10 +350,10 @@ class NodeTunnels:
             return volume is not None and volume.reads == "relaxed"
 
         if (ingest := self._volumes.get_ingest(header.service, header.replica)) is None:
-            return IdentityProxyStream(await connect(), add_identity, connect)
+            return IdentityProxyStream(await connect(), add_identity, connect, prepare)
         transfer = self._volumes.get_chunk_transfer(header.service)
         policy = VolumeRequestPolicy(ingest, transfer, connect, has_relaxed_reads)
-        return IdentityProxyStream(await policy.connect(), add_identity, policy.connect, policy.prepare)
+        return IdentityProxyStream(await policy.connect(), add_identity, policy.connect, prepare)
 
     async def _connect(
         self,

@@ -1,7 +1,7 @@
 """The two Unix sockets through which workloads reach the group. Sandboxes mount their directory.
 
 `group.sock` serves the workload API: identity, key-value storage, events and service lookup. `ways.sock`
-forwards connections to the services listed in `uses` and to the Internet.
+forwards connections to the services listed in `uses`, to the Internet and to the OpenID Connect provider.
 
 A token that lives as long as its replica authenticates each caller. A service sees only its own keys, which
 are stored under `.services/ID/` in the group's object namespace. Concurrent requests, connections, reports
@@ -45,6 +45,7 @@ from colla.http_server import RedactingAppRunner
 from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.ids import KEY_BYTES, ObjectId, ReplicaId, ServiceId, parse_hex
 from colla.model.service import EGRESS_USE
+from colla.model.single_sign_on import OIDC_DESTINATION
 from colla.model.text import escape_controls
 from colla.node.logs import NodeEventLog
 from colla.node.object_service import ObjectService, PutOptions
@@ -438,13 +439,16 @@ class EgressServer:
         connect: Callable[[str, CallerClaim], Awaitable[ByteStream]],
         own_hosts: Callable[[], Sequence[str]],
         volumes: VolumeManager,
+        open_oidc: Callable[[ServiceId], ByteStream],
     ) -> None:
         """Create the server.
 
         Args:
             connect: Opens a stream to a replica of the named service, or raises `TunnelError`.
             own_hosts: Returns the addresses and host names of this node.
+            open_oidc: Returns a stream to a service's OpenID Connect provider.
         """
+        self._open_oidc = open_oidc
         self._core = core
         self._replicas = replicas
         self._connect = connect
@@ -492,6 +496,8 @@ class EgressServer:
                 await serve_egress(
                     workload.reader, workload.writer, self._own_hosts(), threads, slot.record_progress
                 )
+        elif destination == OIDC_DESTINATION and specification.oidc_redirects:
+            await pump(workload, self._open_oidc(service.id), slot.record_progress)
         elif destination in specification.services_used:
             await pump(
                 wrap_in_output_gate(self._volumes, service.id, found[0], workload),

@@ -202,6 +202,7 @@ async def open_socket() -> AsyncIterator[Any]:
             connect_service,
             tuple,
             SimpleNamespace(has_hosted_replica=lambda service: False),
+            None,
         )
         listeners.append(listener)
         await listener.open()

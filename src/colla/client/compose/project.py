@@ -79,7 +79,8 @@ from colla.model.service_settings import ENV_PREFIX
 EXTENSION_KEYS: Final = (
     "port", "base_url", "protocol", "memory", "processes", "uses", "used_by", "allowed_origins", "public",
     "domains", "labels", "runs_on", "volume.paths", "volume.consistency", "volume.replicas", "volume.exclude",
-    "volume.size", "volume.reads", "volume.background", "code", "request_timeout_s",
+    "volume.size", "volume.reads", "volume.background", "code", "request_timeout_s", "user_header",
+    "oidc_redirects",
 )  # fmt: skip
 DEFAULT_CONTAINER_MEMORY_BYTES: Final = 256 << 20
 """The memory for each container without a limit, plus once for the pod.
@@ -434,6 +435,8 @@ class _ProjectReader:
             ),
             public=parse_bool(extension.get("public")) if requested.public is None else requested.public,
             domains=requested.domains or as_texts(extension.get("domains")),
+            user_header=requested.user_header or as_text(extension.get("user_header")),
+            oidc_redirects=requested.oidc_redirects or as_texts(extension.get("oidc_redirects")),
             labels={name: as_text(value) for name, value in as_mapping(extension.get("labels")).items()},
         )
 

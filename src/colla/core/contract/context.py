@@ -20,6 +20,7 @@ from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId, ObjectId, ServiceId, short_id
 from colla.model.node_platform import UNKNOWN_PLATFORM, NodePlatform
 from colla.model.rendezvous import rank_nodes_across_members
+from colla.model.single_sign_on import SINGLE_SIGN_ON_LABEL, SINGLE_SIGN_ON_VALUE
 
 
 class LocalNodeState:
@@ -67,8 +68,14 @@ class LocalNodeState:
         This is `contribution`, with two exceptions. A node that is about to stop or sleep is marked as
         draining, and does not offer to schedule services. A node with a full disk offers neither to schedule
         nor to run services, because both need disk writes.
+
+        A node that announces its platform also announces that it implements single sign-on. It does so with a
+        label, because masters of older versions honor that too.
         """
         contribution = self.contribution
+        if self.platform != UNKNOWN_PLATFORM:
+            label = (SINGLE_SIGN_ON_LABEL, SINGLE_SIGN_ON_VALUE)
+            contribution = replace(contribution, labels=(*contribution.labels, label))
         if self.leaving:
             # A master that stays online should place the replacements for this node's replicas.
             agents = tuple(agent for agent in contribution.agents if agent is not AgentKind.DISPATCHER)

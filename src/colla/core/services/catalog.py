@@ -82,6 +82,7 @@ from colla.model.service_settings import (
     revert_update,
     with_setting,
 )
+from colla.model.single_sign_on import find_single_sign_on_fault
 
 KIND_SPEC = "spec"
 KIND_BEFORE = "before"
@@ -1145,6 +1146,8 @@ class ServiceCatalog:
                 "Deploy it yourself, then run `colla service transfer SERVICE --to MEMBER`.",
             )
         check_specification(specification)
+        if (fault := find_single_sign_on_fault(specification)) is not None:
+            raise fault
         claimed = self._entries[service].names if service is not None else ()
         if specification.name in self._by_name and specification.name not in claimed:
             message = f"The name {specification.name!r} is taken by another service."

@@ -37,6 +37,7 @@ from colla.model.contribution import Contribution, check_policy
 from colla.model.ids import MemberId, NodeId
 from colla.model.node_platform import UNKNOWN_PLATFORM, NodePlatform
 from colla.model.service import SignedSpecification
+from colla.model.single_sign_on import SINGLE_SIGN_ON_LABEL
 
 SITE_LABEL = "site"
 SPREAD_MEMBER = 4.0
@@ -330,6 +331,8 @@ def unfit_reason(candidate: PlacementCandidate, specification: SignedSpecificati
         return f"the environment {specification.environment} is not available there"
     if mismatch := candidate.platform.find_mismatch(specification.platforms):
         return mismatch
+    if SINGLE_SIGN_ON_LABEL in specification.labels and not contribution.label(SINGLE_SIGN_ON_LABEL):
+        return "its version of colla does not support single sign-on"
     if labels:
         return f"it lacks the label {labels[0]}"
     refused = check_policy(contribution, candidate.member, specification, owner_name, None)

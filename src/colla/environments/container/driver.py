@@ -85,6 +85,7 @@ from colla.environments.runtime import (
 from colla.environments.sandbox import list_exhaustion_threats
 from colla.environments.server import make_builtin_info
 from colla.model.service import EGRESS_USE, PROGRAMS_MAX, LimitName, ResourceLimits
+from colla.model.single_sign_on import OIDC_DESTINATION, OIDC_URL_VARIABLE
 from colla.tasks import spawn_awaited
 
 RETRY_S: Final = 0.05
@@ -297,6 +298,8 @@ def list_outbound_routes(spec: ReplicaSpec) -> list[tuple[str, dict[str, str]]]:
         (name, {USES_VARIABLE + name.upper().replace("-", "_"): LOOPBACK_URL})
         for name in spec.specification.services_used
     ]
+    if spec.specification.oidc_redirects:
+        routes.insert(0, (OIDC_DESTINATION, {OIDC_URL_VARIABLE: LOOPBACK_URL}))  # The first gets `OIDC_PORT`.
     if spec.specification.needs_egress:
         container_names = [
             name for program in spec.specification.containers for name in list_hostnames(program)

@@ -874,7 +874,7 @@ class OutboundPort:
 
     def __init__(self, shim: Shim, config: dict[str, Any]) -> None:
         self.shim, self.socket_path, self.preamble = shim, config["socket"], config["first"].encode()
-        self.listener = socket.create_server(("127.0.0.1", 0), backlog=BACKLOG)
+        self.listener = socket.create_server(("127.0.0.1", config.get("port", 0)), backlog=BACKLOG)
         self.listener.setblocking(False)
         self.port: int = self.listener.getsockname()[1]
         shim.env |= {name: text.format(self.port) for name, text in config["variables"].items()}

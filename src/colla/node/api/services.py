@@ -56,6 +56,7 @@ from colla.model.service_settings import (
     SettingChange,
     format_setting,
 )
+from colla.model.single_sign_on import with_required_label
 from colla.model.volume import VolumeStatus, choose_default_size
 from colla.node.api.deploy_settings import (
     ANY,
@@ -72,6 +73,7 @@ from colla.node.api.volume_size import list_contributed_disks
 from colla.node.api.volumes import fetch_capture_report, snapshot_before_change
 from colla.node.diagnostics import list_name_conflicts
 from colla.node.runner import now
+from colla.node.single_sign_on import generate_oidc_secrets
 from colla.node.token_lookup import find_sign_in_page
 from colla.node.volumes.snapshots.service import purge_at_s
 
@@ -433,21 +435,38 @@ async def deploy(call: ApiCall[types.DeployRequest]) -> types.ServiceChangeRespo
         check_secret_names(body.secrets)
     current = ServiceSettings.from_service(existing) if existing else None
     settings, kept = merge_request(body, specification, current)
+    settings, values = await _prepare_single_sign_on(call, settings, existing)
     if existing is not None:
-        return await _update_service(call, existing, settings, tuple(map(format_setting, kept)))
-    activate = body.activate and not body.secrets
+        return await _update_service(call, existing, settings, values, tuple(map(format_setting, kept)))
+    activate = body.activate and not values
     written = await call.submit(
         CreateService(settings.specification, settings.replicas, activate, settings.origins)
     )
-    if body.secrets:
-        written = await call.submit(SetSecrets(written.service, _to_secret_texts(body.secrets)))
+    if values:
+        written = await call.submit(SetSecrets(written.service, _to_secret_texts(values)))
     if body.activate and not activate:
         written = await call.submit(SetActive(written.service, True))
     return _build_change_response(call, written, created=True)
 
 
+async def _prepare_single_sign_on(
+    call: ApiCall[types.DeployRequest], settings: ServiceSettings, existing: Service | None
+) -> tuple[ServiceSettings, dict[str, str]]:
+    """Return the settings and the deploy's secrets, with the label and secrets of single sign-on."""
+    specification, values = with_required_label(settings.specification), call.body.secrets
+    if specification.oidc_redirects:
+        stored = [one.name for one in existing.secrets] if existing else []
+        kept = [name for name in stored if SECRET_PREFIX + name not in call.body.unset]
+        values = values | await generate_oidc_secrets([*kept, *values])
+    return msgspec.structs.replace(settings, specification=specification), values
+
+
 async def _update_service(
-    call: ApiCall[types.DeployRequest], existing: Service, settings: ServiceSettings, kept: tuple[str, ...]
+    call: ApiCall[types.DeployRequest],
+    existing: Service,
+    settings: ServiceSettings,
+    secrets: dict[str, str],
+    kept: tuple[str, ...],
 ) -> types.ServiceChangeResponse:
     """Write those settings and secrets of a deploy that differ from the service's, and report them."""
     core, body, name = call.core, call.body, existing.name
@@ -467,7 +486,7 @@ async def _update_service(
     changes = describe_changes(call, existing)
     stored = {key: value.text for key, value in core.keyring.decrypt_all(existing.id)}
     unset = [one.name for one in existing.secrets if SECRET_PREFIX + one.name in body.unset]
-    if values := {key: one for key, one in body.secrets.items() if stored.get(key) != one or key in unset}:
+    if values := {key: one for key, one in secrets.items() if stored.get(key) != one or key in unset}:
         written = await call.submit(SetSecrets(existing.id, _to_secret_texts(values)))
         changes += [SettingChange(SECRET_PREFIX + key, "set") for key in sorted(values)]
     if removed := tuple(one for one in unset if one not in values):

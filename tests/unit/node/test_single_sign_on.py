@@ -1,0 +1,95 @@
+"""Whom single sign-on presents to a service, and which services and nodes may have it."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+from sim_groups import start_sim_group
+
+from colla.core.contract.time import Instant
+from colla.core.members.access_tokens import CreateAccessToken, derive_token_key, make_gateway_proof
+from colla.core.node import SetContribution
+from colla.core.services.requests import ModifyService
+from colla.gateway.identity_proxy import RequestRejectedError
+from colla.gateway.interface import MEMBER_CALLER, TokenCaller
+from colla.gateway.tunnels import TunnelHeader
+from colla.model.ids import MemberId
+from colla.model.node_platform import NodePlatform
+from colla.model.service import Specification
+from colla.model.single_sign_on import find_single_sign_on_fault, make_token_user, with_required_label
+from colla.node.service_access import build_identity_headers
+from colla.node.single_sign_on import apply_trusted_header
+
+FORGED = b"GET / HTTP/1.1\r\nremote-USER: root\r\nRemote-Groups: admins\r\nRemote-Other: kept"
+
+
+def test_the_header_names_only_the_verified_user(monkeypatch: pytest.MonkeyPatch) -> None:
+    for module in ("service_access", "single_sign_on"):
+        monkeypatch.setattr(f"colla.node.{module}.now", lambda: Instant(0.0, 0.0))
+    group = start_sim_group(1, settle_s=1.0)
+    host, request = group[0], group.make_create_request("wiki", group[0], 1)
+    specification = with_required_label(replace(request.specification, user_header="Remote-User"))
+    created = group.call(host, replace(request, specification=specification)).service
+    core, service = host.core, host.core.catalog.service(created)
+    member = core.member_name(service.owner)
+
+    def forward(caller: Any) -> str:
+        identity = build_identity_headers(core, host.node, TunnelHeader(created, b"r", caller))
+        head = apply_trusted_header(core, service, FORGED, identity).decode()
+        return head.removeprefix("GET / HTTP/1.1\r\nRemote-Other: kept\r\nRemote-User: ")
+
+    assert forward(MEMBER_CALLER) == member
+    for name, personal, user in (("My phone", True, member), ("Aunt May", False, f"aunt-may.{member}")):
+        key = derive_token_key(core.identity.group, name)
+        group.call(host, CreateAccessToken(key, name, (), 60, personal))
+        assert forward(TokenCaller(make_gateway_proof(key, host.node, created))) == user
+    by_service = apply_trusted_header(core, service, FORGED, "\r\nX-Colla-Service: other")
+    assert by_service == b"GET / HTTP/1.1\r\nRemote-Other: kept"
+
+    public = replace(service.specification, public=True)
+    assert "smuggle" in group.call(host, ModifyService(created, public)).message
+    for changed in (public, replace(service.specification, user_header="")):
+        with pytest.raises(RequestRejectedError):
+            apply_trusted_header(core, replace(service, specification=changed), FORGED, "")
+
+
+def test_only_nodes_that_implement_it_run_the_service() -> None:
+    group = start_sim_group(3, settle_s=2.0)
+    new = group[2]
+    new.core.own.platform = NodePlatform("linux", "x86_64")
+    group.call(new, SetContribution(replace(new.core.contribution, cpus=1.5)))
+    plain = group.deploy("wiki", 3, active=False)
+    changed = replace(group[0].core.catalog.service(plain).specification, user_header="Remote-User")
+    group.call(group[0], ModifyService(plain, with_required_label(changed)))
+    group.set_active(plain, True)
+    group.run(15.0)
+    assert group.get_serving_hosts(plain) == [new]
+
+
+def test_token_names_cannot_collide_with_members_or_each_other() -> None:
+    names = ("anna", "Oma ü", "Oma ö", "祖母", "祖父", "x" * 63 + "a", "x" * 63 + "b", "a.ben", "-")
+    users = [make_token_user(MemberId(b"m"), "eve", name) for name in names]
+    assert len({one.name for one in users}) == len({one.subject for one in users}) == len(names)
+    assert all(one.name.isascii() and one.name.split(".")[1:] == ["eve"] for one in users)
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"user_header": "Remote-User", "public": True},
+        {"user_header": "Remote-User", "raw_tcp": True},
+        *(
+            {"user_header": name}
+            for name in ("Remote_User", "A: b", "A\n", "Content-Length", "X-Colla-Member")
+        ),
+        *({"oidc_redirects": (uri,)} for uri in ("callback", "/a#b", "/a b", "javascript:alert(1)", "")),
+    ],
+)
+def test_unsafe_settings_are_refused(settings: dict[str, Any]) -> None:
+    valid = Specification(
+        "a", "process", user_header="X-Forwarded-User", oidc_redirects=("/cb", "app.x:///cb")
+    )
+    assert find_single_sign_on_fault(valid) is None
+    assert find_single_sign_on_fault(replace(valid, **settings)) is not None
