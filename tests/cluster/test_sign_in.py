@@ -111,8 +111,10 @@ async def club(tmp_path: Path) -> AsyncIterator[OnlineClub]:
 async def open_phone(internet: SmallInternet, program: Path) -> AsyncIterator[Page]:
     """Yield the only tab of a new phone-sized Chromium on the visitor's host."""
     command = internet.build_chromium_command()
-    program.write_text(f'#!/bin/sh\nexec {shlex.join(command[: command.index("chromium") + 1])} "$@"\n')
-    program.chmod(0o755)
+    await asyncio.to_thread(
+        program.write_text, f'#!/bin/sh\nexec {shlex.join(command[: command.index("chromium") + 1])} "$@"\n'
+    )
+    await asyncio.to_thread(program.chmod, 0o755)
     async with async_playwright() as playwright:
         browser = await playwright.chromium.launch(
             executable_path=program, args=["--no-proxy-server"], timeout=0
@@ -168,7 +170,7 @@ async def test_a_phone_stays_signed_in_when_its_gateway_and_the_primary_die(
             club.nodes["cloud"].cut_power()
             internet.cut_power(primary)
             before = len(acknowledged)
-            await eventually(lambda: len(acknowledged) >= before + 10, "the phone writes again", 240)
+            await eventually(lambda: len(acknowledged) >= before + 10, "the phone writes again")
             writing.cancel()
         stored = await phone.evaluate("fetch('/sentences').then(response => response.text())")
         assert set(acknowledged) <= set(stored.splitlines())
@@ -221,7 +223,7 @@ async def test_gitea_signs_a_member_in_by_openid_connect_also_after_a_failover(
     assert await sign_in(own_link, "first") == "anna"
     primary = await eventually(lambda: club.find_primary("git"), "Gitea has a primary")
     internet.cut_power(primary)
-    assert await eventually(list_users, "Gitea runs on another node", 240) == ["anna"]
+    assert await eventually(list_users, "Gitea runs on another node") == ["anna"]
     assert await sign_in(own_link, "second") == "anna"
     assert await sign_in(await club.create_link("grandma", "git"), "third") == "grandma.anna"
     assert await list_users() == ["anna", "grandma.anna"]

@@ -59,6 +59,13 @@ async def add_domain(
             "--acme-directory", metavar="URL", help="The certificate authority. Default: Let's Encrypt."
         ),
     ] = "",
+    behind_proxy: Annotated[
+        bool,
+        typer.Option(
+            "--behind-proxy",
+            help="Choose no gateway, because a reverse proxy of your own serves the domain's HTTPS.",
+        ),
+    ] = False,
     wait: WaitOption = True,
 ) -> None:
     """Serve a domain over HTTPS, or change its gateways.
@@ -75,7 +82,9 @@ async def add_domain(
     (name,) = check_domains([name])
     async with context.open_client() as client:
         is_new = all(one.name != name for one in await client.list_domains())
-        chosen = tuple(gateways or (await _choose_gateways(context, client) if is_new else ()))
+        chosen = tuple(
+            gateways or (await _choose_gateways(context, client) if is_new and not behind_proxy else ())
+        )
         response = await client.add_domain(
             DomainAddRequest(name, chosen, tuple(removed_gateways or ()), owner, acme_directory)
         )
@@ -85,7 +94,9 @@ async def add_domain(
         )
         _report_change(context, response, text)
         await _offer_consent(context, client, response.domain)
-        if wait:
+        if behind_proxy:
+            context.out.note(f"Let the proxy forward login.{name} to the gateway, like the services' names.")
+        elif wait:
             await _show_remaining_steps(context, client, name)
 
 

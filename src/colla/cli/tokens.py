@@ -134,13 +134,21 @@ async def list_tokens(
     async with context.open_client() as client:
         found = [item for item in await client.list_tokens() if include_all or item.status == "valid"]
     context.out.print_rows(
-        found, ("TOKEN", "NAME", "STATUS", "SERVICES", "EXPIRES", "CREATED BY"), _format_row
+        found, ("TOKEN", "NAME", "STATUS", "SERVICES", "EXPIRES", "CREATED BY", "USER"), _format_row
     )
 
 
 def _format_row(item: AccessTokenInfo) -> tuple[str, ...]:
     services = format_list(item.services, ALL_SERVICES)
-    return shorten_id(item.id), item.name, item.status, services, format_time(item.expires_at_s), item.member
+    return (
+        shorten_id(item.id),
+        item.name,
+        item.status,
+        services,
+        format_time(item.expires_at_s),
+        item.member,
+        item.user,
+    )
 
 
 async def revoke_token(
