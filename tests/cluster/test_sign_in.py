@@ -201,6 +201,7 @@ async def test_gitea_signs_a_member_in_by_openid_connect_also_after_a_failover(
     shutil.copy(gitea.PROGRAM, directory)
     (directory / "app.ini").write_text(GITEA_SETTINGS)
     (directory / "start.sh").write_text(GITEA_START)
+    (directory / "colla.toml").write_text("healthcheck.start_period_s = 300\n")
     options = ("--command", "sh start.sh", "--public", "--oidc-redirect", "/user/oauth2/colla/callback")
     await club.publish(directory, "git", *options)
 
