@@ -8,7 +8,7 @@ a 100 ms queue. The clients use the primary's gateway: a reader and a writer eac
 their last response. The *line time* is the upload's size divided by the rate, without packet headers. The
 *library* has 100,000 files of 20 kB. `--scale` multiplies the sizes of the library, the large files and the
 database, but not those of the uploads. CPU time and memory cover all processes of the three nodes. The
-baseline of the import is `rsync -a --fsync` to three directories, in the same run.
+baseline of the import is `rsync -a` to three directories and one `sync`, in the same run.
 """
 
 from __future__ import annotations
@@ -247,9 +247,8 @@ def create_library(directory: Path, photos: int) -> float:
         (album / f"{number}.jpg").write_bytes(os.urandom(PHOTO_BYTES))
     before_s = measure_children_cpu_s()
     for number in range(3):
-        subprocess.run(
-            ["rsync", "-a", "--fsync", directory, directory.with_name(f"copy{number}")], check=True
-        )
+        subprocess.run(["rsync", "-a", directory, directory.with_name(f"copy{number}")], check=True)
+    subprocess.run(["sync", "--file-system", directory], check=True)
     used_s = measure_children_cpu_s() - before_s
     for number in range(3):
         shutil.rmtree(directory.with_name(f"copy{number}"))
@@ -274,7 +273,7 @@ async def measure_library(cluster: WikiCluster, scale: float) -> None:
     cpu_s, disk_bytes = meter.measure_cpu_s(), max(measure_disk_bytes(one.directory) for one in cluster.nodes)
     print(
         f"import of {size_bytes / 1e6:.0f} MB: {took_s:.0f} s, {cpu_s:.0f} CPU s, {cpu_s / rsync_s:.1f} "
-        f"x rsync; disk {disk_bytes / size_bytes:.2f} x; {meter.describe()}",
+        f"x rsync ({rsync_s:.1f} CPU s); disk {disk_bytes / size_bytes:.2f} x; {meter.describe()}",
         flush=True,
     )
     await measure_snapshot_and_backup(cluster, primary)
