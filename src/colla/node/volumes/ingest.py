@@ -486,9 +486,7 @@ class ChangeIngest:
                 bytes_max = add_reserve(volume_replica.context.bytes_max(volume_replica.service))
                 if not self._has_uncommitted_bulk:
                     self._bulk_since_s = time.monotonic()
-                self._batch_bytes += sum(
-                    len(one.data) for one in batch if isinstance(one, protocol.PageWrite)
-                )
+                self._batch_bytes += sum(map(_measure_content_bytes, batch))
                 head = await volume_replica.write(partial(self._store_batch, batch, ballot, bytes_max))
                 if isinstance(batch[-1], protocol.ConsistencyPoint):
                     if self._batch_bytes >= BULK_BYTES:
@@ -564,6 +562,13 @@ class ChangeIngest:
         if context.boot_s() - self._last_notice_s >= NOTICE_INTERVAL_S:
             self._last_notice_s = context.boot_s()
             context.notify(LocalEvent("volume_capture_failed", text, self.volume_replica.service))
+
+
+def _measure_content_bytes(change: CapturedChange | protocol.ConsistencyPoint) -> int:
+    """Return how much a change counts toward `BULK_BYTES`. A copy may take a standby seconds to store."""
+    if isinstance(change, protocol.FileCopy):
+        return BULK_BYTES
+    return len(change.data) if isinstance(change, protocol.PageWrite) else 0
 
 
 async def wait_at_gate(volume_replica: VolumeReplica, generation: int, predicate: Callable[[], bool]) -> None:

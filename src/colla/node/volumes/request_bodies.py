@@ -35,7 +35,7 @@ from colla.model.errors import CollaError
 from colla.model.ids import short_id
 from colla.model.volume import VOLUME_RESERVE_BYTES
 from colla.node.volumes.chunk_transfer import ChunkTransfer
-from colla.node.volumes.ingest import ChangeIngest
+from colla.node.volumes.ingest import BULK_BYTES, ChangeIngest
 from colla.node.volumes.store import RESERVE_BYTES
 from colla.tasks import spawn
 
@@ -303,6 +303,8 @@ class StreamedUpload:
         # The length is unknown, and the program may not keep a stream, so only a full volume refuses it.
         _check_room(self._ingest, min(self._received_bytes, STEP_BYTES))
         await self._check_node_room(min(self._received_bytes, STEP_BYTES))
+        if self._received_bytes >= BULK_BYTES:
+            self._ingest.on_large_body()
         if self._received_bytes >= UPLOAD_BYTES_MIN or not self._chunks.done:
             # Other writes wait for this backlog, because the program gets the content at once.
             await self._precopy(content, STREAMED_BACKLOG_S, is_last=self._chunks.done)

@@ -15,7 +15,15 @@ from link_streams import MemoryStream, stream_pair
 from volume_replicas import SERVICE, FakeSidecar, VolumeHost, file, three_hosts
 from waiting import eventually
 
-from colla.capture.protocol import BLOCK_BYTES, FlushBarrierAck, hash_block
+from colla.capture.protocol import (
+    BLOCK_BYTES,
+    FILE,
+    ConsistencyPoint,
+    FileCopy,
+    FileEntry,
+    FlushBarrierAck,
+    hash_block,
+)
 from colla.core.contract.effects import SetOutputGate
 from colla.gateway.identity_proxy import IdentityProxyStream, RequestSummary
 from colla.gateway.output_gate import OutputGateStream
@@ -129,12 +137,17 @@ async def test_program_gets_a_body_only_after_a_standby_has_its_files(group: Gro
     await client.abort()
 
 
-async def test_chunked_body_is_precopied_while_it_passes(group: Group) -> None:
+async def test_chunked_body_is_precopied_while_it_passes(
+    group: Group, monkeypatch: pytest.MonkeyPatch
+) -> None:
     program, _, b = group
+    monkeypatch.setattr(ingest, "LARGE_BODY_LAG_S", 3600.0)
     client = await program.send("PUT /f HTTP/1.1\r\nTransfer-Encoding: chunked", b"2\r\n%b\r\n" % FILM[:2])
     assert await program.receive_body(FILM[:2] + b"\r\n")
     rest = b"%x\r\n%b\r\n0\r\n\r\n" % (len(FILM) - 2, FILM[2:])
+    assert not program.ingest.is_lagging
     await client.write(rest)
+    await eventually(lambda: program.ingest.is_lagging)
     await eventually(lambda: has_all(b, FILM))
     await client.abort()
 
@@ -221,6 +234,22 @@ async def test_only_relaxed_reads_skip_the_gate_and_only_with_lag_and_a_lease(
     for waiting in (write, response):
         waiting.cancel()
     await client.abort()
+
+
+async def test_volume_lags_until_a_standby_has_stored_a_renamed_directory(
+    group: Group, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    program, a, _ = group
+    monkeypatch.setattr(ingest, "BULK_LAG_S", 0.0)
+    await a.feed()
+    first = await program.sidecar.answer(*file(b"photo", FILM[:9]))
+    await eventually(lambda: a.acked[a.node].number == 2)
+    assert not program.ingest.is_lagging
+    renamed = FileEntry(b"moved", FILE, size=9), FileCopy(b"moved", b"photo")
+    await program.sidecar.send(*renamed, ConsistencyPoint())
+    await eventually(lambda: a.acked[a.node].number == 3)
+    assert program.ingest.is_lagging
+    first.cancel()
 
 
 @pytest.mark.parametrize("fault", ["the gate closes for a moment", "the capture fails"])
