@@ -12,7 +12,7 @@ import os
 from collections.abc import Iterator
 from typing import Final
 
-from .file_tree import LedgerEntry
+from .file_tree import UNKNOWN_HASH, LedgerEntry
 from .protocol import BLOCK_BYTES, HASH_BYTES, count_blocks, hash_block, hash_zeros, locate_hash
 
 EXTENT_BLOCKS: Final = 16
@@ -20,16 +20,39 @@ EXTENT_BYTES: Final = EXTENT_BLOCKS * BLOCK_BYTES
 HOLE_STEP_BLOCKS: Final = 1024
 """The hashes of a hole are compared in steps of this many blocks."""
 
+DataRange = tuple[range, int | None]
+"""Blocks that are not holes, and the offset of their data in a file. None means one unchanged whole MiB."""
+
+
+def split_into_extents(blocks: range) -> Iterator[range]:
+    """Yield the parts of `blocks` that lie within each MiB of their file."""
+    for first in (
+        range(blocks.start - blocks.start % EXTENT_BLOCKS, blocks.stop, EXTENT_BLOCKS) if blocks else ()
+    ):
+        yield range(max(blocks.start, first), min(blocks.stop, first + EXTENT_BLOCKS))
+
+
+def is_extent_unchanged(old: LedgerEntry, file: int, blocks: range) -> bool:
+    """Read `blocks` of `file`, and return whether they are a whole MiB that has the same hash in `old`."""
+    known = old.extent_hashes[locate_hash(blocks.start // EXTENT_BLOCKS)]
+    if len(blocks) < EXTENT_BLOCKS or not known:
+        return False
+    return _hash_extent(os.pread(file, EXTENT_BYTES, blocks.start * BLOCK_BYTES)) == known
+
+
+def _hash_extent(data: bytes) -> bytes:
+    return hashlib.sha256(data).digest()[:HASH_BYTES]
+
 
 def compare_blocks(
-    old: LedgerEntry | None, new: LedgerEntry, file: int, extents: list[tuple[range, int]]
+    old: LedgerEntry | None, new: LedgerEntry, file: int, extents: list[DataRange]
 ) -> Iterator[tuple[int, bytes]]:
     """Fill in the hashes of `new`, and yield the number and data of each block that differs from `old`.
 
     Empty data is yielded after reading unchanged blocks, so that the caller can do other work in between.
 
     Args:
-        extents: The ascending ranges of blocks that are not holes, each with its data's offset in `file`.
+        extents: The ascending ranges of blocks that are not holes, and where their data is in `file`.
     """
     size, done = new.entry.size, 0
     extent_hashes = bytearray(size // EXTENT_BYTES * HASH_BYTES if old else 0)
@@ -40,24 +63,23 @@ def compare_blocks(
     for blocks, start in [*extents, (range(count_blocks(size), count_blocks(size)), 0)]:
         for block in _find_differences(stored, new.hashes, range(done, blocks.start)):
             yield block, bytes(min(BLOCK_BYTES, size - block * BLOCK_BYTES))
-        for extent in (
-            range(blocks.start // EXTENT_BLOCKS, -(-blocks.stop // EXTENT_BLOCKS)) if blocks else ()
-        ):
-            first = max(blocks.start, extent * EXTENT_BLOCKS)
-            end = min(blocks.stop, (extent + 1) * EXTENT_BLOCKS)
-            count = min(size, end * BLOCK_BYTES) - first * BLOCK_BYTES
-            data = os.pread(file, count, start + (first - blocks.start) * BLOCK_BYTES).ljust(count, b"\0")
-            if old is not None and count == EXTENT_BYTES:
-                extent_hashes[locate_hash(extent)] = found = hashlib.sha256(data).digest()[:HASH_BYTES]
-                if found == old.extent_hashes[locate_hash(extent)]:
-                    place = slice(first * HASH_BYTES, end * HASH_BYTES)
-                    new.hashes[place] = stored[place]
-                    yield first, b""
-                    continue
+        for part in split_into_extents(blocks):
+            first, end, extent = part.start, part.stop, locate_hash(part.start // EXTENT_BLOCKS)
+            known = old.extent_hashes[extent] if old else b""
+            count, found = min(size, end * BLOCK_BYTES) - first * BLOCK_BYTES, b""
+            if start is not None:
+                data = os.pread(file, count, start + (first - blocks.start) * BLOCK_BYTES).ljust(count, b"\0")
+                if old is not None and count == EXTENT_BYTES:
+                    extent_hashes[extent] = found = _hash_extent(data)
+            if start is None or (known and found == known):
+                place = slice(first * HASH_BYTES, end * HASH_BYTES)
+                new.hashes[place], extent_hashes[extent] = stored[place], known or UNKNOWN_HASH
+                yield first, b""
+                continue
             for block in range(first, end):
-                part = data[(block - first) * BLOCK_BYTES : (block - first + 1) * BLOCK_BYTES]
-                new.hashes[locate_hash(block)] = found = hash_block(part)
-                yield block, part if found != stored[locate_hash(block)] else b""
+                content = data[(block - first) * BLOCK_BYTES : (block - first + 1) * BLOCK_BYTES]
+                new.hashes[locate_hash(block)] = found = hash_block(content)
+                yield block, content if found != stored[locate_hash(block)] else b""
         done = blocks.stop
     new.extent_hashes = bytes(extent_hashes)
 

@@ -7,8 +7,8 @@ modified after it was read is read again.
 
 Commits of tailed databases need no freeze. Other files are handled like pre-copy live migration: send changes
 while the workload runs, freeze it, stage the few files that changed since and note each database's WAL
-position, thaw it, and send the staged data. Nothing is hashed or sent during a freeze. This module uses only
-the standard library.
+position, thaw it, and send the staged data. Nothing is sent during a freeze. Only a very large file is hashed
+during one, so that just its changed parts are staged. This module uses only the standard library.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ import contextlib
 import dataclasses
 import heapq
 import json
+import math
 import os
 import stat
 import tempfile
@@ -28,7 +29,7 @@ from typing import Final
 from .attribute_files import CAPTURED_REMARK, is_attribute_file
 from .attribute_tracker import AttributeTracker
 from .background_files import BackgroundFiles
-from .block_comparison import compare_blocks
+from .block_comparison import DataRange, compare_blocks, is_extent_unchanged, split_into_extents
 from .file_tree import (
     KINDS,
     MISSING_ERRNOS,
@@ -92,6 +93,11 @@ RECENT_OPEN_S: Final = 2.0
 LARGE_BYTES: Final = 4 << 20
 """A memory-mapped file of at least this size is synced if that avoids rereading it while it is idle."""
 STAGING_STEP_BYTES, STAGING_RETAINED_BYTES = 8 << 20, 64 << 20
+COMPARED_BYTES_MIN: Final = 64 << 20
+"""A file of this size is compared with the node's copy during a freeze, instead of being staged whole."""
+BUSY_WINDOW_NS: Final = 2_000_000_000
+"""Such a file is not pre-copied if it has changed this recently, and the last freeze had to read it too."""
+EXTEND_INTERVAL_S: Final = 0.1
 FREEZE_TIMEOUTS_MAX, FAILED_FREEZES_MAX = 5, 100
 """How many consecutive freezes may time out, and may fail for any reason, before barriers fail."""
 
@@ -104,9 +110,15 @@ class FreezeWindow:
         deadline_s: When the workload must be resumed, in seconds of `time.monotonic()`.
         deferred: Work that is postponed until the workload runs again.
         staged_bytes: How much file content was set aside in the staging file during this freeze.
+        compared: The very large files that were compared with the node's copy.
+        compared_s: How long that took. The deadline has moved by this time.
+        extended_s: When the supervisor was last asked to extend the freeze.
     """
 
     deadline_s: float
+    compared: set[bytes] = dataclasses.field(default_factory=set)
+    compared_s: float = 0.0
+    extended_s: float = 0.0
     deferred: list[Callable[[], None]] = dataclasses.field(default_factory=list)
     staged_bytes: int = 0
 
@@ -156,6 +168,9 @@ class CaptureEngine:
         self._polled_at = self.last_write_at = time.monotonic()
         self.pause_s = self.paused_at = 0.0
         """The duration and the monotonic end time of the last freeze, in seconds."""
+        self.compared_s = 0.0
+        """How much of that freeze was spent on comparing the files in `_compared`."""
+        self._compared: set[bytes] = set()
         self._freeze_timeouts = self._failed_freezes = 0
         self._largest_staged = FileEntry(b"", FILE)
         """The largest file that was staged during the last freeze."""
@@ -195,8 +210,8 @@ class CaptureEngine:
                 else ""
             )
             return (
-                f"The files that the service writes continuously cannot be copied within a {FREEZE_S_MAX:g} "
-                f"s freeze{most}, so new writes are not saved. List them in `exclude` in [volume] if they "
+                f"The files that the service writes continuously cannot be copied within a "
+                f"freeze{most}, so new writes are not saved. List them in `exclude` in [volume] if they "
                 "are not needed, or run the service on a faster node."
             )
         return ""
@@ -273,7 +288,7 @@ class CaptureEngine:
         self._detect_all_writes()
         for number in range(PASSES_MAX):
             began, touched = time.monotonic(), set(self.dirty)
-            self._scan_dirty()
+            self._scan_dirty(skipped=() if workload_exited else self._list_busy_files())
             self._compare_touched_databases()
             at_one_moment = not self.poll_databases() or len(self.databases) <= 1 or not self.poll_databases()
             if at_one_moment and not self.dirty and not self._over_quota:
@@ -286,6 +301,17 @@ class CaptureEngine:
             if not (workload_exited or worth_it or (self._over_quota and not number)):
                 break
         return not self._over_quota and time.monotonic() >= pause_from and self._capture_while_frozen()
+
+    def _list_busy_files(self) -> list[bytes]:
+        """Return the very large files that would change again while a pre-copy reads them."""
+        busy = []
+        for path in self._compared:
+            with contextlib.suppress(PermissionError):  # `_compare` meets the same error and reports it.
+                found, known = self._tree.stat(path), self._ledger.entries.get(path)
+                # A freeze could not stage much new content in time.
+                if found and known and found.st_size - known.entry.size < LARGE_BYTES:
+                    busy += [path] if abs(time.time_ns() - found.st_ctime_ns) < BUSY_WINDOW_NS else []
+        return busy
 
     @property
     def should_verify_stamps(self) -> bool:
@@ -333,7 +359,9 @@ class CaptureEngine:
             step()
         if os.fstat(self._staging.fileno()).st_size > max(STAGING_RETAINED_BYTES, 4 * pause.staged_bytes):
             self._staging.truncate(STAGING_RETAINED_BYTES)
-        timed_out = self.pause_s >= FREEZE_S_MAX or not stayed_frozen
+        timed_out = self.paused_at >= pause.deadline_s or not stayed_frozen
+        # After a timeout, the next pre-copy must send what this freeze could not.
+        self._compared, self.compared_s = set() if timed_out else pause.compared, pause.compared_s
         self._growth.on_freeze(self._largest_staged.path, pause.staged_bytes, timed_out=timed_out)
         if complete and stayed_frozen and len(heads) == len(self.databases) and not self._over_quota:
             return self._end_batch(self.pause_s)
@@ -443,8 +471,8 @@ class CaptureEngine:
                 )
         self._drain_inotify()  # Catch files that were closed in the meantime.
 
-    def _scan_dirty(self) -> None:
-        """Process all dirty paths, directories before their contents."""
+    def _scan_dirty(self, skipped: Collection[bytes] = ()) -> None:
+        """Process all dirty paths, directories before their contents. Those in `skipped` stay dirty."""
         due, self.dirty = dict.fromkeys(self._over_quota, WRITTEN) | self.dirty, {}
         self._over_quota = set()
         order, seen = sorted(due), set()
@@ -452,7 +480,7 @@ class CaptureEngine:
             seen.add(path := heapq.heappop(order))
             new_suspicion = self.dirty.pop(path, 0)
             suspicion = due[path] = max(due[path], new_suspicion)
-            if self._pause is not None and time.monotonic() > self._pause.deadline_s:
+            if path in skipped or (self._pause is not None and time.monotonic() > self._pause.deadline_s):
                 self._mark_dirty(path, suspicion)
                 continue
             for other, more in self._sync_path(path, suspicion):
@@ -615,9 +643,12 @@ class CaptureEngine:
 
     def _stage_file(self, new: LedgerEntry, file: int, pause: FreezeWindow) -> None:
         """Copy a file into the staging file, which is reused because overwriting beats allocating pages."""
-        staging, extents = self._staging.fileno(), []
+        staging, extents = self._staging.fileno(), list[DataRange]()
         self._largest_staged = max(self._largest_staged, new.entry, key=lambda entry: entry.size)
-        for blocks in find_data_blocks(file, new.entry.size):
+        for blocks, is_changed in self._find_changed_blocks(new, file, pause):
+            if not is_changed:
+                extents.append((blocks, None))
+                continue
             start, end = blocks.start * BLOCK_BYTES, min(new.entry.size, blocks.stop * BLOCK_BYTES)
             extents.append((blocks, os.lseek(staging, pause.staged_bytes, os.SEEK_SET)))
             while start < end:
@@ -629,13 +660,37 @@ class CaptureEngine:
             pause.staged_bytes += -pause.staged_bytes % PAGE_BYTES
         pause.deferred.append(partial(self._send_file, new, staging, extents, lambda: None))
 
+    def _find_changed_blocks(
+        self, new: LedgerEntry, file: int, pause: FreezeWindow
+    ) -> Iterator[tuple[range, bool]]:
+        """Yield a frozen file's data blocks, and whether they may differ from the node's copy.
+
+        The freeze is extended while a very large file is being compared. With a fixed limit, a database that
+        never rests could never be captured.
+        """
+        old, ranges = self._ledger.entries.get(new.entry.path), find_data_blocks(file, new.entry.size)
+        if old is None or not old.extent_hashes or new.entry.size < COMPARED_BYTES_MIN:
+            yield from ((blocks, True) for blocks in ranges)
+            return
+        pause.compared.add(new.entry.path)
+        for blocks in (part for each in ranges for part in split_into_extents(each)):
+            if (began_s := time.monotonic()) - pause.extended_s > EXTEND_INTERVAL_S:
+                pause.extended_s = began_s
+                if not self._call_supervisor("extend"):
+                    pause.deadline_s = -math.inf
+            is_due = began_s < pause.deadline_s and blocks.stop * BLOCK_BYTES <= new.entry.size
+            is_unchanged = is_due and is_extent_unchanged(old, file, blocks)
+            took_s = time.monotonic() - began_s
+            pause.compared_s, pause.deadline_s = pause.compared_s + took_s, pause.deadline_s + took_s
+            yield blocks, not is_unchanged
+
     def _send_file(
-        self, new: LedgerEntry, file: int, extents: list[tuple[range, int]], after_block: Callable[[], None]
+        self, new: LedgerEntry, file: int, extents: list[DataRange], after_block: Callable[[], None]
     ) -> None:
         """Send the blocks of a file whose hashes differ from those that the node has.
 
         Args:
-            extents: The ranges of blocks that are not holes, each with the offset of its data in `file`.
+            extents: The ranges of blocks that are not holes, and where their data is in `file`.
         """
         entry, old = new.entry, self._ledger.entries.get(new.entry.path)
         if not self._check_quota(entry):
@@ -650,7 +705,7 @@ class CaptureEngine:
                     self._emit_change(entry)
                 self._emit_change(PageWrite(entry.path, block * BLOCK_BYTES // PAGE_BYTES, data))
             after_block()
-        if entry_sent and extents and 0 in extents[0][0]:
+        if entry_sent and extents and 0 in extents[0][0] and extents[0][1] is not None:
             header = os.pread(file, min(entry.size, PAGE_BYTES), extents[0][1])
             if header.startswith(SQLITE_MAGIC):
                 self._record_untailed_reason(entry.path, header)

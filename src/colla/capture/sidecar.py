@@ -399,9 +399,10 @@ class CaptureScheduler:
 
     @property
     def _pause_from(self) -> float:
-        return self._capture.paused_at + min(
-            BARRIER_FREEZE_SPACING * self._capture.pause_s, BARRIER_DELAY_S_MAX
-        )
+        # Comparing a very large file may take half of the time. Otherwise each write would wait for seconds.
+        capture = self._capture
+        rest_s = max(BARRIER_FREEZE_SPACING * (capture.pause_s - capture.compared_s), capture.compared_s)
+        return capture.paused_at + min(rest_s, BARRIER_DELAY_S_MAX)
 
     def _capture_batch(self) -> None:
         capture, began_s = self._capture, time.process_time()

@@ -18,7 +18,7 @@ import pytest
 if sys.platform != "linux":
     pytest.skip("changes are captured on Linux", allow_module_level=True)
 
-from colla.capture import block_comparison, engine, growing_files, protocol, sidecar, stat_cache
+from colla.capture import block_comparison, engine, growing_files, protocol, sidecar, stat_cache, supervisor
 from colla.capture.file_tree import CaptureLedger, FileTree, VolumeScope
 from colla.capture.inotify import find_writable_inodes
 from colla.environments.conformance.capture_receiver import InMemoryCaptureReceiver
@@ -235,3 +235,78 @@ def test_barrier_waits_for_a_growing_file_that_a_freeze_cannot_copy(volume, monk
     assert not scheduled.acks
     volume.on_freeze, volume.stays_frozen = lambda: None, True
     assert scheduled.step(1, grows=False) and scheduled.acks == [protocol.FlushBarrierAck(1)]
+
+
+class BusyDatabase:
+    """A large file that changes until every freeze begins. Reading each MiB of it takes half a second."""
+
+    def __init__(self, volume: WatchedVolume, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.path, self.now_s, self.hashed_extents = volume.data / "table", 0.0, 0
+        self.path.write_bytes(randbytes(6 * MIB + 100))
+        volume.commit()
+        hash_extent, sendfile = block_comparison._hash_extent, os.sendfile
+
+        def hash_slowly(data: bytes) -> bytes:
+            self.now_s, self.hashed_extents = self.now_s + 0.5, self.hashed_extents + 1
+            return hash_extent(data)
+
+        def copy_slowly(*arguments: int) -> int:
+            self.now_s += 0.5 * arguments[-1] / MIB
+            return sendfile(*arguments)
+
+        monkeypatch.setattr(engine, "COMPARED_BYTES_MIN", MIB)
+        monkeypatch.setattr(engine, "BUSY_WINDOW_NS", 1 << 62)
+        monkeypatch.setattr(
+            engine, "time", SimpleNamespace(monotonic=lambda: self.now_s, time_ns=time.time_ns)
+        )
+        monkeypatch.setattr(block_comparison, "_hash_extent", hash_slowly)
+        monkeypatch.setattr(os, "sendfile", copy_slowly)
+        volume.on_freeze, self.offset = self.write, 0
+
+    def write(self) -> None:
+        with self.path.open("r+b", buffering=0) as file:
+            os.pwrite(file.fileno(), randbytes(9), self.offset)
+
+
+def test_large_file_that_never_rests_is_captured_with_one_read_per_freeze(volume, monkeypatch) -> None:
+    database = BusyDatabase(volume, monkeypatch)
+    for number in range(7):
+        database.offset, database.hashed_extents = number * MIB + 5, 0
+        database.write()
+        assert volume.capture.capture_batch(), "the freeze was abandoned"
+        is_equal = volume.node.contents[b"data/table"] == database.path.read_bytes()
+        assert is_equal
+        assert number == 0 or database.hashed_extents <= 6 + 1
+
+
+def test_comparison_during_a_broken_freeze_gives_no_consistency_point(volume, monkeypatch) -> None:
+    database = BusyDatabase(volume, monkeypatch)
+    database.write()
+    assert volume.capture.capture_batch()
+    database.offset, volume.stays_frozen = 5 * MIB, False
+    database.write()
+    assert not volume.capture.capture_batch()
+    volume.on_freeze, volume.stays_frozen = lambda: None, True
+    volume.commit()
+
+
+@pytest.mark.parametrize("size_bytes", [100, 2 * MIB, 3 * MIB + 5, 9 * MIB])
+def test_file_that_is_resized_just_before_a_freeze_is_captured(volume, monkeypatch, size_bytes) -> None:
+    database = BusyDatabase(volume, monkeypatch)
+    database.write()
+    volume.commit()
+    database.write()
+    volume.on_freeze = lambda: os.truncate(database.path, size_bytes)
+    volume.commit()
+
+
+def test_supervisor_extends_a_freeze_only_up_to_its_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    clock = SimpleNamespace(monotonic=lambda: now_s)
+    monkeypatch.setattr(supervisor, "time", clock)
+    watchdog, now_s = object.__new__(supervisor.CaptureSupervisor), 0.0
+    watchdog._workload, watchdog._frozen_until = SimpleNamespace(freeze=lambda deadline_s: True), None
+    assert not watchdog._handle_command("extend") and watchdog._frozen_until is None
+    assert watchdog._handle_command("freeze")
+    for now_s in (0.5, 9.5):
+        assert watchdog._handle_command("extend")
+        assert watchdog._frozen_until == min(now_s + 1, 10)
