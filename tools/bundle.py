@@ -13,16 +13,27 @@ from collections.abc import Callable
 from pathlib import Path
 
 from bundle_linux import build_linux_bundle
+from bundle_macos import build_macos_bundle
 from bundle_parts import BuildUnavailableError
+from bundle_windows import build_windows_bundle
 
 from colla.client.bundle import CHECKOUT_BUNDLES, get_local_platform
-from colla.model.bundle_header import LINUX_AARCH64, LINUX_X86_64, name_bundle_file, parse_bundle_header
+from colla.model.bundle_header import (
+    LINUX_AARCH64,
+    LINUX_X86_64,
+    MACOS_ARM64,
+    WINDOWS_X86_64,
+    name_bundle_file,
+    parse_bundle_header,
+)
 from colla.model.versions import is_version
 from colla.version import build_version
 
 BUILDERS: dict[str, Callable[[str, str, Path], bytes]] = {
     LINUX_X86_64: build_linux_bundle,
     LINUX_AARCH64: build_linux_bundle,
+    WINDOWS_X86_64: build_windows_bundle,
+    MACOS_ARM64: build_macos_bundle,
 }
 """Platform -> a function of the platform, colla's version and an empty directory that returns the bundle."""
 

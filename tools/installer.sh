@@ -10,14 +10,22 @@ fail() { echo "colla: $*" >&2; exit 1; }
 [ "$(uname -sm)" = "@SYSTEM@" ] ||
   fail "This file is for @SYSTEM@; this computer is $(uname -sm). Ask for an invite for this computer. colla runs on" \
     "64-bit Linux (x86-64 and arm64), Windows (x86-64) and Apple silicon, but not on Intel Macs or 32-bit systems."
-glibc=$(getconf GNU_LIBC_VERSION 2>/dev/null) ||
-  fail "colla needs glibc, and this system has none. Alpine and other systems with musl are not supported."
-# A 32-bit Raspberry Pi OS runs on a 64-bit kernel, so uname does not reveal it.
-[ "$(getconf LONG_BIT)" = 64 ] ||
-  fail "colla needs a 64-bit system, and this one is 32-bit. On a Raspberry Pi, install the 64-bit Raspberry Pi OS."
-printf '%s\n' "glibc @GLIBC@" "$glibc" | sort -CV ||
-  fail "This file needs glibc @GLIBC@; this computer has $glibc. With glibc 2.28 or newer, install colla from source" \
-    "as its README describes, then run 'colla join' and paste the invite."
+if [ "@SYSTEM@" = "Darwin arm64" ]; then
+  [ "$(sw_vers -productVersion | cut -d. -f1)" -ge 13 ] || fail "colla needs macOS 13 or newer."
+  # These stand in for the GNU commands and options that macOS lacks.
+  sha256sum() { shasum -a 256; }
+  sync() { command sync; }
+  mv() { [ ! -e "$3" ] && command mv "$2" "$3"; }
+else
+  glibc=$(getconf GNU_LIBC_VERSION 2>/dev/null) ||
+    fail "colla needs glibc, and this system has none. Alpine and other systems with musl are not supported."
+  # A 32-bit Raspberry Pi OS runs on a 64-bit kernel, so uname does not reveal it.
+  [ "$(getconf LONG_BIT)" = 64 ] ||
+    fail "colla needs a 64-bit system, and this one is 32-bit. On a Raspberry Pi, install the 64-bit Raspberry Pi OS."
+  printf '%s\n' "glibc @GLIBC@" "$glibc" | sort -CV ||
+    fail "This file needs glibc @GLIBC@; this computer has $glibc. With glibc 2.28 or newer, install colla from source" \
+      "as its README describes, then run 'colla join' and paste the invite."
+fi
 # Both offsets count from the end of the file, because an invite may precede this script.
 archive() { tail -c @ARCHIVE_BYTES@ <"$0"; }
 bundle() { tail -c @BUNDLE_BYTES@ <"$0"; }

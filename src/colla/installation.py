@@ -11,6 +11,10 @@
 Service units and the user start `current/bin/colla`. The node then switches to the program that its
 `program.json` names, because its owner accepts releases for each group separately (decision 0081).
 
+On Windows, `colla-program` is in `%LOCALAPPDATA%`, and a program has `python.exe` at its top. Only
+administrators may create links there, so `current` and `previous` are files that name a version, and
+`colla-program/bin/colla.cmd`, which is on the `PATH`, reads `current`.
+
 Invariants:
 - A program's directory appears atomically and is complete. Its code is not modified afterward.
 - The links are relative, and are replaced atomically.
@@ -32,13 +36,14 @@ import msgspec
 from colla.atomic_file import write_atomically
 from colla.model.errors import CollaError
 from colla.model.versions import is_newer, is_version, version_key
-from colla.platforms.files import sync_path
+from colla.platforms import IS_WINDOWS
+from colla.platforms.files import rename_over, sync_path
 
 ROOT_NAME = "colla-program"
 CURRENT = "current"
 PREVIOUS = "previous"
 NODES_DIRECTORY = "nodes"
-BUNDLE_NAME = "bundle.sh"
+BUNDLE_NAME = "bundle.exe" if IS_WINDOWS else "bundle.sh"
 PROGRAM_STATE_NAME = "program.json"
 FROM_RELEASE_NAME = "from-release"
 """An empty file in a program that a node unpacked. Other nodes do not switch to it without being asked."""
@@ -76,7 +81,7 @@ class Installation:
     @property
     def command(self) -> Path:
         """The `colla` command that stays valid across upgrades. Service units and links must use it."""
-        return self.root / CURRENT / "bin" / "colla"
+        return self.root / "bin" / "colla.cmd" if IS_WINDOWS else self.root / CURRENT / "bin" / "colla"
 
     def program(self, version: str) -> Path:
         """Return the directory of a version, whether or not it is installed.
@@ -90,7 +95,13 @@ class Installation:
 
     def python(self, version: str) -> Path:
         """Return the Python interpreter of a version."""
-        return self.program(version) / "bin" / "python"
+        return self.program(version) / ("python.exe" if IS_WINDOWS else "bin/python")
+
+    def build_command(self, version: str) -> list[str]:
+        """Return the command line that runs the `colla` of a version."""
+        if IS_WINDOWS:
+            return [str(self.python(version)), "-X", "utf8", "-m", "colla"]
+        return [str(self.program(version) / "bin" / "colla")]
 
     def build_command(self, version: str) -> list[str]:
         """Return the command line that runs the `colla` of a version."""
@@ -108,6 +119,9 @@ class Installation:
     def read_link(self, name: str) -> str:
         """Return the version that the link `CURRENT` or `PREVIOUS` points to, or "" if there is none."""
         link = self.root / name
+        if IS_WINDOWS:
+            version = link.read_text("ascii", "replace") if link.is_file() else ""
+            return version if is_version(version) and (self.root / version).is_dir() else ""
         return link.readlink().name if link.is_symlink() and link.is_dir() else ""
 
     def add_program(self, version: str, unpack: Callable[[Path], None]) -> Path:
@@ -130,7 +144,7 @@ class Installation:
                 if not path.is_symlink():
                     sync_path(path)
             try:
-                fresh.rename(target)
+                rename_over(fresh, target)
             except OSError:
                 if not target.is_dir():  # Otherwise another node of this user was faster.
                     raise
@@ -149,6 +163,9 @@ class Installation:
         self._write_link(CURRENT, self.program(version).name)
 
     def _write_link(self, name: str, version: str) -> None:
+        if IS_WINDOWS:
+            _replace_durably(self.root / name, version.encode())
+            return
         temporary = self.root / f".{name}.{os.urandom(4).hex()}"
         temporary.symlink_to(version, target_is_directory=True)
         temporary.replace(self.root / name)
@@ -193,7 +210,8 @@ def find_installation() -> Installation | None:
 
 def find_user_installation() -> Installation:
     """Return the installation that this process runs from, or else the one that the installer would use."""
-    data = Path(os.environ.get("XDG_DATA_HOME") or Path.home() / ".local" / "share")
+    variable, default = ("LOCALAPPDATA", "AppData/Local") if IS_WINDOWS else ("XDG_DATA_HOME", ".local/share")
+    data = Path(os.environ.get(variable) or Path.home() / default)
     return find_installation() or Installation(data / ROOT_NAME)
 
 

@@ -136,7 +136,7 @@ def _print_invite(
     else:
         _print_join_command(context, response)
     platforms = response.install.platforms if response.install else ()
-    if WINDOWS_X86_64 in platforms and not (invite_file and invite_file.suffix == ".cmd"):
+    if WINDOWS_X86_64 in platforms and not (invite_file and invite_file.suffix == ".exe"):
         context.out.note(f"For Windows, run `colla invite --platform {WINDOWS_X86_64}` and send that file.")
     if warning := bundles.warning if bundles else response.install and response.install.warning:
         context.out.note(warning, "yellow")

@@ -16,6 +16,7 @@ import shutil
 import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
+from typing import BinaryIO
 
 from colla.api.types import InstallerInfo
 from colla.model.bundle_header import (
@@ -24,17 +25,18 @@ from colla.model.bundle_header import (
     LINUX_AARCH64,
     LINUX_X86_64,
     MACOS_ARM64,
-    WINDOWS_X86_64,
     BundleHeader,
+    build_windows_invite,
     name_bundle_file,
     name_bundle_platform,
     parse_bundle_header,
 )
 from colla.model.errors import CollaError
+from colla.platforms.files import create_private_file
 
 BUNDLE_VARIABLE = "COLLA_BUNDLE"
 """The environment variable with a bundle, or a directory of bundles, to distribute. It may be empty."""
-INSTALLED_BUNDLES = tuple(Path(sys.prefix).resolve() / name for name in ("bundle.sh", "bundle.cmd"))
+INSTALLED_BUNDLES = tuple(Path(sys.prefix).resolve() / name for name in ("bundle.sh", "bundle.exe"))
 CHECKOUT_BUNDLES = Path(__file__).parents[3] / "dist"
 """The directory into which `make bundle` writes one bundle per platform."""
 MAKE_HINT = "Run `make bundle` in colla's checkout to create invites that also install colla."
@@ -160,8 +162,6 @@ def build_install_command(
 
 def _build_invite_head(join_token: str, installers: Sequence[InstallerInfo]) -> str:
     """Return the script that precedes the installers in an invite file."""
-    if installers[0].platform == WINDOWS_X86_64:
-        return f"@setlocal\r\n@set colla_join_token={join_token}\r\n"
     head = (
         "#!/bin/sh\n# An invitation. In a terminal, type: sh THIS-FILE\nunset colla_join_token\n"
         f"colla_join_token={join_token}\n"
@@ -181,6 +181,16 @@ def _build_invite_head(join_token: str, installers: Sequence[InstallerInfo]) -> 
     )
 
 
+def _write_invite(file: BinaryIO, join_token: str, installers: Sequence[InstallerInfo]) -> None:
+    if not is_shell_script(installers[0]):
+        file.write(build_windows_invite(Path(installers[0].file).read_bytes(), join_token))
+        return
+    file.write(_build_invite_head(join_token, installers).encode())
+    for installer in installers:
+        with Path(installer.file).open("rb") as source:
+            shutil.copyfileobj(source, file)
+
+
 def write_invite_file(
     directory: Path, group_name: str, join_token: str, installers: Sequence[InstallerInfo]
 ) -> Path:
@@ -194,19 +204,16 @@ def write_invite_file(
     Raises:
         CollaError: `not_written` if the file could not be written.
     """
-    suffix = "sh" if is_shell_script(installers[0]) else "cmd"
+    suffix = "sh" if is_shell_script(installers[0]) else "exe"
     target, number = directory / f"join-{group_name}.{suffix}", 1
     while os.path.lexists(target):
         number += 1
         target = directory / f"join-{group_name}-{number}.{suffix}"
     try:
-        target.touch(0o600, exist_ok=False)
+        descriptor = create_private_file(target)
         try:
-            with target.open("wb") as file:
-                file.write(_build_invite_head(join_token, installers).encode())
-                for installer in installers:
-                    with Path(installer.file).open("rb") as source:
-                        shutil.copyfileobj(source, file)
+            with os.fdopen(descriptor, "wb") as file:
+                _write_invite(file, join_token, installers)
         except BaseException:
             target.unlink()
             raise

@@ -159,7 +159,7 @@ class Client:
             headers[types.OPERATION_HEADER] = operation
         head = encode_head(f"{method} {target} HTTP/1.1", headers.items(), "utf-8")
         try:
-            reader, writer = await open_local_connection(self._socket)
+            reader, writer = await self._connect()
             self._connections[writer] = None
             try:
                 writer.write(head + data)
@@ -175,6 +175,9 @@ class Client:
                 writer.close()
         except (OSError, EOFError):
             raise _not_running_error() from None
+
+    async def _connect(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        return await open_local_connection(self._socket)
 
     async def cancel_operation(self, operation: str) -> types.OperationCancelResponse:
         """Cancel a request from `changes`, unless the node has already begun its change."""

@@ -8,8 +8,8 @@ comment lines are the header:
     # colla-version: 0.1.0.20261226093434+3fa85f64c2d1
     # colla-platform: linux-x86_64
 
-A Windows batch file writes `rem` in place of `#`. The header only describes the file. It is authenticated by
-whatever covers the file's hash: an invite or a signed release.
+The Windows program has those lines in place of its DOS stub. The header only describes the file. It is
+authenticated by whatever covers the file's hash: an invite or a signed release.
 """
 
 from __future__ import annotations
@@ -31,9 +31,8 @@ HEADER_BYTES_MAX: Final = 512
 """The header lies within this many bytes from the start of the file."""
 _SYSTEMS: Final = {"win32": "windows", "darwin": "macos"}
 _MACHINES: Final = {"amd64": "x86_64", "arm64": "aarch64"}
-_FIELD: Final = re.compile(
-    rb"^(?:#|@?rem) (needs|colla-version|colla-platform): ([ -~]{1,200})\r?\n", re.MULTILINE
-)
+_FIELD: Final = re.compile(rb"^# (needs|colla-version|colla-platform): ([ -~]{1,200})\r?\n", re.MULTILINE)
+_INVITE_MARKER: Final = b"colla_join_token="
 _PLATFORM: Final = re.compile(r"[a-z0-9]{1,20}-[a-z0-9_]{1,20}")
 
 
@@ -59,10 +58,10 @@ def name_bundle_platform(system: str, machine: str) -> str:
 
 def name_bundle_file(platform: str) -> str:
     """Return the name that `make bundle` gives to a platform's bundle, such as `colla-linux-aarch64.sh`."""
-    return f"colla-{platform}.{'cmd' if platform == WINDOWS_X86_64 else 'sh'}"
+    return f"colla-{platform}.{'exe' if platform == WINDOWS_X86_64 else 'sh'}"
 
 
-def format_bundle_header(header: BundleHeader, comment: str = "#", newline: str = "\n") -> str:
+def format_bundle_header(header: BundleHeader) -> str:
     """Return the header as comment lines, without a final line break.
 
     `needs` comes first, because earlier versions of colla look for it in the first 256 bytes.
@@ -72,7 +71,7 @@ def format_bundle_header(header: BundleHeader, comment: str = "#", newline: str 
         "colla-version": header.version,
         "colla-platform": header.platform,
     }
-    return newline.join(f"{comment} {name}: {value}" for name, value in fields.items())
+    return "\n".join(f"# {name}: {value}" for name, value in fields.items())
 
 
 def parse_bundle_header(start: bytes) -> BundleHeader:
@@ -83,10 +82,27 @@ def parse_bundle_header(start: bytes) -> BundleHeader:
             refused too, because it contains a secret and must not be passed on as a bundle.
     """
     start = start[:HEADER_BYTES_MAX]
-    if b"colla_join_token=" in start:
+    if _INVITE_MARKER in start:
         raise ValueError("it is an invite file, which contains a join token")
     fields = {name.decode(): value.decode() for name, value in reversed(_FIELD.findall(start))}
     version, platform = fields.get("colla-version", ""), fields.get("colla-platform", "")
     if not (is_version(version) and _PLATFORM.fullmatch(platform)):
         raise ValueError("it does not start with a header that names a version and a platform")
     return BundleHeader(version, platform, fields.get("needs", platform))
+
+
+def build_windows_invite(bundle: bytes, join_token: str) -> bytes:
+    """Return the Windows installer as an invite file, which joins a group after installing colla.
+
+    The token follows the program. A marker in its unused DOS header makes `parse_bundle_header` refuse it.
+    """
+    return bundle[:2] + _INVITE_MARKER + bundle[2 + len(_INVITE_MARKER) :] + b"\n" + join_token.encode()
+
+
+def split_windows_invite(content: bytes) -> tuple[bytes, str]:
+    """Return the arguments of `build_windows_invite`. The join token is empty for a plain bundle."""
+    if not content.startswith(_INVITE_MARKER, 2):
+        return content, ""
+    program, _, join_token = content.rpartition(b"\n")
+    bundle = program[:2] + bytes(len(_INVITE_MARKER)) + program[2 + len(_INVITE_MARKER) :]
+    return bundle, join_token.decode(errors="replace")

@@ -35,6 +35,8 @@ _JOB_EXTENDED_LIMITS, _JOB_LIMIT_TIME_AND_MEMORY = 9, 0x2 | 0x100
 _PAGE_READWRITE = 0x4
 _ERROR_INSUFFICIENT_BUFFER = 122
 _TCP_OWNER_MODULE_ALL, _UDP_OWNER_MODULE = 8, 2
+_ALL_WINDOWS, _WM_SETTINGCHANGE, _SKIP_HUNG_WINDOWS = 0xFFFF, 0x1A, 0x2
+MESSAGE_TIMEOUT_MS: Final = 2000
 TICKS_PER_S: Final = 10_000_000
 TABLE_ATTEMPTS_MAX: Final = 8
 
@@ -212,3 +214,15 @@ def overwrite_constant(library: ctypes.CDLL, old: bytes, new: bytes) -> bool:
         ctypes.memmove(base + at, new, len(old))
         _check(_kernel.VirtualProtect(*span, before, byref(before)))
     return old in image
+
+
+def count_console_processes() -> int:
+    """Return how many processes share this one's console, or 0 if it has none."""
+    return int(_kernel.GetConsoleProcessList(byref(wintypes.DWORD()), 1))
+
+
+def announce_setting(area: str) -> None:
+    """Tell Explorer, which starts the user's terminals, to read an area of the user's settings again."""
+    ctypes.WinDLL("user32").SendMessageTimeoutW(
+        c_void_p(_ALL_WINDOWS), _WM_SETTINGCHANGE, None, area, _SKIP_HUNG_WINDOWS, MESSAGE_TIMEOUT_MS, None
+    )

@@ -95,7 +95,7 @@ class ReleaseStore:
 
     async def _fetch(self, release: ReleaseBody, file: ReleaseFile) -> Path:
         is_windows = release.platform.startswith("windows")
-        suffixes = (".cmd", ".exe") if is_windows else (".sh", "")
+        suffixes = (".exe", "") if is_windows else (".sh", "")
         path = (
             self._cache / release.version / release.platform / (file.name + suffixes[file in release.files])
         )
