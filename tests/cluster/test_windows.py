@@ -6,20 +6,37 @@ The tests share one computer and one group, because installing takes minutes. Th
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
+import os
+import stat
+import subprocess
+import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import NamedTuple
 
+import aiohttp
 import pytest
 import pytest_asyncio
 import wine
-from real_nodes import RealNode, make_group, sees_nodes
+from real_nodes import (
+    RealNode,
+    deploy,
+    everything,
+    fetch_front_page,
+    get_replica_locations,
+    make_group,
+    sees_nodes,
+)
 from waiting import eventually
 from wine import WindowsNode
 
+from colla.api import types
 from colla.client.bundle import read_bundle_header
 from colla.model.errors import CollaError
+from colla.model.service import VolumeSpec
+from demo import wiki
 
 pytestmark = [
     pytest.mark.nightly,
@@ -27,6 +44,9 @@ pytestmark = [
     pytest.mark.timeout(900),
     pytest.mark.skipif(bool(wine.UNAVAILABLE_REASON), reason=wine.UNAVAILABLE_REASON),
 ]
+
+
+WIKI = Path(wiki.__file__).read_bytes()
 
 
 class MixedGroup(NamedTuple):
@@ -63,3 +83,162 @@ async def test_invite_installs_colla_and_joins(group: MixedGroup) -> None:
     with pytest.raises(CollaError, match="invite file"):
         read_bundle_header(laptop.invite_file)
     assert "UPnP" not in laptop.log_tail(1000)
+
+
+def write_files(directory: Path, files: dict[str, bytes]) -> Path:
+    for name, content in files.items():
+        (directory / name).parent.mkdir(parents=True, exist_ok=True)
+        (directory / name).write_bytes(content)
+    return directory
+
+
+async def fetch_until_ok(laptop: WindowsNode, service: str, path: str = "/", body: str = "") -> str:
+    async def fetch() -> str:
+        response = await laptop.fetch(service, path, body)
+        if response.status != 200:
+            raise CollaError("not_yet", repr(response))
+        return response.text or "empty"
+
+    return await eventually(fetch, f"{service} responds on Windows")
+
+
+async def test_every_portable_module_can_be_imported(group: MixedGroup) -> None:
+    code = """if True:
+        import importlib, pkgutil, colla
+        for module in pkgutil.walk_packages(colla.__path__, "colla."):
+            if not module.name.startswith(("colla.capture.", "colla.environments.")):
+                print(importlib.import_module(module.name).__name__)
+    """
+    assert "colla.dashboard.server" in (await group.laptop.run_python(code)).split()
+
+
+async def test_only_the_windows_user_reaches_the_node(group: MixedGroup) -> None:
+    laptop = group.laptop
+    assert "<title>" in await fetch_until_ok(laptop, "")
+    # Wine turns access control lists into permission bits, and this Linux process is not the Windows user.
+    sockets = list(laptop.directory.rglob("*.sock"))
+    assert len(sockets) >= 3
+    for path in (laptop.directory, *sockets):
+        assert not stat.S_IMODE(path.stat().st_mode) & 0o077, path
+    gateway = (await laptop.ask(lambda client: client.get_node())).gateway
+    async with aiohttp.ClientSession() as session:
+        url = f"http://{gateway}/api/status"
+        async with session.get(url, headers={"Host": "localhost"}) as response:
+            assert response.status in (401, 403)
+    for path in sockets:
+        reader, writer = await asyncio.open_connection("127.0.0.1", int.from_bytes(path.read_bytes()[:2]))
+        writer.write(b"GET /v1/info HTTP/1.1\r\nHost: colla\r\nConnection: close\r\n\r\n")
+        with contextlib.suppress(ConnectionResetError):
+            assert await reader.read() == b""
+        writer.close()
+    steal = (
+        "import socket, sys; s = socket.socket(); s.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)\n"
+    )
+    steal += "try: s.bind(('127.0.0.1', int(sys.argv[1]))); s.listen()\nexcept OSError: print('refused')"
+    assert await laptop.run_python(steal, gateway.rpartition(":")[2]) == "refused\n"
+
+
+async def test_site_is_deployed_from_windows_and_served_by_it(group: MixedGroup) -> None:
+    laptop, page = group.laptop, "<h1>Grüße</h1>\r\nsecond line\nthird\x1a line"
+    files = {"index.html": page.encode(), "a b/ü.txt": b"deep", ".hidden": b"x", "private/key.txt": b"key"}
+    write_files(laptop.profile / "my site", files | {"private/.htaccess": b"Require all denied\r\n"})
+    await laptop.colla("deploy", ".\\my site", "--name", "site", "--label", "os=windows")
+    assert list(await get_replica_locations(laptop, "site")) == ["laptop"]
+    assert await eventually(lambda: fetch_front_page(group.servers[1], "site")) == page
+    assert await fetch_until_ok(laptop, "site", "/a%20b/%C3%BC.txt") == "deep"
+    aliases = ("/INDEX.HTML", "/index.html.", "/index.html::$DATA", "/PRIVATE/key.txt", "/C:/windows/win.ini")
+    for path in (*aliases, "/NUL", "/private/key.txt"):
+        assert (await laptop.fetch("site", path)).status in (403, 404), path
+
+
+async def test_node_stops_and_starts_again(group: MixedGroup) -> None:
+    laptop = group.laptop
+    assert "already running" in (await laptop.colla("up", "-d", check=False)).stderr
+    await laptop.stop()
+    assert "not running" in (await laptop.colla("status", check=False)).stderr
+    assert not [one for one in laptop.find_processes() if "python" in one.name()]
+    await laptop.up()
+    await eventually(lambda: sees_nodes(laptop, 3), "the laptop sees all")
+    assert "node\tThe node is running" in (await laptop.colla("doctor")).stdout
+
+
+async def test_objects_are_stored_on_windows_byte_for_byte(group: MixedGroup) -> None:
+    laptop, content = group.laptop, b"\r\n\n\x1a" + os.urandom(3 << 20)
+    write_files(laptop.profile, {"album/one.bin": content})
+    await laptop.colla("object", "put", "album", "albums/2026")
+    await laptop.colla("object", "get", "albums/2026", "copy")
+    assert (laptop.profile / "copy" / "one.bin").read_bytes() == content
+    theirs = write_files(group.bundle.parent / "theirs", {"two.bin": content[::-1], "aux.txt": b"a device"})
+    await run_on_linux(group.servers[0], "object", "put", theirs / "two.bin", "two")
+    await run_on_linux(group.servers[0], "object", "put", theirs, "odd")
+
+    async def is_on_laptop() -> bool:
+        return "laptop" in await run_on_linux(group.servers[0], "object", "inspect", "two")
+
+    await eventually(is_on_laptop, "the laptop stores a copy")
+    await laptop.colla("object", "get", "two", "two.bin")
+    assert (laptop.profile / "two.bin").read_bytes() == content[::-1]
+    refused = await laptop.colla("object", "get", "odd", "odd", check=False)
+    assert "Windows does not allow this file name" in refused.stderr
+    assert not (laptop.profile / "odd").exists()
+
+
+async def run_on_linux(node: RealNode, *words: str | Path) -> str:
+    command = [sys.executable, "-m", "colla", *words, "--home", node.home]
+    return await asyncio.to_thread(subprocess.check_output, command, text=True)
+
+
+async def test_programs_are_refused_with_advice(group: MixedGroup) -> None:
+    refused = await group.laptop.colla("node", "contribute", "--environments", "+process", check=False)
+    assert refused.code and "only on Linux" in refused.stderr and "WSL 2" in refused.stderr
+    wanted = everything(("static", "wasm"))
+    with pytest.raises(CollaError, match="only on Linux"):
+        await group.laptop.ask(lambda client: client.contribute(wanted))
+
+
+async def test_script_from_windows_is_executable_on_linux(group: MixedGroup) -> None:
+    laptop, script = group.laptop, b"#!/bin/sh\nexec python3 -m http.server $PORT\n"
+    write_files(laptop.profile / "tool", {"bin/start": script, "note.txt": b"served by Linux"})
+    deploy_tool = ("deploy", "tool", "--environment", "process", "--command", "./bin/start")
+    await laptop.colla(*deploy_tool)
+    assert await fetch_until_ok(laptop, "tool", "/note.txt") == "served by Linux"
+    write_files(laptop.profile / "tool", {"bin/start": script.replace(b"\n", b"\r\n")})
+    failed = await laptop.colla(*deploy_tool, "--name", "edited", check=False)
+    assert failed.code and "Windows line endings" in failed.stderr
+
+
+async def test_python_packages_for_linux_are_bundled_on_windows(group: MixedGroup) -> None:
+    app = b"import flask\napp = flask.Flask(__name__)\napp.get('/')(lambda: 'Flask on Linux')\n"
+    write_files(group.laptop.profile / "shop", {"app.py": app, "requirements.txt": b"flask\r\n"})
+    await group.laptop.colla("deploy", "shop")
+    assert await fetch_until_ok(group.laptop, "shop") == "Flask on Linux"
+
+
+async def wait_for_roles(at: RealNode, name: str, **roles: str) -> types.VolumeStatusResponse:
+    async def read() -> types.VolumeStatusResponse:
+        status = await at.ask(lambda client: client.get_volume(name))
+        found = {one.node: one.role for one in status.replicas if one.online and not one.lag_writes}
+        if found != roles or not status.primary:
+            raise CollaError("not_yet", repr(status))
+        return status
+
+    return await eventually(read, f"the volume of {name} has the roles {roles}")
+
+
+@pytest.mark.parametrize(("role", "copies"), [("witness", 2), ("voter", 3)])
+async def test_windows_vote_decides_a_failover(group: MixedGroup, role: str, copies: int) -> None:
+    laptop, name = group.laptop, f"wiki-{role}"
+    directory = write_files(group.bundle.parent / name, {"wiki.py": WIKI})
+    volume, command = VolumeSpec(consistency="consistent", replicas=copies), ("python3", "wiki.py")
+    await deploy(group.servers[0], directory, name, 1, environment="process", command=command, volume=volume)
+    status = await wait_for_roles(laptop, name, home1="voter", home2="voter", laptop=role)
+    await fetch_until_ok(laptop, name, "/", "Written before the failure.")
+    primary = next(one for one in group.servers if one.name == status.primary)
+    primary.cut_power()
+    await fetch_until_ok(laptop, name, "/", "Written after the failure.")
+    notes = await fetch_until_ok(laptop, name, "/sentences")
+    assert "Written before the failure." in notes and "Written after the failure." in notes
+    await laptop.colla("volume", "export", name, f"{name}.tar")
+    assert b"Written before the failure." in (laptop.profile / f"{name}.tar").read_bytes()
+    await primary.up()
+    await eventually(lambda: sees_nodes(laptop, 3), "the old primary is back")

@@ -16,7 +16,7 @@ LINUX_ONLY = (
     "environments/memory_watch.py", "environments/packages.py", "environments/process.py",
     "environments/sandbox.py", "environments/shim/", "environments/volume_mounts.py", "environments/wasm",
     "node/volumes/ingest.py", "node/volumes/warm_tree.py",
-    # Features that other systems refuse with `linux_only`.
+    # Features that other systems refuse with `require_linux`.
     "node/backups/backup_tree.py", "node/backups/restic.py", "node/volumes/directory_import.py",
 )  # fmt: skip
 """The path prefixes of modules whose functions are called only on Linux. Windows may still import them."""

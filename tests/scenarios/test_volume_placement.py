@@ -141,6 +141,18 @@ def test_deploying_node_without_contribution_becomes_witness() -> None:
     assert "on only one disk" in wiki.status().advice[0]
 
 
+def test_non_voting_node_is_neither_voter_nor_witness_until_it_opts_in() -> None:
+    group = group_of(3)
+    group[0].contribute(replace(DEFAULT_CONTRIBUTION, voting=False))
+    group.run(1.0)
+    wiki = StatefulService(group, consistency="consistent")
+    group.run(30.0)
+    assert wiki.nodes_with_role("voter") == wiki.describe_disks() == {group[1], group[2]}
+    assert wiki.nodes_with_role("witness") == set()
+    group[0].contribute(replace(DEFAULT_CONTRIBUTION, voting=True))
+    group.run_until(lambda: group[0] in wiki.nodes_with_role("voter"), 60.0)
+
+
 def test_volume_is_bootstrapped_before_any_node_can_store_it() -> None:
     group = group_of(1)
     group[0].contribute(replace(DEFAULT_CONTRIBUTION, environments=(), disk_bytes=0))

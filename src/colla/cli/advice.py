@@ -6,8 +6,9 @@ Messages come from the node, which does not know how the user selected it. They 
 from __future__ import annotations
 
 import re
-import shlex
 from pathlib import Path
+
+from colla.platforms import quote_argument
 
 COMMAND = re.compile(r"`colla ([a-z][^`\n]*)`")
 WITHOUT_GROUP = ("join", "group join", "group create", "group ls", "app catalog")
@@ -30,9 +31,9 @@ def add_global_options(text: str, group: str | None, home: Path | None) -> str:
         command, separator, program = found[1].partition(" -- ")
         is_local = not (text.startswith(" on ", found.end()) or OTHER_PERSON.search(text[: found.start()]))
         if group is not None and not command.startswith(WITHOUT_GROUP) and " --group " not in command:
-            command += f" --group {shlex.quote(group)}"
+            command += f" --group {quote_argument(group)}"
         if home is not None and is_local and " --home " not in command:
-            command += f" --home {shlex.quote(str(home))}"
+            command += f" --home {quote_argument(str(home))}"
         return f"`colla {command}{separator}{program}`"
 
     return text if group is None and home is None else COMMAND.sub(complete, text)

@@ -43,7 +43,7 @@ from colla.model.contribution import (
 )
 from colla.model.errors import CollaError
 from colla.model.service import KIND_PATTERN
-from colla.platforms import IS_LINUX
+from colla.platforms import IS_LINUX, check_environments
 
 DEFAULT_DISK_BYTES_MAX = 10_000_000_000
 BUILT_IN_ENVIRONMENTS = ("static", "process", "wasm", "container")
@@ -279,6 +279,13 @@ class ContributionOptions:
             "HTTP,HTTPS",
         ),
     ] = None
+    voting: Annotated[
+        bool | None,
+        _declare_option(
+            "--voting/--no-voting",
+            "Store volumes and vote in their elections. This is on by default, except on macOS.",
+        ),
+    ] = None
 
     @property
     def is_specified(self) -> bool:
@@ -380,6 +387,7 @@ def apply_contribution_options(
             ("egress", options.egress),
             ("exec", options.exec),
             ("forwarding", options.forwarding),
+            ("voting", options.voting),
             ("https", options.https),
             ("https_ports", _parse_https_ports(options.https_ports)),
         )
@@ -393,7 +401,9 @@ def apply_contribution_options(
         changes["awaits_sandbox"] = msgspec.UNSET
     if options.label is not None:
         changes["labels"] = _merge_labels(result.labels, options.label)
-    return msgspec.structs.replace(result, **changes)
+    result = msgspec.structs.replace(result, **changes)
+    check_environments(result.environments)
+    return result
 
 
 def _check_host_limits(
@@ -435,9 +445,11 @@ def _apply_preset(preset: str | None, base: Contribution, host: HostResources) -
     if preset is None:
         return base
     if preset == "all":
-        return msgspec.structs.replace(build_default_contribution(host), labels=base.labels)
+        return msgspec.structs.replace(
+            build_default_contribution(host), labels=base.labels, voting=base.voting
+        )
     if preset == "nothing":
-        return msgspec.structs.replace(NO_CONTRIBUTION, labels=base.labels)
+        return msgspec.structs.replace(NO_CONTRIBUTION, labels=base.labels, voting=base.voting)
     return _set_agents(base, parse_agents(preset), host)
 
 
@@ -647,6 +659,7 @@ def describe_contribution(contribution: Contribution) -> list[tuple[str, str]]:
         ("https", _describe_https(contribution)),
         ("relay", contribution.relay or "no"),
         ("forwarding", _describe_forwarding(contribution)),
+        ("voting", "yes" if contribution.is_voting else "no"),
         ("address", contribution.address or "detected automatically"),
         ("status", "paused" if contribution.paused else "draining" if contribution.draining else "active"),
     ]

@@ -15,6 +15,7 @@ from colla.api.types import EnvironmentSummary
 from colla.cli.command import CommandContext
 from colla.cli.output import format_list
 from colla.model.errors import CollaError
+from colla.platforms import require_linux
 
 ProgramArgument = Annotated[
     list[str],
@@ -112,6 +113,7 @@ async def check(
         colla environment check --artifact ./sample node environment.mjs
         colla environment check --artifact ./app --config '{"command": ["./app"]}' ./mine
     """
+    require_linux("Custom environments work")
     options = ["--json"] if context.out.json else []
     options += ["--artifact", str(artifact)] if artifact else []
     options += ["--config", config] if config else []

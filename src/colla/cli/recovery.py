@@ -7,7 +7,6 @@ before it deletes the file. So even after a crash, the group does not count on a
 from __future__ import annotations
 
 import os
-import shlex
 from pathlib import Path
 from typing import Annotated
 
@@ -29,6 +28,7 @@ from colla.cli.up import (
 from colla.client.client import Client
 from colla.client.recovery_file import RecoveryFile, read_recovery_file
 from colla.model.errors import CollaError
+from colla.platforms import quote_argument
 from colla.platforms.files import create_private_file, is_private_file, sync_directory, sync_file
 
 RESTORE_TIMEOUT_S = 120.0
@@ -164,7 +164,7 @@ async def restore_recovery_file(
         if error.code == "timeout":
             hint = (
                 "Another node must be online. If its address has changed, ask any member to run `colla "
-                f"invite`, and run `colla group recovery restore {shlex.quote(str(file))} --with-invite`."
+                f"invite`, and run `colla group recovery restore {quote_argument(str(file))} --with-invite`."
             )
             raise CollaError(error.code, error.message, hint) from None
         if error.code == "join_refused":

@@ -63,6 +63,7 @@ from colla.model.service import (
     check_secret_names,
 )
 from colla.model.service_settings import DEFAULT_SETTINGS, ENV_PREFIX, FILES, SITE_REPLICAS, VOLUME_PATHS
+from colla.platforms import quote_argument
 
 ENTRIES_MAX = 200_000
 """Scanning stops after this many entries, which is more than an object can have."""
@@ -270,7 +271,7 @@ def stage_plan(
             copy_project_files(path, directory)
         for name, text in plan.extra_files.items():
             if not os.path.lexists(directory / name):  # A user's own file of that name takes precedence.
-                (directory / name).write_text(text)
+                (directory / name).write_bytes(text.encode())
         if not any(directory.iterdir()):
             (directory / EMPTY_DIRECTORY_MARKER).touch()
         volumes = read_image_volumes(directory) if environment == CONTAINER else ()
@@ -912,7 +913,7 @@ def _detect_directory(
         raise CollaError(
             "ambiguous",
             f"{path} can be run in several ways: {'; '.join(names)}.",
-            f"Choose one with --command {shlex.quote(recipe.command_line)}, with --environment static, or "
+            f"Choose one with --command {quote_argument(recipe.command_line)}, with --environment static, or "
             "with a Procfile that has a line `web: …`.",
         )
     if not recipe.command_line:
@@ -982,7 +983,7 @@ def _not_an_image_error(path: Path) -> CollaError:
 def _not_recognized_error(path: Path, content: DirectoryContent, environment: str) -> CollaError:
     composed = [name for name in COMPOSE_NAMES if name in content.top_level]
     if composed:
-        hint = f"Deploy that file: colla deploy {shlex.quote(str(path / composed[0]))}"
+        hint = f"Deploy that file: colla deploy {quote_argument(str(path / composed[0]))}"
         return CollaError("not_recognized", f"{path} is a Compose project.", hint)
     for name in sorted(COMPILE_COMMANDS.keys() & content.top_level):
         hint = (
@@ -994,7 +995,7 @@ def _not_recognized_error(path: Path, content: DirectoryContent, environment: st
     if archives:
         hint = (
             "If it is a container image, deploy that file: colla deploy "
-            f"{shlex.quote(str(path / archives[0]))}"
+            f"{quote_argument(str(path / archives[0]))}"
         )
         return CollaError("not_recognized", f"{path} contains an archive but nothing to run.", hint)
     if environment == PROCESS:
@@ -1005,7 +1006,7 @@ def _not_recognized_error(path: Path, content: DirectoryContent, environment: st
         )
     for name in BUILD_OUTPUT_DIRECTORIES:
         if f"{name}/index.html" in content.second_level:
-            hint = f"Deploy that directory: colla deploy {shlex.quote(str(path / name))}"
+            hint = f"Deploy that directory: colla deploy {quote_argument(str(path / name))}"
             return CollaError("not_recognized", f"{path} has its index.html in {name}/.", hint)
     if pages := tuple(name for name in sorted(content.top_level) if name.lower().endswith((".html", ".htm"))):
         return CollaError(

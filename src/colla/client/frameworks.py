@@ -249,7 +249,7 @@ def _imports(text: str) -> set[str]:
 
 def _detect_python_app(path: Path, text: str, project_imports: set[str]) -> RunRecipe | None:
     """Return the recipe that serves the application in this Python file, or None if it has none."""
-    imports, file = _imports(text), shlex.quote(str(path))
+    imports, file = _imports(text), shlex.quote(path.as_posix())
     if "streamlit" in imports:
         line = f"python3 -m streamlit run {file} {STREAMLIT}"
         return RunRecipe(line, f"Streamlit, {path}", True, framework="streamlit", memory_bytes=512 * MIB)

@@ -21,6 +21,8 @@ from colla import htaccess
 from colla.client.frameworks import BuildSteps
 from colla.model.errors import CollaError
 from colla.model.manifest import EXCLUDED_NAMES, LINKS_NAME
+from colla.platforms import IS_WINDOWS, quote_argument
+from colla.platforms.files import get_change_time_ns, is_link
 
 LINES_SHOWN: Final = 15
 
@@ -41,7 +43,7 @@ def run_build(directory: Path, build: BuildSteps, name: str, report: Callable[[s
     venv_bins = [str(path.parent.resolve() / "bin") for path in sorted(directory.glob("*/pyvenv.cfg"))]
     search_path = os.pathsep.join([*venv_bins, os.environ.get("PATH", os.defpath)])
     lines = " && ".join(map(shlex.join, build.commands))
-    deploy_command = f"colla deploy {shlex.quote(str(directory / build.output))} --name {name}"
+    deploy_command = f"colla deploy {quote_argument(str(directory / build.output))} --name {name}"
     before = _find_index_pages(directory)
     for command in build.commands:
         if shutil.which(command[0], path=search_path) is None:
@@ -69,14 +71,15 @@ def _find_index_pages(directory: Path) -> dict[Path, int]:
     """Return the subdirectories that have an index.html, shallowest first, with that file's ctime in ns."""
     tops = [path for path in sorted(directory.iterdir()) if path.is_dir() and path.name != "node_modules"]
     pages = (page for depth in range(3) for top in tops for page in top.glob("*/" * depth + "index.html"))
-    return {page.parent: page.lstat().st_ctime_ns for page in pages}
+    return {page.parent: get_change_time_ns(page.lstat()) for page in pages}
 
 
 def _run(command: tuple[str, ...], directory: Path, search_path: str, report: Callable[[str], None]) -> None:
     line, last = shlex.join(command), deque[str](maxlen=LINES_SHOWN)
     report(f"running `{line}`")
     with subprocess.Popen(
-        command,
+        # Windows would look only for an .exe, and npm is a batch file there.
+        (shutil.which(command[0], path=search_path) or command[0], *command[1:]) if IS_WINDOWS else command,
         cwd=directory,
         env=os.environ | {"PATH": search_path, "NO_COLOR": "1"},
         stdin=subprocess.DEVNULL,
@@ -123,7 +126,7 @@ def copy_project_files(project_directory: Path, destination: Path, *, is_program
                 or (is_program and (path.name == LINKS_NAME or (path / "pyvenv.cfg").exists()))
             ):
                 ignored.append(path.name)
-            elif path.is_symlink():
+            elif is_link(path):
                 if not (target := Path(os.path.realpath(path))).is_relative_to(root):
                     raise outside_link_error(path.relative_to(root).as_posix())
                 links[path.relative_to(root).as_posix()] = target.relative_to(root).as_posix()

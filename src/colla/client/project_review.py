@@ -22,6 +22,7 @@ from colla.client.php_router import ROUTER_NAME
 from colla.model.errors import CollaError
 from colla.model.manifest import CACHE_NAMES, EXCLUDED_NAMES, LINKS_NAME
 from colla.model.service import Specification
+from colla.platforms import quote_argument
 
 SERVER_CONFIGURATION: Final = re.compile(
     r"(?i)(nginx|httpd|apache2?|lighttpd)\.conf(\.erb)?|web\.config|Caddyfile|\.user\.ini|php\.ini"
@@ -154,10 +155,10 @@ def _describe_denied_home_page(
     if not public:
         hint = "Remove that rule, and deny only the private directories."
     elif specification.environment == "static":
-        hint = f"Run `colla deploy {shlex.quote(str(public[0]))} --name {specification.name}` instead."
+        hint = f"Run `colla deploy {quote_argument(str(public[0]))} --name {specification.name}` instead."
     else:
-        command = f"{PHP} -t {shlex.quote(str(public[0].relative_to(deployed.resolve())))}"
-        hint = f"Serve only its public directory with `--command {shlex.quote(command)}`."
+        command = f"{PHP} -t {shlex.quote(public[0].relative_to(deployed.resolve()).as_posix())}"
+        hint = f"Serve only its public directory with `--command {quote_argument(command)}`."
     yield (
         "The home page will answer with status 403, because .htaccess denies access and colla lets no other "
         f"rule lift that. {hint}"

@@ -428,11 +428,11 @@ def _write_locks(target: WheelTarget, bundle_for: Callable[[WheelTarget], str], 
     except CollaError as error:
         if error.code not in ("packages_missing", "grant_required"):
             raise
-        (wheelhouse / first.lock).write_text(bundle_for(later))
+        (wheelhouse / first.lock).write_bytes(bundle_for(later).encode())
         return f" Nodes with an early patch release of Python {first.python} cannot install them."
-    (wheelhouse / first.lock).write_text(lock)
+    (wheelhouse / first.lock).write_bytes(lock.encode())
     if patch and (later_lock := bundle_for(later)) != lock:
-        (wheelhouse / later.lock).write_text(later_lock)
+        (wheelhouse / later.lock).write_bytes(later_lock.encode())
     return ""
 
 

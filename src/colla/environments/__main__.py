@@ -43,7 +43,7 @@ def make_driver(kind: str, instance: str, directory: RuntimeDirectory, isolation
     if kind == "static":
         return StaticDriver(instance)
     if not IS_LINUX:
-        raise EnvironmentCallError("linux_only", f"The {kind} environment runs only on Linux.", LINUX_HINT)
+        raise EnvironmentCallError("not_supported", f"The {kind} environment runs only on Linux.", LINUX_HINT)
     if kind == "process":
         from colla.environments.process import ProcessDriver
 

@@ -118,6 +118,8 @@ class Contribution(msgspec.Struct, frozen=True):
     https_ports: tuple[_Port, _Port] | msgspec.UnsetType = msgspec.UNSET
     trusted_proxies: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
     vpn_addresses: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
+    voting: bool | msgspec.UnsetType = msgspec.UNSET
+    """Whether the node stores volumes and votes in their elections, also as a witness. Unset means yes."""
 
     @property
     def share(self) -> Contribution | None:
@@ -177,6 +179,11 @@ class Contribution(msgspec.Struct, frozen=True):
     def is_forwarding(self) -> bool:
         """Whether the node forwards packets for other nodes now. A paused node never does."""
         return self.forwarding is True and not self.paused
+
+    @property
+    def is_voting(self) -> bool:
+        """Whether the node may store volumes and vote in their elections."""
+        return self.voting is not False
 
     def has_agent(self, agent: AgentKind) -> bool:
         """Return whether the node offers to perform the role `agent` for the group, such as storing files or

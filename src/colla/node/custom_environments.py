@@ -23,6 +23,7 @@ from colla.model.errors import CollaError
 from colla.model.service import check_kind
 from colla.node.replicas import ReplicaManager
 from colla.node.settings import CustomEnvironmentConfig, SettingsStore
+from colla.platforms import check_environments, require_linux
 
 log = logging.getLogger(__name__)
 
@@ -59,6 +60,7 @@ class CustomEnvironments:
         Raises:
             CollaError: `bad_program`, `kind_taken` or `too_many_environments`. Nothing has changed then.
         """
+        require_linux("Custom environments work")
         arguments = tuple(command)
         usable = all(len(argument) <= ARGUMENT_CHARS_MAX and "\0" not in argument for argument in arguments)
         if not 0 < len(arguments) <= ARGUMENTS_MAX or not usable:
@@ -135,8 +137,9 @@ class CustomEnvironments:
         already offered.
 
         Raises:
-            CollaError: `bad_contribution` for any other name.
+            CollaError: `bad_contribution` for any other name, or `not_supported` for programs outside Linux.
         """
+        check_environments(contribution.environments)
         settings = self._settings.current
         known = (
             *BUILT_IN_KINDS,

@@ -78,7 +78,7 @@ from colla.node.replica_rpc import REPLICA_RPC_STREAM, ReplicaRpc
 from colla.node.replicas import ReplicaManager
 from colla.node.runner import CoreClient, CoreRunner, NodeEffectPerformer, now
 from colla.node.service_access import TUNNEL_STREAM, GatewayListeners, NodeResolver, NodeTunnels
-from colla.node.settings import MEMBER_KEY, SettingsStore, read_key, read_node_key
+from colla.node.settings import MEMBER_KEY, SettingsStore, apply_platform_defaults, read_key, read_node_key
 from colla.node.shutdown import ShutdownTimer
 from colla.node.sleep_inhibitor import hand_over_on_sleep
 from colla.node.token_lookup import NodeAccessTokens
@@ -356,7 +356,7 @@ class NodeDaemon:
             SystemRandom(),
             durable,
             [(item.object, item.size) for item in listed if item.complete],
-            self.settings.current.contribution,
+            apply_platform_defaults(self.settings.current.contribution),
             self.replicas.attached_kinds(),
             build_version(),
             [item.object for item in listed if not item.complete],
@@ -521,7 +521,7 @@ class NodeDaemon:
             CollaError: `bad_contribution`, `bad_gateway`, `bad_relay`, `port_in_use` or `disk_full`. The
                 stored contribution, the gateway and the relay are then as before.
         """
-        contribution = self._resolve_member_names(contribution)
+        contribution = apply_platform_defaults(self._resolve_member_names(contribution))
         for name in contribution.unresolved_names:
             if name not in self.settings.current.contribution.unresolved_names:
                 hint = "Run `colla member ls` to list the members. You can add others after they have joined."

@@ -23,6 +23,7 @@ from colla.model.formats import FORMAT_VERSION_KEY, FormatHeader, check_format_v
 from colla.model.keys import SecretKey
 from colla.model.public_json import from_public, public_name, to_public
 from colla.node.durable_files import replace_file
+from colla.platforms import VOTES_BY_DEFAULT
 
 NODE_KEY = NODE_KEY_NAME
 MEMBER_KEY = "member.key"
@@ -199,6 +200,13 @@ def write_settings(directory: Path, settings: NodeSettings) -> None:
     """
     header = msgspec.toml.encode(FormatHeader(SETTINGS_VERSION))
     replace_file(directory / SETTINGS_NAME, header + msgspec.toml.encode(to_public(settings)))
+
+
+def apply_platform_defaults(contribution: Contribution) -> Contribution:
+    """Return `contribution` with this system's choices for what the owner has not decided."""
+    if contribution.voting is msgspec.UNSET and not VOTES_BY_DEFAULT:
+        return msgspec.structs.replace(contribution, voting=False)
+    return contribution
 
 
 class SettingsStore:

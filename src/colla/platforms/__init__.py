@@ -4,9 +4,10 @@
 - `local_sockets`: connections between the processes of one user.
 - `processes`: background processes, signals and resource limits.
 - `clock`: a monotonic clock that counts sleep.
+- `windows_account`: the `PATH` and the login commands of a Windows user.
 - `windows`: the calls into the Windows API that the other modules need.
 
-The package imports nothing else from colla. Programs run only on Linux, so the sandbox, the container engines
+The package imports only `model` from colla. Programs run only on Linux, so the sandbox, the container engines
 and change capture use Linux directly; `tests/conventions/test_platforms.py` lists those modules and keeps
 POSIX calls out of all others. See docs/decisions/0084-windows-and-macos.md.
 """
@@ -14,8 +15,13 @@ POSIX calls out of all others. See docs/decisions/0084-windows-and-macos.md.
 from __future__ import annotations
 
 import os
+import re
+import shlex
 import sys
+from collections.abc import Iterable
 from typing import Final
+
+from colla.model.errors import CollaError
 
 IS_LINUX: Final[bool] = sys.platform == "linux"
 IS_MACOS: Final[bool] = sys.platform == "darwin"
@@ -29,6 +35,25 @@ LINUX_HINT: Final = (
 """What to do about a feature that works only on Linux."""
 OWN_WINDOWS_USER, OTHER_WINDOWS_USER = 0, -1
 """Windows has no numeric user IDs, so these stand for this process's user and for all others."""
+
+
+def require_linux(what: str) -> None:
+    """Raise `CollaError` (`not_supported`) on other systems. `what` begins a sentence, as "Backups work"."""
+    if not IS_LINUX:
+        raise CollaError("not_supported", f"{what} only on Linux, and this is {SYSTEM_NAME}.", LINUX_HINT)
+
+
+def check_environments(kinds: Iterable[str]) -> None:
+    """Raise like `require_linux` unless this system can have all these execution environments."""
+    if any(kind != "static" for kind in kinds):
+        require_linux("A node can serve static sites anywhere, but it runs programs")
+
+
+def quote_argument(word: str) -> str:
+    """Quote a word of a command that is shown to the user, for the terminals of this system."""
+    if IS_WINDOWS:
+        return word if re.fullmatch(r"[\w:./\\+-]+", word) else f'"{word}"'
+    return shlex.quote(word)
 
 
 def get_user_id() -> int:

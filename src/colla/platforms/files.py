@@ -197,7 +197,7 @@ def get_change_time_ns(status: os.stat_result) -> int:
 # -- names ---------------------------------------------------------------------------------------------------
 
 
-def is_link(entry: os.DirEntry[str]) -> bool:
+def is_link(entry: os.DirEntry[str] | Path) -> bool:
     """Return whether a directory entry is a symbolic link, or a junction, which is Windows's older kind."""
     return entry.is_symlink() or (IS_WINDOWS and _is_junction(entry.stat(follow_symlinks=False)))
 

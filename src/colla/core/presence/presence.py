@@ -485,7 +485,8 @@ class Presence:
             self._reachable,
             self._own.disk_full,
             self._started_ms,
-            self._own.stable,
+            # Earlier versions do not know `voting`, but they avoid giving a vote to an unstable node.
+            self._own.stable and self._own.contribution.is_voting,
             unreachable=self._reachability.unreachable,
             forwarded=self._forwarded,
             upgrading=self._own.upgrading,

@@ -32,7 +32,7 @@ class VolumeCandidate(msgspec.Struct, frozen=True):
         stable: Whether it is online nearly all the time.
         willing: Whether it accepts the volume's data.
         can_run: Whether it can run the service's program.
-        staying: Whether it is not paused, draining, full or shutting down.
+        staying: Whether it votes at all, and is not paused, draining, full or shutting down.
         has_configuration: Whether it has received the list of the volume's replicas.
         caught_up: Whether it has the data and keeps up with the primary.
         tie_break_hash: A value that orders otherwise equal candidates.
@@ -86,6 +86,7 @@ def describe_candidate(context: Context, service: Service, node: NodeId) -> Volu
     runs = contribution.has_agent(AgentKind.EXECUTOR)
     able = runs and not unfit_reason(candidate, service.specification, owner_name)
     staying = not (contribution.paused or contribution.draining or announcement.disk_full)
+    staying = staying and contribution.is_voting
     stores = (runs or contribution.has_agent(AgentKind.REPOSITORY)) and contribution.disk_bytes > 0
     willing = (
         staying

@@ -15,6 +15,7 @@ from colla.node.api.objects import parse_absolute_path
 from colla.node.api.routes import ApiCall, RouteTable
 from colla.node.volumes.directory_import import DirectoryImport
 from colla.node.volumes.snapshots.rpc import authorize_request
+from colla.platforms import require_linux
 
 routes = RouteTable()
 
@@ -22,6 +23,7 @@ routes = RouteTable()
 @routes.post(
     "services/{name}/volume/files",
     *("not_found", "no_volume", "bad_path", "not_running", "busy", "too_large", "disk_full", "import_failed"),
+    "not_supported",
 )
 async def _import_directory(
     call: ApiCall[types.DirectoryImportRequest],
@@ -30,6 +32,7 @@ async def _import_directory(
 
     Disconnecting stops the import, and repeating the request resumes it.
     """
+    require_linux("Importing a directory works")
     core, service, body = call.core, call.resolve_service(), call.body
     name, target = core.display_name(service), _resolve_target(service, body.target)
     authorize_request(core, service, core.identity.node)

@@ -47,6 +47,7 @@ from colla.model.formats import FormatHeader, check_format_version
 from colla.model.service import SettingOrigins, SignedSpecification
 from colla.node.durable_files import replace_file, translate_disk_errors, write_all
 from colla.node.volumes.snapshots.tree_stream import BATCH_BYTES
+from colla.platforms import require_linux
 from colla.platforms.files import lock_exclusively, sync_directory
 from colla.tasks import spawn_awaited
 
@@ -137,6 +138,7 @@ class BackupTree:
 
         restic inherits it, so that the files cannot change under a restic that has outlived its node.
         """
+        require_linux("Backups work")
         with translate_disk_errors(self._lock_path):
             self._lock_path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             lock = self._lock_path.open("ab")

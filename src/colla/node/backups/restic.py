@@ -29,6 +29,7 @@ from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.ids import ServiceId
 from colla.model.text import escape_controls
 from colla.node.backups.schedule import BackupTarget
+from colla.platforms import require_linux
 from colla.tasks import spawn_awaited
 
 RETENTION: Final = ("--keep-within=24h", "--keep-daily=7", "--keep-weekly=4", "--keep-monthly=12")
@@ -201,6 +202,7 @@ class ResticRepository:
     async def _execute(
         self, arguments: Sequence[str], directory: Path | None, inherited: Sequence[int]
     ) -> tuple[int, bytes, str]:
+        require_linux("Backups work")
         if (program := shutil.which("restic")) is None:
             hint = "Install restic 0.14 or newer, as with `apt install restic`, in the node's PATH."
             raise CollaError("restic_missing", "Backups need restic, which this node cannot find.", hint)
