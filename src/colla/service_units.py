@@ -1,4 +1,4 @@
-"""The systemd user units and launchd agents that start nodes at boot or login (decision 0078).
+"""The systemd user units, launchd agents and Windows login commands that start nodes (decision 0078).
 
 A node has at most one unit. The unit is found by the group directory in its `ExecStart=`, not by its name, so
 groups of the same name in different data directories do not collide, and the units of earlier versions are
@@ -26,6 +26,7 @@ from colla.api.paths import SETTINGS_NAME, START_ERRORS_NAME, find_data_director
 from colla.atomic_file import write_atomically
 from colla.installation import build_colla_command
 from colla.model.errors import CollaError
+from colla.platforms import windows_account
 from colla.platforms.files import sync_path
 
 SERVICE_VARIABLE = "COLLA_SERVICE"
@@ -296,11 +297,33 @@ def write_launchd_agent(directory: Path) -> Path:
     return path
 
 
+def find_login_command(directory: Path) -> Path | None:
+    """Return the registry value with which Windows starts the node of a group directory at login, if any."""
+    name = _name_login_command(directory)
+    return (
+        Path("HKCU", windows_account.RUN_KEY, name) if name in windows_account.list_login_commands() else None
+    )
+
+
+def write_login_command(directory: Path) -> Path:
+    """Make Windows start the node of a group directory at login, and return the registry value's path."""
+    name, words = _name_login_command(directory), [*build_node_command(directory), "--detach"]
+    windows_account.set_login_command(name, " ".join(map(platforms.quote_argument, words)))
+    return Path("HKCU", windows_account.RUN_KEY, name)
+
+
+def _name_login_command(directory: Path) -> str:
+    return f"colla-{directory.name}-{_hash_path(directory)}"
+
+
 def remove_autostart(directory: Path) -> list[Path]:
     """Delete what starts the node of a group directory automatically, and return the deleted files.
 
     A running node is not stopped. With the user's last unit, lingering ends too if colla turned it on.
     """
+    if (value := find_login_command(directory)) is not None:
+        windows_account.set_login_command(_name_login_command(directory), None)
+        return [value]
     if platforms.IS_MACOS and (agent := find_launchd_agent(directory)).exists():
         agent.unlink()
         return [agent]

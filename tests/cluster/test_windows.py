@@ -131,10 +131,16 @@ async def test_only_the_windows_user_reaches_the_node(group: MixedGroup) -> None
         with contextlib.suppress(ConnectionResetError):
             assert await reader.read() == b""
         writer.close()
-    steal = (
-        "import socket, sys; s = socket.socket(); s.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)\n"
-    )
-    steal += "try: s.bind(('127.0.0.1', int(sys.argv[1]))); s.listen()\nexcept OSError: print('refused')"
+    steal = """if True:
+        import socket, sys
+        thief = socket.socket()
+        thief.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        try:
+            thief.bind(("127.0.0.1", int(sys.argv[1])))
+            thief.listen()
+        except OSError:
+            print("refused")
+    """
     assert await laptop.run_python(steal, gateway.rpartition(":")[2]) == "refused\n"
 
 
@@ -142,7 +148,8 @@ async def test_site_is_deployed_from_windows_and_served_by_it(group: MixedGroup)
     laptop, page = group.laptop, "<h1>Grüße</h1>\r\nsecond line\nthird\x1a line"
     files = {"index.html": page.encode(), "a b/ü.txt": b"deep", ".hidden": b"x", "private/key.txt": b"key"}
     write_files(laptop.profile / "my site", files | {"private/.htaccess": b"Require all denied\r\n"})
-    await laptop.colla("deploy", ".\\my site", "--name", "site", "--label", "os=windows")
+    write_files(laptop.profile / "my site", {"colla.toml": b'[labels]\r\nos = "windows"\r\n'})
+    await laptop.colla("deploy", ".\\my site", "--name", "site")
     assert list(await get_replica_locations(laptop, "site")) == ["laptop"]
     assert await eventually(lambda: fetch_front_page(group.servers[1], "site")) == page
     assert await fetch_until_ok(laptop, "site", "/a%20b/%C3%BC.txt") == "deep"
@@ -242,3 +249,30 @@ async def test_windows_vote_decides_a_failover(group: MixedGroup, role: str, cop
     assert b"Written before the failure." in (laptop.profile / f"{name}.tar").read_bytes()
     await primary.up()
     await eventually(lambda: sees_nodes(laptop, 3), "the old primary is back")
+
+
+RUN_KEY = r"HKCU\Software\Microsoft\Windows\CurrentVersion\Run"
+
+
+async def test_node_starts_at_login_after_a_power_cut(group: MixedGroup) -> None:
+    laptop = group.laptop
+    # Wine writes the registry to disk only every 30 s.
+    await eventually(
+        lambda: b"colla-circle" in (laptop.drive.parent / "user.reg").read_bytes(), "it is saved"
+    )
+    laptop.cut_power()
+    await laptop.boot()
+    await laptop.log_in()
+    await eventually(lambda: sees_nodes(laptop, 3), "the laptop is back")
+    assert "The node starts when you log in." in (await laptop.colla("doctor")).stdout
+
+
+async def test_uninstall_leaves_nothing_behind(group: MixedGroup) -> None:
+    laptop = group.laptop
+    assert "colla" in (await laptop.run("reg", "query", RUN_KEY)).stdout
+    await laptop.colla("uninstall", "--yes")
+    await eventually(lambda: not laptop.programs.exists(), "Windows has deleted the program")
+    assert not list(laptop.profile.glob("AppData/*/colla*"))
+    for key in (RUN_KEY, r"HKCU\Environment"):
+        assert "colla" not in (await laptop.run("reg", "query", key)).stdout
+    await eventually(lambda: sees_nodes(group.servers[0], 2), "the laptop has left")

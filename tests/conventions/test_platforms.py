@@ -13,11 +13,12 @@ SOURCE = Path(__file__).parents[2] / "src" / "colla"
 LINUX_ONLY = (
     # Running programs, and capturing and restoring their files.
     "capture/", "environments/cgroups.py", "environments/conformance/", "environments/container/",
-    "environments/memory_watch.py", "environments/packages.py", "environments/process.py",
+    "environments/memory_", "environments/packages.py", "environments/process.py",
     "environments/sandbox.py", "environments/shim/", "environments/volume_mounts.py", "environments/wasm",
     "node/volumes/ingest.py", "node/volumes/warm_tree.py",
     # Features that other systems refuse with `require_linux`.
     "node/backups/backup_tree.py", "node/backups/restic.py", "node/volumes/directory_import.py",
+    "node/domains/caddy.py",
 )  # fmt: skip
 """The path prefixes of modules whose functions are called only on Linux. Windows may still import them."""
 GUARDED = {

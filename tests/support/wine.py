@@ -135,6 +135,17 @@ class WindowsNode(RealNode):
         assert not (check and result.code), f"{words}: {result}\n{self.log_tail()}"
         return result
 
+    async def log_in(self) -> None:
+        """Run the user's login commands, as Explorer does. Wine runs only those of the whole computer."""
+        code = """if True:
+            import subprocess, winreg
+            path = r"Software\\Microsoft\\Windows\\CurrentVersion\\Run"
+            with winreg.OpenKey(winreg.HKEY_CURRENT_USER, path) as key:
+                for index in range(winreg.QueryInfoKey(key)[1]):
+                    subprocess.call(winreg.EnumValue(key, index)[1])
+        """
+        await self.run_python(code)
+
     async def colla(self, *words: str, check: bool = True) -> WindowsResult:
         """Run `colla` in a new terminal, which finds the command on the user's `PATH`."""
         return await self.run("cmd", "/c", "colla", *words, check=check)

@@ -17,7 +17,7 @@ from colla.api.types import DoctorCheck
 from colla.cli.command import CommandContext
 from colla.cli.output import CommandOutput
 from colla.model.errors import CollaError
-from colla.platforms import IS_MACOS
+from colla.platforms import IS_LINUX, IS_MACOS
 
 AUTOSTART_VARIABLE = "COLLA_AUTOSTART"
 AutostartOption = Annotated[
@@ -37,8 +37,8 @@ async def autostart(
     """Start this node whenever the computer starts. Creating or joining a group sets this up by default.
 
     On Linux, the node becomes a systemd user service, which also runs while you are logged out. A running
-    node is restarted as that service, and its replicas keep running. On macOS, a launchd agent starts the
-    node at login. Without --group, the command applies to all groups on this computer.
+    node is restarted as that service, and its replicas keep running. On macOS and Windows, the node
+    starts when you log in. Without --group, the command applies to all groups on this computer.
 
     Examples:
         colla node autostart
@@ -79,7 +79,7 @@ def offer_autostart(out: CommandOutput, directory: Path, wanted: bool | None, *,
 
 
 def _is_supported() -> bool:
-    return IS_MACOS or service_units.has_systemd()
+    return not IS_LINUX or service_units.has_systemd()
 
 
 def _suggest_manual_setup(directory: Path) -> str:
@@ -96,8 +96,10 @@ def enable_autostart(out: CommandOutput, directory: Path) -> list[Path]:
     if not _is_supported():
         text = "This computer has no systemd that manages your account."
         raise CollaError("not_supported", text, _suggest_manual_setup(directory))
-    if IS_MACOS:
-        agent = service_units.write_launchd_agent(directory)
+    if not IS_LINUX:
+        agent = (service_units.write_launchd_agent if IS_MACOS else service_units.write_login_command)(
+            directory
+        )
         out.note("The node starts when you log in. Turn this off with `colla node autostart --remove`.")
         return [agent]
     is_new = service_units.find_unit(directory) is None
@@ -139,8 +141,11 @@ def check_autostart(directory: Path, pid: int | None) -> DoctorCheck:
     off = "The node does not start at boot."
     if not _is_supported():
         return warn("colla cannot start the node at boot without systemd.", _suggest_manual_setup(directory))
-    if IS_MACOS:
-        is_on = service_units.find_launchd_agent(directory).exists()
+    if not IS_LINUX:
+        is_on = (
+            service_units.find_login_command(directory)
+            or service_units.find_launchd_agent(directory).exists()
+        )
         return DoctorCheck("ok", "autostart", "The node starts when you log in.") if is_on else warn(off)
     unit = service_units.find_unit(directory)
     if unit is None or not unit.link.exists():

@@ -23,6 +23,9 @@ from colla.cli.local_node import STOP_TIMEOUT_S, relay_shutdown_progress, wait_o
 from colla.cli.up import delete_archive, read_group_status, remove_node, start_in_background, stop_node
 from colla.installation import Installation, find_command_link, find_installation
 from colla.model.errors import CollaError
+from colla.platforms import IS_WINDOWS
+from colla.platforms.processes import delete_after_exit
+from colla.platforms.windows_account import set_on_user_path
 
 NowOption = Annotated[
     bool, typer.Option("--now", help="Do not wait for replicas and volumes to move to other nodes.")
@@ -201,6 +204,8 @@ async def uninstall(
         text = f"colla is removed, with these exceptions. {' '.join(dict.fromkeys(problems))}"
         raise CollaError("not_removed", text, "Remove them with Podman or Docker.")
     text = "colla is uninstalled." if installation else f"Removed colla's data in {context.home}."
+    if installation and IS_WINDOWS:
+        text += f" Windows deletes {installation.root} a few seconds after this command has ended."
     if is_complete and installation is None:
         text += " No invite installed this program, so remove its checkout or package yourself."
     context.out.print_result({"removed": list(map(str, doomed))}, text)
@@ -214,7 +219,12 @@ def _remove_data_directory(home: Path) -> None:
     for path in (home / paths.CATALOGS_NAME, *home.glob(f"{paths.NEW_GROUP_PREFIX}*")):
         if path.is_dir():
             shutil.rmtree(path)
-    for path in (home / paths.ARCHIVE_DIRECTORY, home):
+    # On Windows, the default data directory is inside another one of the same name.
+    for path in (
+        home / paths.ARCHIVE_DIRECTORY,
+        home,
+        *[home.parent] * (IS_WINDOWS and home.match("colla/colla")),
+    ):
         with suppress(OSError):  # It is missing, or holds files of the user.
             path.rmdir()
 
@@ -236,6 +246,10 @@ def _remove_program(installation: Installation) -> None:
     """Delete all installed versions. This process cannot import anything afterward."""
     for unit in _list_units_of(installation):
         service_units.remove_autostart(unit.directory)
+    if IS_WINDOWS:
+        set_on_user_path(installation.command.parent, wanted=False)
+        delete_after_exit(installation.root)
+        return
     link = find_command_link()
     if link.is_symlink() and link.resolve().is_relative_to(installation.root):
         link.unlink()

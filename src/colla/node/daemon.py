@@ -95,7 +95,7 @@ from colla.node.volumes.snapshots.rpc import SNAPSHOT_STREAM
 from colla.node.volumes.snapshots.service import SnapshotService
 from colla.node.workload_api import EgressServer, WorkloadApiServer, build_workload_access
 from colla.platforms.clock import boot_s
-from colla.platforms.processes import handle_signal, raise_open_file_limit
+from colla.platforms.processes import handle_signal, raise_open_file_limit, release_directory
 from colla.process_identity import ProcessIdentity
 from colla.tasks import TaskFailureLog, spawn_awaited
 from colla.version import build_version
@@ -801,6 +801,7 @@ async def run_node(directory: Path, restart: Callable[[], object], *, after_upgr
     if node.archive_on_exit:
         from colla.node.cleanup import remove_node
 
+        release_directory(directory)
         for problem in remove_node(directory, archive=True)[1]:
             log.warning("%s", problem)
     return 0

@@ -13,6 +13,7 @@ import subprocess
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from pathlib import Path
 from typing import Any, Final, NoReturn
 
 if sys.platform == "win32":
@@ -31,6 +32,7 @@ else:
     TERMINAL_PATH: Final = "/dev/tty"
     """The file that reads from the user's terminal even if stdin is a pipe."""
 
+DELETE_ATTEMPTS: Final = 60
 OPEN_FILES_MAX: Final = 65_536
 MACOS_OPEN_FILES_MAX: Final = 10_240
 """`OPEN_MAX` of macOS, which may refuse a higher limit although it reports none."""
@@ -60,6 +62,30 @@ def replace_process(command: Sequence[str]) -> NoReturn:
         signal.signal(signal.SIGINT, lambda *_: None)  # The child receives Ctrl-C too, and handles it.
         os._exit(subprocess.call(command))
     os.execv(command[0], list(command))
+
+
+def delete_after_exit(directory: Path) -> None:
+    """Make Windows delete the directory of this program, which it refuses while the program runs."""
+    attempt = 'ping -n 3 127.0.0.1 & rmdir /s /q "%COLLA_PROGRAM%" & if not exist "%COLLA_PROGRAM%" exit'
+    start_detached(
+        f'"{os.environ["COMSPEC"]}" /d /c for /l %i in (1,1,{DELETE_ATTEMPTS}) do ({attempt})',
+        env={**os.environ, "COLLA_PROGRAM": str(directory)},
+        cwd=directory.anchor,
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.DEVNULL,
+    )
+
+
+def release_directory(directory: Path) -> None:
+    """Close this process's log, stderr and working directory, with which Windows cannot move `directory`."""
+    if sys.platform == "win32":
+        import logging
+
+        logging.shutdown()
+        os.chdir(directory.anchor)
+        with Path(os.devnull).open("wb") as nothing:
+            os.dup2(nothing.fileno(), 2)
 
 
 def handle_signal(number: int, callback: Callable[[], object]) -> None:

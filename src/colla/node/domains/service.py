@@ -13,7 +13,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -38,6 +37,7 @@ from colla.node.links import Links
 from colla.node.runner import CoreClient
 from colla.node.service_access import GatewayListeners
 from colla.node.settings import SettingsStore
+from colla.platforms import IS_LINUX
 
 log = logging.getLogger(__name__)
 
@@ -149,7 +149,7 @@ class HttpsService:
 
     async def _start_listening(self) -> CaddyProcess:
         self._restart_s = time.monotonic() + RESTART_PAUSE_S
-        if sys.platform != "linux":
+        if not IS_LINUX:
             raise CollaError("not_supported", "Only Linux nodes can be gateways.", "Choose another node.")
         core, stack = self._core(), self._listening
         program = await check_caddy(None)
