@@ -36,7 +36,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [volume-faults, large-volumes, volume-apps, compose-apps, machine, conformance, deploy, cluster, rest, coverage]
+        part: [volume-faults, large-volumes, volume-apps, compose-apps, machine, platforms, conformance, deploy, cluster, rest, coverage]
     steps:
       - uses: actions/checkout@v4
         with:
@@ -48,3 +48,15 @@ jobs:
         with:
           name: coverage
           path: htmlcov
+
+  # Nobody has run colla on a Mac, so a failure here does not fail the workflow yet.
+  macos:
+    name: macos (untested)
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: macos-14
+    timeout-minutes: 30
+    continue-on-error: true
+    steps:
+      - uses: actions/checkout@v4
+      - run: brew install python@3.11 micromamba
+      - run: PYTHON=python3.11 .ci/macos

@@ -96,7 +96,6 @@ class WindowsNode(RealNode):
         )
         assert await server.wait() == 0
         if is_new:
-            await self.run("wineboot", "--init")
             await self.run("winecfg", "-v", "win10")
             # Rust's standard library needs this part of Windows 10, which Wine has only since version 8.13.
             library = self.drive / "windows" / "system32" / "bcryptprimitives.dll"

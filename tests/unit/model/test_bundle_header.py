@@ -14,9 +14,8 @@ from colla.model.bundle_header import (
 HEADER = BundleHeader("0.1.0.20261226093434+3fa85f64c2d1", "linux-aarch64", "Linux aarch64 with glibc 2.28")
 
 
-@pytest.mark.parametrize(("comment", "newline"), [("#", "\n"), ("rem", "\r\n")])
-def test_header_round_trips_in_shell_scripts_and_batch_files(comment: str, newline: str) -> None:
-    text = newline.join(["first line", format_bundle_header(HEADER, comment, newline), ""])
+def test_header_round_trips() -> None:
+    text = "\n".join(["first line", format_bundle_header(HEADER), ""])
     assert parse_bundle_header(text.encode() + b"\xff\x00" * 1000) == HEADER
 
 
