@@ -103,10 +103,6 @@ class Installation:
             return [str(self.python(version)), "-X", "utf8", "-m", "colla"]
         return [str(self.program(version) / "bin" / "colla")]
 
-    def build_command(self, version: str) -> list[str]:
-        """Return the command line that runs the `colla` of a version."""
-        return [str(self.program(version) / "bin" / "colla")]
-
     def is_from_release(self, version: str) -> bool:
         """Return whether only a node has installed this version, and the user has not done so by hand."""
         return (self.program(version) / FROM_RELEASE_NAME).exists()

@@ -9,6 +9,7 @@ It does what `tools/installer.sh` does on Linux, for the current user and withou
 
 from __future__ import annotations
 
+import os
 import shutil
 import signal
 import subprocess
@@ -60,6 +61,7 @@ def install(bundle: bytes, join_token: str, arguments: Sequence[str]) -> int:
 def main() -> int:
     """Run with the installer's path followed by its whole command line, and return the exit code."""
     installer, _, *arguments = sys.argv[1:]
+    os.environ["PYTHONUTF8"] = "1"
     try:
         bundle, join_token = split_windows_invite(Path(installer).read_bytes())
         if len(arguments) == 2 and arguments[0] == "--unpack":

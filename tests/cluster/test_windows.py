@@ -267,6 +267,25 @@ async def test_node_starts_at_login_after_a_power_cut(group: MixedGroup) -> None
     assert "The node starts when you log in." in (await laptop.colla("doctor")).stdout
 
 
+async def test_release_upgrades_the_node_and_its_command(group: MixedGroup) -> None:
+    laptop, version = group.laptop, "99.0.0"
+    newer = await asyncio.to_thread(
+        wine.build_windows_bundle, group.bundle.parent / "newer", "--version", version
+    )
+    await run_on_linux(group.servers[0], "upgrade", "--yes", "--no-wait", newer)
+
+    async def is_offered() -> bool:
+        return (await laptop.ask(lambda client: client.get_upgrade_status())).offered_version == version
+
+    await eventually(is_offered, "the release is offered")
+    await laptop.colla("upgrade", "--accept", "--yes")
+    assert json.loads((await laptop.colla("version", "--json")).stdout) == {
+        "version": version,
+        "nodes": {"circle": version},
+    }
+    await eventually(lambda: sees_nodes(laptop, 3), "the laptop is back")
+
+
 async def test_uninstall_leaves_nothing_behind(group: MixedGroup) -> None:
     laptop = group.laptop
     assert "colla" in (await laptop.run("reg", "query", RUN_KEY)).stdout

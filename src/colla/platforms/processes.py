@@ -56,11 +56,21 @@ def start_detached(command: Sequence[str], **options: Any) -> subprocess.Popen[b
     return subprocess.Popen(command, start_new_session=True, **options)
 
 
-def replace_process(command: Sequence[str]) -> NoReturn:
-    """Run `command` instead of this process. Windows cannot, so it waits and passes on the status."""
+def replace_process(command: Sequence[str], *, is_watched: bool = True) -> NoReturn:
+    """Run `command` instead of this process. Windows cannot, and starts it as a child.
+
+    Args:
+        is_watched: Whether this process then waits and passes on the child's status, or exits at once.
+    """
     if sys.platform == "win32":
+        import logging
+
+        logging.shutdown()  # The child could not rotate a log file that is open here.
+        child = subprocess.Popen(command, env={**os.environ, "PYTHONUTF8": "1"})
+        if not is_watched:
+            os._exit(0)
         signal.signal(signal.SIGINT, lambda *_: None)  # The child receives Ctrl-C too, and handles it.
-        os._exit(subprocess.call(command))
+        os._exit(child.wait())
     os.execv(command[0], list(command))
 
 

@@ -101,7 +101,9 @@ def execute_node(python: Path | str, arguments: Sequence[str]) -> NoReturn:
     if python != sys.executable:
         for name in ("PYTHONHOME", "PYTHONPATH"):
             os.environ.pop(name, None)
-    replace_process([str(python), "-P", "-m", "colla.node", *arguments])
+    replace_process(
+        [str(python), "-P", "-m", "colla.node", *arguments], is_watched=UPGRADE_OPTION not in arguments
+    )
 
 
 def _find_program(state: ProgramState) -> Path | None:
