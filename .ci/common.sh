@@ -15,6 +15,13 @@ TEST_PACKAGES=(
   /usr/lib/postgresql=postgresql restic=restic
 )
 
+# Install the programs of the test Internet (tests/support/internet.py). Needs the virtual environment.
+install_test_internet() {
+  install_packages bwrap=bubblewrap ip=iproute2 iptables=iptables chromium=chromium curl=curl openssl=openssl \
+    /usr/sbin/unbound=unbound pebble=pebble certutil=libnss3-tools || return 1
+  [ -x .venv/caddy/bin/caddy ] || .venv/bin/python tools/bundle_caddy.py .venv/caddy/bin/caddy
+}
+
 # Install the package of each PROGRAM=PACKAGE argument whose program is missing. PROGRAM may also be an
 # absolute path. Returns 1 if something is missing and cannot be installed.
 install_packages() {

@@ -61,13 +61,20 @@ def fetch_conda_python(platform: str, licenses: Path) -> Iterator[Path]:
     Raises:
         BuildUnavailableError: micromamba is not installed, or it could not fetch the packages.
     """
-    if not shutil.which("micromamba"):
-        raise BuildUnavailableError(
-            "its Python comes from conda-forge, and micromamba is not on the PATH. "
-            "See https://mamba.readthedocs.io"
-        )
     lines = (ROOT / "tools" / "pythons" / f"{platform}.lock").read_text("ascii").splitlines()
     packages = [line for line in lines if line and not line.startswith("#")]
+    with fetch_conda_packages(packages, licenses, "its Python") as prefix:
+        yield prefix
+
+
+@contextmanager
+def fetch_conda_packages(packages: list[str], licenses: Path, what: str) -> Iterator[Path]:
+    """Do as `fetch_conda_python` for a list of `SUBDIR/FILE#SHA256`, which errors call `what`."""
+    if not shutil.which("micromamba"):
+        raise BuildUnavailableError(
+            f"{what} comes from conda-forge, and micromamba is not on the PATH. "
+            "See https://mamba.readthedocs.io"
+        )
     server = json.loads(run("micromamba", "config", "list", "channel_alias", "--all", "--json"))
     with tempfile.TemporaryDirectory(prefix="colla-python-") as name:
         listing, prefix = Path(name, "packages.txt"), Path(name, "prefix")
@@ -78,7 +85,7 @@ def fetch_conda_python(platform: str, licenses: Path) -> Iterator[Path]:
         # and nothing is looked up in a directory that another user could create.
         create += ["--relocate-prefix", "/etc", "--platform", packages[0].partition("/")[0]]
         if subprocess.run([*create, "--prefix", prefix, "--file", listing], stdout=sys.stderr).returncode:
-            raise BuildUnavailableError("micromamba could not fetch its Python (see above)")
+            raise BuildUnavailableError(f"micromamba could not fetch {what} (see above)")
         for file in sorted(prefix.glob("conda-meta/*.json")):
             record = json.loads(file.read_text("utf-8"))
             if (texts := Path(record["extracted_package_dir"], "info", "licenses")).is_dir():

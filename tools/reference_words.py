@@ -294,7 +294,7 @@ NODE_EVENTS = {
     "object_lost": "No online node has a complete copy of a service's files or of a named object.",
     "chunk_corrupt": "A chunk of an object is corrupt on this disk and was quarantined.",
     "replica_files_corrupt": "A replica's files changed on this disk, so the replica is being replaced.",
-    "listener_failed": "The contributed gateway cannot listen on a LAN address. It keeps retrying.",
+    "listener_failed": "The contributed gateway cannot listen on a LAN address or serve HTTPS. It retries.",
     "gateway_moved": (
         "The gateway's port is in use by another program, so the gateway moved to a different port."
     ),
@@ -308,6 +308,9 @@ NODE_EVENTS = {
     ),
     "missing_replicas": "A service has fewer replicas than desired, and no eligible node has capacity.",
     "missing_secrets": "A service cannot start because required secrets are not set.",
+    "certificate_issued": "This node, a gateway of a domain, has obtained a certificate.",
+    "certificate_failed": "A first certificate could not be obtained, or renewals have failed for a day.",
+    "certificate_revoked": "A certificate of a former gateway has been revoked.",
     "backup_failed": "A backup failed, lacks secrets, or its repository did not pass a check.",
     "snapshot_pruned": "This node deleted its copy of a snapshot early, because it needed the disk space.",
     "snapshot_failed": "A snapshot of a volume could not be created. It is retried in the next hour.",

@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+import shutil
 import signal
 from pathlib import Path
 
 import psutil
 import pytest
 from cryptography import x509
-from internet import DOMAIN, SmallInternet, needs_internet
+from internet import DOMAIN, SEARCH_PATH, SmallInternet, needs_internet
 from real_nodes import RealNode, deploy, everything
 from waiting import eventually
 
 from colla.api import types
+from colla.client.bundle import get_local_platform
+from colla.model.bundle_header import BundleHeader, format_bundle_header
+from colla.version import build_version
 
 pytestmark = [
     pytest.mark.cluster,
@@ -93,6 +97,7 @@ async def test_three_gateways_share_challenges_and_outlive_each_other(tmp_path: 
         )
         print(added.stdout, added.stderr, deployed.stdout, deployed.stderr)
         assert (added.returncode, deployed.returncode) == (0, 0)
+        assert f"Its address is {URL}" in deployed.stderr
         certificates = {name: await fetch_certificate(internet, name) for name in internet.nodes}
         assert "secure: true" in await internet.browse(URL)
         assert len({one.public_key().public_numbers().x for one in certificates.values()}) == 3
@@ -100,7 +105,7 @@ async def test_three_gateways_share_challenges_and_outlive_each_other(tmp_path: 
         assert ":8643 " in (await internet.run("attic", "ss", "-ltn")).stdout, "it needed no low port"
 
         internet.set_records(*(f"*.{DOMAIN}. A {internet.addresses[name]}" for name in internet.nodes))
-        checked = await internet.run_colla(cloud, "domain", "check", DOMAIN)
+        checked = await internet.run_colla(cloud, "domain", "check", WIKI)
         print(checked.stdout, checked.stderr, (await internet.run_colla(vps, "domain", "ls")).stdout)
         assert checked.returncode == 0
         assert {line.partition("\t")[0] for line in checked.stdout.splitlines()} == {"ok"}
@@ -206,3 +211,31 @@ async def test_the_check_names_each_missing_step(tmp_path: Path) -> None:
             return "secure" not in (await internet.fetch(URL)).stdout
 
         await eventually(is_gone, "the name leads nowhere")
+
+
+async def test_a_gateway_without_caddy_gets_it_from_an_accepted_release(tmp_path: Path) -> None:
+    platform = get_local_platform()
+    bundle, caddy = tmp_path / f"colla-{platform}.sh", tmp_path / f"caddy-{platform}"
+    bundle.write_text(
+        f"#!/bin/sh\n{format_bundle_header(BundleHeader(build_version(), platform, 'Linux'))}\n"
+    )
+    shutil.copy(shutil.which("caddy", path=SEARCH_PATH), caddy)
+    with SmallInternet(tmp_path) as internet:
+        (admin,) = (await internet.start_group(["admin"], contribution=everything())).values()
+        (programs := tmp_path / "bin").mkdir()
+        (programs / "bwrap").symlink_to(shutil.which("bwrap"))
+        (programs / "true").symlink_to(shutil.which("true"))
+        internet.add_server("vps").append(f"PATH={programs}")
+        vps = await internet.add_node("vps")
+        internet.set_records(f"*.{DOMAIN}. A {internet.addresses['vps']}")
+        request = types.DomainAddRequest(DOMAIN, ("vps",), acme_directory=internet.acme_url)
+        await admin.ask(lambda client: client.add_domain(request))
+        await wait_for_finding(admin, "problem", "Caddy, which terminates TLS, is not installed")
+
+        await admin.ask(lambda client: client.publish_release([bundle, caddy]))
+        finding = await wait_for_finding(admin, "problem", "this node's owner has not accepted it")
+        assert "`colla upgrade --accept`" in finding.hint
+        accepted = await internet.run_colla(vps, "upgrade", "--accept")
+        assert accepted.returncode == 0, accepted.stderr
+        await wait_for_finding(admin, "warning", "No service has a name")
+        assert await list_statuses(admin) == {"vps": "serving"}

@@ -101,6 +101,7 @@ def test_a_host_name_needs_the_approval_of_the_domain_owner() -> None:
     write(group, bob, SetDomain(replace(domain, settings=DomainSettings(hosts=bindings))))
     assert registry.find_service(WIKI).id == wiki
     assert registry.find_service("login.club.example") is None
+    assert [registry.list_hosts_of(ada.core.catalog.service(one)) for one in (wiki, impostor)] == [[WIKI], []]
     registry.check_claims([WIKI, "free.club.example"], wiki)
     for host in (WIKI, "login.club.example"):
         with pytest.raises(CollaError, match=host):

@@ -30,6 +30,7 @@ from waiting import LoadAwareDeadline, eventually
 
 from colla.api import types
 from colla.model.contribution import Contribution
+from colla.node.settings import SettingsStore
 
 DOMAIN = "club.example"
 SEARCH_PATH = os.pathsep.join(
@@ -309,6 +310,7 @@ class SmallInternet:
             founder = next(iter(self.nodes.values()))
             invite = await founder.ask(lambda client: client.create_invite(types.InviteRequest()))
             node.prepare_to_join(invite.join_token, contribution, member=f"member-of-{host}")
+        SettingsStore(node.directory).update(port_mapping=True)
         await node.up()
         return node
 

@@ -29,6 +29,7 @@ PARTS = {
         "tests/cluster/test_deploy_diagnosis.py",
         "tests/cluster/test_example_packages.py",
     ),
+    "internet": ("tests/cluster/test_internet.py",),
     "cluster": ("tests/cluster/",),
     "rest": ("",),
 }

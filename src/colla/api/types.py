@@ -305,6 +305,8 @@ class ServiceInfo(msgspec.Struct, frozen=True):
     """The domains that it lists but does not hold, because another service claims them too."""
     sign_in_page: str = ""
     """The URL at which a browser signs in to use it, or "" if it has no name in the group's domains."""
+    https_urls: tuple[str, ...] = ()
+    """Its URLs in the group's domains. They work once the gateways have certificates and DNS lists them."""
 
 
 class NodePlacementInfo(msgspec.Struct, frozen=True):

@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Annotated
+from urllib.parse import urlsplit
 
 import msgspec
 import typer
@@ -470,6 +471,8 @@ def _print_deploy_result(
         context.out.warn(
             f"The service starts once its secrets are set: `colla secret set {report.name} {missing}`"
         )
+    for url in report.https_urls:
+        context.out.note(f"Its address is {url}. Test it with `colla domain check {urlsplit(url).hostname}`.")
     if report.active:
         context.out.print_text(report.url)
 

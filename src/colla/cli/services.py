@@ -196,10 +196,10 @@ async def inspect_service(
                 (f"on {item.node_name}", "ready" if plain else shorten_id(item.replica))
                 for item in report.locations
             ),
-            ("url", report.url),
+            *(("url", url) for url in (report.url, *report.https_urls)),
         )
     )
-    for domain in report.lost_domains:
+    for domain in (one for one in report.lost_domains if f"https://{one}/" not in report.https_urls):
         context.out.warn(f"Another service claims {domain} too, so this one is not served there.")
     for kind in report.conflicts:
         context.out.warn(

@@ -340,6 +340,7 @@ class NodeDaemon:
             self.settings,
             self.gateway,
             self.core_client,
+            self.releases,
             self.node_events.publish,
         )
         stack.push_async_callback(self.https.close)

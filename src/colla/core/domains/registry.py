@@ -44,6 +44,7 @@ from colla.model.domains import (
     canonicalize_domain,
     covers_host,
     list_parent_names,
+    list_valid_domains,
 )
 from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.ids import MemberId, NodeId, ServiceId
@@ -246,6 +247,18 @@ class DomainRegistry:
         names = {**dict.fromkeys(one.host for one in domain.settings.hosts), **self._catalog.list_claims()}
         found = {name: self.find_service(name) for name in sorted(names) if self.find(name) == domain}
         return {name: service for name, service in found.items() if service is not None}
+
+    def list_hosts_of(self, service: Service) -> list[str]:
+        """Return the sorted names in the group's domains that lead to a service."""
+        bound = [
+            one.host
+            for domain in self.list_all()
+            for one in domain.settings.hosts
+            if one.service == service.id
+        ]
+        names = sorted(dict.fromkeys((*bound, *list_valid_domains(service.specification.domains))))
+        found = {name: self.find_service(name) for name in names if self.find(name) is not None}
+        return [name for name, holder in found.items() if holder is not None and holder.id == service.id]
 
     def list_certified_hosts(self, domain: GroupDomain) -> list[str]:
         """Return the names that need a certificate: those of the services, then the sign-in page."""

@@ -62,8 +62,11 @@ async def _remove_domain(call: ApiCall[None]) -> types.DomainChangeResponse:
 
 @routes.get("domains/{name}/checks", "bad_domain", "not_found")
 async def _check_domain(call: ApiCall[None]) -> tuple[types.DoctorCheck, ...]:
-    """Test a domain's delegation, gateways, records, ports, certificates and services."""
-    return tuple(await call.node.https.checker.check(resolve_domain(call)))
+    """Test a domain's delegation, gateways, records, ports, certificates and services.
+
+    The name may also be that of a host in the domain.
+    """
+    return tuple(await call.node.https.checker.check(_resolve_host(call, call.path["name"])[1]))
 
 
 @routes.post("hosts", "domain_taken", *_CHANGE_ERRORS)

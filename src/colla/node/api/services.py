@@ -148,6 +148,7 @@ def _describe_service(node: NodeComponents, service: Service) -> types.ServiceIn
         dispatcher_missing=not core.context.dispatchers_for(service.id),
         origins=service.origins,
         lost_domains=service.lost_domains,
+        https_urls=tuple(f"https://{host}/" for host in core.domains.list_hosts_of(service)),
         sign_in_page=find_sign_in_page(core, service),
     )
 
@@ -446,7 +447,8 @@ async def deploy(call: ApiCall[types.DeployRequest]) -> types.ServiceChangeRespo
         written = await call.submit(SetSecrets(written.service, _to_secret_texts(values)))
     if body.activate and not activate:
         written = await call.submit(SetActive(written.service, True))
-    return _build_change_response(call, written, created=True)
+    response = _build_change_response(call, written, created=True)
+    return msgspec.structs.replace(response, warning=" ".join(list_name_conflicts(core, written.service)))
 
 
 async def _prepare_single_sign_on(

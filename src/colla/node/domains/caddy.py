@@ -42,8 +42,8 @@ LOG_LINES_MAX = 3
 PROXY_SOCKET, ADMIN_DIRECTORY, CHALLENGES_DIRECTORY = "proxy.sock", "admin", "challenges"
 ADMIN_SOCKET = f"{ADMIN_DIRECTORY}/admin.sock"
 INSTALL_HINT = (
-    "Install Caddy 2.9 or newer from caddyserver.com or conda-forge on the node's PATH, and do not start it "
-    "as a service."
+    "An administrator can publish it to the group with a release (see `colla upgrade --help`). Or put Caddy "
+    "2.9 or newer from caddyserver.com on the node's PATH, without starting it as a service."
 )
 _DIE_WITH_PARENT = """
 import ctypes, os, sys

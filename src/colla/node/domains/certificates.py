@@ -136,6 +136,10 @@ class CertificateManager:
             node: [one for one in registry.list_certificates(node) if registry.find(one.name) == domain]
             for node in (*gateways, *registry.list_former_gateways(domain))
         }
+        # This node's newest certificates may not be published yet.
+        unpublished = [one for one in self.describe_served([]) if registry.find(one.name) == domain]
+        own = {one.name: one for one in (*certificates.get(core.identity.node, ()), *unpublished)}
+        certificates[core.identity.node] = list(own.values())
         history = IssuanceHistory(core.identity.node, gateways, certificates)
         names = self.list_names(domain)
         schedules = {name: one.schedule for name, one in self.store.certificates.items()}

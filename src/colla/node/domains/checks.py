@@ -212,8 +212,8 @@ class DomainChecker:
         gateways = core.domains.list_gateways(domain)
         working = [one for one in gateways if one.is_online and one.consents and one.is_listening]
         wanted = [address for one in working for address in one.addresses]
-        if not wanted:
-            return []  # The findings about the gateways say why no address is known.
+        if not wanted or any(one.is_online and not one.addresses for one in gateways):
+            return []  # Advice would be wrong. The findings about the gateways say why an address is unknown.
         names = {address: core.node_name(one.node) for one in gateways for address in one.addresses}
         groups: dict[tuple[str, ...] | None, list[str]] = {}
         for host, addresses in resolved.items():

@@ -37,6 +37,7 @@ from colla.node.links import Links
 from colla.node.runner import CoreClient
 from colla.node.service_access import GatewayListeners
 from colla.node.settings import SettingsStore
+from colla.node.upgrades.release_store import ReleaseStore
 from colla.platforms import IS_LINUX
 
 log = logging.getLogger(__name__)
@@ -59,6 +60,7 @@ class HttpsService:
         settings: SettingsStore,
         gateway: GatewayListeners,
         core_client: CoreClient,
+        releases: ReleaseStore,
         notify: Callable[[LocalEvent], None],
     ) -> None:
         self.rpc = DomainRpc(core, links)
@@ -79,6 +81,7 @@ class HttpsService:
         self._settings = settings
         self._gateway = gateway
         self._core_client = core_client
+        self._releases = releases
         self._notify = notify
         self._tasks = BackgroundTasks()
         self._listening = contextlib.AsyncExitStack()
@@ -152,7 +155,7 @@ class HttpsService:
         if not IS_LINUX:
             raise CollaError("not_supported", "Only Linux nodes can be gateways.", "Choose another node.")
         core, stack = self._core(), self._listening
-        program = await check_caddy(None)
+        program = await self._find_caddy()
         with contextlib.ExitStack() as sockets, translate_disk_errors(self._directory):
             listeners = [sockets.enter_context(one) for one in open_listeners(core.contribution)]
             self._directory.mkdir(mode=0o700, exist_ok=True)
@@ -167,6 +170,15 @@ class HttpsService:
         stack.push_async_callback(self.ports.close)
         self.caddy, self.board.web_root = caddy, caddy.directory / CHALLENGES_DIRECTORY
         return caddy
+
+    async def _find_caddy(self) -> Path:
+        """Return the Caddy of the running release, or else the one on the PATH. Raises `CollaError`."""
+        try:
+            return await check_caddy(await self._releases.fetch_program("caddy"))
+        except CollaError as error:
+            with contextlib.suppress(CollaError):  # The first error says how to get the release's Caddy.
+                return await check_caddy(None)
+            raise error
 
     async def _stop_listening(self) -> None:
         self.caddy = self.ports = self.board.web_root = self.addresses = None

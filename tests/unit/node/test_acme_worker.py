@@ -1,0 +1,64 @@
+"""The real ACME client, in its child process, against a scripted authority."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from datetime import datetime
+
+import pytest
+from acme_authority import WINDOW, ScriptedAuthority
+from aiohttp.test_utils import RawTestServer
+from msgspec.structs import replace
+
+from colla.node.domains.acme_jobs import AcmeChallenges, AcmeJob, AcmeResult, run_job
+from colla.node.domains.certificate_store import generate_key_pem
+
+pytestmark = pytest.mark.nightly
+
+
+class AcmeFixture:
+    def __init__(self, authority: ScriptedAuthority, directory: str) -> None:
+        self.authority = authority
+        self.job = AcmeJob(
+            "order", directory, generate_key_pem(), "wiki.club.example", b"node", key=generate_key_pem()
+        )
+        self.presented: list[AcmeChallenges] = []
+
+    async def run(self, **changes: object) -> AcmeResult:
+        async def present(message: AcmeChallenges) -> None:
+            self.presented.append(message)
+
+        return await run_job(replace(self.job, **changes), present)
+
+
+@pytest.fixture
+async def acme() -> AsyncIterator[AcmeFixture]:
+    authority = ScriptedAuthority()
+    async with RawTestServer(authority.handle) as server:
+        yield AcmeFixture(authority, str(server.make_url("/directory")))
+
+
+async def test_renewal_follows_ari_resumes_an_order_and_obeys_a_refusal(acme: AcmeFixture) -> None:
+    first, orders = await acme.run(), acme.authority.orders
+    assert first.issued is not None, first.error
+    resumed = await acme.run(order_url=acme.presented[0].order_url)
+    assert (resumed.chain, len(orders)) == (first.chain, 1)
+
+    asked = await acme.run(action="ask", chain=first.chain)
+    start_s, end_s = (datetime.fromisoformat(one).timestamp() for one in WINDOW)
+    assert start_s <= asked.renew_s <= end_s and 3600 < asked.wait_s <= 7200
+
+    assert (await acme.run(chain=first.chain)).issued is not None
+    assert ["replaces" in one for one in orders] == [False, True]
+    acme.authority.refusals = [(409, "alreadyReplaced"), (429, "rateLimited")]
+    refused = await acme.run(chain=first.chain)
+    assert refused.error == "the authority refused (rateLimited): as scripted" and refused.wait_s > 80_000
+
+
+async def test_another_account_revokes_only_what_the_former_gateway_has_signed_for(acme: AcmeFixture) -> None:
+    revocation = {"action": "revoke", "revoked": (await acme.run()).issued, "account_key": generate_key_pem()}
+    assert "has not shown" in (await acme.run(**revocation, node=b"impostor")).error
+    assert acme.authority.revoked == []
+    assert (await acme.run(**revocation)).error == ""
+    assert len(acme.presented) == 2, "the second account first proved control of the name"
+    assert (await acme.run(**revocation)).error == "" and len(acme.authority.revoked) == 1

@@ -1,0 +1,141 @@
+"""The parts of an HTTPS gateway that need no network: shared challenges, witnesses, Caddy and the checks."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+from typing import Any
+
+import psutil
+import pytest
+from msgspec.structs import replace
+from sim_groups import start_sim_group
+from waiting import eventually
+
+from colla.core.domains.registry import GatewayBody, PublishGateway, SetDomain
+from colla.core.domains.renewal import DAY_S, WEEK_S, IssuanceHistory, RenewalSchedule, find_order_time
+from colla.core.node import SetContribution
+from colla.model.domains import DomainSettings, GroupDomain
+from colla.model.errors import CollaError
+from colla.model.ids import MemberId, NodeId
+from colla.node.domains.acme_jobs import AcmeChallenge
+from colla.node.domains.caddy import check_caddy
+from colla.node.domains.certificate_store import CertificateStore, StoredCertificate
+from colla.node.domains.challenges import CHALLENGES_PER_NODE_MAX, ChallengeBoard, ShareChallenge
+from colla.node.domains.checks import compare_records
+from colla.node.domains.rpc import DomainRpc, _make_frame
+from colla.node.domains.witnesses import PortWitnesses, ProbeRequest
+
+TOKEN = "t" * 32
+CLUB = GroupDomain("club.example", MemberId(b""), DomainSettings())
+
+
+async def test_only_a_gateway_of_the_domain_can_share_a_challenge_or_ask_for_a_probe(tmp_path: Path) -> None:
+    group = start_sim_group(3, settle_s=3.0)
+    ada, bob, eve = group.hosts
+    owner = group.get_owner(ada).id
+    club = GroupDomain("club.example", owner, DomainSettings((ada.node, bob.node)))
+    for domain in (club, GroupDomain("eve.club.example", owner, DomainSettings((ada.node, eve.node)))):
+        group.call(ada, SetDomain(domain))
+    group.call(ada, SetContribution(replace(ada.core.contribution, https=True)))
+    group.call(bob, PublishGateway(GatewayBody(("192.88.99.2",), True)))
+    group.run(2.0)
+    rpc = DomainRpc(lambda: ada.core, None)
+    board = ChallengeBoard(lambda: ada.core, rpc)
+    board.web_root = tmp_path
+    PortWitnesses(lambda: ada.core, None, rpc)
+
+    async def send(sender: NodeId, request: Any) -> str:
+        return (await rpc._dispatch(sender, _make_frame(type(request).__name__, request))).kind
+
+    def share(host: str, token: str = TOKEN, **more: bool) -> ShareChallenge:
+        return ShareChallenge(AcmeChallenge("http-01", host, token, "v" * 32), **more)
+
+    def list_files() -> list[str]:
+        return [str(one.relative_to(tmp_path)) for one in tmp_path.rglob("*") if one.is_file()]
+
+    for host in ("wiki.club.example", "other.example", "../x.eve.club.example"):
+        assert await send(eve.node, share(host)) == "not_allowed"
+    with pytest.raises(Exception, match="regex"):
+        await send(bob.node, share("wiki.club.example", "../../../../" + TOKEN))
+    assert await send(bob.node, share("wiki.club.example")) == "ok"
+    assert await send(eve.node, share("wiki.club.example", is_withdrawn=True)) == "ok"
+    assert list_files() == [f"wiki.club.example/.well-known/acme-challenge/{TOKEN}"]
+    for number in range(40):
+        await send(eve.node, share(f"{number}.eve.club.example"))
+    assert len(list_files()) == 1 + CHALLENGES_PER_NODE_MAX
+
+    assert await send(eve.node, ProbeRequest("192.88.99.2", 80)) == "not_allowed"
+    assert await send(bob.node, ProbeRequest("127.0.0.1", 80)) == "not_allowed"
+    group.call(ada, SetDomain(replace(club, settings=DomainSettings((ada.node,)))))
+    assert await send(bob.node, ProbeRequest("192.88.99.2", 80)) == "not_allowed"
+    assert board.list_pending("http-01", "wiki.club.example") == []
+    assert len(list_files()) == CHALLENGES_PER_NODE_MAX
+
+
+@pytest.mark.parametrize(
+    ("output", "reason"), [("2.6.2", "version 2.6, which is too old"), ("(devel)", "reports no version")]
+)
+async def test_an_unsuitable_caddy_is_refused(tmp_path: Path, output: str, reason: str) -> None:
+    program = tmp_path / "caddy"
+    program.write_text(f"#!/bin/sh\necho '{output}'\n")
+    program.chmod(0o755)
+    with pytest.raises(CollaError, match=reason):
+        await check_caddy(program)
+    program.write_text("#!/bin/sh\necho 'v2.10.0 h1:abc'\n")
+    assert await check_caddy(program) == program
+
+
+@pytest.mark.extended
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux nodes are gateways")
+async def test_without_a_sandbox_caddy_still_ends_with_the_node(tmp_path: Path) -> None:
+    program = tmp_path / "caddy"
+    program.write_text("#!/bin/sh\necho $$\nexec sleep 600\n")
+    program.chmod(0o755)
+    script = (
+        "import pathlib, subprocess, sys; from colla.node.domains.caddy import build_command;"
+        "subprocess.run(build_command(pathlib.Path(sys.argv[1]), pathlib.Path(), sandboxed=False))"
+    )
+    with psutil.Popen([sys.executable, "-c", script, str(program)], stdout=-1) as node:
+        caddy = psutil.Process(int(node.stdout.readline()))
+        node.kill()
+    await eventually(lambda: not caddy.is_running() or caddy.status() == "zombie", "Caddy has ended")
+
+
+async def test_the_store_keeps_keys_private_and_survives_corrupt_files(tmp_path: Path) -> None:
+    store = CertificateStore(tmp_path / "https")
+    key = await store.load_account_key()
+    stored = StoredCertificate(
+        "*.club.example", "https://ca", RenewalSchedule().begin_attempt(5.0), key="secret"
+    )
+    await store.save(stored)
+    again = CertificateStore(tmp_path / "https")
+    assert (again.certificates, await again.load_account_key()) == ({stored.name: stored}, key)
+    for path in list((tmp_path / "https").iterdir()):
+        assert path.stat().st_mode & 0o077 == 0
+        path.write_bytes(b"\0")
+    again = CertificateStore(tmp_path / "https")
+    assert again.certificates == {} and "PRIVATE KEY" in await again.load_account_key()
+
+
+def test_a_refusal_is_obeyed_but_a_wrong_clock_does_not_stop_orders_for_good() -> None:
+    me, now_s = NodeId(b"me"), 10.0**9
+    history = IssuanceHistory(me, [me], {})
+    refused = RenewalSchedule().begin_attempt(now_s).obey_refusal(DAY_S, now_s)
+    assert find_order_time("a.org", {"a.org": refused}, history, now_s) == now_s + DAY_S
+    assert find_order_time("a.org", {"a.org": refused}, history, now_s - 50 * WEEK_S) == 0.0
+
+
+def test_records_are_compared_with_the_gateways() -> None:
+    def compare(hosts: list[str], listed: list[str] | None) -> list[tuple[str, str]]:
+        found = compare_records(CLUB, hosts, listed, ["192.88.99.1", "3ffe::1"], {})
+        return [(one.status, one.hint.removeprefix("At your DNS provider, ")) for one in found]
+
+    assert compare(["wiki.club.example"], ["192.88.99.1", "3ffe::1"]) == [("ok", "")]
+    assert compare(["club.example"], []) == [
+        ("problem", "add: club.example. 60 IN A 192.88.99.1 and club.example. 60 IN AAAA 3ffe::1")
+    ]
+    partial, foreign = compare(["wiki.club.example"], ["192.88.99.1", "3ffe::9"])
+    assert partial[0] == "warning" and "wiki.club.example. 60 IN AAAA 3ffe::1" in partial[1]
+    assert foreign == ("problem", "delete the AAAA record with 3ffe::9.")
+    assert compare(["wiki.club.example"], None)[0][0] == "problem"
