@@ -455,6 +455,10 @@ WITHOUT_CASE = {
     "The problem needs a release. `test_upgrades.py` runs these commands.": (
         "upgrade", "upgrade --accept", "upgrade --policy",
     ),
+    "The problem needs a domain. `test_internet.py` runs these commands in the test Internet.": (
+        "domain add", "domain add --gateway", "domain add --remove-gateway", "domain bind", "domain unbind",
+        "node contribute --https", "node contribute --no-https",
+    ),
     "The problem needs two services that claimed one name during a partition.": ("service rename",),
     "The problem needs a full volume. `test_volume_size.py` runs this command.": ("volume resize",),
     "The problem needs a volume beyond its reserve, or an earlier version's sidecar.": ("service restart",),

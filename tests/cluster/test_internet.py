@@ -148,8 +148,8 @@ async def check_removal(
 ) -> None:
     router, attic = internet.network.sites["attic-router"], internet.nodes["attic"]
     forwarded = router.count_forwarded_ports()
-    request = types.DomainAddRequest(DOMAIN, removed_gateways=("attic",))
-    await owner.ask(lambda client: client.add_domain(request))
+    words = ("domain", "add", DOMAIN, "--remove-gateway", "attic", "--no-wait")
+    assert (await internet.run_colla(owner, *words)).returncode == 0
 
     async def is_revoked() -> bool:
         return await internet.fetch_certificate_status(certificates["attic"].serial_number) == "Revoked"
@@ -211,6 +211,8 @@ async def test_the_check_names_each_missing_step(tmp_path: Path) -> None:
             return "secure" not in (await internet.fetch(URL)).stdout
 
         await eventually(is_gone, "the name leads nowhere")
+        assert (await internet.run_colla(attic, "node", "contribute", "--no-https")).returncode == 0
+        await wait_for_refusal(internet, "attic")
 
 
 async def test_a_gateway_without_caddy_gets_it_from_an_accepted_release(tmp_path: Path) -> None:
