@@ -116,7 +116,7 @@ class Installation:
         """Return the version that the link `CURRENT` or `PREVIOUS` points to, or "" if there is none."""
         link = self.root / name
         if IS_WINDOWS:
-            version = link.read_text("ascii", "replace") if link.is_file() else ""
+            version = link.read_text("ascii", "replace").strip() if link.is_file() else ""
             return version if is_version(version) and (self.root / version).is_dir() else ""
         return link.readlink().name if link.is_symlink() and link.is_dir() else ""
 
@@ -160,7 +160,7 @@ class Installation:
 
     def _write_link(self, name: str, version: str) -> None:
         if IS_WINDOWS:
-            _replace_durably(self.root / name, version.encode())
+            _replace_durably(self.root / name, f"{version}\r\n".encode())
             return
         temporary = self.root / f".{name}.{os.urandom(4).hex()}"
         temporary.symlink_to(version, target_is_directory=True)

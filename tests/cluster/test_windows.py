@@ -275,7 +275,7 @@ async def test_release_upgrades_the_node_and_its_command(group: MixedGroup) -> N
     await run_on_linux(group.servers[0], "upgrade", "--yes", "--no-wait", newer)
 
     async def is_offered() -> bool:
-        return (await laptop.ask(lambda client: client.get_upgrade_status())).offered_version == version
+        return (await laptop.ask(lambda client: client.get_upgrade())).offered_version == version
 
     await eventually(is_offered, "the release is offered")
     await laptop.colla("upgrade", "--accept", "--yes")

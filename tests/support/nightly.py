@@ -22,7 +22,11 @@ PARTS = {
         "tests/conformance/environments/test_unprivileged_user.py",
     ),
     "machine": ("tests/cluster/test_machine",),
-    "platforms": ("tests/cluster/test_windows.py", "tests/cluster/test_mixed_platforms.py"),
+    "platforms": (
+        "tests/cluster/test_windows.py",
+        "tests/cluster/test_macos_bundle.py",
+        "tests/cluster/test_mixed_platforms.py",
+    ),
     "conformance": ("tests/conformance/",),
     "deploy": (
         "tests/cluster/test_advice.py",

@@ -151,7 +151,7 @@ class WindowsNode(RealNode):
 
     async def run_python(self, code: str, *words: str) -> str:
         """Run code in the installed Python, and return what it prints."""
-        python = self.programs / (self.programs / "current").read_text() / "python.exe"
+        python = self.programs / (self.programs / "current").read_text().strip() / "python.exe"
         return (await self.run(python, "-X", "utf8", "-c", code, *words)).stdout
 
     async def join(self, inviter: RealNode, *options: str) -> WindowsResult:
