@@ -572,14 +572,12 @@ async def wait_for_replicas(
 
 
 async def wait_for_exit(process: ProcessIdentity | None, timeout_s: float) -> bool:
-    """Wait for a process to exit. Return False if it is idle for `timeout_s` seconds instead."""
+    """Wait for a process to exit. Return False if it still runs after `timeout_s` seconds."""
 
     async def check_running() -> bool:
         return process is not None and process.is_alive()
 
-    return not await poll_until(
-        check_running, lambda alive: not alive, timeout_s, pid=process.pid if process else None
-    )
+    return not await poll_until(check_running, lambda alive: not alive, timeout_s)
 
 
 def read_node_identity(directory: Path) -> ProcessIdentity | None:

@@ -1,0 +1,123 @@
+"""One group of real nodes on different platforms, each installed from its bundle by an invite.
+
+The inviter has only the bundle that it was installed from, so the others come from the group's storage.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import AsyncIterator, Sequence
+
+import emulation
+import pytest
+import pytest_asyncio
+from emulation import InstalledNode
+from msgspec.structs import replace
+from real_nodes import RealNode, fetch_front_page, get_replica_locations, sees_nodes
+from waiting import eventually
+
+from colla.model.bundle_header import LINUX_AARCH64, LINUX_X86_64, name_bundle_file
+
+pytestmark = [
+    pytest.mark.cluster,
+    pytest.mark.nightly,
+    pytest.mark.timeout(1500),
+    pytest.mark.asyncio(loop_scope="module"),
+]
+PLATFORMS = (LINUX_X86_64, LINUX_AARCH64)
+# The emulator cannot load the sandbox's seccomp filter, which is for arm64, into an x86-64 kernel.
+OPTIONS = "--environments static,process --unsandboxed --no-lan --gateway-port 0"
+COMPILED_APP = """
+import http.server, os, platform, msgspec
+
+class Handler(http.server.BaseHTTPRequestHandler):
+    def do_GET(self):
+        self.send_response(200)
+        self.end_headers()
+        self.wfile.write(msgspec.json.encode(platform.machine()))
+
+http.server.HTTPServer(("127.0.0.1", int(os.environ["PORT"])), Handler).serve_forever()
+"""
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def nodes(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[list[InstalledNode]]:
+    """Start `attic` on x86-64, which deploys a native program, and then let `pi` join under emulation."""
+    if problem := emulation.find_problem():
+        pytest.skip(problem)
+    base = tmp_path_factory.mktemp("mixed")
+    bundles = emulation.build_bundles(base / "dist", PLATFORMS)
+    files = [str(bundles / name_bundle_file(one)) for one in PLATFORMS]
+    with emulation.emulate_arm64(base / "arm64") as prefix:
+        attic, pi = InstalledNode(base, "attic", "club"), InstalledNode(base, "pi", "club", prefix)
+        try:
+            await attic.run(f"sh {files[0]} group create club --member anna --node-name attic {OPTIONS}")
+            await attic.run(f"""
+                colla upgrade --yes {" ".join(files)}
+                mkdir native && echo native >native/index.html && cp /bin/busybox native
+                colla deploy native --command './busybox httpd -f -p $PORT'
+            """)
+            install = json.loads(await attic.run("colla invite --json"))["install"]
+            assert not install["warning"]
+            await pi.run(f"{install['command']} --member ben --node-name pi --contribute all {OPTIONS}")
+            await eventually(lambda: sees_nodes(attic, 2), "attic sees pi")
+            yield [attic, pi]
+        finally:
+            for node in (attic, pi):
+                node.cut_power()
+
+
+async def move_to(target: RealNode, nodes: Sequence[RealNode], service: str) -> None:
+    """Pause all nodes but `target`, and wait until every node finds the service's only replica there."""
+    for node in sorted(nodes, key=lambda one: one is not target):
+        async with node.client() as client:
+            await client.contribute(
+                replace((await client.get_node()).contribution, paused=node is not target)
+            )
+
+    async def is_there(observer: RealNode) -> bool:
+        return list(await get_replica_locations(observer, service)) == [target.name]
+
+    for node in nodes:
+        await eventually(lambda one=node: is_there(one), f"{node.name} finds {service} on {target.name}")
+
+
+async def fetch_from_all(nodes: Sequence[RealNode], service: str) -> set[str]:
+    return {await eventually(lambda one=node: fetch_front_page(one, service), node.name) for node in nodes}
+
+
+async def test_invite_installs_the_same_release_on_each_platform(nodes: list[InstalledNode]) -> None:
+    listed = {one.name: one for one in await nodes[0].ask(lambda client: client.list_nodes())}
+    assert [listed[node.name].platform for node in nodes] == list(PLATFORMS)
+    assert len({one.version for one in listed.values()}) == 1
+
+
+async def test_node_that_joins_later_is_named_if_it_cannot_run_a_service(nodes: list[InstalledNode]) -> None:
+    attic = nodes[0]
+
+    async def explain() -> str:
+        text = " ".join((await attic.run("colla why native")).split())
+        return text if "files are built for linux-x86_64, not for linux-aarch64" in text else ""
+
+    text = await eventually(explain, "`why` gives pi's reason")
+    assert "native would stop if attic failed" in text and "It cannot run on pi (linux-aarch64)" in text
+
+
+async def test_static_site_is_served_from_each_platform_in_turn(nodes: list[InstalledNode]) -> None:
+    await nodes[0].run("mkdir site && echo Books >site/index.html && colla deploy site --replicas 1")
+    for target in (*nodes[1:], nodes[0]):
+        await move_to(target, nodes, "site")
+        assert await fetch_from_all(nodes, "site") == {"Books\n"}
+
+
+async def test_compiled_wheels_run_on_both_architectures(nodes: list[InstalledNode]) -> None:
+    attic, pi = nodes[:2]
+    (app := attic.user_home / "compiled").mkdir()
+    (app / "app.py").write_text(COMPILED_APP)
+    (app / "requirements.txt").write_text("msgspec\n")
+    (app / "colla.toml").write_text("healthcheck.start_period_s = 300\n")
+    await move_to(attic, nodes, "native")
+    await attic.run("colla deploy compiled --command 'python3 app.py'")
+    for target, machine in ((attic, "x86_64"), (pi, "aarch64")):
+        await move_to(target, nodes, "compiled")
+        assert await fetch_from_all(nodes, "compiled") == {f'"{machine}"'}
