@@ -737,7 +737,7 @@ async def warn_about_sandbox(out: CommandOutput, client: Client, contribution: C
     """Tell the user if this node cannot run other members' programs because it cannot isolate them.
 
     That happens if bubblewrap does not work, or if a runtime cannot enforce all resource limits. Runtimes
-    report this only once they have started, so this may wait up to `ENVIRONMENTS_WAIT_S` seconds.
+    report this only once they have started, so this waits while they are starting.
 
     Args:
         contribution: The resources and runtimes that the node offers to the group.
@@ -754,6 +754,7 @@ async def warn_about_sandbox(out: CommandOutput, client: Client, contribution: C
         client.list_environments,
         lambda found: all(item.attached or item.error or not item.contributed for item in found),
         ENVIRONMENTS_WAIT_S,
+        pid=(await client.get_node()).pid,
     )
     for report in reports:
         if report.refuses_untrusted:

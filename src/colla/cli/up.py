@@ -563,8 +563,8 @@ async def _check_not_running(directory: Path) -> None:
 async def start_in_background(directory: Path, timeout_s: float = START_TIMEOUT_S) -> LocalNodeInfo:
     """Start the node whose state is in `directory` as a daemon, and return its status once it is up.
 
-    A node that has a systemd unit is started through it. Any other node is terminated if its API does not
-    respond within `timeout_s` seconds.
+    A node that has a systemd unit is started through it. Any other node is terminated if it has been idle for
+    `timeout_s` seconds and its API still does not respond. The time in which it works does not count.
 
     Raises:
         CollaError: The node's own start-up error, `start_failed` or `timeout`.
@@ -573,13 +573,13 @@ async def start_in_background(directory: Path, timeout_s: float = START_TIMEOUT_
     if (report := await _start_service(directory, errors, timeout_s)) is not None:
         return report
     process = _spawn(directory, errors)
-    deadline = time.monotonic() + timeout_s
+    started_s = time.monotonic()
 
     def is_settled(report: LocalNodeInfo | None) -> bool:
         return report is not None or process.poll() is not None
 
     try:
-        report = await poll_until(partial(_fetch_node, directory), is_settled, deadline - time.monotonic())
+        report = await poll_until(partial(_fetch_node, directory), is_settled, timeout_s, pid=process.pid)
     except BaseException:
         _terminate(process)
         raise
@@ -589,7 +589,7 @@ async def start_in_background(directory: Path, timeout_s: float = START_TIMEOUT_
         _terminate(process)
         raise CollaError(
             "timeout",
-            f"The node did not start within {timeout_s:.0f} s.",
+            f"The node was still not ready after {time.monotonic() - started_s:.0f} s.",
             f"See its log: {directory / LOG_NAME}",
         )
     raise _read_start_error(errors, process.returncode)
@@ -619,12 +619,12 @@ async def _start_service(directory: Path, errors: Path, timeout_s: float) -> Loc
         return process is not None and process.is_alive()
 
     report = await poll_until(
-        partial(_fetch_node, directory), lambda found: found is not None or not is_alive(), timeout_s
+        partial(_fetch_node, directory), lambda found: found is not None or not is_alive(), timeout_s, pid=pid
     )
     if report is not None:
         return report
     if is_alive():
-        text = f"The node is still starting after {timeout_s:.0f} s."
+        text = "The node is still starting, but makes no progress."
         raise CollaError("timeout", text, f"See its log: {directory / LOG_NAME}")
     status = service_units.run_systemctl("show", "--property=ExecMainStatus", "--value", unit.path.name)
     unit.stop()

@@ -28,6 +28,7 @@ REFUSES = (
     "--port.\"}\\n'); sys.exit(1)"
 )
 CRASHES = 'import sys; sys.stderr.write("Segmentation\\nfault"); sys.exit(7)'
+WORKS_THEN_CRASHES = "import time\nend = time.monotonic() + 3\nwhile time.monotonic() < end: pass\nexit(7)"
 RUNS = "input()"
 
 
@@ -142,6 +143,13 @@ def test_create_starts_the_node(colla: RunColla, spawned: list[Path]) -> None:
         and "is running in the group" in result.stdout
         and "It contributes" in result.stderr
     )
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("spawned", [WORKS_THEN_CRASHES], indirect=True)
+async def test_a_slow_node_is_waited_for_while_it_works(home: Path, spawned: list[Path]) -> None:
+    with pytest.raises(up.CollaError, match="exited with code 7"):
+        await up.start_in_background(home / "club", timeout_s=2.0)
 
 
 @pytest.mark.parametrize("spawned", [HANGS], indirect=True)
