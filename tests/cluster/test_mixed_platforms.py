@@ -7,16 +7,18 @@ from __future__ import annotations
 
 import json
 from collections.abc import AsyncIterator, Sequence
+from typing import NamedTuple
 
 import emulation
 import pytest
 import pytest_asyncio
+import wine
 from emulation import InstalledNode
 from msgspec.structs import replace
 from real_nodes import RealNode, fetch_front_page, get_replica_locations, sees_nodes
 from waiting import eventually
 
-from colla.model.bundle_header import LINUX_AARCH64, LINUX_X86_64, name_bundle_file
+from colla.model.bundle_header import LINUX_AARCH64, LINUX_X86_64, WINDOWS_X86_64, name_bundle_file
 
 pytestmark = [
     pytest.mark.cluster,
@@ -24,7 +26,7 @@ pytestmark = [
     pytest.mark.timeout(1500),
     pytest.mark.asyncio(loop_scope="module"),
 ]
-PLATFORMS = (LINUX_X86_64, LINUX_AARCH64)
+PLATFORMS = (LINUX_X86_64, LINUX_AARCH64, WINDOWS_X86_64)
 # The emulator cannot load the sandbox's seccomp filter, which is for arm64, into an x86-64 kernel.
 OPTIONS = "--environments static,process --unsandboxed --no-lan --gateway-port 0"
 COMPILED_APP = """
@@ -40,10 +42,18 @@ http.server.HTTPServer(("127.0.0.1", int(os.environ["PORT"])), Handler).serve_fo
 """
 
 
+class MixedGroup(NamedTuple):
+    """The nodes, in the order of `PLATFORMS`."""
+
+    attic: InstalledNode
+    pi: InstalledNode
+    laptop: wine.WindowsNode
+
+
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def nodes(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[list[InstalledNode]]:
-    """Start `attic` on x86-64, which deploys a native program, and then let `pi` join under emulation."""
-    if problem := emulation.find_problem():
+async def nodes(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[MixedGroup]:
+    """Start `attic` on x86-64, which deploys a native program, and then let the other two join."""
+    if problem := emulation.find_problem() or wine.UNAVAILABLE_REASON:
         pytest.skip(problem)
     base = tmp_path_factory.mktemp("mixed")
     bundles = emulation.build_bundles(base / "dist", PLATFORMS)
@@ -60,8 +70,10 @@ async def nodes(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[list[
             install = json.loads(await attic.run("colla invite --json"))["install"]
             assert not install["warning"]
             await pi.run(f"{install['command']} --member ben --node-name pi --contribute all {OPTIONS}")
-            await eventually(lambda: sees_nodes(attic, 2), "attic sees pi")
-            yield [attic, pi]
+            async with wine.windows_computer(base) as laptop:
+                await laptop.join(attic, "--contribute", "all")
+                await eventually(lambda: sees_nodes(attic, 3), "attic sees the others")
+                yield MixedGroup(attic, pi, laptop)
         finally:
             for node in (attic, pi):
                 node.cut_power()
@@ -83,35 +95,41 @@ async def move_to(target: RealNode, nodes: Sequence[RealNode], service: str) -> 
 
 
 async def fetch_from_all(nodes: Sequence[RealNode], service: str) -> set[str]:
-    return {await eventually(lambda one=node: fetch_front_page(one, service), node.name) for node in nodes}
+    """Return the distinct front pages of a service that the nodes' owners get from their own gateways."""
+
+    async def fetch(node: RealNode) -> str | None:
+        if not isinstance(node, wine.WindowsNode):
+            return await fetch_front_page(node, service)
+        response = await node.fetch(service)
+        return response.text if response.status == 200 else None
+
+    return {await eventually(lambda one=node: fetch(one), f"{node.name} gets {service}") for node in nodes}
 
 
-async def test_invite_installs_the_same_release_on_each_platform(nodes: list[InstalledNode]) -> None:
-    listed = {one.name: one for one in await nodes[0].ask(lambda client: client.list_nodes())}
+async def test_invite_installs_the_same_release_on_each_platform(nodes: MixedGroup) -> None:
+    listed = {one.name: one for one in await nodes.attic.ask(lambda client: client.list_nodes())}
     assert [listed[node.name].platform for node in nodes] == list(PLATFORMS)
     assert len({one.version for one in listed.values()}) == 1
 
 
-async def test_node_that_joins_later_is_named_if_it_cannot_run_a_service(nodes: list[InstalledNode]) -> None:
-    attic = nodes[0]
-
+async def test_node_that_joins_later_is_named_if_it_cannot_run_a_service(nodes: MixedGroup) -> None:
     async def explain() -> str:
-        text = " ".join((await attic.run("colla why native")).split())
+        text = " ".join((await nodes.attic.run("colla why native")).split())
         return text if "files are built for linux-x86_64, not for linux-aarch64" in text else ""
 
     text = await eventually(explain, "`why` gives pi's reason")
     assert "native would stop if attic failed" in text and "It cannot run on pi (linux-aarch64)" in text
 
 
-async def test_static_site_is_served_from_each_platform_in_turn(nodes: list[InstalledNode]) -> None:
-    await nodes[0].run("mkdir site && echo Books >site/index.html && colla deploy site --replicas 1")
-    for target in (*nodes[1:], nodes[0]):
+async def test_static_site_is_served_from_each_platform_in_turn(nodes: MixedGroup) -> None:
+    await nodes.attic.run("mkdir site && echo Books >site/index.html && colla deploy site --replicas 1")
+    for target in (*nodes[1:], nodes.attic):
         await move_to(target, nodes, "site")
         assert await fetch_from_all(nodes, "site") == {"Books\n"}
 
 
-async def test_compiled_wheels_run_on_both_architectures(nodes: list[InstalledNode]) -> None:
-    attic, pi = nodes[:2]
+async def test_compiled_wheels_run_on_both_architectures(nodes: MixedGroup) -> None:
+    attic, pi, _ = nodes
     (app := attic.user_home / "compiled").mkdir()
     (app / "app.py").write_text(COMPILED_APP)
     (app / "requirements.txt").write_text("msgspec\n")

@@ -23,6 +23,7 @@ from colla.model.bundle_header import BUNDLE_PLATFORMS
 from colla.model.errors import CollaError
 from colla.model.versions import is_newer
 from colla.node.background import BackgroundTasks
+from colla.node.durable_files import translate_disk_errors
 from colla.node.upgrades.release_store import ReleaseStore
 from colla.version import build_version
 
@@ -84,7 +85,9 @@ class InviteBundles:
         try:
             if release is None:
                 raise CollaError("bad_release", "Its release is no longer valid.", "Create a new invite.")
-            return read_installer(await self._releases.fetch_bundle(release), installer.sha256)
+            file = await self._releases.fetch_bundle(release)
+            with translate_disk_errors(file):
+                return read_installer(file, installer.sha256)
         except CollaError as error:
             log.warning("could not fetch the installer for %s: %s", installer.platform, error)
             return error
