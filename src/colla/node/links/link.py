@@ -28,7 +28,7 @@ import iroh
 
 from colla.model.ids import NodeId
 from colla.node.background import BackgroundTasks
-from colla.node.links import FRAME_BYTES_MAX, RELAY_PREFIX, LinkCounters, LinkError, PathInfo
+from colla.node.links import FRAME_BYTES_MAX, RELAY_PREFIX, LinkCounters, LinkError, PathInfo, iroh_calls
 from colla.node.links.endpoint import describe_error, parse_close_reason
 from colla.tasks import spawn_awaited
 
@@ -66,6 +66,11 @@ READ_BYTES_MAX = 1024 * 1024
 """The maximum size of one read, because iroh allocates the requested size up front."""
 QUIET_READ_BYTES = 16 * 1024
 """The size of a read after a short one. An idle stream holds this buffer for as long as its read waits."""
+CALL_COST_BYTES, TURN_BYTES_MAX = 4 * 1024, 64 * 1024
+"""A stream whose calls never have to wait yields to the event loop after this many bytes.
+
+Each call counts as `CALL_COST_BYTES` more than it has moved.
+"""
 KIND_BYTES_MAX = 64
 ABORTED, REFUSED = 1, 2
 """Stream reset codes. They only serve to distinguish the cases in a trace."""
@@ -276,6 +281,7 @@ class IrohStream:
 
     __slots__ = (
         "_counters",
+        "_direct",
         "_finished",
         "_on_end",
         "_pending",
@@ -283,6 +289,7 @@ class IrohStream:
         "_read_to_end",
         "_receiving",
         "_sending",
+        "_turn_bytes",
         "close_reason",
     )
 
@@ -294,6 +301,8 @@ class IrohStream:
         self._counters = counters
         self._on_end: Callable[[IrohStream], None] | None = on_end
         self._pending: dict[asyncio.Future[Any], None] = {}
+        self._direct = iroh_calls.DirectStreamCalls() if iroh_calls.IS_SUPPORTED else None
+        self._turn_bytes = 0
         self._finished = False
         self._read_bytes = QUIET_READ_BYTES
         self._read_to_end = False
@@ -301,11 +310,21 @@ class IrohStream:
 
     async def read(self, max_bytes: int) -> bytes:
         """Return up to `max_bytes` bytes, or `b""` once the peer has finished. Raises `LinkError`."""
+        if self._turn_bytes >= TURN_BYTES_MAX:
+            await self._end_turn()
         if self._read_to_end:
             return b""
         if self._receiving is None:
             raise LinkError(self.close_reason)
-        data = await self._run(self._receiving.read(min(max_bytes, self._read_bytes)))
+        size = min(max_bytes, self._read_bytes)
+        if self._direct is None:
+            data = await self._run(self._receiving.read(size))
+        else:
+            try:
+                data = await self._direct.read(self._receiving, size)
+            except (iroh.IrohError, asyncio.CancelledError) as error:
+                raise self._translate_error(error) from None
+            self._count_call(self._direct, len(data))
         self._read_bytes = READ_BYTES_MAX if len(data) >= QUIET_READ_BYTES else QUIET_READ_BYTES
         self._counters.stream_bytes_in += len(data)
         if not data:
@@ -316,13 +335,29 @@ class IrohStream:
 
     async def write(self, data: bytes) -> None:
         """Send `data`, waiting while the peer is slow to accept it. Raises `LinkError`."""
-        view = memoryview(data)
-        for start in range(0, len(view), WRITE_BYTES_MAX):
+        for start in range(0, len(data), WRITE_BYTES_MAX):
+            if self._turn_bytes >= TURN_BYTES_MAX:
+                await self._end_turn()
             if self._sending is None:
                 raise LinkError(self.close_reason)
-            piece = bytes(view[start : start + WRITE_BYTES_MAX])
-            await self._run(self._sending.write_all(piece))
+            piece = data[start : start + WRITE_BYTES_MAX]
+            if self._direct is None:
+                await self._run(self._sending.write_all(piece))
+            else:
+                try:
+                    await self._direct.write(self._sending, piece)
+                except (iroh.IrohError, asyncio.CancelledError) as error:
+                    raise self._translate_error(error) from None
+                self._count_call(self._direct, len(piece))
             self._counters.stream_bytes_out += len(piece)
+
+    def _count_call(self, direct: iroh_calls.DirectStreamCalls, size_bytes: int) -> None:
+        self._turn_bytes = 0 if direct.has_waited else self._turn_bytes + size_bytes + CALL_COST_BYTES
+        direct.has_waited = False
+
+    async def _end_turn(self) -> None:
+        self._turn_bytes = 0
+        await asyncio.sleep(0)
 
     async def set_priority(self, priority: int) -> None:
         """Rank this stream among those of its link, where the default is 0. Raises `LinkError`."""
@@ -376,6 +411,8 @@ class IrohStream:
             self.close_reason = close_reason
         for operation in list(self._pending):
             operation.cancel()
+        if self._direct is not None:
+            self._direct.cancel()
         self._notify_if_closed()
         return sending, receiving
 
@@ -389,17 +426,18 @@ class IrohStream:
         self._pending[task] = None
         try:
             return await task
-        except iroh.IrohError as error:
-            raise LinkError(describe_error(error)) from None
-        except asyncio.CancelledError:
-            # Propagate a cancellation of the caller. If the stream was reset instead, raise `LinkError`.
-            current = asyncio.current_task()
-            if current is not None and current.cancelling():
-                raise
-            raise LinkError(self.close_reason) from None
+        except (iroh.IrohError, asyncio.CancelledError) as error:
+            raise self._translate_error(error) from None
         finally:
             task.cancel()
             self._pending.pop(task, None)
+
+    def _translate_error(self, error: BaseException) -> BaseException:
+        if isinstance(error, iroh.IrohError):
+            return LinkError(describe_error(error))
+        # Propagate a cancellation of the caller. If the stream was reset instead, raise `LinkError`.
+        current = asyncio.current_task()
+        return error if current is not None and current.cancelling() else LinkError(self.close_reason)
 
 
 # -- the link ------------------------------------------------------------------------------------------------

@@ -10,7 +10,7 @@ import iroh
 import pytest
 
 from colla.model.errors import CollaError
-from colla.node.links import FRAME_BYTES_MAX, endpoint
+from colla.node.links import FRAME_BYTES_MAX, LinkError, endpoint, iroh_calls
 from colla.node.links.endpoint import describe_error, parse_close_reason
 from colla.node.links.iroh_links import LinkHello, LinkListener
 from colla.node.links.reachability import Reachability
@@ -226,3 +226,36 @@ async def test_idle_links_are_closed_unless_pinned_or_busy(bind, monkeypatch) ->
     hub.close_idle((kept,))
     assert hub_heard.closed == {idle: ["idle"]} and set(hub_heard.up) == {kept, busy}
     await stream.abort()
+
+
+def test_the_locked_iroh_is_called_directly() -> None:
+    """If this fails after an update, compare `iroh_calls` with the new binding and add its version."""
+    assert iroh_calls.IS_SUPPORTED
+
+
+@pytest.mark.parametrize("direct", [True, False])
+async def test_streams_yield_to_the_loop_and_fail_cleanly(bind, monkeypatch, direct: bool) -> None:
+    monkeypatch.setattr(iroh_calls, "IS_SUPPORTED", direct)
+    (a, heard_a), (b, heard_b) = await bind(1), await bind(2)
+    assert await a.dial(b.node_id, (f"127.0.0.1:{b.port}",))
+    await heard_b.until(lambda: heard_b.opened)
+    await heard_a.until(lambda: heard_a.opened)
+    a.set_accepted(b.node_id, True)
+    b.set_accepted(a.node_id, True)
+    near = await a.open_stream(b.node_id, "test")
+    far = (await heard_b.streams.get())[-1]
+    turn = asyncio.create_task(asyncio.sleep(0))
+    for number in range(100):  # None of these writes has to wait.
+        await near.write(bytes([number]))
+    assert turn.done()
+    received = b""
+    while len(received) < 100:
+        received += await far.read(7)
+    assert received == bytes(range(100))
+    waiting = [asyncio.create_task(one.read(1)) for one in (near, far)]
+    await asyncio.sleep(0)
+    await near.abort()
+    for reading in waiting:
+        with pytest.raises(LinkError):
+            await reading
+    assert not iroh_calls._waiting and not iroh_calls._ready

@@ -1,0 +1,186 @@
+"""Reads and writes on iroh's streams through its C interface, without the overhead of the generated binding.
+
+For each call, the binding builds several Python objects, copies the data through a builder, and wakes the
+event loop through its pipe even if the result is ready. A request between two nodes makes four such calls.
+
+Invariants:
+- Only the versions in `DIRECT_VERSIONS` are called directly. Any other version goes through the binding.
+- Every Rust future and buffer is freed exactly once, also when the caller is canceled.
+- The GIL is released during every call into iroh, whose thread may hold a lock while it waits for the GIL.
+
+Source: "Async FFI details" in the UniFFI user guide, version 0.31.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ctypes
+import itertools
+import threading
+from collections import deque
+from importlib.metadata import version
+from typing import Any
+
+import iroh
+from iroh import iroh_ffi
+
+DIRECT_VERSIONS = ("1.2.0",)
+"""The versions of `iroh` whose C interface this module was tested against."""
+IS_SUPPORTED = version("iroh") in DIRECT_VERSIONS
+
+_ffi: Any = iroh_ffi
+_POLL_READY = 0
+_LENGTH_BYTES = 4
+"""UniFFI puts this many bytes of big-endian length before a byte string."""
+
+
+class _WakeQueue:
+    """The futures of one event loop that iroh has woken. A burst of them interrupts the loop only once."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self.loop = loop
+        self.status = _ffi._UniffiRustCallStatus()
+        """Receives the outcome of the current call, so each thread needs its own."""
+        self.status_pointer = ctypes.pointer(self.status)
+        self._woken: deque[asyncio.Future[None]] = deque()
+        self._is_scheduled = False
+
+    def add(self, waiter: asyncio.Future[None]) -> None:
+        """Resolve `waiter` soon. Any thread may call this."""
+        self._woken.append(waiter)
+        if not self._is_scheduled:
+            self._is_scheduled = True
+            self.loop.call_soon_threadsafe(self._drain)
+
+    def _drain(self) -> None:
+        self._is_scheduled = False
+        while self._woken:
+            if not (waiter := self._woken.popleft()).done():
+                waiter.set_result(None)
+
+    def raise_error(self) -> None:
+        """Raise the error that the last call has left in `status`, and clear it for the next call."""
+        failed = _ffi._UniffiRustCallStatus.from_buffer_copy(self.status)
+        ctypes.memset(self.status_pointer, 0, ctypes.sizeof(self.status))
+        _ffi._uniffi_check_call_status(_ffi._UniffiFfiConverterTypeIrohError__as_error, failed)
+
+
+_keys = itertools.count()
+_waiting: dict[int, tuple[_WakeQueue, asyncio.Future[None]]] = {}
+_ready: dict[int, None] = {}
+_thread = threading.local()
+
+
+def _continue_call(key: int, code: int) -> None:
+    """Receive the outcome of a poll. A result arrives during the poll, and a wake-up on iroh's thread."""
+    if code == _POLL_READY:
+        _ready[key] = None
+        return
+    if not hasattr(_thread, "is_registered"):
+        # Python would otherwise create and destroy a thread state, with its stack, for every callback.
+        ctypes.pythonapi.PyGILState_Ensure()
+        _thread.is_registered = True
+    if (entry := _waiting.pop(key, None)) is not None:
+        entry[0].add(entry[1])
+
+
+_continuation = ctypes.CFUNCTYPE(None, ctypes.c_uint64, ctypes.c_int8)(_continue_call)
+
+
+class _BytesView(ctypes.Structure):
+    """UniFFI's `ForeignBytes`, declared so that it points into a `bytes` object without a copy."""
+
+    _fields_ = (("length", ctypes.c_int32), ("data", ctypes.c_char_p))
+
+
+if IS_SUPPORTED:
+    _lib = _ffi._UniffiLib
+    _make_buffer = _lib[
+        "ffi_iroh_ffi_rustbuffer_from_bytes"
+    ]  # Indexing leaves the binding's own types alone.
+    _make_buffer.argtypes = (_BytesView, ctypes.POINTER(_ffi._UniffiRustCallStatus))
+    _make_buffer.restype = _ffi._UniffiRustBuffer
+
+
+class DirectStreamCalls:
+    """Makes the reads and writes of one stream.
+
+    A call that is ready at once does not yield to the event loop, so the caller must do that now and then.
+    """
+
+    __slots__ = ("_is_canceled", "_pending", "_queue", "has_waited")
+
+    def __init__(self) -> None:
+        loop = asyncio.get_running_loop()
+        if getattr(_thread, "queue", None) is None or _thread.queue.loop is not loop:
+            _thread.queue = _WakeQueue(loop)
+        self._queue: _WakeQueue = _thread.queue
+        self._pending: dict[asyncio.Future[None], None] = {}
+        self._is_canceled = False
+        self.has_waited = False
+        """Set whenever a call has yielded to the event loop."""
+
+    def cancel(self) -> None:
+        """Make the calls in progress raise `CancelledError`, even those that have just been woken."""
+        self._is_canceled = True
+        for waiter in self._pending:
+            waiter.cancel()
+
+    async def read(self, receiving: iroh.RecvStream, bytes_max: int) -> bytes:
+        """Do the same as `receiving.read`. Raises `iroh.IrohError`."""
+        queue, status = self._queue, self._queue.status_pointer
+        handle = _lib.uniffi_iroh_ffi_fn_clone_recvstream(receiving._handle, status)
+        del receiving  # The traceback of an error must not keep the handle, which keeps the UDP socket open.
+        call, key = _lib.uniffi_iroh_ffi_fn_method_recvstream_read(handle, bytes_max), next(_keys)
+        try:
+            await self._poll(_lib.ffi_iroh_ffi_rust_future_poll_rust_buffer, call, key)
+            buffer = _lib.ffi_iroh_ffi_rust_future_complete_rust_buffer(call, status)
+            if queue.status.code:
+                queue.raise_error()
+        finally:
+            _lib.ffi_iroh_ffi_rust_future_free_rust_buffer(call)
+            _ready.pop(key, None)
+        try:
+            data: bytes = buffer.data[_LENGTH_BYTES : buffer.len]
+        finally:
+            _lib.ffi_iroh_ffi_rustbuffer_free(buffer, status)
+        return data
+
+    async def write(self, sending: iroh.SendStream, data: bytes) -> None:
+        """Do the same as `sending.write_all`. Raises `iroh.IrohError`."""
+        queue, status = self._queue, self._queue.status_pointer
+        encoded = len(data).to_bytes(_LENGTH_BYTES) + data
+        buffer = _make_buffer(_BytesView(len(encoded), encoded), status)
+        del encoded  # A stalled write would keep this copy.
+        if queue.status.code:
+            queue.raise_error()
+        handle = _lib.uniffi_iroh_ffi_fn_clone_sendstream(sending._handle, status)
+        del sending
+        call, key = _lib.uniffi_iroh_ffi_fn_method_sendstream_write_all(handle, buffer), next(_keys)
+        try:
+            await self._poll(_lib.ffi_iroh_ffi_rust_future_poll_void, call, key)
+            _lib.ffi_iroh_ffi_rust_future_complete_void(call, status)
+            if queue.status.code:
+                queue.raise_error()
+        finally:
+            _lib.ffi_iroh_ffi_rust_future_free_void(call)
+            _ready.pop(key, None)
+
+    async def _poll(self, poll: Any, call: int, key: int) -> None:
+        """Poll the Rust future `call` until it is ready."""
+        while True:
+            waiter = self._queue.loop.create_future()
+            # The wake-up may come from iroh's thread before `poll` has returned.
+            _waiting[key] = (self._queue, waiter)
+            self._pending[waiter] = None
+            try:
+                poll(call, _continuation, key)
+                if key in _ready:
+                    return
+                await waiter
+                self.has_waited = True
+            finally:
+                _waiting.pop(key, None)
+                del self._pending[waiter]
+            if self._is_canceled:
+                raise asyncio.CancelledError
