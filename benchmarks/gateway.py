@@ -84,6 +84,7 @@ class OneService:
         replica: ReplicaId,
         caller: CallerClaim,
         port: int | None = None,
+        delivery_reports: bool = False,
     ) -> ByteStream:
         if not self.far_node:
             return await connect_with_identity(self.program)

@@ -35,6 +35,7 @@ from colla.client import deploy_plan, wheels
 from colla.client.volumes import VolumeSettings
 from colla.core.contract import config
 from colla.environments import protocol, workload_api
+from colla.gateway.admission import PublicGatewaySettings
 from colla.model import legacy_names, service
 from colla.model.contribution import Contribution
 from colla.model.public_json import public_name
@@ -467,6 +468,7 @@ PARTS: dict[str, Callable[[], str]] = {
     "exit codes": exit_codes,
     "settings": lambda: settings_table(NodeSettings, words.SETTINGS),
     "settings peers": lambda: settings_table(BootstrapPeer, words.PEER),
+    "settings public_gateway": lambda: settings_table(PublicGatewaySettings, words.PUBLIC_GATEWAY),
     "settings custom_environments": lambda: settings_table(CustomEnvironmentConfig, words.CUSTOM_ENVIRONMENT),
     "settings contribution": lambda: settings_table(Contribution, words.CONTRIBUTION),
     "colla.toml": lambda: settings_table(deploy_plan.CollaTomlSettings, words.PROJECT),

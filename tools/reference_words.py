@@ -39,6 +39,17 @@ SETTINGS = {
     "peers": "The nodes to contact first, until the group has admitted this node.",
     "contribution": "The resources that this node contributes. `colla node contribute` writes this table.",
     "custom_environments": "The custom execution environments. `colla environment add` writes this list.",
+    "public_gateway": "The limits and the access log of the gateways for other machines.",
+}
+
+PUBLIC_GATEWAY = {
+    "client_requests_per_s": "The sustained rate of one client's requests, or 0 for no limit.",
+    "client_burst": "How many requests a client that has been idle may send at once.",
+    "client_connections": (
+        "The most connections, and the most requests in progress, of one client. With 0, only the "
+        "[connection limits](directories-and-ports.md#connection-limits) apply."
+    ),
+    "access_log": "Whether to write `access.log` in the group's directory.",
 }
 
 PEER = {

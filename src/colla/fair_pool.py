@@ -138,9 +138,12 @@ class PoolSlot:
         """
         if self._leaf is None:
             return
-        self._pool.root.remove(self.share, self)
+        if share == self.share:
+            self._leaf.slots[self] = self._leaf.slots.pop(self)
+        else:
+            self._pool.root.remove(self.share, self)
+            self._leaf = self._pool.root.add(share, self)
         self.share, self.progressed_at = share, self._pool.clock()
-        self._leaf = self._pool.root.add(share, self)
         self._pool.unused.pop(self, None)
         if unused:
             self._pool.unused[self] = self.progressed_at
@@ -157,9 +160,11 @@ class PoolSlot:
     def begin_wait(self, direction: str, size_bytes: int) -> None:
         """Note that `size_bytes` are buffered in one direction. The slot stalls unless `end_wait` follows."""
         if self._leaf is not None:
-            grace_s = BULK_STALL_S if size_bytes >= BULK_BYTES else SMALL_STALL_S
-            self.stall_deadlines[direction] = self._pool.clock() + grace_s
-            self._pool.watch(self)
+            pool, grace_s = self._pool, BULK_STALL_S if size_bytes >= BULK_BYTES else SMALL_STALL_S
+            self.stall_deadlines[direction] = pool.clock() + grace_s
+            pool.waiting[self] = None
+            if len(pool.waiting) > pool.stalled_max:
+                pool.schedule_sweep()
 
     def end_wait(self, direction: str) -> None:
         """Note that the bytes of `begin_wait` have moved on."""
@@ -178,8 +183,10 @@ class FairPool:
     """
 
     def __init__(self, capacity: int, *, idle_s: float = IDLE_S, stalled_max: int = STALLED_MAX) -> None:
-        self.capacity, self._idle_s, self._stalled_max = capacity, idle_s, stalled_max
+        self.capacity, self._idle_s, self.stalled_max = capacity, idle_s, stalled_max
         self.root = _Share()
+        self.clock: Callable[[], float] = self._start_clock
+        """Returns the event loop's time in seconds. Looking up the loop each time costs a system call."""
         self.unused: dict[PoolSlot, float] = {}
         self.waiting: dict[PoolSlot, None] = {}
         self._sweep_timer: asyncio.TimerHandle | None = None
@@ -187,10 +194,9 @@ class FairPool:
     def __len__(self) -> int:
         return self.root.count
 
-    @staticmethod
-    def clock() -> float:
-        """Return the event loop's time in seconds."""
-        return asyncio.get_running_loop().time()
+    def _start_clock(self) -> float:
+        self.clock = asyncio.get_running_loop().time
+        return self.clock()
 
     def acquire(self, share: SharePath, evict: Callable[[], object]) -> PoolSlot | None:
         """Return a slot, or None if the pool is full and `share` has its fair part, all of it in use.
@@ -220,13 +226,9 @@ class FairPool:
         slot = share.find_victim()
         return slot if slot in self.unused or now - slot.progressed_at >= self._idle_s else None
 
-    def watch(self, slot: PoolSlot) -> None:
-        """Check `slot` for a stall from now on. `PoolSlot.begin_wait` calls this."""
-        self.waiting[slot] = None
-        self._schedule_sweep()
-
-    def _schedule_sweep(self) -> None:
-        if self._sweep_timer is None and len(self.waiting) > self._stalled_max:
+    def schedule_sweep(self) -> None:
+        """Check the `waiting` slots for stalls soon, if there are too many of them."""
+        if self._sweep_timer is None and len(self.waiting) > self.stalled_max:
             self._sweep_timer = asyncio.get_running_loop().call_later(SWEEP_S, self._sweep)
 
     def _sweep(self) -> None:
@@ -235,13 +237,13 @@ class FairPool:
             for slot in self.waiting:
                 if min(slot.stall_deadlines.values()) <= now:
                     stalled.add(slot.share, slot)
-            while stalled.count > self._stalled_max:
+            while stalled.count > self.stalled_max:
                 victim = stalled.find_victim()
                 stalled.remove(victim.share, victim)
                 _evict(victim)
         finally:  # An exception must not end the periodic check.
             self._sweep_timer = None
-            self._schedule_sweep()
+            self.schedule_sweep()
 
 
 def _evict(slot: PoolSlot) -> None:
@@ -256,7 +258,7 @@ class PooledConnection(asyncio.Protocol):
     """
 
     def __init__(self, protocol: asyncio.Protocol, pool: FairPool) -> None:
-        self._protocol, self._pool = protocol, pool
+        self.protocol, self._pool = protocol, pool
         self._slot: PoolSlot | None = None
         self._unanswered_bytes: int | None = 0
         self.client = ""
@@ -279,12 +281,16 @@ class PooledConnection(asyncio.Protocol):
             self._slot.end_wait("in")
             self._slot.record_progress(size_bytes)
 
-    def end_request(self) -> None:
-        """Treat the connection like a new one, which may be evicted at no cost."""
+    def end_request(self, *, keep_share: bool = False) -> None:
+        """Treat the connection like a new one, which may be evicted at no cost.
+
+        With `keep_share`, it stays in its share, which is cheaper if the next request belongs there too.
+        """
         self._unanswered_bytes = 0
         if self._slot is not None:
-            self._slot.end_wait("in")
-            self._slot.move((UNIDENTIFIED, self.client), unused=True)
+            if self._slot.stall_deadlines:
+                self._slot.end_wait("in")
+            self._slot.move(self._slot.share if keep_share else (UNIDENTIFIED, self.client), unused=True)
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         assert isinstance(transport, asyncio.Transport)
@@ -294,12 +300,12 @@ class PooledConnection(asyncio.Protocol):
             transport.abort()
             return
         self.end_request()
-        self._protocol.connection_made(transport)
+        self.protocol.connection_made(transport)
 
     def connection_lost(self, exc: Exception | None) -> None:
         if self._slot is not None:
             self._slot.release()
-            self._protocol.connection_lost(exc)
+            self.protocol.connection_lost(exc)
 
     def data_received(self, data: bytes) -> None:
         if self._slot is None:
@@ -309,17 +315,17 @@ class PooledConnection(asyncio.Protocol):
             self._unanswered_bytes += len(data)
             if progressed and self._unanswered_bytes >= UNANSWERED_BYTES_MAX:
                 self._slot.begin_wait("in", self._unanswered_bytes)
-        self._protocol.data_received(data)
+        self.protocol.data_received(data)
 
     def eof_received(self) -> bool | None:
-        return self._protocol.eof_received() if self._slot is not None else None
+        return self.protocol.eof_received() if self._slot is not None else None
 
     def pause_writing(self) -> None:
         assert self._slot is not None
         self._slot.begin_wait("out", BULK_BYTES)
-        self._protocol.pause_writing()
+        self.protocol.pause_writing()
 
     def resume_writing(self) -> None:
         assert self._slot is not None
         self._slot.end_wait("out")
-        self._protocol.resume_writing()
+        self.protocol.resume_writing()

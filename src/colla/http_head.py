@@ -62,6 +62,11 @@ def parse_request_head(raw: bytes) -> HttpRequestHead:
     return HttpRequestHead(method, target, version, headers)
 
 
+def validate_request_head(raw: bytes) -> bytes:
+    """Return the head of a request without its final blank line. Raises like `parse_request_head`."""
+    return _validate(raw, _REQUEST)
+
+
 def parse_response_head(raw: bytes) -> HttpResponseHead:
     """Parse the head of a response, with or without its final blank line.
 

@@ -27,11 +27,12 @@ import re
 import secrets
 from base64 import b64encode
 from collections.abc import Awaitable, Callable
+from enum import Enum, auto
 
 import msgspec
 from aiohttp import web
 
-from colla.gateway.http1 import Headers, UpstreamResponseHead, split_header_list
+from colla.gateway.http1 import Headers, split_header_list
 from colla.model.ids import ServiceId, digest
 
 MARKER_COOKIE_PREFIX = "colla-origin-"
@@ -198,24 +199,40 @@ def _make_clearing_page(request: web.BaseRequest, name: str, cookies: str) -> we
     return page
 
 
-def require_revalidation(request: web.BaseRequest, head: UpstreamResponseHead) -> None:
-    """Change a response, so that a browser asks the gateway before it shows a cached page or redirect.
+class BrowserRequestKind(Enum):
+    """What a request is to a browser's cache: no browser's at all, a page or worker, or another resource."""
+
+    NONE = auto()
+    PAGE = auto()
+    RESOURCE = auto()
+
+
+def classify_browser_request(request: web.BaseRequest) -> BrowserRequestKind:
+    """Return what `require_revalidation` must know about a request."""
+    if not _is_browser(request):
+        return BrowserRequestKind.NONE
+    is_page = _is_navigation(request) or is_worker_script(request)
+    return BrowserRequestKind.PAGE if is_page else BrowserRequestKind.RESOURCE
+
+
+def require_revalidation(kind: BrowserRequestKind, status: int, headers: Headers) -> Headers:
+    """Return headers with which a browser asks the gateway before it shows a cached page or redirect.
 
     A page that stayed fresh in the cache would outlive its service without any request. Other resources keep
     their caching headers.
     """
-    if not _is_browser(request):
-        return
-    if head.status == 304:
+    if kind is BrowserRequestKind.NONE:
+        return headers
+    if status == 304:
         # These would replace the headers of the cached response, whose type is not known here.
-        head.headers = [one for one in head.headers if one[0].lower() not in ("cache-control", "expires")]
-        return
-    kinds = ",".join(value.lower() for name, value in head.headers if name.lower() == "content-type")
-    is_page = "/" not in kinds or any(kind in kinds for kind in ("html", "xml", "unknown", "*"))
-    if is_page or 300 <= head.status < 400 or _is_navigation(request) or is_worker_script(request):
-        controls = ",".join(value for name, value in head.headers if name.lower() == "cache-control")
-        if head.status != 101 and split_header_list(controls)[0] not in ("no-cache", "no-store"):
-            head.headers.insert(0, ("Cache-Control", "no-cache"))
+        return [one for one in headers if one[0].lower() not in ("cache-control", "expires")]
+    types = ",".join(value.lower() for name, value in headers if name.lower() == "content-type")
+    is_page = "/" not in types or any(one in types for one in ("html", "xml", "unknown", "*"))
+    if is_page or 300 <= status < 400 or kind is BrowserRequestKind.PAGE:
+        controls = ",".join(value for name, value in headers if name.lower() == "cache-control")
+        if status != 101 and split_header_list(controls)[0] not in ("no-cache", "no-store"):
+            return [("Cache-Control", "no-cache"), *headers]
+    return headers
 
 
 def _is_secure_context(request: web.BaseRequest) -> bool:

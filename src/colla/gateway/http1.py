@@ -13,6 +13,7 @@ Source: RFC 9110 and RFC 9112.
 
 from __future__ import annotations
 
+import functools
 import re
 from collections.abc import Iterable
 from enum import Enum, auto
@@ -26,6 +27,15 @@ INTERIM_RESPONSES_MAX = 8
 READ_BYTES = 128 * 1024
 CHUNK_LINE_BYTES_MAX = 4 * 1024
 TRAILER_BYTES_MAX = 16 * 1024
+CACHED_HEADS_MAX, CACHED_HEAD_BYTES_MAX = 256, 2048
+"""How many parsed response heads are cached, and up to which size. A popular page repeats its head."""
+
+SAFE_METHODS = frozenset(("GET", "HEAD", "OPTIONS", "PROPFIND", "REPORT"))
+NOT_DELIVERED = b"COLLA/1 not delivered" + HEAD_END
+"""The last bytes on a stream with delivery reports: no request after the last response reached the replica.
+
+It has the role of HTTP/2's GOAWAY frame. No HTTP response starts like this.
+"""
 
 HOP_BY_HOP = frozenset(
     (
@@ -56,6 +66,13 @@ class BadResponseError(ConnectionError):
         self.received_bytes = received_bytes
 
 
+class NotDeliveredError(BadResponseError):
+    """The stream has ended with `NOT_DELIVERED` in place of a response."""
+
+    def __init__(self) -> None:
+        super().__init__("the replica did not accept the connection", received_bytes=False)
+
+
 class BodyFraming(Enum):
     """How the end of an HTTP message body is determined."""
 
@@ -68,7 +85,8 @@ class BodyFraming(Enum):
 class UpstreamResponseHead:
     """The parsed status line and headers of a replica's response.
 
-    `headers` holds those to forward, in order.
+    `headers` holds those to forward, in order. Responses with the same head share one object, so it must not
+    be changed after it has been parsed.
 
     Attributes:
         framing: How the end of the body is determined.
@@ -125,6 +143,8 @@ def parse_head(raw: bytes, method: str) -> UpstreamResponseHead:
     try:
         parsed = parse_response_head(raw)
     except MalformedHeadError as error:
+        if raw + HEAD_END == NOT_DELIVERED:
+            raise NotDeliveredError from None
         raise BadResponseError(f"the replica sent a malformed response: {error}") from None
     headers: Headers = []
     values_by_name: dict[str, list[str]] = {}
@@ -138,6 +158,8 @@ def parse_head(raw: bytes, method: str) -> UpstreamResponseHead:
     _interpret_headers(head, parsed.version == "HTTP/1.1", method, values_by_name)
     return head
 
+
+_parse_head_cached = functools.lru_cache(CACHED_HEADS_MAX)(parse_head)
 
 _INTERPRETED_HEADERS = frozenset(
     ("connection", "keep-alive", "transfer-encoding", "content-length", "content-type", "upgrade")
@@ -237,7 +259,8 @@ class ResponseReader:
         """
         self.complete = False
         for _ in range(INTERIM_RESPONSES_MAX):
-            head = parse_head(await self._read_raw_head(), method)
+            raw = await self._read_raw_head()
+            head = (_parse_head_cached if len(raw) <= CACHED_HEAD_BYTES_MAX else parse_head)(raw, method)
             if head.status >= 200 or head.status == 101:
                 self.head = head
                 self._remaining = head.length or 0
@@ -257,6 +280,13 @@ class ResponseReader:
             buffer = buffer + data if buffer else data
         self._buffer = buffer[end + 4 :]
         return buffer[:end]
+
+    def take_whole_body(self) -> bytes | None:
+        """Return the response's body if its length is known and exactly that has arrived, or else None."""
+        if self._chunks is not None or len(self._buffer) != self._remaining or not self._remaining:
+            return None
+        body, self._buffer, self._remaining, self.complete = self._buffer, b"", 0, True
+        return body
 
     async def read_body(self) -> bytes:
         """Return the next part of the response body, with any chunked encoding removed.

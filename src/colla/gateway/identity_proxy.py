@@ -12,6 +12,8 @@ Invariants:
 - No line that a client sends reaches the replica if it looks like an identity header, even in a body or after
   an upgrade, because a replica may ignore `Connection: close` and read on (decision 0065).
 - There is no pipelining: a request waits until the previous response has ended.
+- With delivery reports, a request with an unsafe method never uses a connection that has idled, which the
+  replica might be closing. `NOT_DELIVERED` is sent only if no byte of a new request has reached the replica.
 
 Source: RFC 9112, section 11.2.
 """
@@ -20,6 +22,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import hmac
 import re
 from collections.abc import Awaitable, Callable
@@ -27,17 +30,17 @@ from enum import Enum, auto
 from http import HTTPStatus
 from typing import NamedTuple
 
-from colla.gateway.http1 import HEAD_BYTES_MAX, ChunkedDecoder
-from colla.gateway.interface import ByteStream
+from colla.gateway.http1 import HEAD_BYTES_MAX, NOT_DELIVERED, SAFE_METHODS, ChunkedDecoder
+from colla.gateway.interface import ByteStream, TunnelError
 from colla.http_head import (
     HEAD_END,
     HeaderList,
     MalformedHeadError,
     encode_head,
     encode_text_response,
-    parse_request_head,
     parse_status,
     split_head,
+    validate_request_head,
 )
 
 DISCONNECTED_IDLE_S = 5.0
@@ -46,14 +49,24 @@ DISCONNECTED_IDLE_S = 5.0
 It exceeds `upstream.IDLE_S`.
 """
 
+SIGNATURES_MAX = 256
+"""How many signed sets of identity headers are cached."""
+CACHED_REQUESTS_MAX, CACHED_REQUEST_BYTES_MAX = 256, 2048
+"""How many sanitized request heads are cached, and up to which size."""
+
 _REQUEST_PREFIX = re.compile(rb"[A-Z][A-Z_-]{0,31}(?:\Z| [^\r\n]*\r?\Z| [^ ]+ HTTP/1\.[01]\r\n)")
-_METHOD = re.compile(r"[A-Z][A-Z_-]{0,31}")
-# CGI, WSGI and PHP treat an underscore or a dot in a header name like a hyphen, so only letters, digits and
-# hyphens are allowed.
-_FORWARDED_NAME = re.compile(
-    r"(?!x-colla-|(?:content-length|transfer-encoding|connection|upgrade)\Z)[a-z0-9-]+"
+_METHOD = re.compile(rb"(?!CONNECT )([A-Z][A-Z_-]{0,31}) ")
+# This matches the header lines that are not forwarded. CGI, WSGI and PHP treat an underscore or a dot in a
+# header name like a hyphen, so only letters, digits and hyphens are allowed.
+_REMOVED_LINE = re.compile(
+    rb"\r\n(?!(?!x-colla-|(?:content-length|transfer-encoding|connection|upgrade):)[a-z0-9-]++:)"
+    rb"([^:\r]++):([^\r]*+)",
+    re.IGNORECASE,
 )
-_LENGTH = re.compile(r"[0-9]{1,18}")
+_IRREGULAR_SPACING = re.compile(rb"\r\n[^:\r]++:(?! [^ ])")
+_HEADER_LINE = re.compile(r"\r\n([^:\r]++): ([^\r]*+)")
+_LENGTH = re.compile(rb"[0-9]{1,18}")
+_FRAMING_LINE = re.compile(rb"\r\n(?:transfer-encoding:|content-length:[ \t]*+([0-9]{1,18}))", re.IGNORECASE)
 _CLOSE = re.compile(rb"\r\nconnection:[ \t]*close[ \t]*(?=\r\n)", re.IGNORECASE)
 
 SIGNED_HEADERS = ("Group", "Member", "Member-Id", "Service", "Service-Id", "Token-Name", "Token-Id")
@@ -84,6 +97,7 @@ def _not_http_error() -> RequestRejectedError:
     return RequestRejectedError(400, "not_http", text)
 
 
+@functools.lru_cache(SIGNATURES_MAX)
 def sign_identity_headers(lines: str, key: str) -> str:
     """Append `X-Colla-Signature` to identity header lines, each of which starts with CRLF.
 
@@ -141,8 +155,57 @@ class RequestSummary(NamedTuple):
     upgrade: bool
 
 
+class _SanitizedHead(NamedTuple):
+    """A request head without identity or connection headers, and without its final line break.
+
+    Attributes:
+        last: Whether the client allows no further request on its stream.
+    """
+
+    head: bytes
+    summary: RequestSummary
+    last: bool
+
+
+def _sanitize_head(raw: bytes) -> _SanitizedHead:
+    """Validate a request head and rewrite it for the replica. Raises `RequestRejectedError`."""
+    try:
+        head = validate_request_head(raw)
+    except MalformedHeadError:
+        raise _not_http_error() from None
+    if (method := _METHOD.match(head)) is None:
+        raise _not_http_error()
+    removed: dict[bytes, list[bytes]] = {}
+    for name, value in _REMOVED_LINE.findall(head):
+        removed.setdefault(name.lower(), []).append(value.strip(b" \t").lower())
+    if removed:
+        head = _REMOVED_LINE.sub(b"", head)
+    if b"\t" in head or b" \r" in head or head.endswith(b" ") or _IRREGULAR_SPACING.search(head):
+        head = encode_head(*split_head(head.decode("latin-1"))).removesuffix(HEAD_END)
+    last = head.partition(b"\r\n")[0].endswith(b"HTTP/1.0")
+    lengths, encodings = removed.get(b"content-length"), removed.get(b"transfer-encoding")
+    length: int | None = 0
+    if encodings:
+        if lengths or encodings != [b"chunked"] or last:
+            raise _not_http_error()
+        length, head = None, head + b"\r\nTransfer-Encoding: chunked"
+    elif lengths:
+        if len(lengths) > 1 or not _LENGTH.fullmatch(lengths[0]):
+            raise _not_http_error()
+        length = int(lengths[0])
+        head += b"\r\nContent-Length: %d" % length
+    _IdentityLineScanner().check(head + HEAD_END)
+    last = last or b"close" in b",".join(removed.get(b"connection", ()))
+    upgrade = removed.get(b"upgrade") == [b"websocket"] and length == 0 and not last
+    headers = _HEADER_LINE.findall(head.decode("latin-1"))
+    return _SanitizedHead(head, RequestSummary(method[1].decode(), headers, length, upgrade), last)
+
+
+_sanitize_head_cached = functools.lru_cache(CACHED_REQUESTS_MAX)(_sanitize_head)
+
+
 class _SanitizedRequest:
-    """A parsed request whose `head` has no identity or connection headers. Raises `RequestRejectedError`."""
+    """A request with a `_SanitizedHead`, and the progress of its body. Raises `RequestRejectedError`."""
 
     __slots__ = (
         "_content",
@@ -158,47 +221,16 @@ class _SanitizedRequest:
     )
 
     def __init__(self, raw: bytes) -> None:
-        try:
-            method, target, version, headers = parse_request_head(raw)
-        except MalformedHeadError:
-            raise _not_http_error() from None
-        if method == "CONNECT" or not _METHOD.fullmatch(method):
-            raise _not_http_error()
-        forwarded: HeaderList = []
-        removed: dict[str, list[str]] = {}
-        for name, value in headers:
-            if _FORWARDED_NAME.fullmatch(lowered := name.lower()):
-                forwarded.append((name, value))
-            else:
-                removed.setdefault(lowered, []).append(value.lower())
-        self.method, self.last = method, version == "HTTP/1.0"
-        self.left_bytes = 0
+        sanitize = _sanitize_head_cached if len(raw) <= CACHED_REQUEST_BYTES_MAX else _sanitize_head
+        self.head, self.summary, self.last = sanitize(raw)
+        self.method, _, length, self.upgrade = self.summary
+        self.left_bytes, self.has_body = length or 0, length != 0
+        if self.has_body or self.upgrade:
+            self.sent = _IdentityLineScanner()
         self.chunks: ChunkedDecoder | None = None
-        forwarded += self._frame(removed.get("content-length", []), removed.get("transfer-encoding", []))
-        self.head = encode_head(f"{method} {target} {version}", forwarded).removesuffix(HEAD_END)
-        # A proxy inside the replica may remove the chunk framing, so the content is searched separately.
-        self.sent, self._content = _IdentityLineScanner(), _IdentityLineScanner()
-        self.sent.check(self.head + HEAD_END)
-        self.has_body = not self.is_complete
-        self.last |= any("close" in value for value in removed.get("connection", ()))
-        self.upgrade = removed.get("upgrade") == ["websocket"] and not (self.has_body or self.last)
-        self.summary = RequestSummary(
-            method, forwarded, None if self.chunks else self.left_bytes, self.upgrade
-        )
-
-    def _frame(self, lengths: list[str], encodings: list[str]) -> HeaderList:
-        """Determine how the body is delimited, and return the header that tells the program."""
-        if encodings:
-            if lengths or encodings != ["chunked"] or self.last:
-                raise _not_http_error()
-            self.chunks = ChunkedDecoder()
-            return [("Transfer-Encoding", "chunked")]
-        if lengths:
-            if len(lengths) > 1 or not _LENGTH.fullmatch(lengths[0]):
-                raise _not_http_error()
-            self.left_bytes = int(lengths[0])
-            return [("Content-Length", str(self.left_bytes))]
-        return []
+        if length is None:
+            # A proxy inside the replica may remove the chunk framing, so the content is searched separately.
+            self.chunks, self._content = ChunkedDecoder(), _IdentityLineScanner()
 
     @property
     def is_complete(self) -> bool:
@@ -246,6 +278,8 @@ class IdentityProxyStream:
             It is None if `upstream` leads to another such proxy, which reconnects by itself.
         prepare: Sees each request first. It may raise `RequestRejectedError`, or return a stream that is to
             carry a request with a body instead of a connection from `connect`.
+        delivery_reports: Whether the client may reuse the stream for requests that it must not repeat. A
+            stream that ends between requests then ends with `NOT_DELIVERED`.
     """
 
     def __init__(
@@ -254,7 +288,10 @@ class IdentityProxyStream:
         request_filter: RequestFilter,
         connect: Callable[[], Awaitable[ByteStream]] | None = None,
         prepare: Callable[[RequestSummary], ByteStream | None] | None = None,
+        *,
+        delivery_reports: bool = False,
     ) -> None:
+        self.delivery_reports = delivery_reports
         self._upstream, self._request_filter, self._connect = upstream, request_filter, connect
         self._prepare = prepare
         self._request: _SanitizedRequest | None = None
@@ -268,6 +305,8 @@ class IdentityProxyStream:
         """Whether the upstream came from `prepare`, and so may still be delivering a complete body."""
         self._finished = self._closed = False
         self._changed = asyncio.Event()
+        self._idle_deadline_s = 0.0
+        self._idle_timer: asyncio.TimerHandle | None = None
 
     # -- requests
 
@@ -311,15 +350,18 @@ class IdentityProxyStream:
             return b""
         request = _SanitizedRequest(raw)
         head = self._request_filter(request.head)
-        piece, rest = request.split_body(rest)
+        piece = b""
+        if request.has_body:
+            piece, rest = request.split_body(rest)
         if self._connect is not None:
             carrier = self._prepare(request.summary) if self._prepare else None
-            if carrier or self._upstream_exhausted or (request.upgrade and self._request is not None):
-                old, self._upstream = self._upstream, carrier or await self._connect()
-                await old.abort()
+            needs_unused = request.upgrade or (self.delivery_reports and request.method not in SAFE_METHODS)
+            if carrier or self._upstream_exhausted or (needs_unused and self._request is not None):
+                await self._replace_upstream(carrier)
                 if self._closed:
-                    await self._upstream.abort()
-            self._upstream_exhausted, self._has_carrier = request.has_body or request.upgrade, bool(carrier)
+                    return b""
+            self._has_carrier = carrier is not None
+            self._upstream_exhausted = request.has_body or request.upgrade or self._has_carrier
         if request.upgrade:
             head += b"\r\nConnection: Upgrade\r\nUpgrade: websocket"
         elif request.last or self._upstream_exhausted:
@@ -328,6 +370,19 @@ class IdentityProxyStream:
         self._set_phase(_ResponsePhase.UNTIL_CLOSE if request.last else _ResponsePhase.HEAD)
         await self._upstream.write(head + HEAD_END + piece)
         return rest
+
+    async def _replace_upstream(self, carrier: ByteStream | None) -> None:
+        assert self._connect is not None
+        old = self._upstream
+        try:
+            self._upstream = carrier or await self._connect()
+        except TunnelError:
+            if not self.delivery_reports:
+                raise
+            self._end_between_requests()
+        await old.abort()
+        if self._closed:
+            await self._upstream.abort()
 
     async def finish(self) -> None:
         self._finished = True
@@ -353,7 +408,9 @@ class IdentityProxyStream:
             except ConnectionError:
                 # A connection that we aborted, to reject a request or to replace it, is expected to fail.
                 if upstream is self._upstream and not self._ready:
-                    raise
+                    if not self.delivery_reports or self._phase is not _ResponsePhase.IDLE or self._closed:
+                        raise
+                    self._end_between_requests()
                 continue
             if upstream is self._upstream and not self._closed:
                 self._track_response(data)
@@ -368,28 +425,55 @@ class IdentityProxyStream:
         if self._finished:
             self._end()
             return
+        loop = asyncio.get_running_loop()
+        self._idle_deadline_s = loop.time() + DISCONNECTED_IDLE_S
+        if self._idle_timer is None:  # One timer serves many requests, which only move the deadline.
+            self._idle_timer = loop.call_at(self._idle_deadline_s, self._check_idle, loop)
         try:
-            async with asyncio.timeout(DISCONNECTED_IDLE_S):
-                await self._wait_for_change()
-        except TimeoutError:
-            if self._phase is _ResponsePhase.IDLE:
-                self._end()
+            await self._wait_for_change()
+        finally:
+            self._idle_deadline_s = 0.0
+
+    def _check_idle(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._idle_timer = None
+        if self._idle_deadline_s > loop.time():
+            self._idle_timer = loop.call_at(self._idle_deadline_s, self._check_idle, loop)
+        elif self._idle_deadline_s and self._phase is _ResponsePhase.IDLE:
+            self._end_between_requests()
 
     def _track_response(self, data: bytes) -> None:
         """Queue the replica's bytes for the client and track where the response ends.
 
         The client validates it.
         """
-        if not data:
+        if self._phase is _ResponsePhase.HEAD and self._is_usual_response(data):
+            self._ready += data
+            self._set_phase(_ResponsePhase.IDLE)
+            return
+        if not data and self._phase is _ResponsePhase.IDLE:
+            self._end_between_requests()
+        elif not data:
             self._ready = self._partial_response
             self._end()
         while data and self._phase is _ResponsePhase.HEAD:
             data = self._track_head(self._partial_response + data)
         if data and self._phase is _ResponsePhase.BODY:
             data = self._track_body(data)
-        self._ready += data
         if data and self._phase is _ResponsePhase.IDLE:
-            self._end()
+            self._end_between_requests(data)
+        else:
+            self._ready += data
+
+    def _is_usual_response(self, data: bytes) -> bool:
+        """Return whether `data` is exactly one response with a body and a length, which needs no change."""
+        if self._partial_response or self._upstream_exhausted or not data.startswith(b"HTTP/1.1 200"):
+            return False
+        assert self._request is not None
+        end = data.find(HEAD_END)
+        framing = _FRAMING_LINE.search(data, 0, max(end, 0))
+        if framing is None or framing[1] is None or self._request.has_body or self._request.method == "HEAD":
+            return False
+        return int(framing[1]) == len(data) - end - len(HEAD_END)
 
     def _track_head(self, data: bytes) -> bytes:
         request = self._request
@@ -420,14 +504,13 @@ class IdentityProxyStream:
             return _ResponsePhase.UNTIL_CLOSE
         if request.method == "HEAD" or status in (204, 304):
             return _ResponsePhase.IDLE
-        for name, value in split_head(head.removesuffix(HEAD_END).lower().decode("latin-1"))[1]:
-            if name == "transfer-encoding":
-                self._chunks = ChunkedDecoder()
-                return _ResponsePhase.BODY
-            if name == "content-length" and (length := _LENGTH.match(value)):
-                self._left_bytes, self._chunks = int(length[0]), None
-                return _ResponsePhase.BODY if self._left_bytes else _ResponsePhase.IDLE
-        return _ResponsePhase.UNTIL_CLOSE
+        if (framing := _FRAMING_LINE.search(head)) is None:
+            return _ResponsePhase.UNTIL_CLOSE
+        if framing[1] is None:
+            self._chunks = ChunkedDecoder()
+            return _ResponsePhase.BODY
+        self._left_bytes, self._chunks = int(framing[1]), None
+        return _ResponsePhase.BODY if self._left_bytes else _ResponsePhase.IDLE
 
     def _track_body(self, data: bytes) -> bytes:
         if self._chunks is not None:
@@ -452,6 +535,14 @@ class IdentityProxyStream:
     def _end(self) -> None:
         self._closed = True
         self._changed.set()
+        if self._idle_timer is not None:
+            self._idle_timer.cancel()
+
+    def _end_between_requests(self, unsolicited: bytes = b"") -> None:
+        """End a stream on which every request that reached the replica has its whole response."""
+        if not self._closed:
+            self._ready += NOT_DELIVERED if self.delivery_reports else unsolicited
+        self._end()
 
     async def _wait_for_change(self) -> None:
         self._changed.clear()

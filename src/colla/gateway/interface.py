@@ -69,6 +69,14 @@ class ByteStream(Protocol):
         ...
 
 
+def has_delivery_reports(stream: ByteStream) -> bool:
+    """Return whether a stream to a replica reports the requests that it did not deliver (decision 0087).
+
+    Such a stream has the true attribute `delivery_reports`.
+    """
+    return getattr(stream, "delivery_reports", False)
+
+
 TOKEN_PROOF_BYTES_MAX = 768
 
 
@@ -239,6 +247,7 @@ class TunnelOpener(Protocol):
         replica: ReplicaId,
         caller: CallerClaim,
         port: int | None = None,
+        delivery_reports: bool = False,
     ) -> ByteStream:
         """Return a connected stream to a replica. Canceling the call leaves nothing open.
 
@@ -246,6 +255,7 @@ class TunnelOpener(Protocol):
 
         Args:
             port: An index into `ResolvedService.ports`, or None for the replica's main port.
+            delivery_reports: Whether to ask for them. `has_delivery_reports` tells if they were granted.
         Raises:
             TunnelError: The tunnel could not be opened.
         """

@@ -1,9 +1,9 @@
 """The gateway, an HTTP reverse proxy that routes each request to a running replica of a service.
 
-The module owns the listeners and the client connections. The private listener (`SERVICE.localhost:PORT`)
-serves the node's member. A contributed listener serves only public services, and `lan` adds access tokens to
-it. The code follows the path of a request: routing by Host, error pages, the request to the replica, and the
-response.
+The module owns the listeners and the general path of a request; `listener` adds limits and a fast path. The
+private listener (`SERVICE.localhost:PORT`) serves the node's member. A contributed listener serves only
+public services, and `lan` adds access tokens to it. The code follows the path of a request: routing by Host,
+error pages, the request to the replica, and the response.
 
 Invariants:
 - Routing depends only on the Host header. Unknown hosts are rejected, so a foreign web page whose name
@@ -32,6 +32,7 @@ import re
 import socket
 from collections import OrderedDict, deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import nullcontext
 from html import escape
 from random import Random
 from typing import Any, assert_never, cast
@@ -40,14 +41,15 @@ import msgspec
 from aiohttp import web
 from aiohttp.http_exceptions import HttpProcessingError
 
-from colla.fair_pool import MEMBERS, PUBLIC, FairPool, PooledConnection, fit_to_file_limit, identify_client
+from colla.fair_pool import MEMBERS, PUBLIC
+from colla.gateway.admission import AdmissionController, PublicGatewaySettings, RefusalReason
 from colla.gateway.browser_state import (
     MARKER_COOKIE_PREFIX,
     BrowserStateCleaner,
     OriginHistory,
-    require_revalidation,
+    classify_browser_request,
 )
-from colla.gateway.http1 import HOP_BY_HOP, Headers, split_header_list
+from colla.gateway.http1 import HOP_BY_HOP, SAFE_METHODS, Headers, split_header_list
 from colla.gateway.interface import (
     ANONYMOUS_CALLER,
     BACKLOG,
@@ -64,10 +66,11 @@ from colla.gateway.interface import (
     listen,
     listen_as_localhost,
 )
+from colla.gateway.listener import GatewayConnection, GatewayHandlers, ListenerServer, PublicTraffic
 from colla.gateway.local_auth import SESSION_COOKIE, TOKEN_COOKIE_PREFIX, LocalAuthenticator
 from colla.gateway.progress import progress_timeout
+from colla.gateway.routes import ProxyRoute, RequestSupervisor, ServiceLookup
 from colla.gateway.upstream import (
-    SAFE_METHODS,
     SHARED_SESSION,
     AttemptPhase,
     BodyUploader,
@@ -79,13 +82,11 @@ from colla.gateway.upstream import (
     UpstreamError,
     UpstreamRequest,
     UpstreamTimeouts,
-    make_replica_tag,
 )
 from colla.gateway.url_rewrite import UrlRewriter, mentions_base_url
 from colla.gateway.visitors import UNIX_PEER, Visitor, find_visitor, is_trusted_proxy
-from colla.http_server import RedactingServer
 from colla.model.errors import CollaError
-from colla.model.ids import digest, short_id
+from colla.model.ids import digest
 from colla.tasks import spawn_linked
 
 LOCAL_SUFFIXES = ("localhost",)
@@ -328,6 +329,19 @@ HOST_FOREIGN = GatewayErrorPage(
     "This gateway does not serve the requested host.",
     "Open http://SERVICE.localhost at the gateway's port, or see its front page at http://localhost.",
 )
+
+BUSY_RETRY_AFTER_S = 5
+_REFUSALS: dict[RefusalReason, tuple[int, str, str]] = {
+    "rate_limited": (429, "Too many requests", "Your address has sent too many requests in a short time."),
+    "too_many_requests": (429, "Too many requests", "Your address has too many requests in progress."),
+    "overloaded": (503, "The gateway is overloaded", "It receives more requests than it can serve."),
+}
+
+
+def _make_refusal(request: web.BaseRequest, reason: RefusalReason) -> web.Response:
+    status, title, text = _REFUSALS[reason]
+    page = GatewayErrorPage(status, reason, title, text, "Try again in a moment.", (), BUSY_RETRY_AFTER_S)
+    return make_error_response(request, page)
 
 
 def unknown_service_page(route: HostRoute, services: Sequence[ListedService]) -> GatewayErrorPage:
@@ -733,7 +747,7 @@ CHUNK_BYTES = 64 * 1024
 
 
 async def relay_response(
-    request: web.BaseRequest, attempt: UpstreamAttempt, extra: Headers, rewriter: UrlRewriter | None = None
+    request: web.BaseRequest, attempt: UpstreamAttempt, headers: Headers, rewriter: UrlRewriter | None = None
 ) -> web.StreamResponse:
     """Forward a replica's response to the client, whether it is buffered, streamed or a WebSocket.
 
@@ -742,15 +756,12 @@ async def relay_response(
 
     Args:
         attempt: The exchange with the replica, whose response headers have already arrived.
-        extra: Headers to add to the response.
-        rewriter: Translates the program's own URLs in headers and HTML into those that the client uses.
+        headers: The response's headers for the client.
+        rewriter: Translates the program's own URLs in HTML into those that the client uses.
     """
     head = attempt.head
     assert head is not None
-    headers = (rewriter.rewrite_response_headers(head) if rewriter else head.headers) + extra
     page = rewriter.rewrite_body if rewriter and rewriter.rewrites_body(head) else None
-    if not any(name.lower() == "server" for name, _ in headers):
-        headers.append(("Server", "colla"))
     if attempt.phase is AttemptPhase.COMPLETE:
         # Release the replica first, so that a slow client cannot occupy it.
         attempt.close()
@@ -780,25 +791,13 @@ def _abort_client(request: web.BaseRequest, response: web.StreamResponse) -> Non
 
 
 async def _write(request: web.BaseRequest, response: web.StreamResponse, chunk: bytes) -> None:
-    _record_output(request, len(chunk))
+    if connection := GatewayConnection.find(request):
+        connection.record_output(len(chunk))
     try:
         async with progress_timeout(request.transport, CLIENT_WRITE_TIMEOUT_S):
             await response.write(chunk)
     except TimeoutError:
         raise ConnectionResetError("the client stopped reading") from None
-
-
-def _record_output(request: web.BaseRequest, size_bytes: int) -> None:
-    if connection := PooledConnection.find(request.transport):
-        connection.record_output(size_bytes)
-
-
-def _assign_share(request: web.BaseRequest, kind: str, service: bytes = b"") -> None:
-    """Charge the request's connection to a class of callers, a service and the client's address."""
-    if connection := PooledConnection.find(request.transport):
-        # Anyone can forge the header, but it only divides the share of its own address, such as a proxy's.
-        forwarded_for = request.headers.get("X-Forwarded-For", "").rpartition(",")[2]
-        connection.assign((kind, service, connection.client, forwarded_for))
 
 
 class _UpgradeResponse(web.StreamResponse):
@@ -886,21 +885,8 @@ async def _relay_to_replica(source: _UpgradedClientReader, stream: ByteStream) -
 
 # -- the gateway
 
-CONNECTIONS_MAX = 8192
-"""The most concurrent clients per listener, if the limit of open files allows that many."""
-FILES_DIVISOR = 4
-"""Each of the two listeners may use a quarter of the node's file descriptors."""
-ADDRESS_SHARE_DIVISOR = 4
-"""On a contributed listener, an address other than a trusted proxy may use a quarter of `CONNECTIONS_MAX`.
-
-If the limit of open files allows fewer connections, it may use at most half of them.
-"""
-FIRST_REQUEST_TIMEOUT_S = 10.0
-"""The time within which a new client must send the head of its first request."""
-IDLE_CLIENT_S = 75.0
-"""How long a client may keep a connection open without completing a request head."""
-LINGER_S = 1.0
-"""How long the rest of a request is read and discarded after an early response."""
+PUBLIC_ACCEPTS_MAX = 8
+"""The most connections that a contributed listener accepts in one iteration of the event loop."""
 SHUTDOWN_S = 2.0
 UNKNOWN_NAMES_MAX = 1024
 NEGATIVE_CACHE_S = 2.0
@@ -982,12 +968,14 @@ class Gateway:
     ) -> None:
         self.counts = GatewayStats()
         self.authenticator = LocalAuthenticator()
+        self.public = PublicTraffic(AdmissionController(PublicGatewaySettings()))
+        """The limits and the log of contributed listeners. A node replaces it before it opens any."""
         self._page = page
         self._browsers = BrowserStateCleaner(origins or OriginHistory())
         self._resolver = resolver
         self._upstream = UpstreamClient(resolver, tunnels, ReplicaBalancer(rng), timeouts)
         self._listeners: list[asyncio.Server] = []
-        self._clients: dict[ListenerConfig, _ListenerServer] = {}
+        self._clients: dict[ListenerConfig, ListenerServer] = {}
         self._unknown_names: OrderedDict[str, float] = OrderedDict()
         self._active_lookups = 0
         self._logged: dict[str, tuple[float, int]] = {}
@@ -1028,21 +1016,25 @@ class Gateway:
 
     async def _open(self, config: ListenerConfig, listener: socket.socket) -> asyncio.Server:
         """Start serving on a socket. All sockets with the same `config` share one connection limit."""
-        clients = self._clients[config] = self._clients.get(config) or _ListenerServer(
-            config,
-            functools.partial(self._handle, config),
-            handler_cancellation=True,
-            access_log=None,
-            auto_decompress=False,
-            keepalive_timeout=IDLE_CLIENT_S,
-            lingering_time=LINGER_S,
-            max_field_size=16 * 1024,
+        if (clients := self._clients.get(config)) is None:
+            handlers = GatewayHandlers(
+                functools.partial(self._handle, config),
+                _make_refusal,
+                self._count_fast_request,
+                self._upstream,
+            )
+            public = self.public if config.public_only else None
+            clients = self._clients[config] = ListenerServer(handlers, config.proxies, public)
+        listening = await asyncio.get_running_loop().create_server(
+            clients.create_protocol, sock=listener, backlog=PUBLIC_ACCEPTS_MAX if config.public_only else 100
         )
-
-        listening = await asyncio.get_running_loop().create_server(clients.create_protocol, sock=listener)
-        listener.listen(BACKLOG)  # asyncio has set it to the 100 connections that it accepts at a time.
+        listener.listen(BACKLOG)  # asyncio has set it to the number of connections that it accepts at a time.
         self._listeners.append(listening)
         return listening
+
+    def _count_fast_request(self) -> None:
+        self.counts.requests += 1
+        self.counts.delivered += 1
 
     def _close_listener(self, listening: asyncio.Server) -> None:
         self._listeners.remove(listening)
@@ -1107,7 +1099,13 @@ class Gateway:
     async def _handle(self, config: ListenerConfig, request: web.BaseRequest) -> web.StreamResponse:
         self.counts.requests += 1
         member = False
+        connection = GatewayConnection.find(request)
         try:
+            if connection is not None and (fast := connection.handed_off) is not None:
+                member = fast.route.request.caller == MEMBER_CALLER
+                connection.pooled.assign(fast.route.share)
+                with fast.route.supervise(request):
+                    return await self._relay(request, fast.upstream_request, fast.route, fast.attempt)
             target, hosts = parse_target_and_hosts(request)
             route = _classify_host_cached(config, tuple(hosts))
             if isinstance(route, MalformedHost | ForeignHost):
@@ -1125,7 +1123,8 @@ class Gateway:
                     raise GatewayRejectionError(denial)
                 if config.public_only or self._page is None:
                     return make_html_response(render_public_front_page())
-                _assign_share(request, MEMBERS)
+                if connection is not None:
+                    connection.assign_share(request, MEMBERS)
                 return await self._page(request, target)
             if denial is CROSS_SITE_REQUEST and isinstance(route, ServiceHost):
                 known = self._resolver.locate(route.host_name)
@@ -1142,7 +1141,8 @@ class Gateway:
             upstream_request = await build_upstream_request(
                 request, target, hosts[0], name, caller=caller, visitor=visitor, base_url=located.base_url
             )
-            return await self._proxy(request, upstream_request, located, extra, visitor)
+            look_up = functools.partial(self._locate, route)
+            return await self._proxy(request, upstream_request, located, extra, visitor, look_up)
         except GatewayRejectionError as refused:
             if refused.error_page is LOGIN_REQUIRED and (redirect := self._redirect_to_login(request, route)):
                 return redirect
@@ -1160,7 +1160,10 @@ class Gateway:
     async def _route_before_host(
         self, request: web.BaseRequest, target: str, host: str, visitor: Visitor
     ) -> web.StreamResponse | None:
-        """Let a subclass handle a request by other criteria than its Host. Return None to route by Host."""
+        """Let a subclass handle a request by other criteria than its Host. Return None to route by Host.
+
+        The fast path repeats that choice for equivalent requests, as `routes` describes.
+        """
         return None
 
     async def _proxy(
@@ -1170,25 +1173,49 @@ class Gateway:
         located: ResolvedService,
         extra: Headers,
         visitor: Visitor,
+        look_up: ServiceLookup,
+        supervise: RequestSupervisor = nullcontext,
     ) -> web.StreamResponse:
-        _assign_share(
-            request, PUBLIC if upstream_request.caller == ANONYMOUS_CALLER else MEMBERS, located.service
-        )
+        """Proxy a request that has been routed. The last two arguments let the fast path repeat the route."""
         session, cookie = SHARED_SESSION, ""
         if located.sticky and located.desired_replicas > 1:
             cookie = sticky_cookie_name(located.service)
             address = "" if upstream_request.caller == MEMBER_CALLER else visitor.address
             session = StickySession(address, request.cookies.get(cookie, ""))
-        attempt = await self._upstream.send(upstream_request, located, session)
+        browser = classify_browser_request(request)
+        route = ProxyRoute(upstream_request, located, visitor, extra, browser, session, cookie)
+        if connection := GatewayConnection.find(request):
+            is_anonymous = upstream_request.caller == ANONYMOUS_CALLER
+            route.share = connection.assign_share(
+                request, PUBLIC if is_anonymous else MEMBERS, located.service
+            )
+            route.host, route.user_agent = (
+                request.headers.get("Host", ""),
+                request.headers.get("User-Agent", ""),
+            )
+            if not is_anonymous:
+                connection.record_authenticated()
+            # Clearing a browser takes several steps, so its requests must not get the same response.
+            if all(name != "Clear-Site-Data" for name, _ in extra):
+                route.supervise = supervise
+                connection.cache_route(route, look_up)
+        return await self._relay(request, upstream_request, route)
+
+    async def _relay(
+        self,
+        request: web.BaseRequest,
+        upstream_request: UpstreamRequest,
+        route: ProxyRoute,
+        first: UpstreamAttempt | None = None,
+    ) -> web.StreamResponse:
+        """Send a request along its route and relay the response. `first` is the fast path's attempt."""
+        attempt = await self._upstream.send(upstream_request, route.located, route.session, first)
         try:
-            if cookie and (replica_tag := make_replica_tag(attempt.location.replica)) != session.replica_tag:
-                extra = [*extra, ("Set-Cookie", f"{cookie}={replica_tag}; Path=/; HttpOnly; SameSite=Lax")]
-            if upstream_request.caller == MEMBER_CALLER:
-                extra = [*extra, ("X-Colla-Replica", short_id(attempt.location.replica))]
-            _record_output(request, 0)
-            assert attempt.head is not None
-            require_revalidation(request, attempt.head)
-            reply = await relay_response(request, attempt, extra, upstream_request.rewriter)
+            if (connection := GatewayConnection.find(request)) and attempt.head is not None:
+                connection.status = attempt.head.status
+                connection.record_output(0)
+            headers = route.build_response_headers(attempt)
+            reply = await relay_response(request, attempt, headers, upstream_request.rewriter)
             if attempt.failure is None:
                 self.counts.delivered += 1
             else:
@@ -1266,13 +1293,13 @@ class Gateway:
         Raises:
             GatewayRejectionError: The service is unknown, inactive or not accessible.
         """
+        located = self._locate(route)
         match route:
             case ServiceHost(host_name):
-                located, name = self._resolver.locate(host_name), host_name
+                name = host_name
                 if located is None and denial is None:
                     located = await self._query_group(host_name)
-            case DomainHost(domain):
-                located = self._resolver.locate_domain(domain)
+            case DomainHost():
                 name = f"{located.name}.{located.group}" if located is not None else ""
             case _:
                 assert_never(route)
@@ -1287,6 +1314,11 @@ class Gateway:
                 inactive_service_page(located, show_details=not config.public_only and denial is None)
             )
         return located, name
+
+    def _locate(self, route: ServiceHost | DomainHost) -> ResolvedService | None:
+        if isinstance(route, ServiceHost):
+            return self._resolver.locate(route.host_name)
+        return self._resolver.locate_domain(route.domain)
 
     async def _query_group(self, host_name: str) -> ResolvedService | None:
         """Look up an uncached name in the group. Unknown names are cached for `NEGATIVE_CACHE_S`."""
@@ -1315,76 +1347,6 @@ def _host_name(host: str) -> str:
 @functools.lru_cache(maxsize=1024)
 def _classify_host_cached(config: ListenerConfig, hosts: tuple[str, ...]) -> HostRoute:
     return classify_host(list(hosts), public_only=config.public_only, suffixes=config.suffixes)
-
-
-class _ListenerServer(RedactingServer):
-    """The HTTP server for one listener, with connection limits.
-
-    A client must send its first request within `FIRST_REQUEST_TIMEOUT_S`. Members, the public, each
-    service and each address share the connections as `fair_pool` describes.
-    """
-
-    def __init__(
-        self,
-        config: ListenerConfig,
-        handle: Callable[[web.BaseRequest], Awaitable[web.StreamResponse]],
-        **options: Any,
-    ) -> None:
-        async def on_request(request: web.BaseRequest) -> web.StreamResponse:
-            self._cancel_first_request_timer(request.protocol)
-            _assign_share(request, PUBLIC)
-            try:
-                return await handle(request)
-            finally:
-                if connection := PooledConnection.find(request.transport):
-                    connection.end_request()
-
-        super().__init__(on_request, **options)
-        self._pool = FairPool(fit_to_file_limit(CONNECTIONS_MAX, FILES_DIVISOR))
-        self._address_max = max(1, min(CONNECTIONS_MAX // ADDRESS_SHARE_DIVISOR, self._pool.capacity // 2))
-        self._config = config
-        self._first_request_timers: dict[web.RequestHandler, asyncio.TimerHandle] = {}
-        self._connections_by_address: dict[str, int] = {}
-        self._addresses: dict[web.RequestHandler, str] = {}
-
-    def create_protocol(self) -> asyncio.Protocol:
-        """Return the protocol for a new connection."""
-        return PooledConnection(self(), self._pool)
-
-    def connection_made(self, handler: web.RequestHandler, transport: asyncio.Transport) -> None:
-        """Count the connection against its address's limit, and start the timer for its first request."""
-        super().connection_made(handler, transport)
-        address = identify_client(transport)
-        self._addresses[handler] = address
-        self._connections_by_address[address] = self._connections_by_address.get(address, 0) + 1
-        loop = asyncio.get_running_loop()
-        self._first_request_timers[handler] = loop.call_later(
-            FIRST_REQUEST_TIMEOUT_S, self._abort_client, handler
-        )
-        is_proxy = is_trusted_proxy((transport.get_extra_info("peername") or ("",))[0], self._config.proxies)
-        bounded = self._config.public_only and not is_proxy
-        if bounded and self._connections_by_address[address] > self._address_max:
-            self._abort_client(handler)
-
-    def connection_lost(self, handler: web.RequestHandler, exc: BaseException | None = None) -> None:
-        """Cancel the connection's timer and stop counting it."""
-        super().connection_lost(handler, exc)
-        self._cancel_first_request_timer(handler)
-        address = self._addresses.pop(handler, None)
-        if address is not None:
-            self._connections_by_address[address] -= 1
-            if not self._connections_by_address[address]:
-                del self._connections_by_address[address]
-
-    def _cancel_first_request_timer(self, handler: web.RequestHandler) -> None:
-        timer = self._first_request_timers.pop(handler, None)
-        if timer is not None:
-            timer.cancel()
-
-    def _abort_client(self, handler: web.RequestHandler) -> None:
-        self._cancel_first_request_timer(handler)
-        if handler.transport is not None:
-            handler.transport.abort()
 
 
 def sticky_cookie_name(service: bytes) -> str:

@@ -23,11 +23,13 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import functools
 import os
 import re
 import time
 from base64 import b64decode
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from random import Random
 from typing import Literal, NamedTuple, Protocol
 from urllib.parse import parse_qs, urlencode
@@ -312,12 +314,12 @@ class SignInGateway(Gateway):
         extra: Headers,
     ) -> web.StreamResponse:
         """Proxy a request that `check_token_request` has accepted."""
-        if (transport := request.transport) is None:
-            raise GatewayRejectionError(TOKEN_REQUIRED)
-        self._active_requests[transport] = credential
-        if self._recheck is None:
-            self._recheck = asyncio.get_running_loop().call_later(RECHECK_S, self._abort_revoked)
-        try:
+
+        def look_up() -> ResolvedService | None:
+            return self._resolver.locate(located.name) if credential.is_valid() else None
+
+        supervise = functools.partial(self._abort_if_revoked, credential)
+        with supervise(request):
             upstream_request = await build_upstream_request(
                 request,
                 target,
@@ -328,7 +330,17 @@ class SignInGateway(Gateway):
                 authorization=self._authenticate(_parse_basic_password(request)) is None,
                 base_url=located.base_url,
             )
-            return await self._proxy(request, upstream_request, located, extra, visitor)
+            return await self._proxy(request, upstream_request, located, extra, visitor, look_up, supervise)
+
+    @contextlib.contextmanager
+    def _abort_if_revoked(self, credential: TokenCredential, request: web.BaseRequest) -> Iterator[None]:
+        if (transport := request.transport) is None:
+            raise GatewayRejectionError(TOKEN_REQUIRED)
+        self._active_requests[transport] = credential
+        if self._recheck is None:
+            self._recheck = asyncio.get_running_loop().call_later(RECHECK_S, self._abort_revoked)
+        try:
+            yield
         finally:
             del self._active_requests[transport]
 

@@ -11,7 +11,16 @@ from collections.abc import Awaitable, Callable
 from typing import Final, assert_never
 from weakref import WeakValueDictionary
 
-from colla.fair_pool import MEMBERS, PUBLIC, SERVICES, FairPool, PoolSlot, SharePath, fit_to_file_limit
+from colla.fair_pool import (
+    MEMBERS,
+    PROGRESS_BYTES,
+    PUBLIC,
+    SERVICES,
+    FairPool,
+    PoolSlot,
+    SharePath,
+    fit_to_file_limit,
+)
 from colla.gateway.interface import (
     AnonymousCaller,
     ByteStream,
@@ -19,6 +28,7 @@ from colla.gateway.interface import (
     ServiceCaller,
     TokenCaller,
     TunnelError,
+    has_delivery_reports,
 )
 from colla.gateway.tunnels import TunnelHeader
 from colla.model.ids import NodeId, ReplicaId
@@ -83,6 +93,7 @@ class TunnelPool:
                     raise _full_error()
                 tunnel.slots.append(slot)
             tunnel.stream = await connect()
+            tunnel.delivery_reports = has_delivery_reports(tunnel.stream)
             if tunnel.evicted:
                 raise _full_error()
         except BaseException:
@@ -95,25 +106,33 @@ def _full_error() -> TunnelError:
     return TunnelError("endpoint_refused", "the node has too many connections for this kind of caller")
 
 
+def _evicted_error() -> ConnectionResetError:
+    return ConnectionResetError("the connection was closed to make room for others")
+
+
 class _PooledTunnel:
     """A `ByteStream` that reports its progress and its stalls to its slots."""
 
-    __slots__ = ("_ended", "_finished", "evicted", "slots", "stream")
+    __slots__ = ("_ended", "_finished", "_moved_bytes", "delivery_reports", "evicted", "slots", "stream")
 
     def __init__(self) -> None:
         self.stream: ByteStream | None = None
         self.slots: list[PoolSlot] = []
-        self.evicted = self._ended = self._finished = False
+        self._moved_bytes = 0
+        self.delivery_reports = self.evicted = self._ended = self._finished = False
 
     async def read(self, max_bytes: int) -> bytes:
-        stream = self._require_stream()
-        self.slots[-1].end_wait("in")
-        data = await stream.read(max_bytes)
+        if self.evicted or self.stream is None:
+            raise _evicted_error()
+        slot = self.slots[-1]
+        slot.end_wait("in")
+        data = await self.stream.read(max_bytes)
         # An aborted socket reads like a finished one, but a truncated response must not end cleanly.
-        self._require_stream()
+        if self.evicted:
+            raise _evicted_error()
         if data:
             # Until the next read, the sender can fill the stream's receive window.
-            self.slots[-1].begin_wait("in", len(data))
+            slot.begin_wait("in", len(data))
             self._record_progress(len(data))
         else:
             self._ended = True
@@ -121,14 +140,18 @@ class _PooledTunnel:
         return data
 
     async def write(self, data: bytes) -> None:
-        stream = self._require_stream()
-        self.slots[-1].begin_wait("out", len(data))
-        await stream.write(data)
-        self.slots[-1].end_wait("out")
-        self._record_progress(len(data))
+        if self.evicted or self.stream is None:
+            raise _evicted_error()
+        slot, size_bytes = self.slots[-1], len(data)
+        slot.begin_wait("out", size_bytes)
+        await self.stream.write(data)
+        slot.end_wait("out")
+        self._record_progress(size_bytes)
 
     async def finish(self) -> None:
-        await self._require_stream().finish()
+        if self.evicted or self.stream is None:
+            raise _evicted_error()
+        await self.stream.finish()
         self._finished = True
         self._release_if_done()
 
@@ -142,14 +165,12 @@ class _PooledTunnel:
         self._release()
         spawn(self.abort())
 
-    def _require_stream(self) -> ByteStream:
-        if self.evicted or self.stream is None:
-            raise ConnectionResetError("the connection was closed to make room for others")
-        return self.stream
-
     def _record_progress(self, size_bytes: int) -> None:
-        for slot in self.slots:
-            slot.record_progress(size_bytes)
+        self._moved_bytes += size_bytes
+        if self._moved_bytes >= PROGRESS_BYTES:
+            for slot in self.slots:
+                slot.record_progress(self._moved_bytes)
+            self._moved_bytes = 0
 
     def _release_if_done(self) -> None:
         if self._ended and self._finished:

@@ -1,9 +1,9 @@
 """Tunnels, which turn a stream between two nodes into a connection to one replica, and stream utilities.
 
 The opening side sends a two-byte big-endian length and a `TunnelHeader` in MessagePack. The serving side
-replies with one byte: 0 for connected, or an error code. The stream then carries HTTP to the replica's
-identity proxy, or arbitrary bytes to a raw TCP service. This works over any `ByteStream`, such as a stream of
-an encrypted link or an in-memory pair.
+replies with one byte: `CONNECTED`, `CONNECTED_WITH_REPORTS` or an error code. The stream then carries HTTP to
+the replica's identity proxy, or arbitrary bytes to a raw TCP service. This works over any `ByteStream`, such
+as a stream of an encrypted link or an in-memory pair.
 
 Invariants:
 - Lengths are checked before memory is allocated. At most `BUFFER_BYTES` are buffered per direction, because
@@ -24,10 +24,19 @@ from typing import assert_never
 import msgspec
 
 from colla.fair_pool import UNIDENTIFIED, FairPool, PoolSlot, identify_client
-from colla.gateway.interface import ANONYMOUS_CALLER, ByteStream, CallerClaim, TunnelError, TunnelErrorCode
+from colla.gateway.interface import (
+    ANONYMOUS_CALLER,
+    ByteStream,
+    CallerClaim,
+    TunnelError,
+    TunnelErrorCode,
+    has_delivery_reports,
+)
 from colla.model.errors import DECODE_ERRORS
 from colla.model.ids import ReplicaId, ServiceId
-from colla.platforms.local_sockets import open_local_connection
+from colla.platforms import IS_WINDOWS
+from colla.platforms.local_sockets import fits_socket_address, open_local_connection
+from colla.platforms.unix_stream import connect_unix
 from colla.tasks import spawn_awaited
 
 log = logging.getLogger(__name__)
@@ -96,7 +105,7 @@ class SocketStream:
             self.writer.transport.abort()
 
 
-async def connect(endpoint: Endpoint, timeout_s: float) -> SocketStream:
+async def connect(endpoint: Endpoint, timeout_s: float) -> ByteStream:
     """Connect to the endpoint of a replica on this machine.
 
     Raises:
@@ -104,20 +113,24 @@ async def connect(endpoint: Endpoint, timeout_s: float) -> SocketStream:
         TimeoutError: The connection was not established within `timeout_s`.
     """
     try:
-        async with asyncio.timeout(timeout_s):
-            match endpoint:
-                case UnixEndpoint(path):
-                    pair = await open_local_connection(path, limit=BUFFER_BYTES // 2)
-                case TcpEndpoint(address, port):
-                    pair = await asyncio.open_connection(address, port, limit=BUFFER_BYTES // 2)
-                case _:
-                    assert_never(endpoint)
+        match endpoint:
+            case UnixEndpoint(path) if not IS_WINDOWS and fits_socket_address(path):
+                return await connect_unix(path, timeout_s)
+            case UnixEndpoint(path):
+                async with asyncio.timeout(timeout_s):
+                    return SocketStream(*await open_local_connection(path, limit=BUFFER_BYTES // 2))
+            case TcpEndpoint(address, port):
+                async with asyncio.timeout(timeout_s):
+                    return SocketStream(
+                        *await asyncio.open_connection(address, port, limit=BUFFER_BYTES // 2)
+                    )
+            case _:
+                assert_never(endpoint)
     except TimeoutError:
         raise
     except OSError as error:
         # Other errors, such as FileNotFoundError for a missing socket file, mean the same to our callers.
         raise ConnectionRefusedError(f"nothing listens at the replica's endpoint: {error}") from error
-    return SocketStream(*pair)
 
 
 class ConnectionLimiter:
@@ -216,6 +229,8 @@ CONNECT_TIMEOUT_S = 2.0
 """How long the serving side tries to connect to the replica's endpoint."""
 
 CONNECTED = b"\x00"
+CONNECTED_WITH_REPORTS = b"\x80"
+"""The reply of a node that grants `TunnelHeader.delivery_reports`. An older node replies `CONNECTED`."""
 _CODE_OF_BYTE: dict[bytes, TunnelErrorCode] = {
     b"\x01": "no_such_replica",
     b"\x02": "endpoint_refused",
@@ -236,6 +251,8 @@ class TunnelHeader(msgspec.Struct, frozen=True, array_like=True):
         caller: Who the sending node says that it acts for. The receiver must verify this, because the
             connection authenticates only the node.
         port: An index into the service's container ports, or None for its main port.
+        delivery_reports: Whether the sender asks to be told of requests that never reached the replica
+            (`http1.NOT_DELIVERED`).
     """
 
     service: ServiceId
@@ -243,6 +260,7 @@ class TunnelHeader(msgspec.Struct, frozen=True, array_like=True):
     caller: CallerClaim = ANONYMOUS_CALLER
     port: int | None = None
     """An index into the `ports` of the service's specification, or None for the main port."""
+    delivery_reports: bool = False
 
 
 _decode = msgspec.msgpack.Decoder(TunnelHeader).decode
@@ -254,12 +272,14 @@ def encode_header(header: TunnelHeader) -> bytes:
     return len(body).to_bytes(2, "big") + body
 
 
-async def open_tunnel(stream: ByteStream, header: TunnelHeader, timeout_s: float = OPEN_TIMEOUT_S) -> None:
+async def open_tunnel(stream: ByteStream, header: TunnelHeader, timeout_s: float = OPEN_TIMEOUT_S) -> bool:
     """Ask the node at the other end of a new `stream` to connect it to the replica that `header` names.
 
     After this returns, the stream carries bytes to and from that replica. On any failure, the stream is
     aborted.
 
+    Returns:
+        Whether the other node has agreed to send delivery reports.
     Raises:
         TunnelError: With the other node's error code, `timed_out`, or `unreachable` if the stream failed.
     """
@@ -276,8 +296,8 @@ async def open_tunnel(stream: ByteStream, header: TunnelHeader, timeout_s: float
     except asyncio.CancelledError:
         await stream.abort()
         raise
-    if reply == CONNECTED:
-        return
+    if reply in (CONNECTED, CONNECTED_WITH_REPORTS):
+        return reply == CONNECTED_WITH_REPORTS
     await stream.abort()
     if not reply:
         raise TunnelError("unreachable", "the replica's node closed the tunnel")
@@ -299,7 +319,7 @@ async def read_header(stream: ByteStream) -> TunnelHeader:
         raise TunnelError("malformed", str(error)) from error
 
 
-async def connect_replica(find_endpoint: EndpointLookup, header: TunnelHeader) -> SocketStream:
+async def connect_replica(find_endpoint: EndpointLookup, header: TunnelHeader) -> ByteStream:
     """Open a socket to the replica on this node that `header` names.
 
     Args:
@@ -348,7 +368,7 @@ async def serve_tunnel(
 
 async def _relay(stream: ByteStream, replica: ByteStream, on_bytes: Callable[[int], None] | None) -> None:
     try:
-        await stream.write(CONNECTED)
+        await stream.write(CONNECTED_WITH_REPORTS if has_delivery_reports(replica) else CONNECTED)
         await pump(stream, replica, on_bytes)
     except ConnectionError:
         # Aborting both streams tells the surviving side that the tunnel failed.

@@ -5,7 +5,8 @@ the retry loop for one request. All of its state is a bounded cache, and losing 
 delay.
 
 Invariants:
-- A request that is not replayable goes to a second replica only if the first one received no byte of it.
+- A request that is not replayable goes to a second replica only if the first one received no byte of it. It
+  reuses a pooled connection only if the replica's node reports on it what it did not deliver.
 - A replayable request has at most `IN_FLIGHT_MAX` concurrent attempts and `ATTEMPTS_MAX` in total. The first
   response that is complete, or that must be streamed, wins. All other attempts are aborted.
 - After `UpstreamTimeouts.total_s`, no further replica is tried unless one has accepted the request. A slow
@@ -29,8 +30,10 @@ from typing import Any, Literal
 import msgspec
 
 from colla.gateway.http1 import (
+    SAFE_METHODS,
     BadResponseError,
     BodyFraming,
+    NotDeliveredError,
     ResponseReader,
     UpstreamResponseHead,
     encode_request,
@@ -44,6 +47,7 @@ from colla.gateway.interface import (
     TunnelError,
     TunnelOpener,
     UpstreamLocation,
+    has_delivery_reports,
 )
 from colla.gateway.pacing import RequestPacer
 from colla.gateway.url_rewrite import UrlRewriter
@@ -256,12 +260,17 @@ class ReplicaBalancer:
         return latency.hedge_s if latency is not None else HEDGE_MIN_S
 
 
-IDLE_PER_REPLICA_MAX = 32
+IDLE_PER_REPLICA_MAX = 128
 IDLE_MAX = 256
 IDLE_S = 4.0
 """The longest idle time. It is below the 5 s after which uvicorn and Node.js close idle connections."""
 IDLE_MARGIN_S = 1.0
 """An idle connection is closed this long before the replica's own `Keep-Alive: timeout` expires."""
+UNSAFE_IDLE_S = 0.25
+"""The longest idle time after which a connection still carries a request that is not replayable.
+
+If the replica's node has died meanwhile, such a request fails, whereas a new connection would fail over.
+"""
 
 
 class UpstreamConnection(ResponseReader):
@@ -272,7 +281,7 @@ class UpstreamConnection(ResponseReader):
     or None for its main port.
     """
 
-    __slots__ = ("caller", "idle_until", "port", "replica", "responses_served")
+    __slots__ = ("caller", "idle_since", "idle_until", "port", "replica", "responses_served")
 
     def __init__(self, stream: ByteStream, replica: ReplicaId, caller: CallerClaim, port: int | None) -> None:
         super().__init__(stream)
@@ -281,7 +290,7 @@ class UpstreamConnection(ResponseReader):
         self.replica = replica
         self.responses_served = 0
         """The number of responses completed on this connection."""
-        self.idle_until = 0.0
+        self.idle_since = self.idle_until = 0.0
 
 
 class UpstreamConnectionPool:
@@ -300,7 +309,7 @@ class UpstreamConnectionPool:
         self._closed = False
 
     def acquire(
-        self, replica: ReplicaId, caller: CallerClaim, port: int | None = None
+        self, replica: ReplicaId, caller: CallerClaim, port: int | None = None, replayable: bool = True
     ) -> UpstreamConnection | None:
         """Take the most recently used idle connection for this replica, caller and port out of the pool.
 
@@ -311,6 +320,7 @@ class UpstreamConnectionPool:
             caller: The identity for which the connection was opened, such as a member or an anonymous
                 visitor.
             port: An index into the service's container ports, or None for its main port.
+            replayable: False if the request must not be sent twice. It then needs delivery reports.
         """
         idle = self._idle.get(replica, [])
         for connection in reversed(idle):
@@ -318,11 +328,18 @@ class UpstreamConnectionPool:
                 break
         else:
             return None
-        idle.remove(connection)
+        now = asyncio.get_running_loop().time()
+        is_recent = now - connection.idle_since <= UNSAFE_IDLE_S
+        if not replayable and not (is_recent and has_delivery_reports(connection.stream)):
+            return None
+        if connection is idle[-1]:
+            idle.pop()
+        else:
+            idle.remove(connection)
         self._idle_count -= 1
         if not idle:
             del self._idle[replica]
-        if connection.idle_until <= asyncio.get_running_loop().time():
+        if connection.idle_until <= now:
             self.discard(connection)
             return None
         return connection
@@ -339,7 +356,7 @@ class UpstreamConnectionPool:
         Raises:
             TunnelError: The replica could not be reached or denied access.
         """
-        stream = await self._tunnels.open(location.node, service, location.replica, caller, port)
+        stream = await self._tunnels.open(location.node, service, location.replica, caller, port, True)
         return UpstreamConnection(stream, location.replica, caller, port)
 
     def release(self, connection: UpstreamConnection) -> None:
@@ -363,7 +380,8 @@ class UpstreamConnectionPool:
             self._idle.move_to_end(connection.replica)
         loop = asyncio.get_running_loop()
         connection.responses_served += 1
-        connection.idle_until = loop.time() + idle_s
+        connection.idle_since = loop.time()
+        connection.idle_until = connection.idle_since + idle_s
         idle.append(connection)
         self._idle_count += 1
         if self._idle_count > IDLE_MAX:
@@ -443,6 +461,10 @@ class UploadFailedError(ConnectionError):
     """The client stopped before it had sent the whole request body."""
 
 
+def _do_nothing() -> None:
+    """Stand in for a callback that nobody has set."""
+
+
 class UpstreamRequest:
     """An HTTP request, ready to send to replicas.
 
@@ -486,7 +508,7 @@ class UpstreamRequest:
     ) -> None:
         self.caller = caller
         self.method = method
-        self.on_sent: Callable[[], None] = lambda: None
+        self.on_sent: Callable[[], None] = _do_nothing
         self.port: int | None = None
         self.rewriter = rewriter
         self.head = encode_request(
@@ -499,6 +521,22 @@ class UpstreamRequest:
         self.replayable = replayable
         """Whether the request may be sent to several replicas: it is idempotent and fully buffered."""
         self.upgrade = upgrade
+
+    def address_to(self, located: ResolvedService) -> None:
+        """Apply the port and the retry rules of the service that is to receive the request."""
+        self.port = located.port
+        if located.stateful and self.method not in SAFE_METHODS:
+            # This includes PUT. Replayed after a failover, it could overwrite another client's later write.
+            self.replayable = False
+
+    def copy_with(self, head: bytes, body: bytes) -> UpstreamRequest:
+        """Return a request with the same caller, destination and retry rules, but another encoded message."""
+        request = object.__new__(UpstreamRequest)
+        request.head, request.body, request.method = head, body, self.method
+        request.caller, request.name, request.port = self.caller, self.name, self.port
+        request.replayable, request.upgrade, request.on_sent = self.replayable, False, _do_nothing
+        request.rewriter = request.upload = None
+        return request
 
 
 class AttemptPhase(Enum):
@@ -524,8 +562,8 @@ class UpstreamAttempt:
     need to act.
 
     Invariants:
-    - `sent` becomes true before the first byte is written, so `not sent` proves that the replica received
-      nothing.
+    - `sent` becomes true before the first byte is written, and only a delivery report makes it false again,
+      so `not sent` proves that the replica received nothing.
     - The phase is `COMPLETE` only if the response's framing confirms its end.
     - In the phase `STREAMING`, exactly one reader consumes `stream_body`.
     """
@@ -534,9 +572,9 @@ class UpstreamAttempt:
         "_balancer",
         "_chunks",
         "_connection",
+        "_finished",
         "_fresh",
         "_loop",
-        "_notify",
         "_pool",
         "_released",
         "_request",
@@ -547,6 +585,7 @@ class UpstreamAttempt:
         "failure",
         "head",
         "location",
+        "notify",
         "phase",
         "progressed_at",
         "reused",
@@ -565,22 +604,24 @@ class UpstreamAttempt:
         balancer: ReplicaBalancer,
         notify: Callable[[], None],
         fresh: bool,
+        task: asyncio.Task[None] | None = None,
+        connection: UpstreamConnection | None = None,
     ) -> None:
-        """Start the attempt in a background task. With `fresh`, it never reuses a pooled connection."""
-        self._request, self._pool, self._balancer, self._notify, self._fresh = (
-            request,
-            pool,
-            balancer,
-            notify,
-            fresh,
-        )
-        self._loop = asyncio.get_running_loop()
-        self._connection: UpstreamConnection | None = None
+        """Start the attempt in a background task.
+
+        Args:
+            fresh: Never reuse a pooled connection.
+            task: An existing task that is going to await `run`, in place of a new one. `close` may cancel it.
+            connection: A pooled connection that the caller has already acquired.
+        """
+        self._request, self._pool, self._balancer = request, pool, balancer
+        self.notify, self._fresh, self._connection = notify, fresh, connection
+        self._loop = task.get_loop() if task else asyncio.get_running_loop()
         self._sending: asyncio.Task[None] | None = None
         self._stall_timer: asyncio.TimerHandle | None = None
         self._chunks: list[bytes] = []
         self._size = 0
-        self._request_complete = self._released = False
+        self._request_complete = self._released = self._finished = False
         self.service, self.location = service, location
         self.phase = AttemptPhase.OPENING
         self.head: UpstreamResponseHead | None = None
@@ -590,7 +631,7 @@ class UpstreamAttempt:
         """Whether the attempt used a pooled connection."""
         self.started_at = self.progressed_at = self._loop.time()
         balancer.record_request(location.replica, self.started_at)
-        self.task = spawn_awaited(self._run())
+        self.task = task or spawn_awaited(self.run())
 
     @property
     def in_flight(self) -> bool:
@@ -610,7 +651,7 @@ class UpstreamAttempt:
         """
         if self.phase is AttemptPhase.RECEIVING:
             self.phase = AttemptPhase.STREAMING
-            self._notify()
+            self.notify()
 
     async def stream_body(self) -> AsyncIterator[bytes]:
         """Yield the response body from its first byte, in the phase `STREAMING`.
@@ -662,18 +703,20 @@ class UpstreamAttempt:
         if sending is not None:
             sending.cancel()
         if connection is not None:
-            if self.task.done() and (sending is None or self._request_complete):
+            if self._finished and (sending is None or self._request_complete):
                 self._pool.release(connection)
             else:
                 self._pool.discard(connection)
-        self.task.cancel()
+        if not self._finished:
+            self.task.cancel()
         if not self._released:
             self._released = True
             self._balancer.record_release(self.location.replica)
 
     # -- the background task
 
-    async def _run(self) -> None:
+    async def run(self) -> None:
+        """Send the request and buffer the response. An error is stored in `failure`, not raised."""
         try:
             await self._exchange()
         except Exception as error:
@@ -682,14 +725,15 @@ class UpstreamAttempt:
             if self.phase is not AttemptPhase.STREAMING:
                 self.phase = AttemptPhase.FAILED
         finally:
-            self._notify()
+            self._finished = True
+            self.notify()
 
     async def _exchange(self) -> None:
-        connection = (
-            None
-            if self._fresh
-            else self._pool.acquire(self.location.replica, self._request.caller, self._request.port)
-        )
+        request, connection = self._request, self._connection
+        if connection is None and not self._fresh:
+            connection = self._pool.acquire(
+                self.location.replica, request.caller, request.port, request.replayable
+            )
         head: UpstreamResponseHead | None = None
         if connection is not None:
             self._connection, self.reused = connection, True
@@ -698,6 +742,11 @@ class UpstreamAttempt:
             except (OSError, BadResponseError) as error:
                 if isinstance(error, BadResponseError) and error.received_bytes:
                     raise
+                if self.sent and not request.replayable:
+                    raise
+                if self._sending is not None:
+                    self._sending.cancel()
+                self._sending, self._request_complete = None, False
                 # The replica closed the idle connection or has failed. A new connection shows which.
                 self._pool.discard(connection)
                 self._connection, self.reused, self.phase = None, False, AttemptPhase.OPENING
@@ -709,6 +758,10 @@ class UpstreamAttempt:
             head = await self._send_and_read_head(connection)
         assert connection is not None
         self.head = head
+        if (body := connection.take_whole_body()) is not None:
+            self._chunks.append(body)
+            self.phase = AttemptPhase.COMPLETE
+            return
         self.phase = AttemptPhase.RECEIVING
         self.progressed_at = self._loop.time()
         await self._buffer_response(connection, head)
@@ -716,13 +769,19 @@ class UpstreamAttempt:
     async def _send_and_read_head(self, connection: UpstreamConnection) -> UpstreamResponseHead:
         request = self._request
         self.phase = AttemptPhase.SENT
-        self.sent = True
+        was_sent, self.sent = self.sent, True
         request.on_sent()
         if request.upload is None and len(request.body) <= INLINE_BYTES_MAX:
             await connection.stream.write(request.head + request.body if request.body else request.head)
         else:
             self._sending = spawn_awaited(self._send(connection))
-        head = await connection.read_head(request.method)
+        try:
+            head = await connection.read_head(request.method)
+        except NotDeliveredError:
+            # A streamed body cannot be sent again, even if nobody has received it.
+            if has_delivery_reports(connection.stream) and request.upload is None:
+                self.sent = was_sent
+            raise
         if head.status == 101 and not request.upgrade:
             raise BadResponseError("the replica switched protocols without an upgrade request")
         return head
@@ -790,7 +849,6 @@ class UpstreamAttempt:
             self._stall_timer = self._loop.call_later(STALL_S - since, self._check_stall)
 
 
-SAFE_METHODS = frozenset(("GET", "HEAD", "OPTIONS", "PROPFIND", "REPORT"))
 IN_FLIGHT_MAX = 4
 ATTEMPTS_MAX = 10
 PAUSE_FIRST_S = 0.1
@@ -906,7 +964,11 @@ class UpstreamClient:
             self._polling_count -= 1
 
     async def send(
-        self, request: UpstreamRequest, located: ResolvedService, session: StickySession = SHARED_SESSION
+        self,
+        request: UpstreamRequest,
+        located: ResolvedService,
+        session: StickySession = SHARED_SESSION,
+        first: UpstreamAttempt | None = None,
     ) -> UpstreamAttempt:
         """Send an HTTP request to a replica of the service `located`, trying others if that one fails.
 
@@ -915,6 +977,7 @@ class UpstreamClient:
 
         Args:
             session: Identifies the client, for services that keep each client on the same replica.
+            first: The attempt that `start_pooled` has begun for this request, if any.
 
         Returns:
             The attempt that got a response, which is fully buffered or ready to stream. The caller must call
@@ -923,7 +986,24 @@ class UpstreamClient:
         Raises:
             UpstreamError: No replica responded.
         """
-        request.port = located.port
+        request.address_to(located)
+        if first is None:
+            located = await self._wait_for_turn(request, located)
+        delivery = (
+            _StickyRequest(self, request, located, session)
+            if located.sticky
+            else _HedgedRequest(self, request, located)
+        )
+        if first is not None:
+            delivery.adopt(first)
+        try:
+            return await delivery.run()
+        finally:
+            request.on_sent()
+            delivery.cancel_losers()
+
+    async def _wait_for_turn(self, request: UpstreamRequest, located: ResolvedService) -> ResolvedService:
+        """Wait until the request may connect, and return the service with its current replicas."""
         arrived_s = asyncio.get_running_loop().time()
         request.on_sent = await self._pacer.wait_for_turn((located.service, type(request.caller)))
         waited = asyncio.get_running_loop().time() - arrived_s > REPLACEMENT_POLL_S
@@ -931,19 +1011,35 @@ class UpstreamClient:
             located = current  # The replicas may have moved while the request waited.
         if not located.locations:
             request.on_sent()
-        if located.stateful and request.method not in SAFE_METHODS:
-            # This includes PUT. Replayed after a failover, it could overwrite another client's later write.
-            request.replayable = False
-        delivery = (
-            _StickyRequest(self, request, located, session)
-            if located.sticky
-            else _HedgedRequest(self, request, located)
+        return located
+
+    def start_pooled(
+        self,
+        request: UpstreamRequest,
+        located: ResolvedService,
+        session: StickySession,
+        task: asyncio.Task[None],
+    ) -> UpstreamAttempt | None:
+        """Create the attempt with which `send` would begin, or return None if it needs a new connection.
+
+        The request must have been addressed to `located`, and `task` must await the attempt's `run`. Unless
+        the attempt soon completes, the caller must pass it to `send`, which owns all retries and timeouts.
+        """
+        location: UpstreamLocation | None
+        if len(located.locations) == 1:
+            location = located.locations[0]
+        elif located.sticky:
+            location = _choose_sticky(self.balancer, located, session, {}, task.get_loop().time())
+        else:
+            location = next(iter(self.balancer.rank(located.locations, task.get_loop().time())), None)
+        if location is None:
+            return None
+        connection = self.pool.acquire(location.replica, request.caller, request.port, request.replayable)
+        if connection is None:
+            return None
+        return UpstreamAttempt(
+            request, located.service, location, self.pool, self.balancer, _do_nothing, False, task, connection
         )
-        try:
-            return await delivery.run()
-        finally:
-            request.on_sent()
-            delivery.cancel_losers()
 
     async def close(self) -> None:
         """Abort all idle connections."""
@@ -971,11 +1067,21 @@ class _HedgedRequest:
         self._queried_group = False
         self._pause_s = PAUSE_FIRST_S
         self._wakeup: asyncio.Future[None] | None = None
+        self._needs_new_connection = request.upgrade or request.upload is not None
+
+    def adopt(self, attempt: UpstreamAttempt) -> None:
+        """Make an attempt from `UpstreamClient.start_pooled` the first one. Call this before `run`."""
+        self._deadline -= self._started_at - attempt.started_at
+        self._attempts.append(attempt)
+        self._attempt_counts[attempt.location.replica] = 1
+        self._candidates = deque(one for one in self._candidates if one.replica != attempt.location.replica)
+        attempt.notify = self._wake
 
     # -- the loop
 
     async def run(self) -> UpstreamAttempt:
-        self._launch()
+        if not self._attempts:
+            self._launch()
         while True:
             in_flight = self._collect_attempts()
             if self._winner is not None:
@@ -1101,7 +1207,7 @@ class _HedgedRequest:
         """Start an attempt with the next candidate. Return False if there is none."""
         if not self._candidates or sum(self._attempt_counts.values()) >= ATTEMPTS_MAX:
             return False
-        self._start(self._candidates.popleft(), fresh=not self._request.replayable or self._request.upgrade)
+        self._start(self._candidates.popleft(), fresh=self._needs_new_connection)
         return True
 
     def _retry_on_new_connection(self, in_flight: list[UpstreamAttempt]) -> bool:
@@ -1219,6 +1325,33 @@ class _HedgedRequest:
         return UpstreamError(kind, self._located, list(dict.fromkeys(map(_describe_failure, self._attempts))))
 
 
+def _choose_sticky(
+    balancer: ReplicaBalancer,
+    located: ResolvedService,
+    session: StickySession,
+    refused_at: dict[ReplicaId, float],
+    now: float,
+) -> UpstreamLocation | None:
+    """Return the replica for a client's next attempt and pin the client to it, or None if it must wait.
+
+    Args:
+        refused_at: When each replica last refused a connection for this request.
+    """
+    if located.desired_replicas <= 1:
+        # Such a service has two replicas only briefly, and all clients should then use the same one.
+        session = SHARED_SESSION
+    found = balancer.rank_for_session(located, session.key, now)
+    if session.replica_tag:
+        found.sort(key=lambda one: make_replica_tag(one.replica) != session.replica_tag)
+    chosen = min(found, key=lambda one: refused_at.get(one.replica, float("-inf")), default=None)
+    if chosen is None or now < refused_at.get(chosen.replica, float("-inf")) + REFRESH_INTERVAL_S:
+        return None
+    if not session.replica_tag or make_replica_tag(chosen.replica) != session.replica_tag:
+        # Pin the session before the response arrives, because a browser sends many requests at once.
+        balancer.pin_session(located.service, session.key, chosen.replica)
+    return chosen
+
+
 class _StickyRequest(_HedgedRequest):
     """The retry loop for a request to a program: one replica at a time, preferring the session's replica."""
 
@@ -1230,19 +1363,17 @@ class _StickyRequest(_HedgedRequest):
         session: StickySession,
     ) -> None:
         super().__init__(client, request, located)
-        # A service with one desired replica has two only briefly, and all clients should then use the same
-        # one.
-        self._session = session if located.desired_replicas > 1 else SHARED_SESSION
+        self._session = session
         self._deadline = self._started_at + client.timeouts.failover_s
         self._queried_group_at = float("-inf")
         self._refused_at: dict[ReplicaId, float] = {}
         """When each replica last refused a connection."""
 
     async def run(self) -> UpstreamAttempt:
+        adopted = list(self._attempts)
         while True:
-            if (location := self._choose()) is not None:
-                self._start(location, fresh=not self._request.replayable or self._request.upgrade)
-                attempt = self._attempts[-1]
+            if (attempt := adopted.pop() if adopted else self._start_chosen()) is not None:
+                location = attempt.location
                 if await self._await_response(attempt):
                     self._winner = attempt
                     return attempt
@@ -1260,18 +1391,13 @@ class _StickyRequest(_HedgedRequest):
             await self._client.wait_poll_interval()
             self._refresh_locations()
 
-    def _choose(self) -> UpstreamLocation | None:
-        balancer, session, now = self._client.balancer, self._session, self._loop.time()
-        found = balancer.rank_for_session(self._located, session.key, now)
-        if session.replica_tag:
-            found.sort(key=lambda one: make_replica_tag(one.replica) != session.replica_tag)
-        chosen = min(found, key=lambda one: self._refused_at.get(one.replica, float("-inf")), default=None)
-        if chosen is None or now < self._refused_at.get(chosen.replica, float("-inf")) + REFRESH_INTERVAL_S:
+    def _start_chosen(self) -> UpstreamAttempt | None:
+        now = self._loop.time()
+        chosen = _choose_sticky(self._client.balancer, self._located, self._session, self._refused_at, now)
+        if chosen is None:
             return None
-        if not session.replica_tag or make_replica_tag(chosen.replica) != session.replica_tag:
-            # Pin the session before the response arrives, because a browser sends many requests at once.
-            balancer.pin_session(self._located.service, session.key, chosen.replica)
-        return chosen
+        self._start(chosen, fresh=self._needs_new_connection)
+        return self._attempts[-1]
 
     async def _await_response(self, attempt: UpstreamAttempt) -> bool:
         """Wait for the attempt's response. Return False if the attempt failed or its replica is considered
@@ -1284,7 +1410,8 @@ class _StickyRequest(_HedgedRequest):
         while True:
             now = self._loop.time()
             pause_s = OVERDUE_RECHECK_S if now >= self._deadline else RECHECK_S / 3
-            await self._wait(now + pause_s)
+            if attempt.in_flight:
+                await self._wait(now + pause_s)
             now = self._loop.time()
             if now >= self._deadline:
                 attempt.commit()

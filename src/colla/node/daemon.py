@@ -77,7 +77,13 @@ from colla.node.record_store import DATABASE, RecordStore
 from colla.node.replica_rpc import REPLICA_RPC_STREAM, ReplicaRpc
 from colla.node.replicas import ReplicaManager
 from colla.node.runner import CoreClient, CoreRunner, NodeEffectPerformer, now
-from colla.node.service_access import TUNNEL_STREAM, GatewayListeners, NodeResolver, NodeTunnels
+from colla.node.service_access import (
+    TUNNEL_STREAM,
+    GatewayListeners,
+    NodeResolver,
+    NodeTunnels,
+    create_public_traffic,
+)
 from colla.node.settings import MEMBER_KEY, SettingsStore, apply_platform_defaults, read_key, read_node_key
 from colla.node.shutdown import ShutdownTimer
 from colla.node.sleep_inhibitor import hand_over_on_sleep
@@ -273,6 +279,7 @@ class NodeDaemon:
             DashboardServer(ROUTES, self).handle_request,
             access_tokens,
             load_origin_history(self.directory),
+            create_public_traffic(self.settings.current.public_gateway, self.directory),
         )
         self.relaying = RelayManager(core, links, self.settings)
         self.replica_rpc = ReplicaRpc(core, links, replicas, core_client.submit)

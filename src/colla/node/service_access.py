@@ -12,6 +12,7 @@ import contextlib
 import functools
 import socket
 from collections.abc import Awaitable, Callable, Sequence
+from pathlib import Path
 from random import SystemRandom
 from typing import assert_never
 from urllib.parse import quote
@@ -22,6 +23,8 @@ from colla.core.contract.effects import LocalEvent
 from colla.core.node import Core
 from colla.core.services.discovery import LocateService
 from colla.environments.protocol import PORTS_SUFFIX
+from colla.gateway.access_log import ACCESS_LOG_NAME, AccessLog
+from colla.gateway.admission import AdmissionController, PublicGatewaySettings
 from colla.gateway.browser_state import OriginHistory
 from colla.gateway.identity_proxy import (
     IdentityProxyStream,
@@ -45,6 +48,7 @@ from colla.gateway.interface import (
     UpstreamLocation,
 )
 from colla.gateway.lan import LanGateway
+from colla.gateway.listener import PublicTraffic
 from colla.gateway.local_auth import find_listener_uid
 from colla.gateway.output_gate import OutputGateStream
 from colla.gateway.server import LOGIN_PATH, DashboardHandler, Gateway, ListenerConfig
@@ -52,7 +56,6 @@ from colla.gateway.sign_in import SignInGateway
 from colla.gateway.tunnel_pool import TunnelPool
 from colla.gateway.tunnels import (
     EndpointLookup,
-    SocketStream,
     TunnelHeader,
     UnixEndpoint,
     connect_replica,
@@ -257,6 +260,7 @@ class NodeTunnels:
         self._volumes = volumes
         self._pool = TunnelPool()
         self.oidc = OidcProviders(core)
+        self._identities: dict[tuple[NodeId, TunnelHeader], tuple[Service, str]] = {}
 
     async def open(
         self,
@@ -265,6 +269,7 @@ class NodeTunnels:
         replica: ReplicaId,
         caller: CallerClaim,
         port: int | None = None,
+        delivery_reports: bool = False,
     ) -> ByteStream:
         """Open a byte stream to a replica on `node`, which may be this node.
 
@@ -272,11 +277,12 @@ class NodeTunnels:
             caller: Who makes the connection: a member, a service, the holder of an access token, or an
                 anonymous client. The replica's node verifies this identity.
             port: An index into the service's extra ports, or None for its main port.
+            delivery_reports: Whether to ask the replica's node to report requests that it did not deliver.
 
         Raises:
             TunnelError: The node or replica cannot be reached, or the caller is refused.
         """
-        header = TunnelHeader(service, replica, caller, port)
+        header = TunnelHeader(service, replica, caller, port, delivery_reports)
         if node == self._core().identity.node:
             return await self._accept_tunnel(node, header)
         connect = functools.partial(self._open_remote, node, header)
@@ -287,9 +293,9 @@ class NodeTunnels:
             stream: ByteStream = await self._links.open_stream(node, TUNNEL_STREAM)
         except LinkError as error:
             raise TunnelError("unreachable", str(error)) from error
-        stream = self._monitor.watch(node, stream)
-        await open_tunnel(stream, header)
-        return stream
+        watched = self._monitor.watch(node, stream)
+        watched.delivery_reports = await open_tunnel(watched, header)
+        return watched
 
     async def serve(self, peer: NodeId, stream: ByteStream) -> None:
         """Relay bytes between a stream from the node `peer` and the local replica that it asks for.
@@ -321,23 +327,16 @@ class NodeTunnels:
         self, peer: NodeId, header: TunnelHeader, port: ContainerPort | None
     ) -> ByteStream:
         connect = functools.partial(self._connect, header, port)
-        key = self._token_of(header.replica)
+        key, subject = self._token_of(header.replica), (peer, header)
 
         policy, is_for_oidc = None, False
 
         def add_identity(head: bytes) -> bytes:
             nonlocal is_for_oidc
-            core = self._core()
-            identity, service = (
-                build_identity_headers(core, peer, header),
-                core.catalog.service(header.service),
-            )
-            assert service is not None
+            service, identity = self._identities.get(subject) or self._verify_caller(peer, header)
             is_for_oidc = is_oidc_request(service, head)
-            return (
-                apply_trusted_header(core, service, head, identity)
-                + sign_identity_headers(identity, key).encode()
-            )
+            head = apply_trusted_header(self._core(), service, head, identity)
+            return head + sign_identity_headers(identity, key).encode()
 
         def prepare(request: RequestSummary) -> ByteStream | None:
             if is_for_oidc:
@@ -350,10 +349,28 @@ class NodeTunnels:
             return volume is not None and volume.reads == "relaxed"
 
         if (ingest := self._volumes.get_ingest(header.service, header.replica)) is None:
-            return IdentityProxyStream(await connect(), add_identity, connect, prepare)
+            return IdentityProxyStream(
+                await connect(), add_identity, connect, prepare, delivery_reports=header.delivery_reports
+            )
         transfer = self._volumes.get_chunk_transfer(header.service)
         policy = VolumeRequestPolicy(ingest, transfer, connect, has_relaxed_reads)
-        return IdentityProxyStream(await policy.connect(), add_identity, policy.connect, prepare)
+        return IdentityProxyStream(
+            await policy.connect(),
+            add_identity,
+            policy.connect,
+            prepare,
+            delivery_reports=header.delivery_reports,
+        )
+
+    def _verify_caller(self, peer: NodeId, header: TunnelHeader) -> tuple[Service, str]:
+        """Return a tunnel's service and its caller's identity headers, which hold for this loop iteration."""
+        core = self._core()
+        identity, service = build_identity_headers(core, peer, header), core.catalog.service(header.service)
+        assert service is not None
+        if not self._identities:
+            asyncio.get_running_loop().call_soon(self._identities.clear)
+        self._identities[peer, header] = service, identity
+        return service, identity
 
     async def _connect(
         self,
@@ -412,14 +429,18 @@ def _select_port(service: Service, header: TunnelHeader) -> ContainerPort | None
 
 async def _connect_port(
     endpoint_of: EndpointLookup, header: TunnelHeader, port: ContainerPort | None
-) -> SocketStream:
+) -> ByteStream:
     if port is None:
         return await connect_replica(endpoint_of, header)
     endpoint = endpoint_of(header.service, header.replica)
     if not isinstance(endpoint, UnixEndpoint):
         raise TunnelError("endpoint_refused", "the service's environment does not support extra ports")
     stream = await connect_replica(lambda *_: UnixEndpoint(endpoint.path + PORTS_SUFFIX), header)
-    stream.writer.write(msgspec.json.encode(port) + b"\n")
+    try:
+        await stream.write(msgspec.json.encode(port) + b"\n")
+    except ConnectionError as error:
+        await stream.abort()
+        raise TunnelError("endpoint_refused", str(error)) from error
     return stream
 
 
@@ -507,6 +528,7 @@ class GatewayListeners:
 
     `notify` receives node events for the owner, `dashboard` serves the dashboard on the loopback gateway, and
     `access_tokens` authenticates clients of the other gateway. `origins` is the history that both share.
+    `public` holds the limits and the access log of all gateways for other hosts.
     """
 
     def __init__(
@@ -517,12 +539,14 @@ class GatewayListeners:
         dashboard: DashboardHandler,
         access_tokens: NodeAccessTokens,
         origins: OriginHistory | None = None,
+        public: PublicTraffic | None = None,
     ) -> None:
         self._notify = notify
         self._resolver = resolver
         self._tunnels = tunnels
         self._origins = origins or OriginHistory()
         self._local = Gateway(resolver, tunnels, SystemRandom(), page=dashboard, origins=self._origins)
+        self._public = public or self._local.public
         self.access_tokens = access_tokens
         self.lan_gateway: LanGatewayManager | None = None
         """The contributed gateway, or None if this node runs none."""
@@ -592,6 +616,7 @@ class GatewayListeners:
             lan_server = LanGateway(
                 self._resolver, self._tunnels, SystemRandom(), listener, self.access_tokens, self._origins
             )
+            lan_server.public = self._public
             lan_gateway = LanGatewayManager(lan_server, self.access_tokens, self._notify, vpn_addresses)
             await lan_gateway.open()
             self.lan_gateway = lan_gateway
@@ -607,6 +632,7 @@ class GatewayListeners:
         self._proxied = SignInGateway(
             self._resolver, self._tunnels, SystemRandom(), self.access_tokens, self._origins
         )
+        self._proxied.public = self._public
         await self._proxied.serve_proxy(listener)
 
     async def close_proxy_socket(self) -> None:
@@ -620,12 +646,20 @@ class GatewayListeners:
         await self.close_proxy_socket()
         await self._close_contributed()
         await self._local.close()
+        if self._public.access_log is not None:
+            await self._public.access_log.close()
 
     async def _close_contributed(self) -> None:
         contributed, self.lan_gateway = self.lan_gateway, None
         self._contribution = ()
         if contributed is not None:
             await contributed.close()
+
+
+def create_public_traffic(settings: PublicGatewaySettings, directory: Path) -> PublicTraffic:
+    """Return the limits and the access log that `settings` ask for, in the group's `directory`."""
+    access_log = AccessLog(directory / ACCESS_LOG_NAME) if settings.access_log else None
+    return PublicTraffic(AdmissionController(settings), access_log)
 
 
 def _describe_port_conflict(port: int, error: CollaError) -> str:

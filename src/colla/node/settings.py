@@ -16,6 +16,7 @@ import msgspec
 from msgspec import Meta
 
 from colla.api.paths import NODE_KEY_NAME, SETTINGS_NAME
+from colla.gateway.admission import PublicGatewaySettings
 from colla.model import legacy_names
 from colla.model.contribution import ISOLATIONS, NO_CONTRIBUTION, Contribution
 from colla.model.errors import DECODE_ERRORS, CollaError
@@ -70,6 +71,7 @@ class NodeSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         peers: The nodes to dial for the first contact.
         contribution: The resources and roles that this node offers to the group.
         custom_environments: The plug-in runtimes that the owner has registered.
+        public_gateway: The limits and the access log of the gateways for other machines.
     """
 
     group: _Hash
@@ -87,6 +89,7 @@ class NodeSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     peers: tuple[BootstrapPeer, ...] = ()
     contribution: Contribution = NO_CONTRIBUTION
     custom_environments: tuple[CustomEnvironmentConfig, ...] = ()
+    public_gateway: PublicGatewaySettings = PublicGatewaySettings()
 
 
 def read_settings(directory: Path) -> NodeSettings:
@@ -199,7 +202,10 @@ def write_settings(directory: Path, settings: NodeSettings) -> None:
         CollaError: `disk_full`, `unreadable` or another disk error.
     """
     header = msgspec.toml.encode(FormatHeader(SETTINGS_VERSION))
-    replace_file(directory / SETTINGS_NAME, header + msgspec.toml.encode(to_public(settings)))
+    table = to_public(settings)
+    if settings.public_gateway == PublicGatewaySettings():
+        del table["public_gateway"]  # Earlier versions reject the table, which would prevent a rollback.
+    replace_file(directory / SETTINGS_NAME, header + msgspec.toml.encode(table))
 
 
 def apply_platform_defaults(contribution: Contribution) -> Contribution:

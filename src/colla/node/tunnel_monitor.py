@@ -20,13 +20,14 @@ from colla.tasks import spawn
 CHECK_INTERVAL_S = 0.1
 
 
-class _WatchedStream:
+class WatchedStream:
     """A `ByteStream` that reports when it is aborted."""
 
-    __slots__ = ("_on_abort", "_stream")
+    __slots__ = ("_on_abort", "_stream", "delivery_reports")
 
     def __init__(self, stream: ByteStream, on_abort: Callable[[], None]) -> None:
         self._stream, self._on_abort = stream, on_abort
+        self.delivery_reports = False
 
     async def read(self, max_bytes: int) -> bytes:
         return await self._stream.read(max_bytes)
@@ -50,12 +51,12 @@ class TunnelMonitor:
         self._streams: dict[NodeId, dict[ByteStream, None]] = {}
         self._timer: asyncio.TimerHandle | None = None
 
-    def watch(self, node: NodeId, stream: ByteStream) -> ByteStream:
+    def watch(self, node: NodeId, stream: ByteStream) -> WatchedStream:
         """Return a stream to use in place of `stream`, which fails once `node` is offline."""
         streams = self._streams.setdefault(node, {})
         streams[stream] = None
         self._schedule_check()
-        return _WatchedStream(stream, lambda: streams.pop(stream, None))
+        return WatchedStream(stream, lambda: streams.pop(stream, None))
 
     def _schedule_check(self) -> None:
         if self._streams and self._timer is None:

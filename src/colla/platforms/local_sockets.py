@@ -43,7 +43,7 @@ _ADDRESS_FILE: Final = struct.Struct(f"!H{SECRET_BYTES}s{SECRET_BYTES}s")
 ProtocolFactory = Callable[[], asyncio.Protocol]
 
 
-def fits_socket_address(path: Path) -> bool:
+def fits_socket_address(path: Path | str) -> bool:
     """Return whether every program can use `path` as the address of a local socket."""
     return IS_WINDOWS or len(os.fsencode(path)) <= SOCKET_PATH_BYTES_MAX
 

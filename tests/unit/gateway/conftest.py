@@ -25,9 +25,11 @@ from colla.gateway.interface import (
     ResolvedService,
     TunnelError,
     UpstreamLocation,
+    has_delivery_reports,
 )
+from colla.gateway.listener import PublicTraffic
 from colla.gateway.server import DashboardHandler, Gateway, ListenerConfig
-from colla.gateway.tunnels import UnixEndpoint, connect
+from colla.gateway.tunnels import TunnelHeader, UnixEndpoint, connect_replica
 from colla.gateway.upstream import UpstreamTimeouts
 from colla.model.ids import NodeId, ReplicaId, ServiceId
 
@@ -126,6 +128,7 @@ class _AbortCountingStream:
 
     def __init__(self, inner: ByteStream, replica: FakeReplica) -> None:
         self.inner, self.replica, self.done = inner, replica, False
+        self.delivery_reports = has_delivery_reports(inner)
 
     async def read(self, max_bytes: int) -> bytes:
         return await self.inner.read(max_bytes)
@@ -159,6 +162,8 @@ class FakeGroup:
         self.fresh: ResolvedService | None = None
         self.asked_fresh = 0
         self.raw = False
+        self.is_old = False
+        """Whether the replicas' nodes are of a version without delivery reports."""
         self.failed: list[ReplicaId] = []
         self.domains: dict[str, ResolvedService] = {}
         self.listed: list[ListedService] = []
@@ -257,6 +262,7 @@ class FakeGroup:
         replica: ReplicaId,
         caller: CallerClaim,
         port: int | None = None,
+        delivery_reports: bool = False,
     ) -> ByteStream:
         one = next(each for each in self.replicas if each.location.replica == replica)
         one.opened += 1
@@ -265,12 +271,13 @@ class FakeGroup:
         if one.fault == "refuse" or one.endpoint is None:
             raise TunnelError("endpoint_refused")
         who = b"\r\nX-Colla-Group: friends" + (b"\r\nX-Colla-Member: ada" if caller == MEMBER_CALLER else b"")
-        again = functools.partial(connect, one.endpoint, 1.0)
+        again = functools.partial(connect_replica, lambda *_: one.endpoint, TunnelHeader(service, replica))
         try:
             stream = await again()
-            return _AbortCountingStream(
-                stream if self.raw else IdentityProxyStream(stream, lambda head: head + who, again), one
-            )
+            if not self.raw:
+                reports = delivery_reports and not self.is_old
+                stream = IdentityProxyStream(stream, lambda head: head + who, again, delivery_reports=reports)
+            return _AbortCountingStream(stream, one)
         except ConnectionError as error:
             raise TunnelError("endpoint_refused") from error
 
@@ -313,9 +320,11 @@ async def open_access(group: FakeGroup) -> AsyncIterator[Callable[..., Awaitable
     async def make(
         timeouts: UpstreamTimeouts | None = None,
         dashboard: DashboardHandler | None = None,
+        public: PublicTraffic | None = None,
         **listener_options: Any,
     ) -> GatewayHarness:
         gateway = Gateway(group, group, Random(1), timeouts, dashboard)
+        gateway.public = public or gateway.public
         port = await gateway.listen(ListenerConfig(port=0, **listener_options))
         client = aiohttp.ClientSession(auto_decompress=False, timeout=aiohttp.ClientTimeout(total=30))
         opened.append(GatewayHarness(group, gateway, port, client))

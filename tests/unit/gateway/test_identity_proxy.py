@@ -10,6 +10,7 @@ from aiohttp import web
 
 from colla.gateway.identity_proxy import IdentityProxyStream
 from colla.gateway.port_forward import PortForwardManager
+from colla.gateway.routes import ROUTE_TTL_S
 
 GET = b"GET / HTTP/1.1\r\nHost: localhost\r\n"
 IDENTITY_HEADER = b"X-Colla-Member: ben\r\n"
@@ -149,6 +150,7 @@ async def test_a_listed_origin_reaches_that_service_and_nothing_else(access, gro
     assert await status("https://a.example", "/.colla/enter") == 403
     assert await status("https://a.example", host="localhost") == 403
     monkeypatch.setattr(access.gateway.authenticator, "is_member", lambda *_: False)
+    await asyncio.sleep(ROUTE_TTL_S)  # The user of a real connection never changes.
     assert await status("https://a.example") == 403
 
 

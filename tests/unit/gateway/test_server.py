@@ -11,7 +11,8 @@ import pytest
 from aiohttp import web
 
 from colla.gateway.interface import ListedService
-from colla.gateway.server import FIRST_REQUEST_TIMEOUT_S, LOGIN_PATH, Gateway, ListenerConfig
+from colla.gateway.listener import FIRST_REQUEST_TIMEOUT_S
+from colla.gateway.server import LOGIN_PATH, Gateway, ListenerConfig
 from colla.model.errors import CollaError
 
 
@@ -393,7 +394,7 @@ async def test_incomplete_first_request_times_out(access, group):
 
 
 async def test_contributed_listener_limits_connections_per_address(open_access, monkeypatch):
-    monkeypatch.setattr("colla.gateway.server.CONNECTIONS_MAX", 8)
+    monkeypatch.setattr("colla.gateway.listener.CONNECTIONS_MAX", 8)
     contributed = await open_access(public_only=True)
     ends = [await contributed.raw(b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n") for _ in range(3)]
     first, second, third = [reader for reader, _ in ends]
@@ -405,7 +406,7 @@ async def test_contributed_listener_limits_connections_per_address(open_access, 
 
 
 async def test_listener_full_of_stalled_uploads_serves_another_address(open_access, group, monkeypatch):
-    monkeypatch.setattr("colla.gateway.server.CONNECTIONS_MAX", 8)
+    monkeypatch.setattr("colla.gateway.listener.CONNECTIONS_MAX", 8)
     replica = await group.add(echo)
     group.locate_only(replica, public=True)
     contributed = await open_access(public_only=True)

@@ -187,16 +187,6 @@ async def test_post_fails_over_before_it_is_sent(access, group, fault):
         assert await answer.text() == "second"
 
 
-async def test_a_post_never_uses_a_connection_that_idled(access, group):
-    """The replica might close it at that moment, and it would be unknown whether the request arrived."""
-    replica = await group.add(responding_with("ok"))
-    async with access.ask() as answer:
-        await answer.read()
-    async with access.ask("/", "POST", data=b"x") as answer:
-        assert answer.status == 200
-    assert replica.opened == 2
-
-
 async def test_connections_are_kept_and_reused(access, group):
     replica = await group.add(responding_with("ok"))
     for _ in range(20):

@@ -1,0 +1,187 @@
+"""Admission control for the listeners that face other machines: per-client limits and load shedding.
+
+A node's gateway shares one event loop with its failure detector and its member's own requests, so the public
+may use only a bounded part of each iteration. The rest of its work waits in a queue.
+
+Invariants:
+- At most `TURNS_MAX` pieces of public work start in one iteration of the event loop, in order of arrival.
+  While iterations take longer than `ITERATION_S`, as on a slow computer, that number falls to `TURNS_MIN`.
+- A client is an IPv4 address or an IPv6 /64 network. At most `CLIENTS_MAX` are tracked.
+- A client above its rate is slowed down first, and refused only if it would wait longer than `DELAY_MAX_S`.
+- Requests are shed only after work has waited longer than `LAG_MAX_S` for a whole `LAG_INTERVAL_S`, so that
+  one stall or burst sheds nothing.
+
+Source: the generic cell rate algorithm (ITU-T I.371), as in nginx's `limit_req` with `delay`; CoDel (RFC
+8289).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import OrderedDict, deque
+from collections.abc import Callable
+from functools import lru_cache
+from ipaddress import IPv6Network
+from typing import Annotated, Final, Literal
+
+import msgspec
+from msgspec import Meta
+
+log = logging.getLogger(__name__)
+
+TURNS_MIN, TURNS_MAX = 4, 64
+ITERATION_S: Final = 0.02
+LAG_MAX_S, LAG_INTERVAL_S = 0.5, 1.0
+CLIENTS_MAX: Final = 16384
+DELAY_MAX_S: Final = 2.0
+AUTHENTICATED_S: Final = 600.0
+"""How long after a request with a valid access token a client is exempt from load shedding."""
+LOG_INTERVAL_S: Final = 60.0
+
+RefusalReason = Literal["rate_limited", "too_many_requests", "overloaded"]
+_Count = Annotated[int, Meta(ge=0, le=1_000_000)]
+
+
+class PublicGatewaySettings(msgspec.Struct, frozen=True):
+    """The table `[public_gateway]` of `settings.toml`, which applies to all listeners for other machines.
+
+    Attributes:
+        client_requests_per_s: The sustained rate of one client's requests, or 0 for no limit.
+        client_burst: How many requests a client that has been idle may send at once.
+        client_connections: The most connections, and the most requests in progress, of one client. With 0,
+            only the limits of the listener apply.
+        access_log: Whether to write `access.log`.
+    """
+
+    client_requests_per_s: _Count = 200
+    client_burst: _Count = 2000
+    client_connections: _Count = 512
+    access_log: bool = True
+
+
+class ClientUsage:
+    """What one client is using. `due_s` is the time until which its requests have used up its rate."""
+
+    __slots__ = ("active", "authenticated_until_s", "due_s")
+
+    def __init__(self) -> None:
+        self.active = 0
+        self.due_s = self.authenticated_until_s = float("-inf")
+
+
+@lru_cache(CLIENTS_MAX // 4)
+def _widen_address(address: str) -> str:
+    return str(IPv6Network((address, 64), strict=False)) if ":" in address else address
+
+
+class AdmissionController:
+    """Decides when, and whether, the public's requests run. All public listeners of a node share one.
+
+    Whoever is admitted must increment `ClientUsage.active` for as long as the request lasts.
+    """
+
+    def __init__(self, settings: PublicGatewaySettings) -> None:
+        self.settings = settings
+        self.is_overloaded = False
+        self._interval_s = 1 / settings.client_requests_per_s if settings.client_requests_per_s else 0.0
+        self._burst_s = max(1, settings.client_burst) * self._interval_s
+        self._clients: OrderedDict[str, ClientUsage] = OrderedDict()
+        self._waiting: deque[tuple[float, Callable[[], object]]] = deque()
+        self._turns_used, self._turns_allowed = 0, TURNS_MAX
+        self._ticked_s: float | None = None
+        self._lagging_since_s: float | None = None
+        self._logged_s: dict[str, float] = {}
+
+    # -- per-client limits
+
+    def find_client(self, address: str) -> ClientUsage:
+        """Return the usage of the client at a `Visitor.address`."""
+        name = _widen_address(address)
+        if (client := self._clients.get(name)) is not None:
+            self._clients.move_to_end(name)
+            return client
+        if len(self._clients) >= CLIENTS_MAX:
+            self._clients.popitem(last=False)
+        client = self._clients[name] = ClientUsage()
+        return client
+
+    def admit(
+        self, client: ClientUsage, now: float, delay_max_s: float = DELAY_MAX_S
+    ) -> float | RefusalReason:
+        """Charge one request to `client`, and return the seconds that it must wait or why it is refused.
+
+        A refused request is not charged. `now` is the event loop's time.
+        """
+        if self.is_overloaded and now >= client.authenticated_until_s:
+            return "overloaded"
+        if 0 < self.settings.client_connections <= client.active:
+            return "too_many_requests"
+        due_s = max(client.due_s, now) + self._interval_s
+        delay_s = due_s - (now + self._burst_s)
+        if delay_s > delay_max_s:
+            return "rate_limited"
+        client.due_s = due_s
+        return max(0.0, delay_s)
+
+    def report_limit(self, reason: RefusalReason, address: str, now: float) -> None:
+        """Tell the node's owner in the log that a limit has taken effect, once a minute for each reason."""
+        if now - self._logged_s.get(reason, float("-inf")) < LOG_INTERVAL_S:
+            return
+        self._logged_s[reason] = now
+        if reason == "overloaded":
+            log.warning("the gateway is overloaded, and responds to the public with status 503")
+        else:
+            key = "client_requests_per_s" if reason == "rate_limited" else "client_connections"
+            log.info("the client %s has reached `%s` of [public_gateway] in settings.toml", address, key)
+
+    # -- turns and load shedding
+
+    def take_turn(self) -> bool:
+        """Return whether a piece of work may start in this iteration. If not, pass it to `queue_turn`."""
+        if self._waiting or self._turns_used >= self._turns_allowed:
+            return False
+        self._turns_used += 1
+        if self._ticked_s is None:
+            self._schedule_tick()
+        return True
+
+    def queue_turn(self, work: Callable[[], object]) -> None:
+        """Call `work` in a later iteration. A connection queues at most two, which bounds the queue."""
+        self._waiting.append((asyncio.get_running_loop().time(), work))
+
+    async def wait_for_turn(self) -> None:
+        """Return when the calling task may start a piece of work."""
+        if not self.take_turn():
+            turn = asyncio.Event()
+            self.queue_turn(turn.set)
+            await turn.wait()
+
+    def _schedule_tick(self) -> None:
+        loop = asyncio.get_running_loop()
+        self._ticked_s = loop.time()
+        loop.call_soon(self._tick, loop)
+
+    def _tick(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Measure the lag and hand out new turns. This runs once per iteration while there is public work."""
+        assert self._ticked_s is not None
+        if not self._turns_used:
+            self._ticked_s = self._lagging_since_s = None
+            self.is_overloaded = False
+            return
+        now = loop.time()
+        if now - min(self._ticked_s, self._waiting[0][0] if self._waiting else now) <= LAG_MAX_S:
+            self._lagging_since_s = None
+        elif self._lagging_since_s is None:
+            self._lagging_since_s = now
+        self.is_overloaded = (
+            self._lagging_since_s is not None and now - self._lagging_since_s >= LAG_INTERVAL_S
+        )
+        if now - self._ticked_s > ITERATION_S:
+            self._turns_allowed = max(TURNS_MIN, self._turns_allowed // 2)
+        else:
+            self._turns_allowed = min(TURNS_MAX, self._turns_allowed + 1)
+        self._turns_used = min(self._turns_allowed, len(self._waiting))
+        for _ in range(self._turns_used):
+            loop.call_soon(self._waiting.popleft()[1])
+        self._schedule_tick()

@@ -1,0 +1,229 @@
+"""Per-client limits, load shedding and the access log of a contributed listener."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import socket
+from collections import Counter
+
+import aiohttp
+import pytest
+from aiohttp import web
+from virtual_time import now_s
+
+from colla.gateway import access_log, admission
+from colla.gateway.access_log import AccessLog
+from colla.gateway.admission import TURNS_MAX, TURNS_MIN, AdmissionController, PublicGatewaySettings
+from colla.gateway.listener import PublicTraffic
+
+COMBINED = re.compile(
+    r"(\S+) - - \[\d\d/[A-Z][a-z]{2}/\d{4}(?::\d\d){3} \+0000\] "
+    r'"([^"]*)" (\d{3}) (\d+) "([^"]*)" "([^"]*)" "([^"]*)"'
+)
+
+
+async def respond(request: web.Request) -> web.Response:
+    await asyncio.sleep(5 * (request.path == "/slow"))
+    return web.Response(body=bytes(300_000) if request.path == "/large" else b"ok")
+
+
+@pytest.fixture
+async def open_public(open_access, group, tmp_path):
+    """Return a function that opens a listener with the given settings, by default behind a trusted proxy."""
+    group.locate_only(await group.add(respond), public=True, sticky=True, desired_replicas=1)
+    log = AccessLog(tmp_path / "access.log")
+
+    async def make(proxies=("127.0.0.1",), **settings):
+        public = PublicTraffic(AdmissionController(PublicGatewaySettings(**settings)), log)
+        return await open_access(public=public, public_only=True, proxies=proxies)
+
+    yield make
+    await log.close()
+
+
+async def visit(access, address: str, path: str = "/") -> tuple[int, str]:
+    async with access.ask(path, headers={"X-Forwarded-For": address}) as answer:
+        await answer.read()
+        assert ("Retry-After" in answer.headers) == (answer.status != 200)
+        return answer.status, answer.headers.get("X-Colla-Error", "")
+
+
+async def test_a_client_is_slowed_down_and_then_refused_and_others_are_not(open_public):
+    access = await open_public(client_requests_per_s=2, client_burst=10)
+    started_s = now_s()
+    for _ in range(10):
+        assert await visit(access, "203.0.113.1") == (200, "")
+    assert now_s() - started_s < 0.4
+    outcomes = Counter(await asyncio.gather(*(visit(access, "203.0.113.1") for _ in range(10))))
+    assert outcomes == {(200, ""): 4, (429, "rate_limited"): 6} and now_s() - started_s >= 1.9
+    started_s = now_s()
+    assert await visit(access, "203.0.113.2") == (200, "") and now_s() - started_s < 0.4
+
+
+@pytest.mark.parametrize(
+    ("proxies", "other", "status"),
+    [
+        (("127.0.0.1",), "2001:db8:0:1:ffff::2", 429),
+        (("127.0.0.1",), "2001:db8:0:2::1", 200),
+        (("127.0.0.1",), "198.51.100.1, 2001:db8:0:1::1", 429),
+        ((), "2001:db8:0:2::1", 429),
+    ],
+    ids=["same /64", "other /64", "forged before the proxy", "forged without a proxy"],
+)
+async def test_a_client_is_an_address_or_ipv6_network_that_it_cannot_forge(
+    open_public, proxies, other, status
+):
+    access = await open_public(proxies, client_requests_per_s=1, client_burst=1)
+    outcomes = await asyncio.gather(*(visit(access, one) for one in ["2001:db8:0:1::1"] * 3 + [other] * 3))
+    assert max(outcomes)[0] == status
+
+
+async def test_requests_in_progress_are_limited_behind_a_unix_socket(open_public, group):
+    access = await open_public(client_connections=3)
+    path = str(group.directory / "proxy")
+    await access.gateway.serve_proxy(socket.create_server(path, family=socket.AF_UNIX))
+    await access.client.close()
+    access.client = aiohttp.ClientSession(connector=aiohttp.UnixConnector(path))
+    for _ in range(2):
+        visits = [visit(access, "203.0.113.1", "/slow") for _ in range(5)] + [visit(access, "203.0.113.2")]
+        assert Counter(await asyncio.gather(*visits)) == {(200, ""): 4, (429, "too_many_requests"): 2}
+
+
+async def test_connections_of_one_address_are_limited(open_public):
+    access = await open_public((), client_connections=2)
+    pairs = [await access.raw(b"") for _ in range(3)]
+    assert await asyncio.wait_for(pairs[2][0].read(), 1) == b"" and not pairs[1][0].at_eof()
+    for _, writer in pairs:
+        writer.close()
+
+
+def test_the_defaults_let_a_household_browse_photo_galleries():
+    """Four people behind one address each load 1,000 thumbnails, 100 at a time, with 0.1 s per request."""
+    controller, now = AdmissionController(PublicGatewaySettings()), 0.0
+    client = controller.find_client("203.0.113.1")
+    for _ in range(10):
+        delays = []
+        for client.active in range(400):
+            delays.append(controller.admit(client, now))
+        assert not any(isinstance(one, str) for one in delays)
+        now += max(delays) + 0.1
+
+
+def test_the_table_of_clients_is_bounded(monkeypatch):
+    monkeypatch.setattr(admission, "CLIENTS_MAX", 3)
+    controller = AdmissionController(PublicGatewaySettings())
+    busy, idle = controller.find_client("10.0.0.1"), controller.find_client("10.0.0.2")
+    for number in range(3, 9):
+        controller.find_client(f"10.0.0.{number}")
+        assert controller.find_client("10.0.0.1") is busy
+    assert controller.find_client("10.0.0.2") is not idle
+
+
+@pytest.mark.parametrize(("iteration_s", "turns"), [(0.0, TURNS_MAX), (0.1, TURNS_MIN)])
+async def test_public_work_per_iteration_is_bounded_and_in_order(iteration_s, turns):
+    controller, done = AdmissionController(PublicGatewaySettings()), []
+
+    async def work(number: int) -> None:
+        await controller.wait_for_turn()
+        done.append(number)
+
+    working = asyncio.gather(*map(work, range(5 * TURNS_MAX)))
+    while not working.done():
+        before = len(done)
+        asyncio.get_running_loop().now_s += iteration_s
+        await asyncio.sleep(0)
+        assert len(done) - before <= (turns if before > 3 * TURNS_MAX else TURNS_MAX)
+    assert done == list(range(5 * TURNS_MAX))
+
+
+async def test_load_is_shed_while_the_event_loop_lags_but_not_after_one_stall(open_public):
+    access, loop = await open_public(), asyncio.get_running_loop()
+    controller = access.gateway.public.admission
+    controller.find_client("203.0.113.7").authenticated_until_s = float("inf")
+
+    async def lag(step_s: float, steps: int) -> None:
+        for _ in range(steps):
+            await controller.wait_for_turn()
+            loop.now_s += step_s
+            await asyncio.sleep(0)
+
+    await lag(3.0, 1)
+    await lag(0.0, 2)
+    assert not controller.is_overloaded and await visit(access, "203.0.113.1") == (200, "")
+    await lag(0.6, 5)
+    lagging = asyncio.create_task(lag(0.6, 10_000))
+    await asyncio.sleep(0)
+    assert controller.admit(controller.find_client("203.0.113.7"), now_s()) == 0
+    assert await visit(access, "203.0.113.1") == (503, "overloaded")
+    lagging.cancel()
+    await asyncio.sleep(1)
+    assert await visit(access, "203.0.113.1") == (200, "")
+
+
+async def test_the_members_listener_has_no_limits_and_no_log(open_access, group, tmp_path):
+    await group.add(respond)
+    settings, log = PublicGatewaySettings(1, 1, 1), AccessLog(tmp_path / "access.log")
+    access = await open_access(public=PublicTraffic(AdmissionController(settings), log))
+    assert set(await asyncio.gather(*(visit(access, "203.0.113.1") for _ in range(9)))) == {(200, "")}
+    await log.close()
+    assert not list(tmp_path.iterdir())
+
+
+async def test_every_request_is_logged_once_without_credentials(open_public, tmp_path):
+    access = await open_public()
+    headers = (
+        'X-Forwarded-For: 203.0.113.1\r\nUser-Agent: a"b\\\u00e9\r\nCookie: s=SECRET\r\n'
+        "X-Colla-Token: SECRET\r\n"
+        "Authorization: Basic SECRET\r\nReferer: https://u:SECRET@a.example/from?SECRET\r\n"
+    )
+    requests = [
+        ("/a?token=SECRET", "blog", "/a", 200, 2),
+        ("/b?token=SECRET", "blog", "/b", 200, 2),
+        ("/large", "blog", "/large", 200, 300_000),
+        ("/.colla/token%23SECRET", "blog", "/.colla/token", 200, 2),
+        ("/.colla/session/SECRET", "blog", "/.colla/session", 200, 2),
+        ("/c", "nobody", "/c", 404, None),
+        ("/slow", "blog", "/slow", 499, 0),
+    ]
+    for target, name, *_ in requests:
+        _, writer = await access.raw(
+            f"GET {target} HTTP/1.1\r\nHost: {name}.localhost\r\n{headers}\r\n".encode()
+        )
+        await asyncio.sleep(0.05)
+        writer.close()
+    await asyncio.sleep(0.05)
+    await access.gateway.public.access_log.close()
+    text = (tmp_path / "access.log").read_text()
+    assert "SECRET" not in text and (tmp_path / "access.log").stat().st_mode & 0o077 == 0
+    for line, (_, name, path, status, size) in zip(text.splitlines(), requests, strict=True):
+        fields = COMBINED.fullmatch(line).groups()
+        assert fields[:3] == ("203.0.113.1", f"GET {path} HTTP/1.1", str(status))
+        assert size in (None, int(fields[3]))
+        assert fields[4:] == ("https://a.example/from", r"a\x22b\x5C\xC3\xA9", f"{name}.localhost")
+
+
+async def test_the_log_is_rotated_and_bounded(tmp_path, monkeypatch):
+    monkeypatch.setattr(access_log, "FILE_BYTES_MAX", 1000)
+    monkeypatch.setattr(access_log, "BUFFER_BYTES_MAX", 500)
+    log = AccessLog(tmp_path / "access.log")
+    for batch in range(12):
+        for _ in range(100):
+            log.record("203.0.113.1", b"GET /%d HTTP/1.1" % batch, 200, 2, b"", "", "a")
+        await log.close()
+    sizes = {one.name: one.stat().st_size for one in tmp_path.iterdir()}
+    assert len(sizes) == 1 + access_log.BACKUP_COUNT and max(sizes.values()) <= 1000
+    assert (
+        "/11 " in (tmp_path / "access.log").read_text() and "/10 " in (tmp_path / "access.log.1").read_text()
+    )
+
+
+async def test_a_log_that_cannot_be_written_warns_once_and_recovers(tmp_path, caplog):
+    log = AccessLog(tmp_path / "missing" / "access.log")
+    for attempt in range(3):
+        if attempt == 2:
+            (tmp_path / "missing").mkdir()
+        log.record("203.0.113.1", b"GET / HTTP/1.1", 200, 2, b"", "", "a")
+        await log.close()
+    assert caplog.text.count("requests are missing") == 1
+    assert (tmp_path / "missing" / "access.log").read_text().count("\n") == 1
