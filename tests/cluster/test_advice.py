@@ -449,6 +449,7 @@ WITHOUT_CASE = {
         "node drain", "service deploy --consistency", "service transfer", "service transfer --to",
         "snapshot restore --at", "volume failover --force", "volume restore --from",
     ),
+    "The problem needs systemd. `test_machine.py` runs this command.": ("node autostart",),
     "The problem needs restic and a schedule. `test_backups.py` runs these commands.": (
         "backup disable", "backup enable --to", "backup run",
     ),
