@@ -25,6 +25,7 @@ from colla.environments.container.engine import LABEL, EngineCapabilities, conta
 from colla.environments.container.image import ContainerImage, is_kernel_path, normalize_path, read_image
 from colla.environments.protocol import DATA_VARIABLE, ReplicaExit, ReplicaSpec
 from colla.environments.runtime import check_artifact, make_error
+from colla.model.formats import prepare_for_threads
 from colla.model.service import (
     DEFAULT_CAPABILITIES,
     EXTRA_CAPABILITIES,
@@ -122,6 +123,9 @@ class PodReport(msgspec.Struct):
     exit: ReplicaExit | None = None
     containers_removed: bool = msgspec.field(name="cleared", default=False)
     """Whether all containers have been removed from the engine."""
+
+
+prepare_for_threads(PodReport)
 
 
 def read_report(replica_dir: Path) -> PodReport:

@@ -64,7 +64,7 @@ from colla.capture.protocol import (
     locate_hash,
 )
 from colla.model.errors import DECODE_ERRORS, CollaError, disk_full_error
-from colla.model.formats import check_format_version
+from colla.model.formats import check_format_version, prepare_for_threads
 from colla.model.volume import NO_POSITION, VolumeBranch, VolumePosition
 from colla.node.durable_files import translate_disk_errors
 from colla.node.volumes import chunks
@@ -184,6 +184,9 @@ class SnapshotVersions(msgspec.Struct, frozen=True, array_like=True):
     """The versions that a volume's store retains as snapshots, ordered by position."""
 
     versions: tuple[VolumeVersion, ...] = ()
+
+
+prepare_for_threads(StoreMetadata, SnapshotVersions)
 
 
 RecordT = TypeVar("RecordT", StoreMetadata, SnapshotVersions)

@@ -30,7 +30,7 @@ from colla.capture.protocol import BLOCK_BYTES, PAGE_BYTES, FileChange, FileEntr
 from colla.core.objects.names import DEPENDENCIES_MAX
 from colla.model.encryption import CONTENT_KEY_BYTES, ContentCipher
 from colla.model.errors import DECODE_ERRORS
-from colla.model.formats import FormatHeader, check_format_version
+from colla.model.formats import FormatHeader, check_format_version, prepare_for_threads
 from colla.model.ids import KEY, ObjectId, digest
 from colla.model.manifest import Chunk, FileManifest
 from colla.model.service import SECRETS_MAX, EncryptedSecret, VolumeSpec
@@ -133,6 +133,9 @@ class _IndexOutline(msgspec.Struct, frozen=True):
     packs: Annotated[tuple[SnapshotPack, ...], Meta(max_length=DEPENDENCIES_MAX)]
     entries: Annotated[tuple[tuple[bytes, msgspec.Raw], ...], Meta(max_length=protocol.ENTRIES_MAX)]
     secrets: msgspec.Raw
+
+
+prepare_for_threads(_IndexOutline)
 
 
 _BLOCKS = msgspec.msgpack.Decoder(dict[Count, PackedBlock])
