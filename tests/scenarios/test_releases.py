@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 from sim_groups import inject_message, start_sim_group
 
+from colla.core.contract.config import CoreConfig, UpgradeConfig
 from colla.core.contract.roles import Role
 from colla.core.members.admission import HandshakeHello, ProtocolVersionRange, compute_group_proof
 from colla.core.members.releases import KIND_RELEASE, PublishRelease, ReleaseBody, ReleaseFile
@@ -121,7 +122,8 @@ def holds_lock(group: SimGroup, host: SimHost) -> bool:
 
 @pytest.mark.parametrize("seed", [1, 2])
 def test_nodes_that_want_the_lock_at_once_get_it_in_turn(seed: int) -> None:
-    group = start_sim_group(4, seed, settle_s=3.0)
+    # Each node stays within the limit, but together they take longer.
+    group = start_sim_group(4, seed, config=CoreConfig(upgrades=UpgradeConfig(wait_s_max=12.0)), settle_s=3.0)
     waiting = list(group.hosts)
     for _ in range(100):
         holders = [host for host in waiting if holds_lock(group, host)]

@@ -22,6 +22,7 @@ PARTS = {
         "tests/conformance/environments/test_unprivileged_user.py",
     ),
     "machine": ("tests/cluster/test_machine",),
+    "upgrades": ("tests/cluster/test_upgrades", "tests/cluster/test_mixed_versions.py"),
     "platforms": (
         "tests/cluster/test_windows.py",
         "tests/cluster/test_macos_bundle.py",

@@ -103,6 +103,11 @@ async def _fetch_status(context: CommandContext) -> UpgradeStatus:
                 f"This node has stopped to check that colla {read_program_state(directory).pending} starts."
             )
             raise CollaError("not_running", text, "It is back within about two minutes.") from None
+        if error.code == "bad_request":
+            text = "The running node has an earlier version of colla, which knows no releases."
+            raise CollaError(
+                "not_supported", text, "Restart it with `colla down` and `colla up -d`."
+            ) from None
         raise
 
 
@@ -128,6 +133,7 @@ async def _set_policy(context: CommandContext, policy: UpgradePolicyName, yes: b
 
 
 async def _publish(context: CommandContext, files: list[Path]) -> PublishReleaseResponse:
+    await _fetch_status(context)
     async with context.open_client() as client:
         with context.out.show_progress("storing the release in the group"):
             response = await client.publish_release(files)

@@ -39,6 +39,7 @@ BUNDLE_VARIABLE = "COLLA_BUNDLE"
 INSTALLED_BUNDLES = tuple(Path(sys.prefix).resolve() / name for name in ("bundle.sh", "bundle.exe"))
 CHECKOUT_BUNDLES = Path(__file__).parents[3] / "dist"
 """The directory into which `make bundle` writes one bundle per platform."""
+SCRIPT_BYTES_MAX = 16 * 1024
 MAKE_HINT = "Run `make bundle` in colla's checkout to create invites that also install colla."
 SAFE_ADDRESS = re.compile(r"[A-Za-z0-9][A-Za-z0-9.-]{0,252}:[0-9]{1,5}")
 """The addresses allowed in the install command. They contain no shell metacharacters."""
@@ -55,6 +56,26 @@ GLIBC_MINOR_MIN = 28
 def get_local_platform() -> str:
     """Return this machine's platform as bundles name it, such as `linux-aarch64`."""
     return name_bundle_platform(sys.platform, platform.machine())
+
+
+def check_bundle_checksum(file: Path) -> None:
+    """Verify the checksum that a shell bundle has for its archive. Other kinds of bundle are not checked.
+
+    Raises:
+        CollaError: `not_a_bundle` if the file is truncated or corrupt.
+        OSError: The file cannot be read.
+    """
+    import hashlib
+
+    with file.open("rb") as content:
+        script = content.read(SCRIPT_BYTES_MAX)
+        size = re.search(rb"archive\(\) \{ tail -c (\d{1,12}) ", script)
+        if size is None or (checksum := re.search(rb'"([0-9a-f]{64})  -"', script)) is None:
+            return
+        content.seek(max(0, file.stat().st_size - int(size[1])))
+        if hashlib.file_digest(content, "sha256").hexdigest() != checksum[1].decode():
+            hint = "Copy it again, or build it again with `make bundle`."
+            raise CollaError("not_a_bundle", f"{file} is incomplete or was modified.", hint)
 
 
 def read_bundle_header(file: Path) -> BundleHeader:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -14,6 +15,7 @@ from waiting import eventually
 from colla.client.bundle import get_local_platform
 from colla.client.client import Client
 from colla.core.members.releases import PublishRelease
+from colla.model.bundle_header import BundleHeader, format_bundle_header
 from colla.model.contribution import NO_CONTRIBUTION
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId
@@ -54,6 +56,20 @@ async def test_bad_files_are_not_published(node: NodeDaemon, tmp_path: Path) -> 
     assert await get_error_code(node, good, write_failing_bundle(other, "9.2", "a-b")) == "bad_release"
     assert await get_error_code(node, write_failing_bundle(other, "0.0.1")) == "release_too_old"
     assert not node.core.releases.list_valid()
+
+
+async def test_a_truncated_bundle_is_not_published(node: NodeDaemon, tmp_path: Path) -> None:
+    script = (Path(__file__).parents[3] / "tools" / "installer.sh").read_text()
+    for word, value in {
+        "@HEADER@": format_bundle_header(BundleHeader("9.1", "other-platform", "nothing")),
+        "@ARCHIVE_BYTES@": "7",
+        "@SHA256@": hashlib.sha256(b"archive").hexdigest(),
+    }.items():
+        script = script.replace(word, value)
+    (bundle := tmp_path / "colla.sh").write_text(f"{script}arch")
+    assert await get_error_code(node, bundle) == "not_a_bundle"
+    bundle.write_text(f"{script}archive")
+    await node.releases.publish([bundle])
 
 
 async def test_a_further_program_needs_consent_to_its_content(node: NodeDaemon, tmp_path: Path) -> None:

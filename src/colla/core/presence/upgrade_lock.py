@@ -50,7 +50,8 @@ class UpgradeLock:
         self._is_wanted = self._is_held = False
         self._serial = 0
         self._alone_since_s = 0.0
-        self._first_seen_s: dict[NodeId, float] = {}
+        self._delays_s: dict[NodeId, float] = {}
+        """For how long each node has kept this one waiting."""
         self.waiting_for: tuple[NodeId, ...] = ()
 
     def resume(self) -> None:
@@ -63,7 +64,7 @@ class UpgradeLock:
         if request.wanted != self._is_wanted:
             self._is_wanted, self._is_held = request.wanted, False
             self._serial += 1
-            self._first_seen_s, self.waiting_for = {}, ()
+            self._delays_s, self.waiting_for = {}, ()
             events = self._advance(now) if request.wanted else self._set_bit(False)
         self._context.outbox.put(Respond(request_id, self._is_held))
         return events
@@ -74,6 +75,8 @@ class UpgradeLock:
             return []
         if late_s > self._config.settle_s:
             self._alone_since_s = now.boot_s  # This node was suspended, so its view is stale.
+        for node in self.waiting_for:
+            self._delays_s[node] = self._delays_s.get(node, 0.0) + self._config.poll_s
         return self._advance(now)
 
     def _advance(self, now: Instant) -> list[InternalEvent]:
@@ -96,11 +99,10 @@ class UpgradeLock:
                 entry and entry.announcement.upgrading and role and role.has_permission(Permission.OFFER)
             ):
                 continue
-            waited_s = now.boot_s - self._first_seen_s.setdefault(node, now.boot_s)
             is_gone = not context.presence.is_present(node) and (
                 now.boot_s - entry.since_s > self._config.restart_s
             )
-            if not is_gone and waited_s < self._config.wait_s_max:
+            if not is_gone and self._delays_s.get(node, 0.0) < self._config.wait_s_max:
                 rivals.append(node)
         return tuple(rivals)
 

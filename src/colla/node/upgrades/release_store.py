@@ -14,7 +14,7 @@ import hashlib
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from colla.client.bundle import get_local_platform, read_bundle_header
+from colla.client.bundle import check_bundle_checksum, get_local_platform, read_bundle_header
 from colla.core.members.releases import (
     FILE_BYTES_MAX,
     PublishedRelease,
@@ -182,6 +182,8 @@ def _group_by_platform(paths: Sequence[Path]) -> tuple[str, dict[str, dict[str, 
         except CollaError as error:
             others[path] = error
             continue
+        with translate_disk_errors(path):
+            check_bundle_checksum(path)
         if found.setdefault(header.platform, {BUNDLE_FILE_NAME: path})[BUNDLE_FILE_NAME] != path:
             raise refuse(f"Two of the bundles are for {header.platform}.")
         versions[header.version] = None

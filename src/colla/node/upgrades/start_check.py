@@ -21,12 +21,11 @@ import sqlite3
 from pathlib import Path
 
 from colla.api.paths import LOG_NAME, PID_NAME, VOLUMES_NAME
-from colla.core.contract.events import CoreEvent
-from colla.core.node import Core
+from colla.core.contract.effects import Effect
 from colla.installation import PROGRAM_STATE_NAME
 from colla.model.errors import CollaError
 from colla.node.durable_files import remove_tree
-from colla.node.runner import CoreRunner, now
+from colla.node.runner import CoreRunner
 from colla.node.shutdown import RUN_DIRECTORY
 from colla.node.volumes.store import VolumeStore, translate_store_errors
 from colla.node.volumes.volume_replica import STORE_FILE
@@ -57,14 +56,10 @@ def is_start_check() -> bool:
 
 
 class IdleCoreRunner(CoreRunner):
-    """A runner that starts the core, but discards all events and performs no effect."""
+    """A runner that starts the core and passes it events, but performs none of its effects."""
 
-    def post(self, event: CoreEvent) -> None:
+    def _dispatch_effects(self, effects: list[Effect]) -> None:
         pass
-
-    async def run(self, core: Core, *_: object, **__: object) -> None:
-        core.start(now())
-        await self._wake.wait()
 
 
 def pass_start_check(directory: Path) -> None:

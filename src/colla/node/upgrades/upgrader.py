@@ -30,7 +30,7 @@ from colla.core.contract.effects import LocalEvent
 from colla.core.members.releases import ReleaseBody
 from colla.core.node import Core, SetContribution
 from colla.core.presence.upgrade_lock import WantUpgradeLock
-from colla.core.volumes.requests import DescribeVolume
+from colla.core.volumes.requests import DescribeVolume, HandOverVolumes
 from colla.installation import (
     CURRENT,
     FROM_RELEASE_NAME,
@@ -60,6 +60,7 @@ POLL_S = 2.0
 LOCK_POLL_S = 0.25
 RETRY_S_MIN, RETRY_S_MAX = 10.0, 3600.0
 UNPACK_TIMEOUT_S = 900.0
+COMPILE_S = 180.0
 DRAIN_S = 30.0
 """Replicas that have not moved after this long, usually because no other node has room, are restarted."""
 CATCH_UP_S = 120.0
@@ -240,7 +241,9 @@ class NodeUpgrader:
             if not is_wanted():
                 return
             with translate_disk_errors(installation.root):
-                await asyncio.to_thread(installation.add_program, target.version, partial(_unpack, bundle))
+                python = installation.python(target.version).relative_to(installation.program(target.version))
+                unpack = partial(_unpack, bundle, python)
+                await asyncio.to_thread(installation.add_program, target.version, unpack)
                 remove_tree(bundle)  # The program's directory has a copy.
         self.error, self._step = "", "waiting"
         try:
@@ -262,6 +265,7 @@ class NodeUpgrader:
                 await node.core_client.submit(WantUpgradeLock(False))
                 if self._step == "draining":
                     await node.core_client.submit(SetContribution(node.settings.current.contribution))
+                    await node.core_client.submit(HandOverVolumes(leaving=False))
 
     async def _drain(self) -> None:
         """Move the replicas away. The drain is not saved, so it ends with the restart, even after a crash."""
@@ -269,6 +273,11 @@ class NodeUpgrader:
         if any(one != node.core.identity.node for one in node.core.context.executors()):
             await node.core_client.submit(SetContribution(replace(node.core.contribution, draining=True)))
             await node.replicas.wait_until_empty(DRAIN_S)
+            try:
+                # The shutdown hands over too, but allows only a few seconds for it.
+                await node.core_client.submit(HandOverVolumes(), DRAIN_S)
+            except CollaError as error:
+                log.info("upgrading although a volume was not handed over: %s", error)
 
     async def _finish_restart(self) -> None:
         if self.state.failed:
@@ -301,8 +310,14 @@ class NodeUpgrader:
         return True
 
 
-def _unpack(bundle: Path, directory: Path) -> None:
-    """Let an accepted bundle unpack itself. Raises `CollaError` if it cannot, as with too old a glibc."""
+def _unpack(bundle: Path, python: Path, directory: Path) -> None:
+    """Let an accepted bundle unpack itself, and compile the modules that a node needs.
+
+    Args:
+        python: The path of the program's interpreter, relative to `directory`.
+    Raises:
+        CollaError: `bad_release` if the bundle refuses, for example because glibc is too old.
+    """
     with tempfile.TemporaryDirectory(dir=bundle.parent) as name, Path(name, "output").open("wb") as output:
         try:
             subprocess.run(
@@ -317,3 +332,9 @@ def _unpack(bundle: Path, directory: Path) -> None:
             text = f"The release cannot be unpacked: {read_last_line(Path(output.name))}."
             raise CollaError("bad_release", text, "The node tries again later.") from None
     (directory / FROM_RELEASE_NAME).touch()
+    # On a slow computer, compiling would take much of the start check's time, during which the node is down.
+    command = [str(directory / python), "-I", "-c", "import colla.cli.app, colla.cli.up, colla.node.daemon"]
+    try:
+        subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, timeout=COMPILE_S, check=True)
+    except (OSError, subprocess.SubprocessError) as error:
+        log.info("the new program's modules were not compiled in advance: %s", error)
