@@ -105,6 +105,11 @@ CONTRIBUTION = {
         "This node's public address, as `NAME` or `NAME:PORT`. Set it if the node cannot detect it, such as "
         "behind a manually forwarded port."
     ),
+    "trusted_proxies": (
+        "The addresses and networks of the reverse proxies in front of `gateway`, whose `X-Forwarded-For` "
+        "and `X-Forwarded-Proto` headers count."
+    ),
+    "vpn_addresses": "This node's own addresses in VPNs, at which `gateway` accepts access tokens.",
     "relay": (
         "The URL of the relay that this node runs for nodes that cannot connect directly, such as "
         "`http://203.0.113.7:3340`. Empty disables it."

@@ -62,6 +62,7 @@ from colla.gateway.sign_in_pages import (
     LAN_PAGE_HEADERS,
     TOKEN_INVALID,
     TOKEN_PATH,
+    make_confirmation,
     make_page,
     make_token_form,
     render_service_list,
@@ -274,11 +275,17 @@ class LanGateway(SignInGateway):
 
     async def _handle_token_login(self, request: web.BaseRequest, visitor: Visitor) -> web.Response:
         if request.method != "POST":
-            return make_token_form(200, "", LAN_PAGE_HEADERS)
-        password = (await read_form(request)).get("password", "").replace(" ", "")
+            # Over plain HTTP, a browser does not say whether a page opened the link (login CSRF).
+            session = read_session(self._tokens.session_key, request.cookies.get(self._cookie, ""))
+            is_signed_in = self._authenticate(session.decode()) is not None
+            return make_token_form(200, "", LAN_PAGE_HEADERS, trusts_link=not is_signed_in)
+        fields = await read_form(request)
+        password = fields.get("password", "").replace(" ", "")
         holder = self._authenticate(password)
         if holder is None:
-            return make_token_form(403, TOKEN_INVALID, LAN_PAGE_HEADERS)
+            return make_token_form(403, TOKEN_INVALID, LAN_PAGE_HEADERS, trusts_link=False)
+        if fields.get("confirmed") == "no":
+            return make_confirmation(holder.name, holder.member, password, "")
         reply = web.Response(status=303, headers=LAN_PAGE_HEADERS | {"Location": "/"})
         reply.headers.add(*self._build_session_header(visitor, password, holder))
         return reply

@@ -506,7 +506,7 @@ class SignInGateway(Gateway):
         password = fields.get("password", "").replace(" ", "")
         if (holder := self._authenticate(password)) is None:
             return pages.make_token_form(403, TOKEN_INVALID, HTTPS_PAGE_HEADERS, query, trusts_link=False)
-        if not fields.get("confirmed"):
+        if fields.get("confirmed") == "no":
             return pages.make_confirmation(holder.name, holder.member, password, query)
         return self._tokens.derive_key(password), holder
 

@@ -87,7 +87,7 @@ def make_token_form(
     """
     body = f"""<p>{why} Scan the QR code that a member of the group shows you,
 or enter the token's password.</p>
-<form method="post" action="{TOKEN_PATH}{escape(query)}" data-link="{"yes" if trusts_link else ""}">
+<form method="post" action="{TOKEN_PATH}{escape(query)}" data-link="{"yes" if trusts_link else "no"}">
 <label>Access token password
 <input name="password" required autocomplete="off" autocapitalize="none" spellcheck="false"></label>
 <input type="hidden" name="confirmed" value="yes"><button>Sign in</button></form><script>{_SCRIPT}</script>"""

@@ -527,3 +527,14 @@ def test_request_timeout_comes_from_the_flag_or_the_file(read: Read) -> None:
     for value in ("soon", "-1", "25h"):
         with pytest.raises(CollaError):
             read(text.replace("1m30s", value))
+
+
+def test_an_app_gets_the_client_secret_of_its_openid_connect_provider(read: Read) -> None:
+    text = one_service('ports: [80], environment: {SECRET: "${OIDC_CLIENT_SECRET}"}')
+    assert resolved_env(read(text))["SECRET"] == ""
+    by_flag = read(text, options=DeployOptions(oidc_redirects=("/callback",)))
+    by_file = read(text + "x-colla: {oidc_redirects: [/callback], user_header: Remote-User}\n")
+    for project in (by_flag, by_file):
+        assert project.plan.specification.oidc_redirects == ("/callback",)
+        assert resolved_env(project)["SECRET"] == project.secrets["OIDC_CLIENT_SECRET"]
+    assert by_file.plan.specification.user_header == "Remote-User"

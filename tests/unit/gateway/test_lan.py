@@ -192,3 +192,15 @@ async def test_carrier_grade_nat_counts_as_a_vpn_only_at_a_named_address(
     assert in_vpn in (await send_request(lan.front.replace(ON_LAN, "127.0.0.3"), Authorization=BASIC))[1]
     monkeypatch.setattr("aiohttp.web.BaseRequest.remote", "192.88.99.1")
     assert "outside_lan" in (await send_request(in_vpn, Authorization=BASIC))[1]
+
+
+async def test_a_link_does_not_replace_a_session_unasked(lan: Any) -> None:
+    async def follow_link(password: str, cookie: str) -> aiohttp.ClientResponse:
+        form = (await send_request(lan.front + TOKEN_PATH, Cookie=cookie))[1]
+        fields = {"password": password, "confirmed": re.findall(r'data-link="(\w*)"', form)[0]}
+        options: Any = {"data": fields, "headers": {"Origin": lan.front}, "allow_redirects": False}
+        async with aiohttp.request("POST", lan.front + TOKEN_PATH, **options) as response:
+            return response
+
+    cookie = (await follow_link("sesame", "")).headers["Set-Cookie"].partition(";")[0]
+    assert "Set-Cookie" not in (await follow_link("all", cookie)).headers

@@ -12,6 +12,8 @@ from aiohttp import web
 
 from colla.gateway.server import Gateway
 from colla.gateway.visitors import UNIX_PEER, Visitor, identify_visitor
+from colla.model.contribution import Contribution, check_contribution
+from colla.model.errors import CollaError
 
 PROXIES = ("127.0.0.1", "10.1.0.0/16", "::1")
 
@@ -56,3 +58,16 @@ async def test_a_proxy_on_a_unix_socket_reports_the_visitor(group: Any) -> None:
             ["https"],
         ]
     await gateway.close()
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        *({"trusted_proxies": (one,)} for one in ("0.0.0.0/0", "::/0", "proxy.lan", "10.0.0.1/8", UNIX_PEER)),
+        *({"vpn_addresses": (one,)} for one in ("100.64.0.0/10", "0.0.0.0", "192.88.99.1", "tailscale0")),
+    ],
+)
+def test_a_contribution_cannot_trust_everyone_or_a_range_of_vpn_addresses(settings: dict[str, Any]) -> None:
+    check_contribution(Contribution(trusted_proxies=PROXIES, vpn_addresses=("100.64.0.1", "fd7a::1")))
+    with pytest.raises(CollaError):
+        check_contribution(Contribution(**settings))

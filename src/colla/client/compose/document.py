@@ -31,6 +31,7 @@ from colla.client.compose.context import (
 from colla.client.compose.variables import ComposeVariables
 from colla.client.grants import require_grants
 from colla.model.errors import CollaError, install_hint
+from colla.model.single_sign_on import OIDC_CLIENT_SECRET
 
 VALUES_MAX: Final = 200_000
 DEPTH_MAX: Final = 32
@@ -115,6 +116,11 @@ class ComposeLoader:
         raw = self._parse(path)
         names = [name for name in raw["services"] if name != RESET_KEYS_MARKER]
         self._variables.scan_services({name: as_mapping(raw["services"][name]) for name in names})
+        extension = raw.get(EXTENSION_KEY)
+        if self._compose_context.inputs.options.oidc_redirects or (
+            isinstance(extension, dict) and extension.get("oidc_redirects")
+        ):
+            self._variables.generate_if_unset(OIDC_CLIENT_SECRET)
         found: YamlMapping = {"services": {RESET_KEYS_MARKER: raw["services"].get(RESET_KEYS_MARKER, [])}}
         for key, value in raw.items():
             if key in (*SECTIONS[1:], "name"):

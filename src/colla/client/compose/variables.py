@@ -150,6 +150,10 @@ class ComposeVariables:
             ):
                 self._internal_passwords.add(name)
 
+    def generate_if_unset(self, name: str) -> None:
+        """Make `resolve` generate a password for the variable `name` if it has no value."""
+        self._internal_passwords.add(name)
+
     def read_env(self, path: Path, *, raw: bool = False) -> dict[str, str]:
         """Return the plaintext values of an env file. With `raw`, quotes and variables are not interpreted.
 
