@@ -35,6 +35,7 @@ PARTS = {
         "tests/cluster/test_example_packages.py",
     ),
     "internet": ("tests/cluster/test_internet.py",),
+    "sign-in": ("tests/cluster/test_sign_in.py", "tests/cluster/test_proxies_and_vpns.py"),
     "cluster": ("tests/cluster/",),
     "rest": ("",),
 }

@@ -115,15 +115,18 @@ def sign_identity_headers(lines: str, key: str) -> str:
 class _IdentityLineScanner:
     """Searches a client's bytes for a line that a lenient parser would read as an identity header."""
 
-    __slots__ = ("_tail",)
+    __slots__ = ("_tail", "trusted_header")
 
-    def __init__(self) -> None:
+    def __init__(self, trusted_header: bytes = b"") -> None:
         self._tail = b"\n"
+        self.trusted_header = trusted_header
+        """The lowercase name of a further header that the replica believes, or `b""`."""
 
     def check(self, data: bytes) -> bytes:
         """Return the next bytes unchanged, or raise `RequestRejectedError` if they complete such a name."""
         text = self._tail + data.translate(_FOLDED, _BLANKS)
-        if _IDENTITY_LINE.search(text):
+        name = self.trusted_header
+        if _IDENTITY_LINE.search(text) or (name and (b"\n%b:" % name in text or b"\n%b\n" % name in text)):
             raise RequestRejectedError(
                 400,
                 "forged_identity",
@@ -132,6 +135,11 @@ class _IdentityLineScanner:
             )
         self._tail = text[-_IDENTITY_LINE_BYTES_MAX:]
         return data
+
+
+def check_for_header_line(head: bytes, name: str) -> None:
+    """Raise `RequestRejectedError` if a lenient parser could find the header `name` in a request head."""
+    _IdentityLineScanner(name.lower().encode()).check(head + HEAD_END)
 
 
 RequestFilter = Callable[[bytes], bytes]
@@ -237,6 +245,12 @@ class _SanitizedRequest:
         """Whether the whole body has been received."""
         return self.chunks.done if self.chunks is not None else not self.left_bytes
 
+    def forbid_header(self, name: str) -> None:
+        """Treat the header `name` like an identity header in everything that follows the head."""
+        self.sent.trusted_header = name.lower().encode()
+        if self.chunks is not None:
+            self._content.trusted_header = self.sent.trusted_header
+
     def split_body(self, data: bytes) -> tuple[bytes, bytes]:
         """Split `data` into this request's framed body bytes and the rest.
 
@@ -281,6 +295,9 @@ class IdentityProxyStream:
         delivery_reports: Whether the client may reuse the stream for requests that it must not repeat. A
             stream that ends between requests then ends with `NOT_DELIVERED`.
     """
+
+    trusted_header = ""
+    """A further header that the replica believes. No body or WebSocket message may have a line like it."""
 
     def __init__(
         self,
@@ -349,6 +366,8 @@ class IdentityProxyStream:
             self._partial_request = raw
             return b""
         request = _SanitizedRequest(raw)
+        if self.trusted_header:
+            request.forbid_header(self.trusted_header)
         head = self._request_filter(request.head)
         piece = b""
         if request.has_body:

@@ -348,19 +348,16 @@ class NodeTunnels:
             volume = service.specification.volume if service else None
             return volume is not None and volume.reads == "relaxed"
 
-        if (ingest := self._volumes.get_ingest(header.service, header.replica)) is None:
-            return IdentityProxyStream(
-                await connect(), add_identity, connect, prepare, delivery_reports=header.delivery_reports
-            )
-        transfer = self._volumes.get_chunk_transfer(header.service)
-        policy = VolumeRequestPolicy(ingest, transfer, connect, has_relaxed_reads)
-        return IdentityProxyStream(
-            await policy.connect(),
-            add_identity,
-            policy.connect,
-            prepare,
-            delivery_reports=header.delivery_reports,
+        if (ingest := self._volumes.get_ingest(header.service, header.replica)) is not None:
+            transfer = self._volumes.get_chunk_transfer(header.service)
+            policy = VolumeRequestPolicy(ingest, transfer, connect, has_relaxed_reads)
+        reconnect = policy.connect if policy else connect
+        stream = IdentityProxyStream(
+            await reconnect(), add_identity, reconnect, prepare, delivery_reports=header.delivery_reports
         )
+        if (deployed := self._core().catalog.service(header.service)) is not None:
+            stream.trusted_header = deployed.specification.user_header
+        return stream
 
     def _verify_caller(self, peer: NodeId, header: TunnelHeader) -> tuple[Service, str]:
         """Return a tunnel's service and its caller's identity headers, which hold for this loop iteration."""

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING
 
 from colla.core.members.access_tokens import AccessToken
 from colla.core.node import Core
-from colla.gateway.identity_proxy import RequestRejectedError
+from colla.gateway.identity_proxy import RequestRejectedError, check_for_header_line
 from colla.gateway.interface import GATEWAY_PORT
 from colla.gateway.local_responder import BufferedRequest, LocalResponder, LocalResponse, make_text_response
 from colla.http_head import split_head
@@ -79,7 +79,8 @@ def apply_trusted_header(core: Core, service: Service, head: bytes, identity: st
         head: The sanitized head without its final line break.
         identity: The result of `build_identity_headers`.
     Raises:
-        RequestRejectedError: The service's single sign-on settings are lost or invalid.
+        RequestRejectedError: The service's single sign-on settings are lost or invalid, or another header's value
+            hides the trusted one.
     """
     specification = service.specification
     if SINGLE_SIGN_ON_LABEL not in specification.labels and not specification.user_header:
@@ -91,6 +92,7 @@ def apply_trusted_header(core: Core, service: Service, head: bytes, identity: st
     if not specification.user_header:
         return head
     head = _match_related_headers(specification.user_header).sub(b"", head)
+    check_for_header_line(head, specification.user_header)
     values = dict(split_head(identity)[1])
     user = _find_user(core, values.get("X-Colla-Member-Id", ""), values.get("X-Colla-Token-Id", ""))
     return head + f"\r\n{specification.user_header}: {user.name}".encode() if user else head

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 from msgspec.structs import replace
@@ -12,7 +13,7 @@ from colla.core.contract.time import Instant
 from colla.core.members.access_tokens import CreateAccessToken, derive_token_key, make_gateway_proof
 from colla.core.node import SetContribution
 from colla.core.services.requests import ModifyService
-from colla.gateway.identity_proxy import RequestRejectedError
+from colla.gateway.identity_proxy import IdentityProxyStream, RequestRejectedError
 from colla.gateway.interface import MEMBER_CALLER, TokenCaller
 from colla.gateway.tunnels import TunnelHeader
 from colla.model.ids import MemberId
@@ -47,12 +48,31 @@ def test_the_header_names_only_the_verified_user(monkeypatch: pytest.MonkeyPatch
         assert forward(TokenCaller(make_gateway_proof(key, host.node, created))) == user
     by_service = apply_trusted_header(core, service, FORGED, "\r\nX-Colla-Service: other")
     assert by_service == b"GET / HTTP/1.1\r\nRemote-Other: kept"
+    with pytest.raises(RequestRejectedError):
+        apply_trusted_header(core, service, b"GET / HTTP/1.1\r\nNote: a\x85Remote-User: root", "")
 
     public = replace(service.specification, public=True)
     assert "smuggle" in group.call(host, ModifyService(created, public)).message
     for changed in (public, replace(service.specification, user_header="")):
         with pytest.raises(RequestRejectedError):
             apply_trusted_header(core, replace(service, specification=changed), FORGED, "")
+
+
+@pytest.mark.parametrize(
+    "pieces",
+    [
+        [b"Content-Length: 40\r\n\r\nGET / HTTP/1.1\r\nRemote_", b"USER : root\r\n"],
+        [b"Transfer-Encoding: chunked\r\n\r\n8\r\n\nRemote-\r\n", b"a\r\nUser: root\r\n"],
+    ],
+)
+async def test_a_body_cannot_smuggle_the_header(pieces: list[bytes]) -> None:
+    for name in ("", "Remote-User"):
+        replica = AsyncMock()
+        stream = IdentityProxyStream(replica, lambda head: head)
+        stream.trusted_header = name
+        await stream.write(b"POST / HTTP/1.1\r\n" + pieces[0])
+        await stream.write(pieces[1])
+        assert (b"root" in b"".join(call.args[0] for call in replica.write.call_args_list)) == (not name)
 
 
 def test_only_nodes_that_implement_it_run_the_service() -> None:
