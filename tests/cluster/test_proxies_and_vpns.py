@@ -34,7 +34,8 @@ class Mirror(http.server.BaseHTTPRequestHandler):
 http.server.ThreadingHTTPServer((os.environ["HOST"], int(os.environ["PORT"])), Mirror).serve_forever()
 """
 NGINX_CONFIG = """daemon off; master_process off; user root; pid nginx.pid; error_log stderr; events {}
-http { access_log off; client_body_temp_path body; proxy_temp_path proxy; %s }
+http { access_log off; client_body_temp_path body; proxy_temp_path proxy; fastcgi_temp_path fastcgi;
+uwsgi_temp_path uwsgi; scgi_temp_path scgi; %s }
 """
 
 

@@ -79,8 +79,8 @@ def apply_trusted_header(core: Core, service: Service, head: bytes, identity: st
         head: The sanitized head without its final line break.
         identity: The result of `build_identity_headers`.
     Raises:
-        RequestRejectedError: The service's single sign-on settings are lost or invalid, or another header's value
-            hides the trusted one.
+        RequestRejectedError: The service's single sign-on settings are lost or invalid, or another
+            header's value hides the trusted one.
     """
     specification = service.specification
     if SINGLE_SIGN_ON_LABEL not in specification.labels and not specification.user_header:
