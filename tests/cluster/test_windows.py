@@ -115,11 +115,12 @@ async def test_every_portable_module_can_be_imported(group: MixedGroup) -> None:
 async def test_only_the_windows_user_reaches_the_node(group: MixedGroup) -> None:
     laptop = group.laptop
     assert "<title>" in await fetch_until_ok(laptop, "")
-    # Wine turns access control lists into permission bits, and this Linux process is not the Windows user.
+    # Wine turns access control lists into permission bits, in which the group is the user's own.
     sockets = list(laptop.directory.rglob("*.sock"))
     assert len(sockets) >= 3
     for path in (laptop.directory, *sockets):
-        assert not stat.S_IMODE(path.stat().st_mode) & 0o077, path
+        assert not stat.S_IMODE(path.stat().st_mode) & stat.S_IRWXO, path
+    # This Linux process is not the Windows user.
     gateway = (await laptop.ask(lambda client: client.get_node())).gateway
     async with aiohttp.ClientSession() as session:
         url = f"http://{gateway}/api/status"

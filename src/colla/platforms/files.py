@@ -129,7 +129,7 @@ def lock_exclusively(descriptor: int) -> None:
 
 
 def make_private(directory: Path) -> None:
-    """Close an existing directory, with everything in it, to all other users."""
+    """Close a directory, and everything that is created in it from now on, to all other users."""
     if sys.platform == "win32":
         windows.restrict_to_user(directory)
     else:

@@ -28,7 +28,7 @@ for _function in (_kernel.CreateFileW, _kernel.OpenProcess, _kernel.CreateJobObj
 
 _THIS_PROCESS = _INVALID_HANDLE = c_void_p(-1)
 _TOKEN_QUERY, _TOKEN_USER, _PROCESS_QUERY_LIMITED_INFORMATION = 0x8, 1, 0x1000
-_SE_FILE_OBJECT, _PROTECTED_DACL = 1, 0x80000004
+_PROTECTED_DACL = 0x80000004
 _GENERIC_WRITE, _SHARE_READ_WRITE, _CREATE_NEW, _FILE_ATTRIBUTE_NORMAL = 0x40000000, 3, 1, 0x80
 _FILE_PERSISTENT_ACLS = 0x8
 _JOB_EXTENDED_LIMITS, _JOB_LIMIT_TIME_AND_MEMORY = 9, 0x2 | 0x100
@@ -82,13 +82,10 @@ def _describe_private_access() -> Iterator[c_void_p]:
 
 
 def restrict_to_user(directory: Path) -> None:
-    """Replace the access control list of a directory, and the inherited part of those below it."""
+    """Replace the access control list of a directory. What is created in it from now on inherits the list."""
     with _describe_private_access() as descriptor:
-        entries, flag = c_void_p(), wintypes.BOOL()
-        _check(_security.GetSecurityDescriptorDacl(descriptor, byref(flag), byref(entries), byref(flag)))
-        if code := _security.SetNamedSecurityInfoW(
-            str(directory), _SE_FILE_OBJECT, wintypes.DWORD(_PROTECTED_DACL), None, None, entries, None
-        ):
+        if not _security.SetFileSecurityW(str(directory), wintypes.DWORD(_PROTECTED_DACL), descriptor):
+            code = ctypes.get_last_error()
             raise OSError(None, ctypes.FormatError(code), str(directory), code)
 
 
