@@ -54,13 +54,14 @@ from colla.environments.protocol import (
 from colla.environments.runtime import RuntimeDirectory, kill, wait_for_process_exit
 from colla.model.ids import ReplicaId
 from colla.model.public_json import encode_public
+from colla.platforms import IS_WINDOWS
 from colla.platforms.local_http import create_local_connector
-from colla.platforms.processes import start_detached
+from colla.platforms.processes import START_TIME_FACTOR, start_detached
 from colla.process_identity import ProcessIdentity
 from colla.progress_deadline import SAMPLE_INTERVAL_S, ProgressDeadline
 from colla.tasks import start_thread
 
-HANDSHAKE_TIMEOUT_S: Final = 15.0
+HANDSHAKE_TIMEOUT_S: Final = 15.0 * START_TIME_FACTOR
 CALL_TIMEOUT_S: Final = 30.0
 STREAM_IDLE_TIMEOUT_S: Final = 20.0
 """A stream sends a keep-alive every few seconds, so it is considered dead after this much silence."""
@@ -251,7 +252,8 @@ class EnvironmentClient:
                 ) from error
 
     async def _spawn(self) -> None:
-        process = self._popen()
+        # Windows can take seconds to create a process, during which other nodes would miss this one.
+        process = await asyncio.to_thread(self._popen) if IS_WINDOWS else self._popen()
         # An asyncio subprocess would be killed when the agent's loop ends. This thread only reaps the server.
         start_thread(process.wait, f"reap-{self._kind}")
         try:

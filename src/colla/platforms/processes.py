@@ -32,6 +32,8 @@ else:
     TERMINAL_PATH: Final = "/dev/tty"
     """The file that reads from the user's terminal even if stdin is a pipe."""
 
+START_TIME_FACTOR: Final = 8 if sys.platform == "win32" else 1
+"""How much longer a program may take to start. A virus scanner reads its files, and is not charged to it."""
 DELETE_ATTEMPTS: Final = 60
 OPEN_FILES_MAX: Final = 65_536
 MACOS_OPEN_FILES_MAX: Final = 10_240
