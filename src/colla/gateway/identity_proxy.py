@@ -366,7 +366,7 @@ class IdentityProxyStream:
             self._partial_request = raw
             return b""
         request = _SanitizedRequest(raw)
-        if self.trusted_header:
+        if self.trusted_header and (request.has_body or request.upgrade):
             request.forbid_header(self.trusted_header)
         head = self._request_filter(request.head)
         piece = b""

@@ -75,6 +75,14 @@ async def test_a_body_cannot_smuggle_the_header(pieces: list[bytes]) -> None:
         assert (b"root" in b"".join(call.args[0] for call in replica.write.call_args_list)) == (not name)
 
 
+async def test_a_request_without_a_body_passes() -> None:
+    replica = AsyncMock()
+    stream = IdentityProxyStream(replica, lambda head: head + b"\r\nRemote-User: anna")
+    stream.trusted_header = "Remote-User"
+    await stream.write(b"GET / HTTP/1.1\r\n\r\n")
+    replica.write.assert_called_once_with(b"GET / HTTP/1.1\r\nRemote-User: anna\r\n\r\n")
+
+
 def test_only_nodes_that_implement_it_run_the_service() -> None:
     group = start_sim_group(3, settle_s=2.0)
     new = group[2]
