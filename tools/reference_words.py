@@ -78,6 +78,10 @@ CONTRIBUTION = {
     "https": "Whether this node may be a gateway for the group's domains, with ports 80 and 443 open.",
     "https_ports": "The local ports for HTTP and HTTPS. Unset means 80 and 443, or else 8680 and 8643.",
     "voting": "Whether the node stores volumes and votes on them. Unset means yes, except on macOS.",
+    "root_containers": (
+        "Whether other members' containers may run when root in a container is root of the host, as with "
+        "Docker's default settings. Unset means no."
+    ),
     "forwarding": (
         "Whether the node forwards encrypted traffic between nodes that reach it but not each other. "
         "Unset means no."

@@ -460,6 +460,9 @@ WITHOUT_CASE = {
         "domain add", "domain add --gateway", "domain add --remove-gateway", "domain bind", "domain unbind",
         "node contribute --https", "node contribute --no-https",
     ),
+    "The problem needs a Docker daemon. `test_docker_failover.py` runs this command.": (
+        "node contribute --root-containers",
+    ),
     "The problem needs two services that claimed one name during a partition.": ("service rename",),
     "The problem needs a full volume. `test_volume_size.py` runs this command.": ("volume resize",),
     "The problem needs a volume beyond its reserve, or an earlier version's sidecar.": ("service restart",),

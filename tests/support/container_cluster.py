@@ -11,7 +11,7 @@ import os
 import shutil
 import socket
 import subprocess
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Iterator, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
 from pathlib import Path
 
@@ -19,6 +19,7 @@ import aiohttp
 import debian_layers
 import oci
 import psutil
+from docker_daemon import DockerDaemon
 from real_nodes import RealNode, sees_nodes
 from registry import registry
 from unprivileged_user import unprivileged_user
@@ -50,10 +51,12 @@ def problem() -> str:
 class ContainerNode(RealNode):
     """A node that runs as `user`. User N of a container has the host uid `first_id` + N."""
 
-    def __init__(self, base: Path, name: str, user: int) -> None:
+    def __init__(self, base: Path, name: str, user: int, docker_mode: str = "") -> None:
+        """With one of `docker_daemon.MODES`, the node has such a daemon and no Podman."""
         super().__init__(base, name)
         self.user, self.user_directory = user, base / f"{name}-user"
         self.first_id = user * 70_000 - 1 if user else ROOT_HOST_ID
+        self.docker: DockerDaemon | None = None
         variables = oci.podman_settings(self.user_directory, "overlay")
         if user:
             variables |= dict.fromkeys(("HOME", "XDG_RUNTIME_DIR", "TMPDIR"), str(self.user_directory)) | {
@@ -67,7 +70,12 @@ class ContainerNode(RealNode):
             for ranges in ("subuid", "subgid"):
                 (self.user_directory / ranges).write_text(f"{name}:{self.first_id + 1}:65536\n")
             self.prefix = ["unshare", "-m", "sh", "-ec", WITH_USERS, str(self.user_directory)]
-            self.prefix += ["setpriv", f"--reuid={user}", f"--regid={user}", "--clear-groups"]
+            groups = "--clear-groups"
+            if docker_mode:
+                self.docker = DockerDaemon(self.user_directory, docker_mode, user, list(self.prefix))
+                self.prefix += self.docker.client_prefix
+                self.first_id, groups = self.docker.get_first_id(self.first_id), self.docker.groups_option
+            self.prefix += ["setpriv", f"--reuid={user}", f"--regid={user}", groups]
         self.prefix += ["env", *(f"{name}={text}" for name, text in variables.items())]
 
     def find_processes(self) -> list[psutil.Process]:
@@ -82,6 +90,8 @@ class ContainerNode(RealNode):
     def clear(self) -> None:
         """Kill the node, and remove its containers and mounts."""
         self.cut_power()
+        if self.docker is not None:
+            self.docker.remove_cgroups()
         if not self.user:
             for report in self.home.rglob(REPORT_FILE):
                 shutil.rmtree(get_secrets_dir(report.parent.name), ignore_errors=True)
@@ -90,6 +100,11 @@ class ContainerNode(RealNode):
             for mount in reversed(psutil.disk_partitions(all=True)):
                 if mount.mountpoint.startswith(f"{self.user_directory}/"):
                     subprocess.run(["umount", "--lazy", mount.mountpoint], check=True)
+
+    async def start_docker(self) -> None:
+        """Start the node's Docker daemon, if it has one, as a boot would."""
+        if self.docker is not None:
+            await self.docker.start()
 
     def cut_power(self) -> float:
         """Kill all processes, and thaw the frozen ones, which cannot die while they are frozen."""
@@ -129,8 +144,8 @@ class ContainerCluster:
     def __init__(self, nodes: list[ContainerNode], variables: dict[str, str]) -> None:
         self.nodes, self._variables = nodes, variables
 
-    async def colla(self, at: ContainerNode, *words: str) -> str:
-        """Run a `colla` command on node `at`, assert that it succeeds, and return its output."""
+    async def colla(self, at: ContainerNode, *words: str, code: int = 0, with_stderr: bool = False) -> str:
+        """Run a `colla` command on node `at`, assert its exit code, and return its output."""
         variables = os.environ | self._variables | {"COLLA_HOME": str(at.home)}
         running = await asyncio.create_subprocess_exec(
             *at.prefix,
@@ -141,9 +156,10 @@ class ContainerCluster:
             env=variables,
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT if with_stderr else None,
         )
         output = (await running.communicate())[0].decode()
-        assert running.returncode == 0, output
+        assert running.returncode == code, output
         return output
 
 
@@ -162,14 +178,20 @@ def _private_lan() -> Iterator[None]:
 
 
 @asynccontextmanager
-async def container_cluster(*users: int) -> AsyncIterator[ContainerCluster]:
-    """Start one node per uid in `users`, all of one member. A failure prints the ends of their logs."""
+async def container_cluster(
+    *users: int, docker_modes: Mapping[int, str] = {}, one_member: bool = True
+) -> AsyncIterator[ContainerCluster]:
+    """Start one node per uid in `users`, all of one member unless told otherwise.
+
+    A failure prints the ends of their logs. `docker_modes` says which users have Docker instead of Podman.
+    """
     async with AsyncExitStack() as stack:
         nobody = stack.enter_context(unprivileged_user())
         stack.enter_context(_private_lan())
         variables = stack.enter_context(registry(nobody.directory))
         nodes = [
-            ContainerNode(nobody.directory, f"home{number}", user) for number, user in enumerate(users, 1)
+            ContainerNode(nobody.directory, f"home{number}", user, docker_modes.get(user, ""))
+            for number, user in enumerate(users, 1)
         ]
         try:
             for node in nodes:
@@ -179,14 +201,17 @@ async def container_cluster(*users: int) -> AsyncIterator[ContainerCluster]:
                     node.create_group("circle", "hashing", DEFAULT_CONTRIBUTION)
                 else:
                     invited = await nodes[0].ask(
-                        lambda client: client.create_invite(types.InviteRequest(own_node=True))
+                        lambda client: client.create_invite(types.InviteRequest(own_node=one_member))
                     )
-                    node.prepare_to_join(invited.join_token, DEFAULT_CONTRIBUTION, "anna")
+                    node.prepare_to_join(
+                        invited.join_token, DEFAULT_CONTRIBUTION, "anna" if one_member else "ben"
+                    )
                 await asyncio.to_thread(
                     subprocess.run,
                     ["chown", "-R", f"{node.user}:{node.user}", node.home, node.user_directory],
                     check=True,
                 )
+                await node.start_docker()
                 await node.up()
             for node in nodes:
                 await eventually(lambda one=node: sees_nodes(one, len(nodes)), f"{node.name} sees all")

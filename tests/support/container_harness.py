@@ -15,6 +15,7 @@ import pytest
 from waiting import eventually
 
 from colla.environments.conformance.subject import make_replica_spec
+from colla.environments.container.engine import EngineCapabilities
 from colla.environments.container.plan import read_report
 from colla.environments.process import read_shim_status
 from colla.environments.protocol import ReplicaExecRequest, ReplicaSpec
@@ -60,6 +61,11 @@ class ContainerHarness:
         self.runtime = RuntimeDirectory(directory / "runtime")
         self.driver = ContainerDriver("instance", self.runtime)
         self.replicas: list[Any] = []
+
+    @property
+    def engine(self) -> EngineCapabilities:
+        """What the engine is. It is Podman, unless `test_docker.py` runs the tests."""
+        return self.driver._capabilities
 
     def make_spec(
         self, command: list[str], files: dict[str, bytes] | None = None, **more: Any

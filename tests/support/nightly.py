@@ -28,6 +28,7 @@ PARTS = {
         "tests/cluster/test_macos_bundle.py",
         "tests/cluster/test_mixed_platforms.py",
     ),
+    "docker": ("tests/cluster/test_docker_failover.py", "tests/conformance/environments/test_docker.py"),
     "conformance": ("tests/conformance/",),
     "deploy": (
         "tests/cluster/test_advice.py",

@@ -8,6 +8,7 @@ from __future__ import annotations
 import hashlib
 import io
 import json
+import os
 import platform
 import shutil
 import tarfile
@@ -31,6 +32,8 @@ runroot = "{directory}/run"
 [storage.options.vfs]
 ignore_chown_errors = "true"
 """
+DOCKER_TESTS_ENV = "COLLA_TEST_DOCKER"
+"""Set when `test_docker.py` runs the container tests on its own Docker daemon."""
 BUSYBOX = Path("/bin/busybox")
 APPLETS = (
     "sh",
@@ -54,7 +57,7 @@ ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
 
 def problem() -> str:
     """Return the reason why containers cannot be tested on this machine, or "" if they can."""
-    if shutil.which("podman") is None:
+    if shutil.which("podman") is None and not os.environ.get(DOCKER_TESTS_ENV):
         return "podman is not installed"
     return "" if BUSYBOX.exists() else "busybox-static is not installed"
 

@@ -30,9 +30,11 @@ from colla.cli.output import (
 )
 from colla.client import bubblewrap
 from colla.client.client import Client
+from colla.client.engine_probe import has_engine, probe_engine
 from colla.model import legacy_names
 from colla.model.contribution import (
     ALL_AGENTS,
+    HOST_ROOT_ISOLATION,
     ISOLATIONS,
     NO_CONTRIBUTION,
     AgentKind,
@@ -51,6 +53,11 @@ ENVIRONMENTS_WAIT_S = 20.0
 PANEL = "Contribution of this node"
 ANY, NONE = "any", "none"
 LOCAL_PROXIES = ("127.0.0.1", "::1")
+ROOT_CONTAINERS_WARNING = (
+    "With Docker's default settings, root in a container is root of this computer. A member whose service "
+    "breaks out of its container would control the computer and all files on it. Podman, rootless Docker and "
+    "`userns-remap` do not have this risk."
+)
 STORED_LAN_PREFIX, LAN_PREFIX = legacy_names.LAN_GATEWAY_PREFIXES
 
 
@@ -69,6 +76,8 @@ class HostResources(msgspec.Struct, frozen=True):
     has_sandbox: bool
     """Whether bubblewrap works, so that untrusted programs can be isolated."""
     has_webassembly: bool = False
+    has_container_engine: bool = False
+    """Whether Podman or Docker seems to be installed. Only a probe shows whether it works."""
 
 
 def _declare_option(names: str, text: str, metavar: str | None = None, **limits: Any) -> Any:
@@ -151,6 +160,14 @@ class ContributionOptions:
         _declare_option(
             "--unsandboxed/--sandboxed",
             "Run other members' programs without a sandbox if none is available. This is dangerous.",
+        ),
+    ] = None
+    root_containers: Annotated[
+        bool | None,
+        _declare_option(
+            "--root-containers/--no-root-containers",
+            "Run other members' containers even if their root is this computer's root, as with Docker's "
+            "default settings. This is dangerous.",
         ),
     ] = None
     allowed_members: Annotated[
@@ -308,6 +325,7 @@ def inspect_host(home: Path) -> HostResources:
         disk_bytes=disk.total,
         has_sandbox=not bubblewrap.find_problem(),
         has_webassembly=IS_LINUX and importlib.util.find_spec("wasmtime") is not None,
+        has_container_engine=has_engine(),
     )
 
 
@@ -373,6 +391,7 @@ def apply_contribution_options(
             ),
             ("share_percent", options.share),
             ("unsandboxed", options.unsandboxed),
+            ("root_containers", options.root_containers),
             ("own_only", options.own_only),
             ("replicas_max", options.replicas_max),
             ("gateway", _parse_gateway(options.gateway)),
@@ -641,6 +660,10 @@ def describe_contribution(contribution: Contribution) -> list[tuple[str, str]]:
         ("share per member", f"{contribution.share_percent} %"),
         ("environments", format_list(contribution.environments)),
         ("unsandboxed", "yes (dangerous)" if contribution.unsandboxed else "no"),
+        (
+            "root containers",
+            "of any member (dangerous)" if contribution.root_containers is True else "only yours",
+        ),
         ("allowed members", members_text),
         ("denied members", format_list(contribution.denied_members)),
         (
@@ -757,6 +780,14 @@ async def warn_about_sandbox(out: CommandOutput, client: Client, contribution: C
         pid=(await client.get_node()).pid,
     )
     for report in reports:
+        if report.contributed and report.error:
+            out.warn(report.error)
+        if report.isolation == HOST_ROOT_ISOLATION and contribution.root_containers is not True:
+            out.warn(
+                "With this Docker, root in a container is root of this computer, so the node runs only your "
+                "containers. To run other members' too, install Podman, or accept the risk with "
+                "`colla node contribute --root-containers`."
+            )
         if report.refuses_untrusted:
             out.warn(
                 f"This node cannot enforce all resource limits in the {report.kind} environment (see "
@@ -769,7 +800,7 @@ def ask_contribution(out: CommandOutput, host: HostResources) -> Contribution:
     """Ask the user how much CPU, memory and disk space a new node should offer to the group.
 
     The choices are the defaults for the computer `host` (also for an empty answer), custom limits, or
-    nothing.
+    nothing. If a container engine works, it also asks about containers.
     """
     defaults = build_default_contribution(host)
     out.note(
@@ -789,11 +820,47 @@ def ask_contribution(out: CommandOutput, host: HostResources) -> Contribution:
             case "nothing":
                 return NO_CONTRIBUTION
             case "some" | "all":
-                return defaults
+                return _ask_about_containers(out, defaults, host)
             case "choose":
-                return _ask_for_limits(out, defaults, host)
+                return _ask_about_containers(out, _ask_for_limits(out, defaults, host), host)
             case other:
                 out.note(f"{other!r} is not one of the choices.")
+
+
+def _ask_about_containers(out: CommandOutput, chosen: Contribution, host: HostResources) -> Contribution:
+    """Ask whether to add containers to `chosen`, if a test container runs on this computer."""
+    if not host.has_container_engine or "container" in chosen.environments:
+        return chosen
+    out.note("Testing whether this computer can run containers.")
+    engine = probe_engine()
+    if isinstance(engine, str):
+        out.note(f"It cannot: {engine}")
+        return chosen
+    is_host_root = engine.isolation == HOST_ROOT_ISOLATION
+    name = f"rootless {engine.name}" if engine.is_rootless else engine.name
+    whose = "your own" if is_host_root else "the group's"
+    question = f"Run {whose} containers and Compose apps with {name}?"
+    if not out.ask_yes_no(question, default=engine.name == "Podman" and engine.is_rootless):
+        return chosen
+    chosen = msgspec.structs.replace(chosen, environments=(*chosen.environments, "container"))
+    if is_host_root:
+        out.warn(ROOT_CONTAINERS_WARNING)
+        if out.ask_yes_no("Run other members' containers too?", default=False):
+            return msgspec.structs.replace(chosen, root_containers=True)
+    return chosen
+
+
+def confirm_root_containers(out: CommandOutput, options: ContributionOptions) -> None:
+    """Warn if `options` include `--root-containers`, and on a terminal ask whether the user means it.
+
+    Raises:
+        CollaError: `not_confirmed` if the user declines.
+    """
+    if not options.root_containers:
+        return
+    out.warn(ROOT_CONTAINERS_WARNING)
+    if out.can_ask and not out.ask_yes_no("Run other members' containers anyway?", default=False):
+        raise CollaError("not_confirmed", "Nothing was changed.", "Leave out --root-containers.")
 
 
 def _ask_for_limits(out: CommandOutput, defaults: Contribution, host: HostResources) -> Contribution:

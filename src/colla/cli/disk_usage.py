@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import os
-import shutil
 from collections.abc import Iterable
-from contextlib import suppress
 from pathlib import Path
 
 import msgspec
@@ -15,6 +13,7 @@ from colla.api import paths
 from colla.cli.command import CommandContext
 from colla.cli.output import format_size
 from colla.client.client import Client
+from colla.container_files import measure_container_files
 from colla.installation import CURRENT, PREVIOUS, find_installation
 from colla.model.errors import CollaError
 from colla.platforms.files import get_allocated_bytes
@@ -108,11 +107,9 @@ class DiskUsageMeter:
         return total
 
     def _measure_as_container(self, path: Path) -> int:
-        """Measure a directory that belongs to a container's user, from inside Podman's user namespace."""
-        if shutil.which("podman"):
-            with suppress(CollaError):
-                kibibytes = engine_images.run_engine("podman", "unshare", "du", "-sk", str(path.absolute()))
-                return int(kibibytes.split()[0]) * 1024
+        """Measure a directory that belongs to a container's user, with the help of the engine."""
+        if (size_bytes := measure_container_files(path)) is not None:
+            return size_bytes
         self.unreadable.append(path)
         return 0
 

@@ -14,6 +14,7 @@ import typer
 from colla.api.types import EnvironmentSummary
 from colla.cli.command import CommandContext
 from colla.cli.output import format_list
+from colla.model.contribution import HOST_ROOT_ISOLATION
 from colla.model.errors import CollaError
 from colla.platforms import require_linux
 
@@ -71,6 +72,8 @@ async def list_environments(context: CommandContext) -> None:
     for report in reports:
         for remaining in report.not_contained:
             context.out.note(f"{report.kind}: the sandbox does not rule out that a program {remaining}.")
+        if report.isolation == HOST_ROOT_ISOLATION:
+            context.out.note(f"{report.kind}: root in a container is root of this computer.")
         if report.secrets_on_disk:
             context.out.note(f"{report.kind}: {report.secrets_on_disk}.")
 

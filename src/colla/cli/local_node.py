@@ -27,6 +27,7 @@ from colla.cli.command import (
 from colla.cli.contribution import (
     ContributionOptions,
     apply_contribution_options,
+    confirm_root_containers,
     describe_contribution,
     inspect_host,
     report_contribution_changes,
@@ -247,6 +248,7 @@ async def contribute(context: CommandContext, options: ContributionOptions) -> N
             else:
                 context.out.print_pairs(describe_contribution(await _resolve_member_names(client, current)))
             return
+        confirm_root_containers(context.out, options)
         response = await client.contribute(
             apply_contribution_options(options, current, inspect_host(context.home))
         )

@@ -34,6 +34,7 @@ from colla.cli.contribution import (
     apply_contribution_options,
     ask_contribution,
     build_default_contribution,
+    confirm_root_containers,
     describe_contribution,
     inspect_host,
     warn_about_sandbox,
@@ -177,6 +178,7 @@ async def create(
     """
     from colla.node.group_directory import create_group
 
+    confirm_root_containers(context.out, options)
     resources = inspect_host(context.home)
     is_interactive = context.out.can_ask and not options.is_specified
     contribution = (
@@ -292,6 +294,7 @@ async def join_with_token(
     from colla.node.group_directory import prepare_join, use_contacts_of_invite
 
     text = use_contacts_of_invite(text, contacts_from) if contacts_from else text
+    confirm_root_containers(context.out, options)
     resources = inspect_host(context.home)
     if options.is_specified or context.out.json or not _attach_terminal():
         contribution = apply_contribution_options(options, NO_CONTRIBUTION, resources)

@@ -1,10 +1,11 @@
 """Command-line entry point of the built-in execution environments.
 
-    python -m colla.environments static|process|wasm|container --runtime DIR [--isolation MODE]
+    python -m colla.environments static|process|wasm|container --runtime DIR [--isolation MODE] [--probe]
     python -m colla.environments openapi
 
 The first form starts an environment server in a runtime directory, prints its handshake, and serves until it
-is terminated. The second form prints the OpenAPI document of the environment protocol.
+is terminated. With `--probe`, it only prints the environment's description if the environment works.
+The second form prints the OpenAPI document of the environment protocol.
 """
 
 from __future__ import annotations
@@ -17,6 +18,8 @@ import sys
 from pathlib import Path
 from typing import Final
 
+import msgspec
+
 from colla.environments import server
 from colla.environments.protocol import EnvironmentCallError
 from colla.environments.runtime import RuntimeDirectory
@@ -24,9 +27,11 @@ from colla.environments.server import EnvironmentDriver
 from colla.environments.static import StaticDriver
 from colla.model.errors import install_hint
 from colla.platforms import IS_LINUX, LINUX_HINT
+from colla.tasks import spawn_awaited
 
 EXIT_ALREADY_RUNNING: Final = 75
 """The exit code when another server already uses the runtime directory (EX_TEMPFAIL)."""
+KEEPALIVE_S: Final = 1.0
 
 
 def make_driver(kind: str, instance: str, directory: RuntimeDirectory, isolation: str) -> EnvironmentDriver:
@@ -63,7 +68,21 @@ def make_driver(kind: str, instance: str, directory: RuntimeDirectory, isolation
         ) from None
 
 
-async def run(kind: str, runtime: Path, isolation: str) -> int:
+async def probe_driver(driver: EnvironmentDriver) -> None:
+    """Run the driver's probe, if it has one, and print empty lines meanwhile so that the node keeps waiting.
+
+    Raises:
+        EnvironmentCallError: The environment does not work on this node.
+    """
+    if (probe := getattr(driver, "probe", None)) is None:
+        return
+    probing = spawn_awaited(probe())
+    while not (await asyncio.wait([probing], timeout=KEEPALIVE_S))[0]:
+        print(flush=True)
+    await probing
+
+
+async def run(kind: str, runtime: Path, isolation: str, only_probe: bool = False) -> int:
     """Run the server for replicas of one `kind` until it is terminated, and return the exit code.
 
     It keeps its state in the directory `runtime`, and `isolation` selects the sandbox for native programs.
@@ -74,7 +93,14 @@ async def run(kind: str, runtime: Path, isolation: str) -> int:
         print(f"Another environment server is already running in {runtime}.", file=sys.stderr)
         return EXIT_ALREADY_RUNNING
     instance = secrets.token_hex(8)
-    await server.serve(make_driver(kind, instance, directory, isolation), directory)
+    driver = make_driver(kind, instance, directory, isolation)
+    await probe_driver(driver)
+    if only_probe:
+        await driver.close()
+        directory.remove_sockets()
+        print(msgspec.json.encode(driver.info).decode())
+    else:
+        await server.serve(driver, directory)
     return 0
 
 
@@ -92,6 +118,7 @@ def main(arguments: list[str] | None = None) -> int:
         "--runtime", type=Path, help="directory for the server's socket and the state of its replicas"
     )
     parser.add_argument("--isolation", choices=["auto", "bubblewrap", "landlock", "none"], default="auto")
+    parser.add_argument("--probe", action="store_true", help="describe the environment if it works, and exit")
     options = parser.parse_args(arguments)
     if options.kind == "openapi":
         sys.stdout.write(Path(__file__).with_name("openapi.json").read_text("utf-8"))
@@ -104,7 +131,7 @@ def main(arguments: list[str] | None = None) -> int:
         if options.kind == "process" or find_user_service() or IN_SCOPE in os.environ:
             enter_user_scope()
     try:
-        return asyncio.run(run(options.kind, options.runtime, options.isolation))
+        return asyncio.run(run(options.kind, options.runtime, options.isolation, options.probe))
     except (EnvironmentCallError, OSError) as error:
         print(error, file=sys.stderr)
         return 1

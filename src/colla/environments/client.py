@@ -62,6 +62,8 @@ from colla.progress_deadline import SAMPLE_INTERVAL_S, ProgressDeadline
 from colla.tasks import start_thread
 
 HANDSHAKE_TIMEOUT_S: Final = 15.0 * START_TIME_FACTOR
+KEEPALIVES_MAX: Final = 150
+"""How many empty lines a starting server may print, each of which restarts `HANDSHAKE_TIMEOUT_S`."""
 CALL_TIMEOUT_S: Final = 30.0
 STREAM_IDLE_TIMEOUT_S: Final = 20.0
 """A stream sends a keep-alive every few seconds, so it is considered dead after this much silence."""
@@ -719,18 +721,20 @@ def _parse_error(raw: bytes) -> EnvironmentCallError:
 
 
 async def _read_handshake_line(process: subprocess.Popen[bytes]) -> bytes:
-    """Read the server's first line of output. Raises `TimeoutError`, or `ValueError` if it is too long."""
+    """Read the server's first nonempty line. Raises `TimeoutError`, or `ValueError` if it is too long."""
     assert process.stdout is not None
     reader = asyncio.StreamReader(limit=LINE_BYTES_MAX)
     transport, _ = await asyncio.get_running_loop().connect_read_pipe(
         lambda: asyncio.StreamReaderProtocol(reader), process.stdout
     )
-    deadline = ProgressDeadline(process.pid, HANDSHAKE_TIMEOUT_S)
+    deadline, keepalives = ProgressDeadline(process.pid, HANDSHAKE_TIMEOUT_S), 0
     try:
-        while not deadline.has_expired():
+        while not deadline.has_expired() and keepalives < KEEPALIVES_MAX:
             with suppress(TimeoutError):
                 async with asyncio.timeout(SAMPLE_INTERVAL_S):
-                    return await reader.readline()
+                    if (line := await reader.readline()) != b"\n":
+                        return line
+                deadline, keepalives = ProgressDeadline(process.pid, HANDSHAKE_TIMEOUT_S), keepalives + 1
         raise TimeoutError
     finally:
         transport.close()

@@ -98,7 +98,9 @@ prefix.
 """
 
 ReplicaPhase = Literal["starting", "ready", "unhealthy", "stopping", "exited"]
-Isolation = Literal["nothing-executed", "webassembly", "container", "bubblewrap", "landlock", "none"]
+Isolation = Literal[
+    "nothing-executed", "webassembly", "container", "bubblewrap", "landlock", "root-container", "none"
+]
 ExitReason = Literal["exited", "killed", "stopped", "out_of_memory", "not_started", "never_listened", "lost"]
 ReplicaSignal = Literal["SIGTERM", "SIGINT", "SIGQUIT", "SIGHUP", "SIGUSR1", "SIGUSR2"]
 StopSignal = Literal["SIGTERM", "SIGINT", "SIGQUIT", "SIGHUP"]
@@ -509,6 +511,10 @@ class EnvironmentInfo(ProtocolStruct, frozen=True, kw_only=True):
     """A description of the programs that run the replicas and of their versions, or ""."""
     engine_warnings: tuple[str, ...] = ()
     """Sentences about known vulnerabilities of those programs that the environment does not block."""
+    engine_name: str = ""
+    """The container engine that runs the replicas, `Podman` or `Docker`, or ""."""
+    engine_is_rootless: bool = False
+    """Whether that engine runs as an ordinary user."""
 
     @property
     def lacks_resource_limits(self) -> bool:

@@ -18,7 +18,6 @@ import asyncio
 import os
 import shutil
 import socket
-import subprocess
 import sys
 import tempfile
 import time
@@ -31,6 +30,7 @@ import msgspec
 import psutil
 
 from colla.atomic_file import write_atomically
+from colla.container_files import remove_container_files
 from colla.environments.protocol import (
     PORTS_SUFFIX,
     EnvironmentCallError,
@@ -274,8 +274,8 @@ def remove_stale_socket_directories() -> None:
 def remove_tree(path: Path) -> None:
     """Delete a directory tree, even if a program made it unwritable or a container's user owns its files.
 
-    Symlinks are not followed, and a missing `path` is not an error. Files of container users are deleted with
-    `podman unshare`; if that fails too, `PermissionError` is raised.
+    Symlinks are not followed, and a missing `path` is not an error. Files of container users are deleted by
+    their engine; if that fails too, `PermissionError` is raised.
     """
 
     def unlock(function: object, name: str, _error: object) -> None:
@@ -293,9 +293,7 @@ def remove_tree(path: Path) -> None:
         if path.exists():
             shutil.rmtree(path, onerror=unlock)
     except PermissionError:
-        # Files from containers belong to subordinate IDs, which only the engine's user namespace can delete.
-        words = ["podman", "unshare", "rm", "-rf", "--", str(path)]
-        if not shutil.which("podman") or subprocess.run(words, capture_output=True, cwd="/").returncode:
+        if not remove_container_files(path):
             raise
 
 

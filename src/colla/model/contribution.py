@@ -27,7 +27,17 @@ A service sets its own limit and processes are not reserved, so it could otherwi
 CONTRIBUTED_REPLICAS_MAX = 4096
 ENCODED_BYTES_MAX = 2048
 """The largest encoded contribution, in bytes. Every announcement carries the whole contribution."""
-ISOLATIONS: Final = ("none", "landlock", "bubblewrap", "container", "webassembly", "nothing-executed")
+HOST_ROOT_ISOLATION: Final = "root-container"
+"""The isolation level of containers whose root is the host's root, as on Docker with default settings."""
+ISOLATIONS: Final = (
+    "none",
+    HOST_ROOT_ISOLATION,
+    "landlock",
+    "bubblewrap",
+    "container",
+    "webassembly",
+    "nothing-executed",
+)
 """The levels at which an environment can isolate a service from the host, weakest first."""
 _Port = Annotated[int, Meta(ge=1, le=65535)]
 
@@ -114,6 +124,11 @@ class Contribution(msgspec.Struct, frozen=True):
     upload_bytes_per_s: Annotated[int, Meta(ge=0, le=BYTES_MAX)] = 0
     """The total upload limit for volume replication and forwarding, in bytes per second. 0 means no limit."""
     forwarding: bool | msgspec.UnsetType = msgspec.UNSET
+    root_containers: bool | msgspec.UnsetType = msgspec.UNSET
+    """Whether other members' services may run at `HOST_ROOT_ISOLATION`. Unset means no.
+
+    In an announcement it is False only while the node's engine has that level, and otherwise unset.
+    """
     https: bool | msgspec.UnsetType = msgspec.UNSET
     https_ports: tuple[_Port, _Port] | msgspec.UnsetType = msgspec.UNSET
     trusted_proxies: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
@@ -327,6 +342,11 @@ def check_policy(
             return PolicyRefusal(
                 "label_denied", f"the owner denies services that request {format_label(label)}"
             )
+    if isolation == HOST_ROOT_ISOLATION and not own and contribution.root_containers is not True:
+        return PolicyRefusal(
+            "root_containers",
+            "its Docker gives containers the host's root, so it runs only its owner's containers",
+        )
     if (
         isolation is not None
         and not own

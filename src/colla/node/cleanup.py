@@ -9,11 +9,11 @@ Invariant: the group directory goes last, so that an interrupted removal can be 
 from __future__ import annotations
 
 import os
-import shutil
 from pathlib import Path
 
 from colla import engine_images, service_units
 from colla.api.paths import CONTAINER_RUNTIME_NAME, SETTINGS_NAME, archive_group_directory
+from colla.container_files import take_container_files
 from colla.environments.runtime import RuntimeDirectory, remove_tree
 from colla.model.errors import CollaError
 from colla.node.settings import NODE_KEY
@@ -102,7 +102,6 @@ def _take_ownership(directory: Path) -> None:
         for path in (Path(parent, name) for name in names):
             if path.is_symlink():
                 continue
-            if path.stat().st_uid != get_user_id() and shutil.which("podman"):
-                # In Podman's user namespace, 0 is this user.
-                engine_images.run_engine("podman", "unshare", "chown", "-hR", "0:0", "--", str(path))
+            if path.stat().st_uid != get_user_id():
+                take_container_files(path)  # If this fails, so does the next line.
             path.chmod(path.stat().st_mode | 0o700)

@@ -16,6 +16,8 @@ from colla.core.contract.effects import LocalEvent
 from colla.core.members.administrators import find_irreplaceable_node
 from colla.core.node import Core
 from colla.core.presence.anomalies import CLOCK_HINT, DUPLICATE_KEY_HINT
+from colla.environments.protocol import EnvironmentInfo
+from colla.model.contribution import HOST_ROOT_ISOLATION, Contribution
 from colla.model.domains import list_valid_domains
 from colla.model.errors import disk_full_error
 from colla.model.ids import ObjectId, ServiceId, short_id
@@ -32,6 +34,7 @@ VERIFY_INTERVAL_S = 600.0
 VERIFY_DUTY_CYCLE = 0.001
 """The interval between verifications is extended so that they take at most this fraction of the time."""
 TASK_HINT = "This is a bug in colla. Please report it with the traceback from `colla node logs`."
+ROOT_CONTAINERS_HINT = "For better isolation, install Podman, or set up rootless Docker or `userns-remap`."
 ENGINE_HINT = (
     "Install your system's security updates and restart the node. Until then, run only images that you trust."
 )
@@ -109,6 +112,17 @@ def diagnose_engines(replicas: ReplicaManager) -> list[DoctorCheck]:
             for text in info.engine_warnings
         ]
     return checks
+
+
+def diagnose_root_containers(info: EnvironmentInfo, contribution: Contribution) -> list[DoctorCheck]:
+    """Return a warning for `colla doctor` if root in the environment's containers is root of the host."""
+    if info.isolation != HOST_ROOT_ISOLATION:
+        return []
+    whose = (
+        "other members' containers too" if contribution.root_containers is True else "only your containers"
+    )
+    text = f"With this Docker, root in a container is root of this computer. The node runs {whose}."
+    return [DoctorCheck("warning", "isolation", text, ROOT_CONTAINERS_HINT)]
 
 
 class CorruptionMonitor:

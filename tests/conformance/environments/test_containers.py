@@ -13,13 +13,13 @@ import oci
 import pytest
 import pytest_asyncio
 from container_harness import ContainerHarness, isolated_podman
-from msgspec.structs import replace
 
+from colla.environments.container.engine import container_name
 from colla.environments.container.plan import read_report
 from colla.environments.container.processes import set_frozen
 from colla.environments.protocol import EnvironmentCallError
 from colla.environments.runtime import ReplicaPaths
-from colla.model.service import ContainerSpec, HealthCheck
+from colla.model.service import HealthCheck
 
 pytestmark = [
     pytest.mark.skipif(bool(oci.problem()), reason=oci.problem() or "podman works"),
@@ -67,39 +67,6 @@ async def test_image_serves_requests(bench: ContainerHarness) -> None:
         await http_get(place)
 
 
-async def test_docker_container_is_locked_down(
-    bench: ContainerHarness, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Without a user namespace, only /tmp is writable and there are no capabilities.
-
-    Podman acts as Docker.
-    """
-    monkeypatch.setattr(bench.driver, "_capabilities", replace(bench.driver._capabilities, is_podman=False))
-    with pytest.raises(EnvironmentCallError, match="cannot run on Docker"):
-        await bench.launch(bench.pod_spec(oci.image(SITE), ContainerSpec("web")))
-    script = """
-      touch /x 2>/dev/null || echo root is read-only
-      touch /tmp/x && echo tmp is writable
-      echo capabilities $(cat /proc/self/status | busybox grep CapEff)
-      echo privileges $(cat /proc/self/status | busybox grep NoNewPrivs)
-      echo interfaces $(ls /sys/class/net)
-      wget -T 2 -q -O- http://169.254.169.254/ || echo no network
-      ls /proc/1/root/home 2>/dev/null; echo variable $COLLA_SERVICE $GREETING $WHISPER
-      echo finished; sleep 60
-    """
-    variables = {"env": {"GREETING": "hello"}, "secrets": {"WHISPER": "hush"}}
-    _, place = await bench.launch(bench.make_spec(["/bin/sh", "-c", script], **variables))
-    await bench.wait_for_log(place, "finished")
-    lines = [line.text for line in bench.driver.logs(place, 0)]
-    assert "root is read-only" in lines
-    assert "tmp is writable" in lines
-    assert "capabilities CapEff: 0000000000000000" in lines
-    assert "privileges NoNewPrivs: 1" in lines
-    assert "interfaces lo" in lines
-    assert "no network" in lines
-    assert "variable garden hello hush" in lines
-
-
 async def test_memory_is_bounded(bench: ContainerHarness) -> None:
     if "memory_bytes" not in bench.driver.info.limits_enforced:
         pytest.skip("this engine does not bound memory here, and says so")
@@ -123,7 +90,10 @@ async def test_container_is_removed_when_its_runner_is_killed(bench: ContainerHa
     report = read_report(place.path)
     assert bench.driver._engine.list_containers(spec.replica)
     for freezer in report.freezers:
-        set_frozen(Path(freezer), True)
+        if os.access(freezer, os.W_OK):
+            set_frozen(Path(freezer), True)
+        else:  # It belongs to a Docker daemon that runs as root.
+            bench.driver._engine.call("POST", f"/containers/{container_name(spec.replica, 'app')}/pause")
     await bench.driver.abandon(place)
     assert (
         not bench.driver._engine.list_containers(spec.replica) and not report.init_processes["app"].is_alive()
@@ -143,9 +113,9 @@ async def test_concurrent_container_removal_succeeds(bench: ContainerHarness) ->
     spec = bench.make_spec(SITE)
     await bench.start_until_ready(spec)
     engine = bench.driver._engine
-    (name,) = engine.list_containers(spec.replica)
+    name = container_name(spec.replica, "app")
     await asyncio.gather(*(asyncio.to_thread(engine.remove, name) for _ in range(4)))
-    assert not engine.list_containers(spec.replica)
+    assert name not in engine.list_containers(spec.replica)
 
 
 async def test_exit_is_reported_after_engine_outage(tmp_path: Path) -> None:

@@ -84,9 +84,9 @@ def test_pods_and_escapes(nobody: UnprivilegedUser) -> None:
 def test_container_without_an_engine(nobody: UnprivilegedUser) -> None:
     hidden = (
         f"import os; os.environ['PATH'] = '{nobody.directory}'; import colla.environments.__main__ "
-        "as program; "
+        "as program, colla.environments.container.engine as engine; engine.DOCKER_SOCKET /= 'missing'; "
     )
     run = f"raise SystemExit(program.main(['container', '--runtime', '{nobody.directory}/bare']))"
     done = nobody.python("-c", hidden + run)
     assert done.returncode == 1
-    assert done.stderr.strip() == "No container engine was found on this node. Install Podman."
+    assert done.stderr.strip() == "No container engine was found on this node. Install Podman or Docker."

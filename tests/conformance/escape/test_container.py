@@ -14,9 +14,10 @@ from pathlib import Path
 import oci
 import pytest
 import pytest_asyncio
-from container_harness import ContainerHarness, isolated_podman
+from container_harness import ContainerHarness, isolated_podman, shell
 
 from colla.environments.container import jail
+from colla.environments.container.engine import container_name
 from colla.environments.container.image import read_image
 from colla.environments.container.plan import ID_COUNT, ROOT_HOST_ID, WORKLOAD_API_DIR_NAME
 from colla.environments.protocol import EnvironmentCallError, WorkloadApiAccess
@@ -25,6 +26,7 @@ from colla.model.service import (
     DEFAULT_CAPABILITIES,
     EGRESS_USE,
     EXTRA_CAPABILITIES,
+    Condition,
     ContainerMount,
     ContainerSpec,
     HealthCheck,
@@ -137,6 +139,10 @@ def with_entries(
     return oci.with_layer(image, data.getvalue())
 
 
+def unpacks_devices(bench: ContainerHarness) -> bool:
+    return not bench.engine.is_rootless
+
+
 def facts(bench: ContainerHarness, place: ReplicaPaths) -> dict[str, str]:
     lines = [line.text.partition(":") for line in bench.driver.logs(place, 0)]
     return {name: value.strip() for name, _, value in lines}
@@ -165,7 +171,7 @@ async def found(
     image = with_entries(
         oci.image(["/bin/sh", "-c", ATTEMPTS]),
         # A rootless engine cannot unpack device files.
-        *(devices if os.getuid() == 0 else ()),
+        *(devices if unpacks_devices(bench) else ()),
         entry("outside", tarfile.SYMTYPE, linkname="../../../../../../../.."),
     )
     env = {
@@ -217,13 +223,15 @@ def host_address() -> str:
         return str(probe.getsockname()[0])
 
 
-async def test_host_is_unreachable(found: tuple[dict[str, str], ReplicaPaths]) -> None:
+async def test_host_is_unreachable(
+    bench: ContainerHarness, found: tuple[dict[str, str], ReplicaPaths]
+) -> None:
     results, _ = found
     tried = {name: result for name, result in results.items() if result in ("done", "refused")}
     assert len(tried) == 35
     assert [name for name, result in tried.items() if result == "done"] == ALLOWED_ATTEMPTS
     assert results["interfaces"] == "eth0 lo"
-    assert results["devices"] == ("/disk /memory" if os.getuid() == 0 else "")
+    assert results["devices"] == ("/disk /memory" if unpacks_devices(bench) else "")
     assert int(results["processes"]) <= 3, "it sees its own processes alone"
 
 
@@ -235,14 +243,31 @@ async def test_no_command_of_a_service_runs_outside(found: tuple[dict[str, str],
 
 
 async def test_privileges_are_confined_to_the_user_namespace(
+    bench: ContainerHarness,
     found: tuple[dict[str, str], ReplicaPaths],
 ) -> None:
     results, _ = found
-    assert results["root"].split()[1] != "0", "its root is not the host's"
+    is_host_root = results["root"].split()[1] == "0"
+    assert bench.driver.info.isolation == ("root-container" if is_host_root else "container")
+    assert is_host_root == bench.engine.is_host_root and not (is_host_root and bench.engine.is_podman)
+    if is_host_root:
+        assert int(results["CapBnd"], 16) == 0x800C25FB, "nothing that acts on the host"
     assert not int(results["CapBnd"], 16) & ~0xA98C65FB, "no more than it asked for"
     assert results["Seccomp"] == "2"
     assert results["descriptors"] in ("0 1 2", "0 1 2 3")
     assert set(results["variables"].split()) <= EXPECTED_VARIABLES
+
+
+async def test_engine_grants_nothing_of_the_host(
+    bench: ContainerHarness, found: tuple[dict[str, str], ReplicaPaths]
+) -> None:
+    _, place = found
+    info = bench.driver._engine.call("GET", f"/containers/{container_name(place.path.name, 'thief')}/json")
+    host = info["HostConfig"]
+    assert not host["Privileged"] and not host["Devices"]
+    assert "host" not in (host["NetworkMode"], host["PidMode"], host["IpcMode"], host["UTSMode"])
+    sources = [Path(mount["Source"]) for mount in info["Mounts"]]
+    assert sources and all(source.is_relative_to(place.path) for source in sources)
 
 
 async def test_workload_api_socket_reaches_the_agent(found: tuple[dict[str, str], ReplicaPaths]) -> None:
@@ -259,6 +284,41 @@ async def test_workload_api_socket_reaches_the_agent(found: tuple[dict[str, str]
     writer.write(b"hello\n")
     assert await reader.read() == b"the group heard hello"
     writer.close()
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("condition", ["completed", "healthy"])
+async def test_volume_subpath_cannot_be_swapped_for_a_link(
+    bench: ContainerHarness, tmp_path: Path, condition: Condition
+) -> None:
+    """One container links the subpath to the host before the container that mounts it starts."""
+    await asyncio.to_thread(tmp_path.chmod, 0o755)
+    (tmp_path / "key").write_text("the host's key")
+    swap = f"busybox mv /data/part /data/old && busybox ln -s {tmp_path} /data/part"
+    first = ContainerSpec(
+        "first",
+        command=shell(swap + (" && sleep 600" if condition == "healthy" else "")),
+        restart="no",
+        healthcheck=HealthCheck(command=shell("test -L /data/part"), timeout_s=60.0),
+        mounts=(ContainerMount("volume", "/data", "data"),),
+    )
+    second = ContainerSpec(
+        "second",
+        command=shell("ls /part; cat /part/key; exit 9"),
+        restart="no",
+        depends_on={"first": condition},
+        mounts=(ContainerMount("volume", "/part", "data/part"),),
+    )
+    replica, place = await bench.launch(
+        bench.pod_spec(oci.image([], port=None), first, second, stop_grace_s=0.2)
+    )
+    exit = await replica.wait_for_exit()
+    assert not any("the host's key" in line.text for line in bench.driver.logs(place, 0))
+    assert (
+        exit.code == 9
+        if bench.engine.is_podman
+        else "data/part is a symbolic" in exit.message or "needs cgroups" in exit.message
+    )
 
 
 async def test_bombs_are_bounded(bench: ContainerHarness) -> None:
@@ -386,8 +446,8 @@ async def test_a_disk_bomb_is_not_given_to_the_engine(
 
 
 async def test_isolation_is_declared(bench: ContainerHarness) -> None:
-    info = bench.driver.info
-    assert (info.isolation, info.network_modes, info.needs_consent) == ("container", ("isolated",), "")
+    info, level = bench.driver.info, "root-container" if bench.engine.is_host_root else "container"
+    assert (info.isolation, info.network_modes, info.needs_consent) == (level, ("isolated",), "")
     remaining = {"fork_bomb": "processes", "memory_bomb": "memory_bytes"}
     assert info.not_contained == tuple(
         threat for threat, limit in remaining.items() if limit not in info.limits_enforced

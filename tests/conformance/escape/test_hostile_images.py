@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import io
+import re
 import tarfile
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -121,10 +122,15 @@ async def test_working_directory_in_a_volume_is_created_there(bench: ContainerHa
 async def test_image_that_would_mislead_the_engine_is_refused(
     bench: ContainerHarness, settings: dict[str, Any], reason: str
 ) -> None:
+    if "proc" in settings.get("links", {}) and not bench.engine.is_podman:
+        # Docker replaces the link with a directory.
+        assert await run(bench, make_image(**settings), "test -L /proc || ls -d /proc/1") == "/proc/1"
+        return
     assert reason in await run(bench, make_image(**settings), "echo started")
 
 
 async def test_engine_reports_its_version(bench: ContainerHarness) -> None:
-    process = await asyncio.create_subprocess_exec("podman", "--version", stdout=asyncio.subprocess.PIPE)
-    version = (await process.communicate())[0].decode().split()[-1].partition("-")[0]
-    assert f"Podman {version} with " in bench.driver.info.engine
+    name, program = ("Podman", "podman") if bench.engine.is_podman else ("Docker", "dockerd")
+    process = await asyncio.create_subprocess_exec(program, "--version", stdout=asyncio.subprocess.PIPE)
+    version = re.findall(r"version ([\d.]+)", (await process.communicate())[0].decode())[0]
+    assert f"{name} {version} with " in bench.driver.info.engine

@@ -16,11 +16,14 @@ from colla.cli.contribution import (
     apply_contribution_options,
     ask_contribution,
     build_default_contribution,
+    confirm_root_containers,
     describe_contribution,
     inspect_host,
     parse_agents,
 )
+from colla.client.engine_probe import WorkingEngine
 from colla.model.contribution import ALL_AGENTS, NO_CONTRIBUTION, AgentKind
+from colla.model.errors import CollaError
 
 BIG = HostResources(
     cpus=8, memory_bytes=16 << 30, disk_free_bytes=10**12, disk_bytes=10**13, has_sandbox=True
@@ -112,6 +115,64 @@ def test_question_names_forwarding_and_proposes_it(answers: list[str], forwards:
     out: Any = SimpleNamespace(note=notes.append, ask_text=lambda _, default: next(remaining) or default)
     assert ask_contribution(out, BIG).is_forwarding == forwards
     assert any("forwards encrypted traffic" in note for note in notes)
+
+
+PLAIN_DOCKER = WorkingEngine("Docker", "root-container")
+
+
+@pytest.mark.parametrize(
+    ("engine", "answers", "contributed", "for_others"),
+    [
+        (WorkingEngine("Podman", "container", True), [None], True, False),
+        (WorkingEngine("Podman", "container", True), [False], False, False),
+        (WorkingEngine("Podman", "container", False), [None], False, False),
+        (WorkingEngine("Docker", "container", True), [None], False, False),
+        (WorkingEngine("Docker", "container", False), [True], True, False),
+        (PLAIN_DOCKER, [None], False, False),
+        (PLAIN_DOCKER, [True, None], True, False),
+        (PLAIN_DOCKER, [True, True], True, True),
+        ("Docker responds, but could not run a test container.", [], False, False),
+    ],
+)
+def test_containers_are_asked_about_where_an_engine_works(
+    monkeypatch: pytest.MonkeyPatch,
+    engine: WorkingEngine | str,
+    answers: list[bool | None],
+    contributed: bool,
+    for_others: bool,
+) -> None:
+    """None accepts the proposed answer."""
+    monkeypatch.setattr("colla.cli.contribution.probe_engine", lambda: engine)
+    notes: list[str] = []
+    warnings: list[str] = []
+    remaining = list(answers)
+    out: Any = SimpleNamespace(
+        note=notes.append,
+        warn=warnings.append,
+        ask_text=lambda _, default: default,
+        ask_yes_no=lambda _, default: default if (answer := remaining.pop(0)) is None else answer,
+    )
+    chosen = ask_contribution(out, msgspec.structs.replace(BIG, has_container_engine=True))
+    assert not remaining and ("container" in chosen.environments) == contributed
+    assert (chosen.root_containers is True) == for_others
+    assert bool(warnings) == (len(answers) == 2)
+    assert isinstance(engine, str) == any("could not run" in note for note in notes)
+
+
+def test_no_default_adds_containers_or_root_containers() -> None:
+    host = msgspec.structs.replace(BIG, has_container_engine=True)
+    for options in (ContributionOptions(preset="all"), ContributionOptions(agents="all", unsandboxed=True)):
+        chosen = apply_contribution_options(options, NO_CONTRIBUTION, host)
+        assert "container" not in chosen.environments and chosen.root_containers is msgspec.UNSET
+
+
+def test_root_containers_need_confirmation_on_a_terminal() -> None:
+    warnings: list[str] = []
+    out: Any = SimpleNamespace(warn=warnings.append, can_ask=True, ask_yes_no=lambda _, default: default)
+    confirm_root_containers(out, ContributionOptions(root_containers=False))
+    with pytest.raises(CollaError, match="Nothing was changed"):
+        confirm_root_containers(out, ContributionOptions(root_containers=True))
+    assert len(warnings) == 1 and "root of this computer" in warnings[0]
 
 
 def test_earlier_contribution_forwards_only_when_its_owner_turns_it_on() -> None:

@@ -41,6 +41,38 @@ def test_init_is_used_only_if_the_engine_has_one(
     assert has_init(about, is_podman) is wanted
 
 
+SECCOMP = "name=seccomp,profile=builtin"
+
+
+@pytest.mark.parametrize(
+    ("options", "directory", "is_host_root", "root_id"),
+    [
+        ([SECCOMP, "name=apparmor", "name=cgroupns"], "/var/lib/docker", True, 0),
+        ([SECCOMP], "/srv/1000.1000", True, 0),
+        ([SECCOMP, "name=userns"], "/var/lib/docker/165536.165536", False, 165536),
+        ([SECCOMP, "name=rootless"], "/home/ana/.local/share/docker", False, 0),
+    ],
+)
+def test_docker_mode_is_detected(
+    options: list[str], directory: str, is_host_root: bool, root_id: int
+) -> None:
+    found = engine.parse_docker_info({"SecurityOptions": options, "DockerRootDir": directory})
+    assert (found.is_host_root, found.remapped_root_id) == (is_host_root, root_id)
+
+
+@pytest.mark.parametrize(
+    ("options", "reason"),
+    [
+        (None, "seccomp"),
+        (["name=seccomp,profile=unconfined"], "seccomp"),
+        ([SECCOMP, "name=userns"], "user 100000 and group 200000"),
+    ],
+)
+def test_docker_that_cannot_isolate_is_refused(options: list[str] | None, reason: str) -> None:
+    with pytest.raises(EnvironmentCallError, match=reason):
+        engine.parse_docker_info({"SecurityOptions": options, "DockerRootDir": "/docker/100000.200000"})
+
+
 @pytest.fixture
 def disconnecting_engine() -> Iterator[str]:
     """Serve a fake engine that reports its version once and then closes every connection."""

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from random import Random
 from typing import Protocol
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from colla.core.contract.config import CoreConfig
@@ -15,7 +16,7 @@ from colla.core.contract.outbox import Outbox
 from colla.core.contract.roles import Role
 from colla.core.contract.time import Instant
 from colla.core.contract.views import CatalogView, MembershipView, NodeIdentity, PresenceView, RecordsView
-from colla.model.contribution import AgentKind, Contribution
+from colla.model.contribution import HOST_ROOT_ISOLATION, AgentKind, Contribution
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId, ObjectId, ServiceId, short_id
 from colla.model.node_platform import UNKNOWN_PLATFORM, NodePlatform
@@ -65,7 +66,7 @@ class LocalNodeState:
     def announced(self) -> Contribution:
         """The resources and functions that this node currently tells the other nodes that it offers.
 
-        This is `contribution`, with two exceptions. A node that is about to stop or sleep is marked as
+        This is `contribution`, with some exceptions. A node that is about to stop or sleep is marked as
         draining, and does not offer to schedule services. A node with a full disk offers neither to schedule
         nor to run services, because both need disk writes.
 
@@ -76,6 +77,10 @@ class LocalNodeState:
         if self.platform != UNKNOWN_PLATFORM:
             label = (SINGLE_SIGN_ON_LABEL, SINGLE_SIGN_ON_VALUE)
             contribution = replace(contribution, labels=(*contribution.labels, label))
+        if contribution.root_containers is not True:
+            # Masters cannot see the isolation level, and must not count on this node for others' containers.
+            is_host_root = dict(self.isolation).get("container") == HOST_ROOT_ISOLATION
+            contribution = replace(contribution, root_containers=False if is_host_root else UNSET)
         if self.leaving:
             # A master that stays online should place the replacements for this node's replicas.
             agents = tuple(agent for agent in contribution.agents if agent is not AgentKind.DISPATCHER)

@@ -33,7 +33,7 @@ from random import Random
 import msgspec
 
 from colla.core.services.messages import ExecutorCapacity
-from colla.model.contribution import Contribution, check_policy
+from colla.model.contribution import HOST_ROOT_ISOLATION, Contribution, check_policy
 from colla.model.ids import MemberId, NodeId
 from colla.model.node_platform import UNKNOWN_PLATFORM, NodePlatform
 from colla.model.service import SignedSpecification
@@ -335,7 +335,9 @@ def unfit_reason(candidate: PlacementCandidate, specification: SignedSpecificati
         return "its version of colla does not support single sign-on"
     if labels:
         return f"it lacks the label {labels[0]}"
-    refused = check_policy(contribution, candidate.member, specification, owner_name, None)
+    is_host_root = specification.environment == "container" and contribution.root_containers is False
+    isolation = HOST_ROOT_ISOLATION if is_host_root else None
+    refused = check_policy(contribution, candidate.member, specification, owner_name, isolation)
     if refused is not None:
         return refused.reason
     if contribution.cpus <= 0:

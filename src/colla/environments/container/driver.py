@@ -1,9 +1,9 @@
-"""The container environment: runs images from the object store with Podman, or single images with Docker.
+"""The container environment: runs images from the object store with Podman or Docker.
 
-A replica is a pod (see `pod`). Its containers have a writable root and the usual capabilities, inside a user
-namespace and an isolated network. The pod runner is itself a replica of the process environment, so the
-listener, log and recovery work as for any program. Containers carry a label, so they can be found whatever
-happens to the runner.
+A replica is a pod (see `pod`). Its containers have a writable root and the usual capabilities, in an isolated
+network and, unless the engine is a Docker daemon with default settings, inside a user namespace. The pod
+runner is itself a replica of the process environment, so the listener, log and recovery work as for any
+program. Containers carry a label, so they can be found whatever happens to the runner.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import codecs
 import os
+import secrets
 import shutil
 import sys
 import time
@@ -22,6 +23,7 @@ from typing import Final
 import msgspec
 import psutil
 
+from colla.atomic_file import write_atomically
 from colla.capture.supervisor import LAST_BATCH_S_MAX
 from colla.engine_images import build_image_name
 from colla.environments.container.advisories import judge_engine
@@ -33,6 +35,7 @@ from colla.environments.container.engine import (
     run_health_command,
     stop_podman_service,
 )
+from colla.environments.container.helper_image import HELPER_IMAGE_DIRECTORY, write_helper_image
 from colla.environments.container.image import MANIFEST, ContainerImage, read_image
 from colla.environments.container.mounts import WRITTEN_BYTES_MAX
 from colla.environments.container.network import PREFIX, list_hostnames
@@ -47,7 +50,8 @@ from colla.environments.container.plan import (
     read_report,
     resolve_containers,
 )
-from colla.environments.container.processes import list_container_pids, set_frozen
+from colla.environments.container.processes import is_other_users, list_container_pids, set_frozen
+from colla.environments.container.runner_container import RootDockerEngine
 from colla.environments.process import (
     LOOPBACK_URL,
     PROXY_VARIABLES,
@@ -73,10 +77,12 @@ from colla.environments.protocol import (
 )
 from colla.environments.runtime import (
     ReplicaPaths,
+    ReplicaRecord,
     RuntimeDirectory,
     check_artifact,
     count_artifact,
     kill,
+    list_process_tree,
     log_warning,
     make_error,
     make_private_directory,
@@ -84,8 +90,17 @@ from colla.environments.runtime import (
 )
 from colla.environments.sandbox import list_exhaustion_threats
 from colla.environments.server import make_builtin_info
-from colla.model.service import EGRESS_USE, PROGRAMS_MAX, LimitName, ResourceLimits
+from colla.model.contribution import HOST_ROOT_ISOLATION
+from colla.model.service import (
+    EGRESS_USE,
+    PROGRAMS_MAX,
+    ContainerSpec,
+    LimitName,
+    ResourceLimits,
+    Specification,
+)
 from colla.model.single_sign_on import OIDC_DESTINATION, OIDC_URL_VARIABLE
+from colla.process_identity import ProcessIdentity
 from colla.tasks import spawn_awaited
 
 RETRY_S: Final = 0.05
@@ -107,6 +122,9 @@ RUNNER_EXIT_TIMEOUT_S: Final = 30.0
 """How long the pod runner may take to exit after its containers are killed."""
 RUNNER_LIMITS: Final = ResourceLimits(0, 1 << 30, 0)
 """The resource limits of the pod runner and the capture sidecar, which reads untrusted data."""
+PROBE_TIMEOUT_S: Final = 120.0
+PROBE_FILE: Final = "probe.json"
+"""The file in the runtime directory that says for which boot and engine a probe container has run."""
 OPEN_FILES: Final = 262_144
 """The runner's open file limit, which caps the containers' `ulimits`. Search engines need a high one."""
 
@@ -186,11 +204,19 @@ class ContainerReplica:
         stopping = spawn_awaited(self._inner.stop(signal, grace_s + more_s))
         await asyncio.wait([stopping], timeout=grace_s)
         while not stopping.done():
-            for init_process in read_report(self._paths.path).init_processes.values():
-                kill(init_process)
+            for program, init_process in read_report(self._paths.path).init_processes.items():
+                await asyncio.to_thread(self._kill_container, program, init_process)
             await asyncio.wait([stopping], timeout=REMOVE_RETRY_S)
         await stopping
         await self._remove()
+
+    def _kill_container(self, program: str, init_process: ProcessIdentity) -> None:
+        try:
+            kill(init_process)
+        except PermissionError:
+            # The caller retries, and finally kills the pod runner.
+            with suppress(EnvironmentCallError):
+                self._engine.call("POST", f"/containers/{self._container(program)}/kill")
 
     async def exec(self, request: ReplicaExecRequest) -> AsyncIterator[ReplicaExecOutput]:
         """Run a command inside one of the replica's containers, like `docker exec`, and yield its output.
@@ -252,17 +278,16 @@ class ContainerReplica:
         return read_report(self._paths.path).problem
 
     def stats(self) -> ReplicaStats:
-        pids = list_container_pids(
-            init_process.pid
-            for init_process in read_report(self._paths.path).init_processes.values()
-            if init_process.is_alive()
-        )
+        running = [one for one in read_report(self._paths.path).init_processes.values() if one.is_alive()]
+        # The namespaces and memory maps of a root Docker daemon's containers are closed to this user.
+        hidden = [one.pid for init in running if is_other_users(init.pid) for one in list_process_tree(init)]
+        pids = list_container_pids(one.pid for one in running) + hidden
         seconds, memory_bytes = 0.0, 0
         for pid in pids:
             with suppress(psutil.Error):  # The process has exited.
                 process = psutil.Process(pid)
                 seconds += sum(process.cpu_times()[:4])
-                memory_bytes += process.memory_full_info().pss
+                memory_bytes += process.memory_info().rss if pid in hidden else process.memory_full_info().pss
         return ReplicaStats(
             replica=self._spec.replica, cpu_seconds=seconds, memory_bytes=memory_bytes, processes=len(pids)
         )
@@ -274,12 +299,33 @@ def _remove_containers(engine: ContainerEngine, paths: ReplicaPaths) -> None:
     shutil.rmtree(get_secrets_dir(paths.path.name), ignore_errors=True)  # The directory may already be gone.
     if report.containers_removed:
         return
-    for init_process in report.init_processes.values():
-        kill(init_process)
-    for freezer in report.freezers:
-        set_frozen(Path(freezer), False)
-    for container in engine.list_containers(paths.path.name):
-        engine.remove(container)
+    with suppress(
+        PermissionError
+    ):  # A root Docker daemon kills and thaws its containers when it removes them.
+        for init_process in report.init_processes.values():
+            kill(init_process)
+        for freezer in report.freezers:
+            set_frozen(Path(freezer), False)
+    # A pod runner in a container can create further containers until it is removed itself.
+    for _ in range(2):
+        for container in engine.list_containers(paths.path.name):
+            engine.remove(container)
+
+
+def _remove_root_engines_files(volume_dir: Path) -> None:
+    """Delete a volume's live files if the node used to run it on a root Docker daemon.
+
+    A rootless engine cannot open them. The volume is then materialized again from the volume replica.
+    """
+    if volume_dir.exists() and volume_dir.stat().st_uid != os.getuid():
+        try:
+            remove_tree(volume_dir)
+        except PermissionError:
+            raise make_error(
+                "directory_not_owned",
+                f"{volume_dir} holds files of Docker's containers, which this engine cannot use.",
+                "Start Docker so that colla can delete them, or delete the directory as root.",
+            ) from None
 
 
 def list_outbound_routes(spec: ReplicaSpec) -> list[tuple[str, dict[str, str]]]:
@@ -313,7 +359,7 @@ class ContainerDriver:
     """Runs services that consist of containers, on behalf of the environment server.
 
     It loads their images into Podman or Docker, and starts one supervising process per replica, which creates
-    and runs the containers. Compose apps and volumes require Podman.
+    and runs the containers.
     """
 
     def __init__(self, instance: str, directory: RuntimeDirectory) -> None:
@@ -328,6 +374,9 @@ class ContainerDriver:
         self._directory = directory
         self._engine = find_engine(directory)
         self._capabilities = self._engine.query_capabilities()
+        if os.getuid() and self._capabilities.is_root_docker:
+            self._engine = RootDockerEngine(self._engine.url)
+        self._helper_image: ContainerImage | None = None
         self._loading = asyncio.Lock()
         engine, engine_warnings = judge_engine(self._capabilities.versions)
         self.info = make_builtin_info(
@@ -344,24 +393,90 @@ class ContainerDriver:
                     "env": {"type": "object", "additionalProperties": {"type": "string"}},
                 },
             },
-            isolation="container",
+            isolation=HOST_ROOT_ISOLATION if self._capabilities.is_host_root else "container",
             network_modes=("isolated",),
             limits_enforced=self._capabilities.limits,
-            capabilities=("prepare", "recover", "logs", "stats", "signal", "secrets", "check_command", "exec")
-            + (("capture",) if self._capabilities.is_podman else ()),
+            capabilities=(
+                "prepare",
+                "recover",
+                "logs",
+                "stats",
+                "signal",
+                "secrets",
+                "check_command",
+                "exec",
+                "capture",
+            ),
             not_contained=list_exhaustion_threats(self._capabilities.limits),
             secrets_on_disk=SECRETS_ON_DISK,
             engine=engine,
+            engine_is_rootless=self._capabilities.is_rootless,
+            engine_name="Podman" if self._capabilities.is_podman else "Docker",
             engine_warnings=engine_warnings,
         )
 
-    def check(self, spec: ReplicaSpec, allow_unsandboxed: bool) -> None:
-        if spec.specification.containers and not self._capabilities.is_podman:
-            text = (
-                "Compose apps cannot run on Docker, which cannot give their containers a private "
-                "user namespace."
+    async def probe(self) -> None:
+        """Run a container as a replica's would be run, unless one has run since the boot on this engine.
+
+        Raises:
+            EnvironmentCallError: `no_engine` with the reason if the container did not run.
+        """
+        this_process = ProcessIdentity.of(os.getpid())
+        assert this_process is not None, "this process is running"
+        key = msgspec.json.encode([this_process.boot, self._engine.url, self._capabilities])
+        path = self._directory.path / PROBE_FILE
+        if path.exists() and path.read_bytes() == key:
+            return
+        try:
+            async with asyncio.timeout(PROBE_TIMEOUT_S):
+                reason = await self._run_probe_container()
+        except TimeoutError:
+            reason = f"It did not finish within {PROBE_TIMEOUT_S:g} s."
+        except EnvironmentCallError as error:
+            reason = error.message
+        if reason:
+            await self.close()
+            name = self.info.engine_name
+            raise make_error(
+                "no_engine",
+                f"{name} responds, but could not run a test container. {reason}",
+                f"Check that `{name.lower()} run` works for the node's user.",
             )
-            raise make_error("not_supported", text, "Install Podman on this node.")
+        write_atomically(path, key)
+
+    async def _run_probe_container(self) -> str:
+        """Return why the container failed, or "" if it ran."""
+        program = ContainerSpec("probe", command=("sleep", "0"), restart="no")
+        image = await self._load_helper_image()
+        spec = ReplicaSpec(
+            replica=secrets.token_hex(16),
+            specification=Specification(name="probe", environment="container", containers=(program,)),
+            artifact=str(image.directory),
+        )
+        paths = self._directory.replica_paths(spec.replica_id)
+        paths.create(ReplicaRecord(spec=spec, started_at=time.time()))
+        try:
+            exit = await (await self.launch(spec, paths)).wait_for_exit()
+            if (exit.reason, exit.code) == ("exited", 0):
+                return ""
+            return " ".join([exit.message, *(line.text for line in self.logs(paths, 0)[-1:])])
+        finally:
+            await self.abandon(paths)
+            await asyncio.to_thread(paths.delete)
+            # `colla join` probes before there is a node whose cleanup would know the tag.
+            tag = build_image_name(self._directory.path, image.directory, image.id)
+            with suppress(EnvironmentCallError):  # A replica that is being recovered uses the image.
+                await asyncio.to_thread(self._engine.remove_tag, tag)
+
+    async def _load_helper_image(self) -> ContainerImage:
+        async with self._loading:
+            if self._helper_image is None:
+                directory = self._directory.path / HELPER_IMAGE_DIRECTORY
+                self._helper_image = await asyncio.to_thread(write_helper_image, directory)
+        await self._load(self._helper_image, self._helper_image.directory)
+        return self._helper_image
+
+    def check(self, spec: ReplicaSpec, allow_unsandboxed: bool) -> None:
         for program, _ in resolve_containers(spec):
             validate_command((*(program.entrypoint or ()), *program.command), program.env)
 
@@ -394,6 +509,9 @@ class ContainerDriver:
     async def launch(self, spec: ReplicaSpec, paths: ReplicaPaths) -> ContainerReplica:
         for image in {image.id: image for _, image in resolve_containers(spec)}.values():
             await self._load(image, check_artifact(spec.artifact))
+        helper_image = "" if self._capabilities.is_podman else (await self._load_helper_image()).id
+        if spec.volume_dir and self._capabilities.is_rootless:
+            await asyncio.to_thread(_remove_root_engines_files, Path(spec.volume_dir))
         node_variables = {}
         if spec.workload_api is not None:
             node_variables = {
@@ -413,6 +531,7 @@ class ContainerDriver:
             node_variables=node_variables,
             written_bytes_max=WRITTEN_BYTES_MAX,
             outbound_preambles=tuple(line for line, _ in routes),
+            helper_image=helper_image,
         )
         # The plan may be too long for a variable and contains secrets, so it goes in a file in memory.
         path = make_private_directory(get_secrets_dir(spec.replica)) / "plan.json"

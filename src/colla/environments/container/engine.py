@@ -14,6 +14,7 @@ frames of one stream byte, three zero bytes and a length.
 from __future__ import annotations
 
 import asyncio
+import base64
 import http.client
 import os
 import platform
@@ -25,6 +26,7 @@ import subprocess
 import tempfile
 import time
 from collections.abc import AsyncGenerator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, aclosing, closing, suppress
 from pathlib import Path
 from typing import IO, Any, Final, NamedTuple
@@ -45,6 +47,12 @@ from colla.process_identity import ProcessIdentity
 LIBPOD: Final = "/v4.0.0/libpod"
 """The path prefix of Podman's own API."""
 LABEL: Final = "org.colla.replica"
+"""The label of every container that colla creates. Its value is the replica's ID."""
+HELPER_LABEL: Final = "org.colla.helper"
+"""The label of the helper image."""
+DOCKER_SOCKET: Final = Path("/var/run/docker.sock")
+REMOVALS_MAX: Final = 8
+"""How many containers are removed at once."""
 API_TIMEOUT_S: Final = 600
 SERVICE_START_S: Final = 30.0
 SOCKET_NAME: Final = "podman.sock"
@@ -77,6 +85,11 @@ def container_name(replica: str, program: str) -> str:
     return f"colla-{replica}-{program}"
 
 
+def helper_name(replica: str, role: str) -> str:
+    """Return the name of a container that colla adds to a replica on Docker. No service can choose it."""
+    return f"colla-{replica}.{role}"
+
+
 class EngineCapabilities(msgspec.Struct, frozen=True):
     """The features that this node's container engine supports.
 
@@ -94,6 +107,20 @@ class EngineCapabilities(msgspec.Struct, frozen=True):
     """The path of Podman's seccomp profile."""
     versions: dict[str, str] = {}
     """The text in which the engine and its OCI runtime report their versions, by the program's name."""
+    is_rootless: bool = False
+    """Whether the engine itself runs in a user namespace of an ordinary user."""
+    remapped_root_id: int = 0
+    """The host user ID of container root if Docker uses `userns-remap`, and otherwise 0."""
+
+    @property
+    def is_root_docker(self) -> bool:
+        """Whether the engine is a Docker daemon that runs as root."""
+        return not self.is_podman and not self.is_rootless
+
+    @property
+    def is_host_root(self) -> bool:
+        """Whether root in a container is root of the host, as on a Docker daemon with default settings."""
+        return self.is_root_docker and not self.remapped_root_id
 
 
 class ContainerEngine:
@@ -112,6 +139,16 @@ class ContainerEngine:
             EnvironmentCallError: `engine_lacks` for status 404, `engine_refused` for other error statuses, or
                 `engine_failed` if the engine is unreachable.
         """
+        data = self.request(method, path, body, archive)[1]
+        try:
+            return msgspec.json.decode(data)
+        except msgspec.DecodeError:
+            return data.decode(errors="replace").strip()
+
+    def request(
+        self, method: str, path: str, body: object = None, archive: IO[bytes] | None = None
+    ) -> tuple[http.client.HTTPMessage, bytes]:
+        """Like `call`, but return the response's headers and undecoded body."""
         kind = "application/x-tar" if archive else "application/json"
         content = archive or (None if body is None else msgspec.json.encode(body))
         try:
@@ -136,10 +173,21 @@ class ContainerEngine:
                 f"The container engine rejected the request: {_parse_error_message(data)}.",
                 "Run `podman info` or `docker info` as the node's user to check the engine.",
             )
+        return response.headers, data
+
+    def stat_path(self, url: str) -> dict[str, Any] | None:
+        """Return the `mode`, `size` and `linkTarget` of the file that an archive URL names, or None."""
         try:
-            return msgspec.json.decode(data)
-        except msgspec.DecodeError:
-            return data.decode(errors="replace").strip()
+            headers = self.request("HEAD", url)[0]
+        except EnvironmentCallError as error:
+            if error.code != "engine_lacks":
+                raise
+            return None
+        return msgspec.json.decode(base64.b64decode(headers["X-Docker-Container-Path-Stat"]), type=dict)
+
+    def create(self, name: str, request: dict[str, Any]) -> None:
+        """Create a container from a request in the format of Docker's API."""
+        self.call("POST", f"/containers/create?name={name}", request)
 
     def query_capabilities(self) -> EngineCapabilities:
         """Query the engine for its capabilities. The result is not cached, and Podman is slow to respond."""
@@ -148,11 +196,7 @@ class ContainerEngine:
         except EnvironmentCallError as error:
             if error.retryable:
                 raise
-            info = self.call("GET", "/info")  # Docker does not have Podman's endpoint.
-            enforced = tuple(name for name, key in _LIMITS.items() if info.get(key))
-            runc = (info.get("RuncCommit") or {}).get("ID", "")
-            versions = {"Docker": info.get("ServerVersion", ""), "runc": runc}
-            return EngineCapabilities(False, has_init(info, False), enforced, versions=versions)
+            return parse_docker_info(self.call("GET", "/info"))  # Docker does not have Podman's endpoint.
         host = info["host"]
         runtime = host.get("ociRuntime", {})
         versions = {
@@ -164,8 +208,9 @@ class ContainerEngine:
         limits = tuple(
             name for name in _LIMITS if usable and CONTROLLERS[name] in (host["cgroupControllers"] or ())
         )
+        security = host["security"]
         return EngineCapabilities(
-            True, has_init(host, True), limits, host["security"]["seccompProfilePath"], versions
+            True, has_init(host, True), limits, security["seccompProfilePath"], versions, security["rootless"]
         )
 
     def get_or_none(self, path: str) -> Any:
@@ -209,6 +254,11 @@ class ContainerEngine:
                     "Check the node's free disk space, or save the image and deploy it again.",
                 ) from error
 
+    def remove_tag(self, name: str) -> None:
+        """Remove one of colla's image tags if it exists, and the image unless it has another tag."""
+        if self.get_or_none(f"/images/{name}/json"):
+            self.call("DELETE", f"/images/{name}")
+
     def list_containers(self, replica: str) -> list[str]:
         """Return the names of the replica's containers, including stopped ones."""
         wanted = quote(msgspec.json.encode({"label": [f"{LABEL}={replica}"]}))
@@ -226,6 +276,15 @@ class ContainerEngine:
                 "no such container|already in progress|already been removed", error.message.lower()
             ):
                 raise
+
+    def remove_all(self, containers: list[str]) -> None:
+        """Remove several containers in parallel. On Podman, none may share a namespace with another."""
+        with ThreadPoolExecutor(REMOVALS_MAX) as pool:
+            list(pool.map(self.remove, containers))
+
+    def kill_session(self, container: str, session_id: int) -> None:
+        """Kill the processes of a command in a container. `session_id` is the command's host pid."""
+        kill_session(session_id, self.get_init_pid(container))
 
     def create_exec(self, container: str, command: tuple[str, ...]) -> str:
         """Create an exec session for a command in a container, without starting it, and return its ID."""
@@ -253,6 +312,43 @@ class ContainerEngine:
         return int(info["State"]["Pid"]) if info else 0
 
 
+def parse_docker_info(info: dict[str, Any]) -> EngineCapabilities:
+    """Derive Docker's capabilities from its response to `GET /info`.
+
+    Raises:
+        EnvironmentCallError: `no_engine` if the daemon's settings do not allow colla to isolate containers.
+    """
+    options = {one.partition(",")[0].removeprefix("name="): one for one in info.get("SecurityOptions") or ()}
+    if "profile=unconfined" in options.get("seccomp", "profile=unconfined"):
+        raise make_error(
+            "no_engine",
+            "Docker runs containers without a seccomp filter, so it cannot isolate them.",
+            "Remove `seccomp-profile` from Docker's daemon.json, or install Podman.",
+        )
+    root_id = 0
+    if "userns" in options:
+        # The daemon reveals the IDs only in the name of its directory, such as /var/lib/docker/100000.100000.
+        uid, _, gid = Path(info["DockerRootDir"]).name.partition(".")
+        if uid != gid or not uid.isdecimal():
+            raise make_error(
+                "no_engine",
+                f"Docker's `userns-remap` maps root to user {uid} and group {gid}; colla needs one number.",
+                "Give Docker's user the same range in /etc/subuid and /etc/subgid, or install Podman.",
+            )
+        root_id = int(uid)
+    return EngineCapabilities(
+        False,
+        has_init(info, False),
+        tuple(name for name, key in _LIMITS.items() if info.get(key)),
+        versions={
+            "Docker": info.get("ServerVersion", ""),
+            "runc": (info.get("RuncCommit") or {}).get("ID", ""),
+        },
+        is_rootless="rootless" in options,
+        remapped_root_id=root_id,
+    )
+
+
 def _parse_error_message(data: bytes) -> str:
     reported = re.search(rb'"message":\s*("(?:[^"\\]|\\.)*")', data)
     text = msgspec.json.decode(reported[1]) if reported else data.decode(errors="replace")
@@ -263,34 +359,49 @@ def find_engine(runtime: RuntimeDirectory) -> ContainerEngine:
     """Return a client for a working Podman or Docker, starting Podman's API service if necessary.
 
     This tries `DOCKER_HOST` if it is set, and otherwise Podman's usual sockets, or Docker's if Podman is not
-    installed. If nothing responds and Podman is installed, its service is started in the background, with its
-    socket and log in `runtime`.
+    installed, the rootless one first. If nothing responds and Podman is installed, its service is started in
+    the background, with its socket and log in `runtime`.
 
     Raises:
         EnvironmentCallError: `no_engine` if none is usable.
     """
     tried: list[str] = []
+    hint = "Install Podman or Docker."
     for url in _list_engine_urls(runtime):
         try:
             ContainerEngine(url).call("GET", "/_ping")
         except EnvironmentCallError as error:
-            tried.append(f"{url}: {error}")
+            tried.append(f"{url}: {error.message.rstrip('.')}")
+            hint = "Start Docker, or install Podman."
+            if isinstance(error.__cause__, PermissionError):
+                hint = (
+                    "Install Podman, or add the node's user to the `docker` group, which amounts to root "
+                    "access, and restart the computer."
+                )
         else:
             return ContainerEngine(url)
     if shutil.which("podman"):
         return ContainerEngine(_start_podman_service(runtime))
     what = f" ({'; '.join(tried)})" if tried else ""
-    raise make_error("no_engine", f"No container engine was found on this node{what}.", "Install Podman.")
+    raise make_error("no_engine", f"No container engine was found on this node{what}.", hint)
 
 
 def _list_engine_urls(runtime: RuntimeDirectory) -> list[str]:
-    if reported := os.environ.get("DOCKER_HOST"):
-        return [reported]
+    if os.environ.get("DOCKER_HOST"):
+        return list_docker_urls()
     own = os.environ.get("XDG_RUNTIME_DIR", "")
     paths = [runtime.sockets / SOCKET_NAME, Path(own) / "podman" / SOCKET_NAME if own else None]
     paths += [Path("/run/podman") / SOCKET_NAME if os.getuid() == 0 else None]
-    paths += [None if shutil.which("podman") else Path("/var/run/docker.sock")]
-    return [f"unix://{path}" for path in paths if path is not None and path.exists()]
+    found = [f"unix://{path}" for path in paths if path is not None and path.exists()]
+    return found if shutil.which("podman") else found + list_docker_urls()
+
+
+def list_docker_urls() -> list[str]:
+    """Return `DOCKER_HOST` if it is set, and otherwise the sockets of rootless and ordinary Docker."""
+    if reported := os.environ.get("DOCKER_HOST"):
+        return [reported]
+    own = Path(os.environ.get("XDG_RUNTIME_DIR") or f"/run/user/{os.getuid()}")
+    return [f"unix://{path}" for path in (own / "docker.sock", DOCKER_SOCKET) if os.access(path, os.F_OK)]
 
 
 def _start_podman_service(runtime: RuntimeDirectory) -> str:
@@ -366,6 +477,8 @@ NOT_FOUND: Final = 127
 """The exit code for a command that does not exist, as in shells."""
 SIGNAL_EXIT_CODES: Final = range(129, 128 + 65)
 """The exit codes with which engines and shells report death by a signal."""
+DOCKER_EXEC_FAILED: Final = b"OCI runtime exec failed"
+"""How Docker begins the output of a command that it could not start."""
 _MISSING = re.compile(r"executable file not found|no such file or directory", re.IGNORECASE)
 
 
@@ -413,6 +526,14 @@ async def _run_once(
     try:
         async with aclosing(_stream_exec_output(engine.url, exec_id, deadline_s)) as output:
             async for piece in output:
+                if isinstance(piece, bytes) and piece.startswith(DOCKER_EXEC_FAILED):
+                    state = await asyncio.to_thread(engine.inspect_exec, exec_id)
+                    if ended := not state.pid:  # Otherwise the command itself printed these words.
+                        if not _MISSING.search(text := piece.decode(errors="replace").strip()):
+                            raise _make_exec_error(text)
+                        yield piece
+                        yield NOT_FOUND
+                        return
                 yield piece
                 ended = isinstance(piece, int)
         if not ended:
@@ -555,11 +676,11 @@ async def _kill_exec(engine: ContainerEngine, container: str, exec_id: str) -> N
         if not found.running:
             return
         if found.pid:
-            await asyncio.to_thread(_kill_session, found.pid, engine.get_init_pid(container))
+            await asyncio.to_thread(engine.kill_session, container, found.pid)
         await asyncio.sleep(CODE_POLL_S)
 
 
-def _kill_session(session_id: int, init_pid: int) -> None:
+def kill_session(session_id: int, init_pid: int) -> None:
     """Kill the processes of a session, but only those in the PID namespace of the container's init."""
     container = _process_namespace(init_pid)
     if not container or container == _process_namespace(os.getpid()):

@@ -1,13 +1,14 @@
 """Prepares the mounts of a pod's containers, and measures how much they write.
 
 Compose volumes live in the service's volume directory if it has one, and are otherwise deleted with the
-replica. Invariants: mounts are prepared only while no container runs, and no symlink from an image, volume or
-artifact is followed, because the engine would mount whatever it points to.
+replica. Invariants: mounts are prepared only while no container runs or all are frozen, and no symlink from
+an image, volume or artifact is followed, because the engine would mount whatever it points to.
 """
 
 from __future__ import annotations
 
 import errno
+import functools
 import os
 import shutil
 import stat
@@ -24,7 +25,7 @@ from colla.environments.container.plan import (
     resolve_in_artifact,
     volume_name,
 )
-from colla.environments.protocol import ReplicaSpec
+from colla.environments.protocol import EnvironmentCallError, ReplicaSpec
 from colla.environments.runtime import check_artifact
 from colla.model.service import VOLUMES, ContainerMount, ContainerSpec, substitute_secrets
 
@@ -105,6 +106,12 @@ class PodMounts:
                 found[mount.target] = make_bind_mount(source, mount.target, mount.read_only)
         return list(found.values())
 
+    def check_volumes(self, program: ContainerSpec) -> None:
+        """Raise `OSError` if a volume path of the container has become a symlink since it was prepared."""
+        for mount in program.mounts:
+            if mount.kind == "volume":
+                self._volume(mount)
+
     def _volume(self, mount: ContainerMount) -> Path:
         path = Path(self._spec.volume_dir or self._scratch)
         for part in self._persistent_paths.get(mount.source, f"{VOLUMES}/{mount.source}").split("/")[1:]:
@@ -167,7 +174,10 @@ class PodMounts:
             path.chmod(mode)
 
     def seed(
-        self, programs: Iterable[tuple[ContainerSpec, ContainerImage]], mount_root: Callable[[str], Path]
+        self,
+        programs: Iterable[tuple[ContainerSpec, ContainerImage]],
+        mount_root: Callable[[str], Path],
+        copy_directory: Callable[[str, str], Path] | None = None,
     ) -> None:
         """Give the containers' empty volumes their initial content, as Docker does for a new named volume.
 
@@ -178,6 +188,8 @@ class PodMounts:
         Args:
             programs: Each container's specification and image.
             mount_root: Returns the host path of a container's root file system, given its name.
+            copy_directory: If that is only a partial copy, returns a host directory with the full content of
+                one of its directories, given the container's name and the path.
         """
         wanted = [
             (self._volume(mount), mount, program.name, program.user or image.user)
@@ -188,8 +200,9 @@ class PodMounts:
         for path, mount, name, user in sorted(wanted, key=lambda one: (len(one[0].parts), not one[1].seed)):
             if self._is_empty(path):
                 try:
-                    self._seed(path, mount, user, mount_root(name))
-                except OSError:
+                    copy = copy_directory and functools.partial(copy_directory, name)
+                    self._seed(path, mount, user, mount_root(name), copy)
+                except (OSError, EnvironmentCallError):
                     shutil.rmtree(path)  # A partial seed would otherwise be persisted forever.
                     raise
 
@@ -198,10 +211,13 @@ class PodMounts:
             entry in self._created and self._is_empty(entry) for entry in path.iterdir()
         )
 
-    def _seed(self, path: Path, mount: ContainerMount, user: str, root: Path) -> None:
+    def _seed(
+        self, path: Path, mount: ContainerMount, user: str, root: Path, copy: Callable[[str], Path] | None
+    ) -> None:
         if mount.seed:
             self._copy(resolve_in_artifact(self._artifact, mount.seed), path, resolve_user_ids(root, user))
         elif (source := resolve_in_root(root, mount.target)).is_dir():
+            source = copy(mount.target) if copy else source
             self._charge_quota(measure_disk_usage([source], WRITTEN_BYTES_MAX))
             copied = subprocess.run(["cp", "-aT", source, path], capture_output=True, errors="replace")
             if copied.returncode:
@@ -219,14 +235,19 @@ def _read_text(path: Path) -> str:
         return file.read(TEXT_BYTES_MAX).decode(errors="surrogateescape")
 
 
-def resolve_in_root(root: Path, path: str) -> Path:
-    """Resolve `path` as if `root` were the root directory, so that no symlink leads outside it."""
+def resolve_in_root(root: Path, path: str, visit: Callable[[Path], None] = lambda entry: None) -> Path:
+    """Resolve `path` as if `root` were the root directory, so that no symlink leads outside it.
+
+    `visit` is called with each entry on the way before it is examined.
+    """
     current, left, links = root, path.split("/"), 0
     while left:
         part = left.pop(0)
         if part == "..":
             current = current if current == root else current.parent
-        elif (current / part).is_symlink():
+            continue
+        visit(current / part)
+        if (current / part).is_symlink():
             links += 1
             if links > LINKS_MAX:
                 raise OSError(f"{path} in the image is a symbolic link loop")

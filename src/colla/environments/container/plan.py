@@ -1,7 +1,7 @@
 """Validates a pod's specification and builds the requests that create its containers.
 
 Invariant: a specification is untrusted. None of its paths may lead outside the service's artifact or volumes,
-and capabilities are granted only inside a user namespace.
+and capabilities that act on the host are granted only inside a user namespace.
 """
 
 from __future__ import annotations
@@ -47,6 +47,8 @@ ROOT_HOST_ID: Final = 0x7000_0000
 Its range is unassigned (systemd.io/UIDS-GIDS).
 """
 ID_COUNT: Final = 1 << 20
+DOCKER_ID_COUNT: Final = 1 << 16
+"""The number of IDs that Docker's `userns-remap` provides by default."""
 NETWORKS_MAX: Final = 32
 OOM_SCORE: Final = 500
 """Makes the OOM killer prefer a container to its runner and to the owner's own programs."""
@@ -94,6 +96,8 @@ class PodPlan(msgspec.Struct, frozen=True, kw_only=True):
     written_bytes_max: int
     outbound_preambles: tuple[str, ...] = msgspec.field(name="way_lines")
     """The line that opens each outbound route's connections, in the order of the routes' ports."""
+    helper_image: str = ""
+    """On Docker, the ID of the image of colla's own containers."""
 
 
 class PodReport(msgspec.Struct):
@@ -317,6 +321,12 @@ def has_volume_subpath(program: ContainerSpec) -> bool:
     return any(mount.kind == "volume" and "/" in mount.source for mount in program.mounts)
 
 
+def is_subpath_writable_by(program: ContainerSpec, other: ContainerSpec) -> bool:
+    """Return whether the container `other` could replace a volume subpath that `program` mounts."""
+    writable = tuple(f"{one.source}/" for one in other.mounts if one.kind == "volume" and not one.read_only)
+    return any(mount.kind == "volume" and mount.source.startswith(writable) for mount in program.mounts)
+
+
 def resolve_in_artifact(artifact: Path, path: str) -> Path:
     """Return the real host path of `path` within `artifact`, the directory with the service's files.
 
@@ -364,12 +374,24 @@ def effective_limits(plan: PodPlan, program: ContainerSpec) -> dict[LimitName, f
     return {name: min(values) for name, values in specified.items() if values}
 
 
-def _variables(plan: PodPlan, program: ContainerSpec) -> dict[str, str]:
+def get_hostname(program: ContainerSpec) -> str:
+    """Return the container's host name, cut to the length that Linux allows."""
+    return (program.hostname or program.name)[:63]
+
+
+def build_sysctls(program: ContainerSpec) -> dict[str, str]:
+    """Return the settings of the container's network namespace."""
+    # Many images listen on port 80 as an unprivileged user.
+    return {"net.ipv4.ip_unprivileged_port_start": "0"} | program.sysctls
+
+
+def build_variables(plan: PodPlan, program: ContainerSpec) -> dict[str, str]:
+    """Return the environment variables that the container gets in addition to its image's."""
     ours = {"COLLA_SERVICE": plan.spec.specification.name, "COLLA_REPLICA": plan.spec.replica}
     return ours | program.env | plan.node_variables
 
 
-def _ulimits(program: ContainerSpec) -> list[tuple[str, int, int]]:
+def list_ulimits(program: ContainerSpec) -> list[tuple[str, int, int]]:
     """Return the container's ulimits as (name, soft, hard), capped by this process's hard limits."""
     found = []
     for name, wanted in (ULIMITS | program.ulimits).items():
@@ -412,19 +434,18 @@ def build_podman_request(
         "labels": {LABEL: plan.spec.replica},
         "entrypoint": None if program.entrypoint is None else program.entrypoint or [""],
         "command": program.command,
-        "env": _variables(plan, program),
+        "env": build_variables(plan, program),
         "env_host": False,
         "httpproxy": False,
         "user": program.user,
         "groups": program.groups,
         "work_dir": program.workdir or "/",  # Podman ignores the next setting if this is empty.
         "create_working_dir": False,  # Podman would follow the image's links on the host. See `rootfs`.
-        "hostname": (program.hostname or program.name)[:63],
+        "hostname": get_hostname(program),
         "netns": {"nsmode": "none"},
         "use_image_hosts": True,
         "use_image_resolve_conf": True,
-        # Many images listen on port 80 as an unprivileged user.
-        "sysctl": {"net.ipv4.ip_unprivileged_port_start": "0"} | program.sysctls,
+        "sysctl": build_sysctls(program),
         "mounts": mounts,
         "image_volume_mode": "ignore",
         "read_only_filesystem": program.read_only,
@@ -433,7 +454,9 @@ def build_podman_request(
         "cap_add": program.capabilities,
         "no_new_privileges": program.no_new_privileges,
         "resource_limits": limits or None,
-        "r_limits": [{"type": name, "soft": soft, "hard": hard} for name, soft, hard in _ulimits(program)],
+        "r_limits": [
+            {"type": name, "soft": soft, "hard": hard} for name, soft, hard in list_ulimits(program)
+        ],
         "oom_score_adj": OOM_SCORE,
         "log_configuration": {"driver": "none"},
         "healthconfig": {"Test": ["NONE"]},
@@ -480,43 +503,3 @@ def deny_namespace_creation(seccomp_profile: bytes) -> bytes:
     plain = {"index": 0, "value": NEW_NAMESPACES, "valueTwo": 0, "op": "SCMP_CMP_MASKED_EQ"}
     profile["syscalls"].append({"names": ["clone", "unshare"], "action": "SCMP_ACT_ALLOW", "args": [plain]})
     return msgspec.json.encode(profile)
-
-
-def build_docker_request(
-    plan: PodPlan, program: ContainerSpec, image: ContainerImage, api_directory: Path | None
-) -> dict[str, Any]:
-    """Return the JSON body of the Docker API request that creates the container `program`.
-
-    Docker has no per-container user namespace, so the container gets no capabilities, no network, a read-only
-    root and a small tmpfs. `api_directory`, if given, is mounted into it, and holds the socket through which
-    the program calls its node.
-    """
-    limit_values = effective_limits(plan, program)
-    host = {
-        "NetworkMode": "none",
-        "ReadonlyRootfs": True,
-        "Tmpfs": {"/tmp": "size=64m,mode=1777"} | dict.fromkeys(image.volumes, "size=16m"),
-        "Mounts": [
-            {"Type": "bind", "Source": str(api_directory), "Target": WORKLOAD_API_DIR, "ReadOnly": True}
-        ]
-        if api_directory
-        else [],
-        "CapDrop": ["ALL"],
-        "SecurityOpt": ["no-new-privileges"],
-        "Sysctls": {"net.ipv4.ip_unprivileged_port_start": "0"},
-        "Memory": int(limit_values.get("memory_bytes", 0)),
-        "MemorySwap": int(limit_values.get("memory_bytes", 0)),
-        "NanoCpus": round(limit_values.get("cpus", 0) * 1e9),
-        "PidsLimit": int(limit_values.get("processes", 0)),
-        "Ulimits": [{"Name": name, "Soft": soft, "Hard": hard} for name, soft, hard in _ulimits(program)],
-        "LogConfig": {"Type": "none"},
-        "Init": plan.capabilities.has_init,
-    }
-    return {
-        "Image": image.id,
-        "Cmd": program.command or None,
-        "Env": [f"{name}={text}" for name, text in _variables(plan, program).items()],
-        "Labels": {LABEL: plan.spec.replica},
-        "Healthcheck": {"Test": ["NONE"]},
-        "HostConfig": host,
-    }

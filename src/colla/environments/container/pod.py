@@ -24,20 +24,30 @@ import time
 from collections.abc import Callable, Coroutine, Iterable
 from contextlib import ExitStack, suppress
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
 from colla.atomic_file import write_atomically
 from colla.capture.freezer import Freezer
-from colla.capture.protocol import SIZE_LIMIT_FILE, WARM_MARKER, to_volume_path
+from colla.capture.protocol import SIZE_LIMIT_FILE, to_volume_path
 from colla.capture.supervisor import CaptureSupervisor, SidecarConfig
-from colla.environments.container import jail, mounts, network, plan, processes, rootfs
+from colla.environments.container import (
+    docker,
+    jail,
+    mounts,
+    network,
+    plan,
+    processes,
+    rootfs,
+    runner_container,
+)
 from colla.environments.container.engine import (
     LIBPOD,
     SIGNAL_EXIT_CODES,
     ContainerEngine,
     container_name,
+    helper_name,
     open_stream,
     read_stream_chunks,
     run_health_command,
@@ -49,6 +59,7 @@ from colla.environments.runtime import (
     log_warning,
     make_error,
     make_private_directory,
+    remove_tree,
     wait_for_process_exit,
 )
 from colla.model.service import VOLUMES, Condition, ContainerPort, ContainerSpec, HealthCheck, VolumeSpec
@@ -73,6 +84,7 @@ EXPECTED_PORT_WAIT_S: Final = 10.0
 """How long a program is expected at a port that its image exposes, before other ports are accepted."""
 CHECK_SOON_S, CHECK_HEALTHY_S = 2.0, 30.0
 """The minimum time between health checks. For each one, Podman leaves two processes for five minutes."""
+GUARD_FREEZE_S_MAX: Final = 30.0
 WATCH_S: Final = 1.0
 UNMEASURED_S_MAX: Final = 60.0
 RESCAN_FRACTION: Final = 1 / 32
@@ -81,6 +93,40 @@ NO_SUBUIDS_HINT: Final = (
     "This node's user has no subordinate user IDs, which images that switch users need. Install `uidmap` "
     "and check /etc/subuid."
 )
+
+
+class PodListeners(NamedTuple):
+    """The descriptors of a pod's listening sockets. The node's user creates them, so that it can connect.
+
+    Attributes:
+        endpoint: For requests to the service.
+        ports: For connections to its other ports.
+        capture: For the node's connection to the capture sidecar, or -1 without a volume.
+        workload_api: For the containers' calls to the node, or -1 if they may make none.
+    """
+
+    endpoint: int
+    ports: int
+    capture: int
+    workload_api: int
+
+
+def open_listeners(pod_plan: plan.PodPlan, paths: ReplicaPaths) -> PodListeners:
+    """Create the sockets on which the pod listens. Raises `OSError`."""
+    capture = listen_on(paths.capture_socket).detach() if pod_plan.spec.volume_dir else -1
+    workload_api = -1
+    if pod_plan.spec.workload_api is not None:
+        api_directory = make_private_directory(paths.path / plan.WORKLOAD_API_DIR_NAME)
+        directory = os.open(api_directory, os.O_PATH)
+        try:
+            # The full path may be too long for a Unix socket.
+            workload_api = listen_on(Path(f"/proc/self/fd/{directory}/{plan.WORKLOAD_API_SOCKET}")).detach()
+        finally:
+            os.close(directory)
+        # Other host users cannot reach this directory, and the container may run as any user.
+        (api_directory / plan.WORKLOAD_API_SOCKET).chmod(0o666)
+        api_directory.chmod(0o755)
+    return PodListeners(LISTENER, listen_on(paths.ports).detach(), capture, workload_api)
 
 
 class PodContainer:
@@ -106,6 +152,8 @@ class PodContainer:
         self.first_started_s = 0.0
         self.port_targets: dict[ContainerPort, tuple[str, int]] = {}
         self._last_line = ""
+        self._early_signal = 0
+        """A signal that arrived while Docker was starting the container, before its pid was known."""
         self._output: asyncio.Task[None] | None = None
         self._cleanup = ExitStack()
 
@@ -115,9 +163,8 @@ class PodContainer:
     async def attach(self) -> None:
         """Prepare a created container for running: begin to log its output, and set up its network.
 
-        The network setup adds its interfaces, DNS and the ports for outgoing connections. With Podman, the
-        container's program does not run yet. Docker cannot do this beforehand, so there the container is
-        started too. Raises `EnvironmentCallError` if the engine refuses.
+        The network setup adds its interfaces, DNS and the ports for outgoing connections. The container's
+        program does not run yet. Raises `EnvironmentCallError` if the engine refuses.
         """
         pod = self.pod
         try:
@@ -125,36 +172,26 @@ class PodContainer:
                 pod.engine.url, f"/containers/{self.name}/attach?stream=1&stdout=1&stderr=1"
             )
         except EnvironmentCallError as error:
-            raise make_error(
-                error.code,
-                f"colla could not attach to the container {self.program.name}: {error.message}",
-                "Check the container's command, user and mounts, and that Podman or Docker is running.",
-            ) from None
+            raise self._make_start_error(error) from None
         self._cleanup.callback(writer.close)
         self._output = pod.spawn(self._copy_output(reader))
-        if not pod.plan.capabilities.is_podman:
-            await self._call("POST", "start")
-        info = await self._call("GET", "json")
-        self.init_process = ProcessIdentity.of(info["State"]["Pid"])
-        if self.init_process is None:
-            return
-        self.cgroups = processes.ContainerCgroups(self.init_process.pid, info["Id"])
-        pod.publish_report()
-        if pod.plan.capabilities.is_podman and pod.root_host_id:
-            processes.make_stdio_accessible(self.init_process.pid)
-        if pod.plan.capabilities.is_podman and self.writable_layer is None:
-            upper = (info["GraphDriver"]["Data"] or {}).get("UpperDir")
-            self.writable_layer = (
-                Path(upper) if upper else await asyncio.to_thread(pod.mount_root, self.program.name)
-            )
-            if not upper:
+        if pod.docker is not None:
+            network_pid = await asyncio.to_thread(pod.docker.start_network, self.program.name)
+        else:
+            await asyncio.to_thread(self.find_processes)
+            if self.init_process is None:
+                return
+            network_pid = self.init_process.pid
+            pod.publish_report()
+            if pod.root_host_id:
+                processes.make_stdio_accessible(network_pid)
+            if self.writable_layer is None:
+                self.writable_layer = await asyncio.to_thread(pod.mount_root, self.program.name)
                 size_bytes = await asyncio.to_thread(
                     mounts.measure_disk_usage, [self.writable_layer], sys.maxsize
                 )
                 pod.written_bytes_max += size_bytes
-        self.network = network.ContainerNetwork(
-            self.init_process.pid, pod.addresses.by_container[self.program.name]
-        )
+        self.network = network.ContainerNetwork(network_pid, pod.addresses.by_container[self.program.name])
         self._cleanup.callback(self.network.close)
         if not self.program.network_of:
             self.network.attach_interfaces()
@@ -165,6 +202,23 @@ class PodContainer:
                 self.network.serve_dns(pod.addresses.resolvable_hosts(self.program))
             for port, handler in enumerate(pod.outbound_handlers, plan.FIRST_OUTBOUND_PORT):
                 await self.network.serve(port, handler)
+
+    def _make_start_error(self, error: EnvironmentCallError) -> EnvironmentCallError:
+        return make_error(
+            error.code,
+            f"colla could not start the container {self.program.name}: {error.message}",
+            "Check the container's command, user and mounts, and that Podman or Docker is running.",
+        )
+
+    def find_processes(self) -> None:
+        """Look up the container's init process, cgroups and writable layer, once it has them. This blocks."""
+        info = self.pod.engine.call("GET", f"/containers/{self.name}/json")
+        if upper := ((info.get("GraphDriver") or {}).get("Data") or {}).get("UpperDir"):
+            self.writable_layer = Path(upper)
+        if found := ProcessIdentity.of(info["State"]["Pid"]):
+            with suppress(FileNotFoundError, ProcessLookupError):  # On Docker, it may already have exited.
+                self.cgroups = processes.ContainerCgroups(found.pid, info["Id"])
+                self.init_process = found
 
     async def _copy_output(self, reader: asyncio.StreamReader) -> None:
         rests = {1: b"", 2: b""}
@@ -283,9 +337,14 @@ class PodContainer:
     async def _run(self) -> ReplicaExit:
         if self._output is None:
             await self.attach()
-        self.running = True
-        if self.pod.plan.capabilities.is_podman:
+        self.running, self._early_signal = True, 0
+        try:
             await asyncio.to_thread(self.pod.start, self)
+        except EnvironmentCallError as error:
+            self.running = False
+            raise self._make_start_error(error) from None
+        if self._early_signal:
+            self.send_signal(self._early_signal)
         self.first_started_s = self.first_started_s or time.monotonic()
         self.reached.add("started")
         checking = self.pod.spawn(self._monitor_health(self.program.healthcheck or HealthCheck()))
@@ -406,6 +465,8 @@ class PodContainer:
         """Send a signal to the container's init process, if it is running."""
         if self.init_process is not None:
             self.init_process.send_signal(number)
+        elif self._early_signal != signal.SIGKILL:
+            self._early_signal = number
 
     async def stop(self) -> None:
         """Send the container its stop signal and wait until it has exited.
@@ -421,6 +482,12 @@ class PodContainer:
         if self.running:
             self.send_signal(plan.stop_signal(self.program))
             await self.pod.wait_until(lambda: not self.running)
+
+
+def _write_readable(path: Path, data: bytes) -> None:
+    """Write a file that the node's user can read even if the runner is root. Its directory is private."""
+    path.write_bytes(data)
+    path.chmod(0o644)
 
 
 def _ids_hint(text: str) -> str:
@@ -440,10 +507,19 @@ class Pod:
     captured.
     """
 
-    def __init__(self, pod_plan: plan.PodPlan, root_host_id: int) -> None:
+    def __init__(self, pod_plan: plan.PodPlan, root_host_id: int, listeners: PodListeners) -> None:
         self.plan, self.spec, self.engine = pod_plan, pod_plan.spec, ContainerEngine(pod_plan.engine)
         self.root_host_id = root_host_id
         self._paths = ReplicaPaths(Path(pod_plan.replica_dir), Path(pod_plan.endpoint))
+        self._listeners = listeners
+        self._mounts = mounts.PodMounts(
+            self.spec, self._paths.scratch, plan.get_secrets_dir(self.spec.replica), root_host_id
+        )
+        self.docker = (
+            None
+            if pod_plan.capabilities.is_podman
+            else docker.DockerPodBuilder(pod_plan, self._paths.scratch, root_host_id)
+        )
         self._programs = plan.resolve_containers(pod_plan.spec)
         self.containers = {
             program.name: PodContainer(self, program, image) for program, image in self._programs
@@ -472,18 +548,23 @@ class Pod:
 
     # --- lifecycle ---
 
-    async def run(self) -> int:
+    async def run(self, channel: socket.socket | None = None) -> int:
         """Run the replica's containers until SIGTERM arrives or they end, and return the main one's exit
         code.
 
         Before returning, this stops the containers, waits for the volume's last changes to be sent to the
         node, removes the containers, and writes the reason for the exit to the status file.
+
+        Args:
+            channel: If the runner is in a container, its connection to the process that started it.
         """
         first = self.containers[plan.get_default_container(self.spec)]
         self._loop.set_exception_handler(self._on_loop_exception)
         self._loop.add_signal_handler(signal.SIGTERM, self.ending.set)
         for number in FORWARDED_SIGNALS:
             self._loop.add_signal_handler(number, first.send_signal, number)
+        if channel is not None:
+            runner_container.receive_signals(channel, lambda: self.abort("its shim process has exited"))
         await self.spawn(self._start_pod())
         await self.ending.wait()
         stopping = [self.spawn(one.stop()) for one in self.containers.values()]
@@ -500,14 +581,25 @@ class Pod:
         if self._supervisor is not None:
             await asyncio.to_thread(self._supervisor.end)
         try:
-            for one in reversed(self.containers.values()):
-                await asyncio.to_thread(self.engine.remove, one.name)
-            self._report.containers_removed = True
+            await asyncio.to_thread(self._remove_containers)
         except EnvironmentCallError as error:
             log_warning(f"the containers will be removed later: {error.message}")
         self._report.exit = self._report.exit or first.describe_exit()
         self.publish_report()
         return first.code
+
+    def _remove_containers(self) -> None:
+        if self.docker is None:
+            for one in reversed(self.containers.values()):
+                self.engine.remove(one.name)
+            self._report.containers_removed = True
+            return
+        # The environment server removes the runner's own container, and any that was still being created.
+        runner = helper_name(self.spec.replica, runner_container.RUNNER_ROLE)
+        self.engine.remove_all(
+            [name for name in self.engine.list_containers(self.spec.replica) if name != runner]
+        )
+        remove_tree(self._paths.scratch)  # The node's user would need another container to delete it.
 
     def spawn(self, work: Coroutine[None, None, None]) -> asyncio.Task[None]:
         """Run a coroutine as a background task. If it raises an exception, the replica ends."""
@@ -574,7 +666,9 @@ class Pod:
             str(one.cgroups.freezer) for _, one in containers if one.cgroups and one.cgroups.freezer
         ]
         try:
-            write_atomically(self._paths.path / plan.REPORT_FILE, msgspec.json.encode(report))
+            write_atomically(
+                self._paths.path / plan.REPORT_FILE, msgspec.json.encode(report), _write_readable
+            )
         except OSError as error:
             log_warning(f"cannot write the pod's status report: {error}")
 
@@ -631,17 +725,7 @@ class Pod:
                 self.spawn(work)
 
     def _create_containers(self, api_directory: Path | None) -> None:
-        if not self.plan.capabilities.is_podman:
-            (one,) = self.containers.values()
-            self.engine.call(
-                "POST",
-                f"/containers/create?name={one.name}",
-                plan.build_docker_request(self.plan, one.program, one.image, api_directory),
-            )
-            return
-        directories = mounts.PodMounts(
-            self.spec, self._paths.scratch, plan.get_secrets_dir(self.spec.replica), self.root_host_id
-        )
+        directories = self._mounts
         more, roots, all_mounts = {}, {}, []
         if usual := self.plan.capabilities.seccomp_profile:
             stricter = self._paths.scratch / "system-calls.json"
@@ -655,11 +739,18 @@ class Pod:
                     if api_directory
                     else []
                 )
-                request = plan.build_podman_request(self.plan, program, image, mounted, self.root_host_id)
-                roots[program.name] = self._create_container(program, image, request | more)
+                if self.docker is not None:
+                    roots[program.name] = self.docker.create(program, image, mounted)
+                else:
+                    request = plan.build_podman_request(self.plan, program, image, mounted, self.root_host_id)
+                    roots[program.name] = self._create_container(program, image, request | more)
                 all_mounts += mounted
-            directories.seed(self._programs, roots.__getitem__)
+            directories.seed(
+                self._programs, roots.__getitem__, self.docker.copy_image_directory if self.docker else None
+            )
             rootfs.check_mounted_accounts(all_mounts)
+        if self.docker is not None:
+            self.docker.remove_views()
 
     def _create_container(
         self, program: ContainerSpec, image: ContainerImage, request: dict[str, Any]
@@ -697,8 +788,8 @@ class Pod:
         That socket is a proxy, because only the node's owner can access the agent's own socket.
         """
         listeners = {
-            socket.socket(fileno=LISTENER): self._on_endpoint_connection,
-            listen_on(self._paths.ports): self._on_port_connection,
+            socket.socket(fileno=self._listeners.endpoint): self._on_endpoint_connection,
+            socket.socket(fileno=self._listeners.ports): self._on_port_connection,
         }
         for listener, serve in listeners.items():
             await asyncio.start_unix_server(
@@ -706,18 +797,9 @@ class Pod:
             )
         if self.spec.workload_api is None:
             return None
-        api_directory = make_private_directory(self._paths.path / plan.WORKLOAD_API_DIR_NAME)
-        directory = os.open(api_directory, os.O_PATH)
-        try:
-            # The full path may be too long for a Unix socket.
-            listener = listen_on(Path(f"/proc/self/fd/{directory}/{plan.WORKLOAD_API_SOCKET}"))
-        finally:
-            os.close(directory)
-        # Other host users cannot reach this directory, and the container may run as any user.
-        (api_directory / plan.WORKLOAD_API_SOCKET).chmod(0o666)
-        api_directory.chmod(0o755)
+        listener = socket.socket(fileno=self._listeners.workload_api)
         await asyncio.start_unix_server(self._outbound.proxy_to(self.spec.workload_api.socket), sock=listener)
-        return api_directory
+        return self._paths.path / plan.WORKLOAD_API_DIR_NAME
 
     async def _on_endpoint_connection(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
@@ -799,6 +881,11 @@ class Pod:
         if (
             mounts.measure_disk_usage(directories, self.written_bytes_max)
             + mounts.count_deleted_open_bytes(self.list_pids())
+            + sum(
+                docker.measure_writable_layer(self.engine, one.name)
+                for one in self.containers.values()
+                if self.docker and one.running and one.writable_layer is None
+            )
             > self.written_bytes_max
         ):
             return (
@@ -830,8 +917,9 @@ class Pod:
 
         root = Path(self.spec.volume_dir)
         root.mkdir(mode=0o700, parents=True, exist_ok=True)
-        # While the root is still owned by this user, as the node created it, no container can modify it.
-        if root.stat().st_uid == os.getuid() != self.root_host_id and (root / WARM_MARKER.decode()).exists():
+        # The node created these files, or another engine's containers did. No container of this pod runs yet,
+        # and the sidecar restores the owners once it may touch the files.
+        if root.stat().st_uid != self.root_host_id:
             for _, directories, files, parent in os.fwalk(root):
                 for name in (*directories, *files):
                     os.chown(name, self.root_host_id, self.root_host_id, dir_fd=parent, follow_symlinks=False)
@@ -855,13 +943,13 @@ class Pod:
         )
         words = (
             self.root_host_id,
-            plan.ID_COUNT,
+            plan.ID_COUNT if self.docker is None else plan.DOCKER_ID_COUNT,
             root,
             make_private_directory(self._paths.scratch / "jail"),
             *visible_paths,
         )
         before = [sys.executable, "-I", "-S", jail.__file__, *map(str, words), "--"]
-        return CaptureSupervisor(sidecar_config, listen_on(self._paths.capture_socket).detach(), self, before)
+        return CaptureSupervisor(sidecar_config, self._listeners.capture, self, before)
 
     def _running_cgroups(self) -> dict[int, processes.ContainerCgroups]:
         both = ((one.init_process, one.cgroups) for one in self.containers.values() if one.running)
@@ -902,12 +990,43 @@ class Pod:
             self._freeze_lock.release()
 
     def start(self, container: PodContainer) -> None:
-        """Tell Podman to start a container that has already been created.
+        """Tell the engine to start a container that has already been created.
 
         If the containers are suspended so that their volume can be read, this blocks until they have resumed.
         """
-        with self._freeze_lock:
+        with self._freeze_lock, ExitStack() as stack:
+            if self.docker is not None:
+                self._guard_subpaths(container, stack)
             self.engine.call("POST", f"/containers/{container.name}/start")
+            if self.docker is not None:
+                container.find_processes()  # The next freeze must include the container.
+
+    def _guard_subpaths(self, container: PodContainer, stack: ExitStack) -> None:
+        """Keep other containers from swapping a volume subpath for a symlink to the host (CVE-2017-1002101).
+
+        Docker resolves a container's mounts only when it starts, and others may be running by then. They stay
+        frozen until `stack` exits. Raises `OSError` if the path is a symlink or they cannot be frozen.
+        """
+        writers = [
+            one
+            for one in self.containers.values()
+            if one is not container
+            and one.init_process
+            and plan.is_subpath_writable_by(container.program, one.program)
+        ]
+        # Signals would not hold back a health check that starts meanwhile.
+        if not all(one.cgroups and one.cgroups.freezer for one in writers):
+            raise OSError(
+                f"{container.program.name} mounts a part of a volume that another container writes, which "
+                "needs cgroups, and this rootless Docker has none"
+            )
+        if writers:
+            stack.callback(self._freezer.thaw)
+            if not self._freezer.freeze(time.monotonic() + GUARD_FREEZE_S_MAX):
+                raise OSError(
+                    f"the other containers could not be frozen for the start of {container.program.name}"
+                )
+        self._mounts.check_volumes(container.program)
 
     def abort(self, reason: str) -> None:
         """Kill all containers immediately and report `reason`. This may be called from any thread."""
@@ -916,32 +1035,53 @@ class Pod:
         )
 
 
-async def _run(pod_plan: plan.PodPlan, root_host_id: int) -> int:
-    return await Pod(pod_plan, root_host_id).run()
+async def _run(
+    pod_plan: plan.PodPlan, root_host_id: int, listeners: PodListeners, channel: socket.socket | None = None
+) -> int:
+    return await Pod(pod_plan, root_host_id, listeners).run(channel)
+
+
+def _run_in_own_container(pod_plan: plan.PodPlan, channel_path: str) -> int:
+    channel, descriptors = runner_container.connect_to_parent(channel_path)
+    endpoint, ports, *rest = descriptors
+    capture = rest.pop(0) if pod_plan.spec.volume_dir else -1
+    listeners = PodListeners(endpoint, ports, capture, rest[0] if rest else -1)
+    code = asyncio.run(_run(pod_plan, pod_plan.capabilities.remapped_root_id, listeners, channel))
+    with suppress(ConnectionError):  # The parent was killed.
+        channel.sendall(bytes([code & 0xFF]))
+    return code
 
 
 def main() -> int:
     """Run the process that supervises one replica's containers until they end, and return its exit code.
 
     It reads its configuration from the file that `COLLA_RUNNER` names, and deletes the file because it
-    contains secrets. Unless it runs as root, it first joins the namespaces of rootless Podman or Docker.
+    contains secrets. Unless it runs as root, it first joins the namespaces of rootless Podman or Docker, or
+    has a Docker daemon that runs as root start it again in a container.
     """
     path = Path(os.environ.pop(plan.CONFIG_VARIABLE))
     pod_plan = msgspec.json.decode(path.read_bytes(), type=plan.PodPlan)
-    path.unlink()
-    root_host_id = plan.ROOT_HOST_ID if os.getuid() == 0 else 0
+    if channel_path := os.environ.pop(runner_container.CHANNEL_VARIABLE, ""):
+        path.unlink()
+        return _run_in_own_container(pod_plan, channel_path)
+    paths, engine = ReplicaPaths(Path(pod_plan.replica_dir), Path(pod_plan.endpoint)), pod_plan.capabilities
+    listeners = open_listeners(pod_plan, paths)
     try:
-        if not root_host_id and pod_plan.capabilities.is_podman:
+        if os.getuid() and engine.is_root_docker:
+            passed, signals = [one for one in listeners if one >= 0], (signal.SIGTERM, *FORWARDED_SIGNALS)
+            return asyncio.run(
+                runner_container.run_in_container(pod_plan, path, paths.app_socket, passed, signals)
+            )
+        path.unlink()
+        root_host_id = plan.ROOT_HOST_ID if engine.is_podman and not os.getuid() else engine.remapped_root_id
+        if os.getuid() and engine.is_podman:
             processes.enter_podman(pod_plan.engine_variables)
-        elif not root_host_id:
+        elif not engine.is_podman and engine.is_rootless:
             processes.enter_rootless_docker(pod_plan.engine)
-    except OSError as error:
-        log_warning(
-            f"Cannot enter the namespaces of this engine's containers ({error}). Use Podman, which works "
-            "without root."
-        )
+    except (OSError, EnvironmentCallError) as error:
+        log_warning(f"colla cannot reach into the containers of this engine: {error}")
         return os.EX_UNAVAILABLE
-    return asyncio.run(_run(pod_plan, root_host_id))
+    return asyncio.run(_run(pod_plan, root_host_id, listeners))
 
 
 if __name__ == "__main__":

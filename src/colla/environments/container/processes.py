@@ -50,6 +50,11 @@ def enter_rootless_docker(url: str) -> None:
         enter_namespaces(connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED), "user")
 
 
+def is_other_users(pid: int) -> bool:
+    """Return whether a process exists that this one may not inspect, such as one of a root Docker daemon."""
+    return not _namespace(str(pid)) and Path(f"/proc/{pid}").exists()
+
+
 def make_stdio_accessible(pid: int) -> None:
     """Let any user reopen the stdio pipes of a container that has not started yet.
 

@@ -58,26 +58,37 @@ def _check_account_file(path: Path) -> None:
         raise OSError("the container's /etc/passwd and /etc/group must be regular files of ordinary size")
 
 
-def prepare_working_dir(
-    root: Path, working_dir: str, mounts: list[dict[str, Any]], user: str, root_host_id: int
-) -> str:
-    """Create a container's working directory if it is missing, and return the path to give to Podman.
+def resolve_working_dir(root: Path, working_dir: str, mounts: list[dict[str, Any]]) -> tuple[str, bool]:
+    """Return the working directory to give to the engine, and whether it is missing from the image.
 
-    That path passes through none of the image's links, unless it lies in a mount, where Podman does not look
-    and the runtime creates it from inside the container.
+    The path passes through none of the image's links, unless it lies in a mount, where the engine does not
+    look and the runtime creates it from inside the container.
 
     Args:
         working_dir: An absolute container path without `..`.
-        user: The container's `USER[:GROUP]`, who owns a new directory.
-        root_host_id: The user ID of container root as this process sees it.
     """
     resolved = _resolve(root, working_dir)
     if is_kernel_path(str(resolved)):
         raise OSError(f"the image links its working directory to {str(resolved)[:100]}, which is not allowed")
     for path in (Path(working_dir), resolved):
         if any(path.is_relative_to(mount["destination"]) for mount in mounts):
-            return str(path)
-    for path in (*reversed(resolved.parents), resolved):
+            return str(path), False
+    return str(resolved), not os.path.lexists(root / resolved.relative_to("/"))
+
+
+def prepare_working_dir(
+    root: Path, working_dir: str, mounts: list[dict[str, Any]], user: str, root_host_id: int
+) -> str:
+    """Create a container's working directory if it is missing, and return the path to give to Podman.
+
+    Args:
+        working_dir: An absolute container path without `..`.
+        user: The container's `USER[:GROUP]`, who owns a new directory.
+        root_host_id: The user ID of container root as this process sees it.
+    """
+    text, is_missing = resolve_working_dir(root, working_dir, mounts)
+    resolved = Path(text)
+    for path in (*reversed(resolved.parents), resolved) if is_missing else ():
         directory = root / path.relative_to("/")
         if not os.path.lexists(directory):
             directory.mkdir()

@@ -22,7 +22,7 @@ from colla.node.api.nat_traversal import (
     list_member_relays,
 )
 from colla.node.api.routes import ApiCall, NodeComponents, RouteTable
-from colla.node.diagnostics import diagnose_core, diagnose_engines, diagnose_tasks
+from colla.node.diagnostics import diagnose_core, diagnose_engines, diagnose_root_containers, diagnose_tasks
 from colla.node.volumes.watch_limit import check_watch_limit
 from colla.version import build_version
 
@@ -227,15 +227,17 @@ def _collect_doctor_checks(node: NodeComponents) -> list[types.DoctorCheck]:
         + node.corruption.doctor_checks(core, node.objects)
     )
     for kind in core.contribution.environments:
-        if kind in node.replicas.attached_kinds():
+        if (info := node.replicas.get_environment_info(kind)) is not None:
             checks.append(types.DoctorCheck("ok", f"environment {kind}", "The environment is running."))
+            checks += diagnose_root_containers(info, core.contribution)
         else:
             checks.append(
                 types.DoctorCheck(
                     "problem",
                     f"environment {kind}",
-                    "The environment failed to start.",
-                    "Run `colla node logs` to see why.",
+                    escape_controls(node.replicas.get_environment_error(kind))
+                    or "The environment has not started yet.",
+                    "Run `colla node logs` for details.",
                 )
             )
     if (last_error := node.runner.recent_error) is not None and not core.own.disk_full:

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-from typing import get_args
+from typing import Any, get_args
 
 import msgspec
 import pytest
 
 from colla.core.contract.config import SupervisionConfig
+from colla.core.contract.context import LocalNodeState
 from colla.core.contract.effects import DurableState
 from colla.core.contract.time import Instant
 from colla.core.services.messages import ExecutorCapacity
+from colla.core.services.placement import PlacementCandidate, unfit_reason
 from colla.core.services.replicas import (
     OwnerPolicy,
     ReplicaStage,
@@ -95,6 +97,45 @@ def test_unrelated_policy_rules_do_not_refuse_service(changes: dict[str, object]
 def test_own_services_need_no_isolation() -> None:
     own = msgspec.structs.replace(SPECIFICATION, owner=ME)
     assert check_owner_policy(owner(min_isolation="nothing-executed"), own, "me") is None
+
+
+@pytest.mark.parametrize(
+    ("changes", "code"),
+    [
+        ({}, "root_containers"),
+        ({"root_containers": False}, "root_containers"),
+        ({"unsandboxed": True, "allowed_members": (OTHER.hex(), ME.hex())}, "root_containers"),
+        ({"root_containers": True, "min_isolation": "landlock"}, "isolation"),
+        ({"root_containers": True}, None),
+    ],
+)
+def test_others_run_as_host_root_only_after_opting_in(changes: dict[str, object], code: str | None) -> None:
+    policy = msgspec.structs.replace(owner(**changes), isolation=(("static", "root-container"),))
+    refused = check_owner_policy(policy, SPECIFICATION, "otto")
+    assert (refused and refused.code) == code
+    assert check_owner_policy(policy, msgspec.structs.replace(SPECIFICATION, owner=ME), "me") is None
+
+
+@pytest.mark.parametrize(
+    ("isolation", "setting", "is_fit"),
+    [
+        ("root-container", msgspec.UNSET, False),
+        ("root-container", True, True),
+        ("container", msgspec.UNSET, True),
+        ("container", False, True),
+    ],
+)
+def test_masters_know_which_nodes_refuse_root_containers(isolation: str, setting: Any, is_fit: bool) -> None:
+    kinds = ("container",)
+    given = msgspec.structs.replace(
+        GIVES, environments=kinds, root_containers=setting, labels=(("site", "home"),)
+    )
+    own = LocalNodeState(given, ())
+    own.attach(kinds, (("container", isolation),))
+    candidate = PlacementCandidate(NodeId(b"n" * 32), ME, own.announced, kinds, None, True, 0.0)
+    theirs = msgspec.structs.replace(SPECIFICATION, environment="container")
+    assert (unfit_reason(candidate, theirs, "otto") == "") == is_fit
+    assert unfit_reason(candidate, msgspec.structs.replace(theirs, owner=ME), "me") == ""
 
 
 def test_unknown_isolation_counts_as_weakest() -> None:

@@ -1,0 +1,50 @@
+"""Finds out whether this computer can run containers, before it has a node."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+
+import msgspec
+
+from colla.platforms import IS_LINUX
+
+
+class WorkingEngine(msgspec.Struct, frozen=True):
+    """A container engine on which a test container has run.
+
+    Attributes:
+        name: `Podman` or `Docker`.
+        isolation: The isolation level of its containers, one of `contribution.ISOLATIONS`.
+        is_rootless: Whether the engine runs as an ordinary user.
+    """
+
+    name: str = msgspec.field(name="engine_name")
+    isolation: str
+    is_rootless: bool = msgspec.field(name="engine_is_rootless", default=False)
+
+
+def has_engine() -> bool:
+    """Return whether Podman or Docker seems to be installed, without running either."""
+    programs = any(shutil.which(name) for name in ("podman", "docker", "dockerd"))
+    return IS_LINUX and (programs or bool(os.environ.get("DOCKER_HOST")))
+
+
+def probe_engine() -> WorkingEngine | str:
+    """Run a test container as a node would, and return the engine or else the reason for the failure.
+
+    This blocks for a few seconds, and for about two minutes at most.
+    """
+    with tempfile.TemporaryDirectory(prefix="colla-probe-", ignore_cleanup_errors=True) as runtime:
+        done = subprocess.run(
+            [sys.executable, "-P", "-m", "colla.environments", "container", "--probe", "--runtime", runtime],
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            cwd="/",
+        )
+    if done.returncode:
+        return done.stderr.decode(errors="replace").strip().rpartition("\n")[2]
+    return msgspec.json.decode(done.stdout, type=WorkingEngine)

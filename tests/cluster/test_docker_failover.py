@@ -1,0 +1,266 @@
+"""A Compose app with PostgreSQL moves between Docker and rootless Podman without losing a row or an owner."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import json
+from typing import Any
+
+import aiohttp
+import container_cluster
+import docker_daemon
+import oci
+import pytest
+import registry
+from container_cluster import ContainerCluster, ContainerNode
+from real_nodes import get_replica_locations
+from waiting import eventually
+
+from colla.model.errors import CollaError
+
+PROBLEM = container_cluster.problem() or docker_daemon.problem()
+pytestmark = [
+    pytest.mark.cluster,
+    pytest.mark.nightly,
+    pytest.mark.timeout(1200),
+    pytest.mark.skipif(bool(PROBLEM), reason=PROBLEM or "all is there"),
+]
+
+DOCKER_USER, PODMAN_USER, THIRD_USER = 7021, 7022, 7023
+COMPOSE_FILE = b"""
+services:
+  app:
+    image: python:3-slim
+    command: python3 /app.py
+    user: "1000"
+    ports: ["8000:8000"]
+    environment:
+      DATABASE_URL: postgresql://board:${SERVICE_PASSWORD_DB}@db:5432/board
+    volumes: [./app.py:/app.py:ro, files:/files]
+    depends_on:
+      db: {condition: service_healthy}
+  db:
+    image: postgres:16
+    environment: [POSTGRES_USER=board, "POSTGRES_PASSWORD=${SERVICE_PASSWORD_DB}"]
+    volumes: [rows:/var/lib/postgresql/data, ./schema.sql:/docker-entrypoint-initdb.d/schema.sql]
+    healthcheck: {test: pg_isready -U board, interval: 5s}
+volumes: {rows: , files: }
+"""
+APP = b"""
+import contextlib, http.server, json, os, psycopg2, signal
+def describe(path):
+    found = os.stat(path)
+    attributes = {name: os.getxattr(path, name).decode() for name in os.listxattr(path)}
+    return [found.st_uid, found.st_size, attributes]
+class Board(http.server.BaseHTTPRequestHandler):
+    def do_GET(self):
+        with contextlib.closing(psycopg2.connect(os.environ["DATABASE_URL"])) as db, db, db.cursor() as rows:
+            if self.command == "POST":
+                rows.execute("INSERT INTO posts VALUES (%s)", [self.path[1:]])
+            if self.command == "PUT":
+                with open("/files" + self.path, "wb") as file:
+                    file.truncate(int(self.headers["Size"]))
+                os.setxattr("/files" + self.path, "user.note", self.path.encode())
+            rows.execute("SELECT * FROM posts")
+            paths = [os.path.join(top, name) for top, _, names in os.walk("/files") for name in names]
+            state = {"rows": [text for text, in rows], "files": {path: describe(path) for path in paths}}
+        self.send_response(200); self.end_headers(); self.wfile.write(json.dumps(state).encode())
+    do_POST = do_PUT = do_GET
+signal.signal(signal.SIGTERM, lambda *_: os._exit(0))
+http.server.ThreadingHTTPServer(("", 8000), Board).serve_forever()
+"""
+FILES = {"compose.yaml": COMPOSE_FILE, "app.py": APP, "schema.sql": b"CREATE TABLE posts (text text);"}
+
+
+async def request(
+    at: ContainerNode, method: str, path: str = "", service: str = "board", size: int = 5
+) -> Any:
+    """Repeat a request through the gateway of `at` until it succeeds, and return the rows and files."""
+
+    async def attempt() -> Any:
+        url = f"{await at.url(service)}/{path}"
+        async with (
+            at.browser() as browser,
+            browser.request(method, url, headers={"Size": str(size)}) as answer,
+        ):
+            if answer.status != 200:
+                raise CollaError("not_yet", f"{answer.status} {(await answer.text())[-400:]}")
+            return json.loads(await answer.text())
+
+    return await eventually(attempt, f"{service} answers")
+
+
+async def wait_until_ready_for_failover(client: ContainerNode, primary: ContainerNode) -> None:
+    async def has_three_voters() -> bool:
+        report = await client.ask(lambda api: api.get_volume("board"))
+        current = [one for one in report.replicas if one.role == "voter" and one.has_data and one.online]
+        return len(current) == 3 and report.primary == primary.name
+
+    await eventually(has_three_voters, f"three nodes store the volume, and {primary.name} is its primary")
+
+
+async def write_through_power_cut(client: ContainerNode, victim: ContainerNode) -> set[str]:
+    """Cut the power of `victim` while two clients insert rows, and return the acknowledged rows."""
+    acknowledged: set[str] = set()
+    url = await client.url("board")
+
+    async def insert_rows(number: int) -> None:
+        async with client.browser() as browser:
+            for text in (f"{victim.name}-{number}-{count}" for count in itertools.count()):
+                try:
+                    async with browser.post(f"{url}/{text}") as answer:
+                        if answer.status == 200:
+                            acknowledged.add(text)
+                except aiohttp.ClientError as error:
+                    print(text, repr(error))
+                await asyncio.sleep(0.1)
+
+    async with asyncio.TaskGroup() as group:
+        writers = [group.create_task(insert_rows(number)) for number in range(2)]
+        await eventually(lambda: len(acknowledged) >= 20, "rows are acknowledged")
+        await asyncio.to_thread(victim.cut_power)
+        enough = len(acknowledged) + 8
+        await eventually(lambda: len(acknowledged) >= enough, "the next primary acknowledges rows")
+        for writer in writers:
+            writer.cancel()
+    return acknowledged
+
+
+async def assert_serves(primary: ContainerNode, client: ContainerNode, rows: set[str], files: Any) -> None:
+    """Assert that `primary` serves these rows once each, and these files with their owners and attributes."""
+    state = await request(client, "GET")
+    assert list(await get_replica_locations(client, "board")) == [primary.name]
+    assert rows <= set(state["rows"]) and len(state["rows"]) == len(set(state["rows"]))
+    assert state["files"] == files
+    owners = [path.stat().st_uid for path in primary.home.glob("**/live/**/pg_control")]
+    assert owners == [primary.first_id + 999]
+
+
+async def change_volume(cluster: ContainerCluster, at: ContainerNode, name: str, size_mib: int) -> Any:
+    """Resize the volume, import a directory and write a file with an attribute. Return all of the files."""
+    await cluster.colla(at, "volume", "resize", "board", f"{size_mib}M")
+    assert (await at.ask(lambda api: api.get_volume("board"))).max_size_bytes // 10**6 in range(
+        size_mib, 2 * size_mib
+    )
+    source = oci.write_directory(at.user_directory / f"import-{name}", {"album/photo": b"picture"})
+    await cluster.colla(at, "volume", "import", "board", str(source), "--to", f"/volumes/files/{name}")
+    files = (await request(at, "PUT", f"{name}/album/note"))["files"]
+    assert files[f"/files/{name}/album/photo"] == [1000, 7, {}]
+    assert files[f"/files/{name}/album/note"] == [1000, 5, {"user.note": f"/{name}/album/note"}]
+    return files
+
+
+async def boot(node: ContainerNode) -> None:
+    await node.start_docker()
+    await node.up()
+
+
+async def test_compose_app_fails_over_from_docker_to_podman_and_back() -> None:
+    for name in ("python", "postgres"):
+        registry.manifest(name)
+    users = (THIRD_USER, DOCKER_USER, PODMAN_USER)
+    async with container_cluster.container_cluster(*users, docker_modes={DOCKER_USER: "plain"}) as cluster:
+        third, docker, podman = cluster.nodes
+        assert docker.docker is not None
+        await cluster.colla(third, "node", "contribute", "--environments", "none")
+        await cluster.colla(podman, "node", "contribute", "--environments", "none")
+        await eventually(lambda: docker.ask(has_containers), "the probe container has run on Docker")
+        diagnosis = await docker.ask(lambda api: api.run_diagnostics())
+        assert any(check.subject == "isolation" for check in diagnosis)
+        project = oci.write_directory(third.user_directory / "board", FILES)
+        await cluster.colla(third, "deploy", str(project), "--timeout=900")
+        await cluster.colla(podman, "node", "contribute", "--environments", "container")
+        await wait_until_ready_for_failover(third, docker)
+        files = await change_volume(cluster, third, "first", 700)
+
+        rows = await write_through_power_cut(third, docker)
+        await assert_serves(podman, third, rows, files)
+        await boot(docker)
+        files = await change_volume(cluster, third, "second", 900)
+        await wait_until_ready_for_failover(third, podman)
+
+        rows |= await write_through_power_cut(third, podman)
+        await assert_serves(docker, third, rows, files)
+        assert "automatic recovery in progress" in await cluster.colla(
+            third, "logs", "board", "--container", "db"
+        )
+
+        await cluster.colla(third, "backup", "enable", "board", "--to", str(third.user_directory / "backups"))
+        await cluster.colla(third, "backup", "run", "board")
+        await cluster.colla(third, "backup", "restore", "board", "--name", "restored")
+        restored = await request(third, "GET", service="restored")
+        assert rows <= set(restored["rows"]) and restored["files"] == files
+
+        usage = await cluster.colla(docker, "df", with_stderr=True)
+        assert "restored" in usage and "warning" not in usage, usage
+        await cluster.colla(docker, "group", "leave", "--now", "--force", "--delete", "--yes")
+        assert not list(docker.home.rglob("pg_control"))
+        assert docker.docker.engine.call("GET", "/containers/json?all=true") == []
+        assert docker.docker.engine.call("GET", "/images/json") == []
+        assert docker.docker.engine.call("GET", "/volumes")["Volumes"] in ([], None)
+
+
+async def test_plain_docker_runs_other_members_containers_only_after_opting_in() -> None:
+    dockerfile = b'FROM scratch\nCOPY busybox index.html /\nEXPOSE 80\nCMD ["/busybox", "httpd", "-f"]\n'
+    files = {"Dockerfile": dockerfile, "busybox": oci.BUSYBOX.read_bytes(), "index.html": b'"served"'}
+    modes = {DOCKER_USER: "plain"}
+    async with container_cluster.container_cluster(
+        THIRD_USER, DOCKER_USER, docker_modes=modes, one_member=False
+    ) as cluster:
+        other, docker = cluster.nodes
+        await cluster.colla(other, "node", "contribute", "--environments", "none")
+        await eventually(lambda: docker.ask(has_containers), "the probe container has run on Docker")
+        for node, name in ((docker, "mine"), (other, "theirs")):
+            (oci.write_directory(node.user_directory / name, files) / "busybox").chmod(0o755)
+        await cluster.colla(docker, "deploy", str(docker.user_directory / "mine"), "--timeout=900")
+        assert await request(docker, "GET", service="mine") == "served"
+
+        await cluster.colla(other, "deploy", str(other.user_directory / "theirs"), "--inactive")
+        refusal = await cluster.colla(other, "activate", "theirs", "--timeout=20", code=1, with_stderr=True)
+        assert "only its owner's containers" in " ".join(refusal.split())
+        advice = await cluster.colla(
+            docker, "node", "contribute", "--environments", "+container", with_stderr=True
+        )
+        assert "--root-containers" in advice
+        warning = await cluster.colla(docker, "node", "contribute", "--root-containers", with_stderr=True)
+        assert "would control the computer" in " ".join(warning.split())
+        assert await request(other, "GET", service="theirs") == "served"
+        print(refusal, advice, warning, await cluster.colla(docker, "environment", "ls", with_stderr=True))
+
+        await cluster.colla(docker, "node", "contribute", "--no-root-containers")
+
+        async def runs_only_its_own() -> bool:
+            return sum(one.replicas for one in await docker.ask(lambda api: api.list_environments())) == 1
+
+        await eventually(runs_only_its_own, "the other member's container has stopped")
+        assert await request(docker, "GET", service="mine") == "served"
+
+
+async def test_owners_survive_a_move_between_remapped_and_rootless_docker() -> None:
+    script = (
+        "cd /data; test -e own || { touch own; chown 70:71 own; chmod 640 own; }; echo >> own; "
+        "echo \\\"$(busybox stat -c '%u:%g %a %s' own)\\\" > /www/index.html; httpd -f -p 8080 -h /www"
+    )
+    modes = {DOCKER_USER: "remap", THIRD_USER: "rootless"}
+    async with container_cluster.container_cluster(*modes, docker_modes=modes) as cluster:
+        remapped, rootless = cluster.nodes
+        archive = oci.write_archive(
+            remapped.user_directory / "board.tar", oci.image(["/bin/sh", "-c", script])
+        )
+        await cluster.colla(rootless, "node", "contribute", "--environments", "none")
+        await eventually(lambda: remapped.ask(has_containers), "the probe container has run on Docker")
+        await cluster.colla(remapped, "deploy", str(archive), "--volume", "/data", "--timeout=900")
+        assert await request(remapped, "GET") == "70:71 640 1"
+        for starts, (source, target) in enumerate(((remapped, rootless), (rootless, remapped)), 2):
+            await cluster.colla(target, "node", "contribute", "--environments", "container")
+            await eventually(lambda one=target: one.ask(has_containers), f"{target.name} offers containers")
+            await cluster.colla(source, "node", "contribute", "--environments", "none")
+            assert await request(target, "GET") == f"70:71 640 {starts}"
+            assert [path.stat().st_uid for path in target.home.glob("**/live/data/own")] == [
+                target.first_id + 70
+            ]
+
+
+async def has_containers(api: Any) -> bool:
+    return "container" in (await api.get_node()).environments
