@@ -152,7 +152,7 @@ async def test_a_token_works_in_a_vpn_only_at_the_named_address(internet: SmallI
     await colla(internet, "colla node contribute --gateway 0.0.0.0:8642")
     await connect_wireguard(internet, {"vps": address, "visitor": "100.64.0.2"})
     await eventually(lambda: responds(internet, f"http://{address}:8642"), "the VPN is up")
-    assert "outside the LAN" in (await internet.fetch(f"http://{address}:8642/.colla/token")).stdout
+    assert "public services" in (await internet.fetch(f"http://{address}:8642/.colla/token")).stdout
 
     await colla(internet, contribute)
     created = json.loads(await colla(internet, f"{create_token} --json"))

@@ -55,7 +55,7 @@ async def ask(tmp_path: Path) -> AsyncIterator[Ask]:
     nothing: Any = EmptyResolver()
     node: Any = SimpleNamespace(directory=tmp_path)
     mine: list[ApiRoute[Any, Any]] = [*routes, *ROUTES]
-    listeners = GatewayListeners(nothing, nothing, print, DashboardServer(mine, node).handle_request)
+    listeners = GatewayListeners(nothing, nothing, print, DashboardServer(mine, node).handle_request, nothing)
     await listeners.open_local(0, fixed=True)
     async with aiohttp.ClientSession() as session:
 

@@ -34,6 +34,8 @@ from colla.model.service import EGRESS_USE, SignedSpecification
 from colla.node.service_access import GatewayListeners, parse_gateway_address
 from colla.node.workload_api import EgressServer
 
+NO_TOKENS = SimpleNamespace(multicast=False, list_accessible_services=dict)
+
 
 class FakeResolver:
     """A resolver that knows one private service, and whose tunnels all fail."""
@@ -83,17 +85,17 @@ async def get(port: int, host: str) -> tuple[int, str]:
 
 async def test_contributed_listener_follows_setting_and_hides_private_services() -> None:
     resolver, port = FakeResolver(), free_port()
-    listeners = GatewayListeners(resolver, resolver, print)
+    listeners = GatewayListeners(resolver, resolver, print, None, NO_TOKENS)
     try:
         await listeners.open_local(0, fixed=True)
         own = int(listeners.address.rpartition(":")[2])
-        await listeners.contribute(f"127.0.0.1:{port}")
+        await listeners.contribute(Contribution(gateway=f"127.0.0.1:{port}"))
         assert (await get(own, "diary.localhost"))[0] == 503
         # From outside, a private service is indistinguishable from a missing one.
         private = await get(port, "diary.localhost")
         unknown = await get(port, "sesame.localhost")
         assert private == (404, unknown[1].replace("sesame", "diary"))
-        await listeners.contribute("")
+        await listeners.contribute(Contribution())
         with pytest.raises(aiohttp.ClientConnectorError):
             await get(port, "localhost")
     finally:
@@ -103,7 +105,7 @@ async def test_contributed_listener_follows_setting_and_hides_private_services()
 async def test_busy_port_fails_if_fixed_and_otherwise_moves_with_event() -> None:
     resolver = FakeResolver()
     told: list[LocalEvent] = []
-    listeners = GatewayListeners(resolver, resolver, told.append)
+    listeners = GatewayListeners(resolver, resolver, told.append, None, NO_TOKENS)
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen()
@@ -127,7 +129,7 @@ async def test_listeners_also_bind_ipv6_loopback() -> None:
         pytest.skip("this machine has no IPv6 on loopback")
     told: list[LocalEvent] = []
     listeners, forwards = (
-        GatewayListeners(FakeResolver(), FakeResolver(), told.append),
+        GatewayListeners(FakeResolver(), FakeResolver(), told.append, None, NO_TOKENS),
         PortForwardManager(FakeResolver(), FakeResolver(), Random(1)),
     )
     try:
