@@ -177,13 +177,10 @@ async def test_objects_are_stored_on_windows_byte_for_byte(group: MixedGroup) ->
     await laptop.colla("object", "get", "albums/2026", "copy")
     assert (laptop.profile / "copy" / "one.bin").read_bytes() == content
     theirs = write_files(group.bundle.parent / "theirs", {"two.bin": content[::-1], "aux.txt": b"a device"})
-    await run_on_linux(group.servers[0], "object", "put", theirs / "two.bin", "two")
+    stored = await run_on_linux(group.servers[0], "object", "put", theirs / "two.bin", "two", "--json")
     await run_on_linux(group.servers[0], "object", "put", theirs, "odd")
-
-    async def is_on_laptop() -> bool:
-        return "laptop" in await run_on_linux(group.servers[0], "object", "inspect", "two")
-
-    await eventually(is_on_laptop, "the laptop stores a copy")
+    copy = laptop.directory / "objects" / "held" / json.loads(stored)["object"]
+    await eventually(copy.exists, "the laptop stores a copy")
     await laptop.colla("object", "get", "two", "two.bin")
     assert (laptop.profile / "two.bin").read_bytes() == content[::-1]
     refused = await laptop.colla("object", "get", "odd", "odd", check=False)
