@@ -30,7 +30,7 @@ INDEX_VARIABLES: Final = (
 """The variables with which the user, and not the project, selects package indexes."""
 _RESOLVER_VARIABLE: Final = re.compile(
     r"(?i)PATH|HOME|USER|LANG|TMPDIR|NETRC|SSH_AUTH_SOCK|DBUS_\w+|(UV(?!_PUBLISH)|XDG|SSL|LC|LD|GIT)_\w+"
-    r"|\w+_PROXY"
+    r"|\w+_PROXY|SYSTEMROOT|(LOCAL)?APPDATA|USERPROFILE|TE?MP|PATHEXT"  # Windows needs the last five.
 )
 _CREDENTIAL_WORDS: Final = ("PASSWORD", "TOKEN", "SECRET", "GIT_CONFIG_VALUE")
 BUILD_BLOCKER: Final = "PYTHONHASHSEED"
