@@ -30,6 +30,7 @@ from real_nodes import (
     sees_nodes,
 )
 from waiting import eventually
+from wheels import make_wheel
 from wine import WindowsNode
 
 from colla.api import types
@@ -67,6 +68,7 @@ async def group(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Mixed
             async with wine.windows_computer(base) as laptop:
                 joined = await laptop.join(servers[0], "--contribute", "all", "--label", "os=windows")
                 await eventually(lambda: sees_nodes(laptop, 3), "the laptop sees all")
+                await run_on_linux(servers[0], "member", "role", "zoe", "administrator")
                 yield MixedGroup(laptop, servers, bundle, joined)
         finally:
             for server in servers:
@@ -213,10 +215,13 @@ async def test_script_from_windows_is_executable_on_linux(group: MixedGroup) -> 
 
 
 async def test_python_packages_for_linux_are_bundled_on_windows(group: MixedGroup) -> None:
-    app = b"import flask\napp = flask.Flask(__name__)\napp.get('/')(lambda: 'Flask on Linux')\n"
-    write_files(group.laptop.profile / "shop", {"app.py": app, "requirements.txt": b"flask\r\n"})
-    await group.laptop.colla("deploy", "shop")
-    assert await fetch_until_ok(group.laptop, "shop") == "Flask on Linux"
+    app = b"import greeting, runpy\r\nrunpy.run_module('http.server', run_name='__main__')\r\n"
+    files = {"app.py": app, "requirements.txt": b"--no-index\r\n--find-links links\r\ngreeting\r\n"}
+    shop = write_files(group.laptop.profile / "shop", files | {"links/note.txt": b"imported"})
+    for tag, code in {"manylinux_2_17_x86_64": "", "win_amd64": "raise ImportError"}.items():
+        make_wheel(shop / "links", "greeting", {"greeting.py": code}, tag=f"py3-none-{tag}")
+    await group.laptop.colla("deploy", "shop", "--command", "python3 app.py $PORT")
+    assert await fetch_until_ok(group.laptop, "shop", "/links/note.txt") == "imported"
 
 
 async def wait_for_roles(at: RealNode, name: str, **roles: str) -> types.VolumeStatusResponse:
