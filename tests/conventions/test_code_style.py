@@ -30,7 +30,7 @@ SHARED_MODULE_NAMES = frozenset({
     "__init__", "__main__", "audit", "client", "context", "contribution", "discovery", "election", "engine",
     "local_node", "members", "messages", "mounts", "objects", "placement", "protocol", "replicas", "requests",
     "server", "service", "service_access", "services", "store", "tokens", "volumes", "workload_api",
-    "fault_tolerance",
+    "fault_tolerance", "single_sign_on",
 })  # fmt: skip
 DIRECTORIES = ("src", "sim", "demo", "lab", "tests", "benchmarks", "tools", "docs")
 

@@ -353,9 +353,7 @@ async def _deploy_plan(
             wait_s = None
         if wait_s is not None:
             changed = before is not None and report.version != before.version
-            old_replicas = (
-                {item.replica for item in before.locations} if before is not None and changed else set()
-            )
+            old_replicas = {item.replica for item in before.locations} if before and changed else set()
             # Extend the default timeout by the time that the service's first start may take.
             wait_s += report.specification.start_timeout_s(report.object_bytes) if wait_s == WAIT_S else 0.0
             try:
@@ -369,18 +367,27 @@ async def _deploy_plan(
     if out.json:
         out.print_json(report)
         return
+    _warn_about_missing_copies(context, stored)
+    elapsed_s = None if wait_s is None else time.monotonic() - started_s
+    _print_deploy_result(context, change, stored, report, elapsed_s)
+    _note_oidc_settings(context, report, before)
+    await note_fault_tolerance(context, client, report.name)
+
+
+def _warn_about_missing_copies(context: CommandContext, stored: ObjectPutResponse) -> None:
     for reason in stored.reasons if stored.copies < stored.desired_copies else ():
-        out.warn(f"Only {stored.copies} of {stored.desired_copies} copies of the files are stored: {reason}")
-    _print_deploy_result(
-        context, change, stored, report, None if wait_s is None else time.monotonic() - started_s
-    )
+        context.out.warn(
+            f"Only {stored.copies} of {stored.desired_copies} copies of the files are stored: {reason}"
+        )
+
+
+def _note_oidc_settings(context: CommandContext, report: ServiceInfo, before: ServiceInfo | None) -> None:
     if report.specification.oidc_redirects and not (before and before.specification.oidc_redirects):
-        out.note(
+        context.out.note(
             f"Configure OpenID Connect in the app with the client ID {OIDC_CLIENT_ID}, the issuer in its "
             f"variable {OIDC_URL_VARIABLE} (in a sandbox, http://127.0.0.1:{OIDC_PORT}), and the client "
             f"secret that `colla secret show {report.name} {OIDC_CLIENT_SECRET}` prints."
         )
-    await note_fault_tolerance(context, client, report.name)
 
 
 async def deploy_compose(
