@@ -11,7 +11,8 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
+from typing import Any
 
 from colla.gateway.interface import ByteStream
 from colla.model.ids import NodeId
@@ -29,11 +30,12 @@ class WatchedStream:
         self._stream, self._on_abort = stream, on_abort
         self.delivery_reports = False
 
-    async def read(self, max_bytes: int) -> bytes:
-        return await self._stream.read(max_bytes)
+    # These two return the inner coroutine, which saves a frame for every request.
+    def read(self, max_bytes: int) -> Coroutine[Any, Any, bytes]:
+        return self._stream.read(max_bytes)
 
-    async def write(self, data: bytes) -> None:
-        await self._stream.write(data)
+    def write(self, data: bytes) -> Coroutine[Any, Any, None]:
+        return self._stream.write(data)
 
     async def finish(self) -> None:
         await self._stream.finish()

@@ -42,12 +42,13 @@ class _WakeQueue:
         self.status = _ffi._UniffiRustCallStatus()
         """Receives the outcome of the current call, so each thread needs its own."""
         self.status_pointer = ctypes.pointer(self.status)
-        self._woken: deque[asyncio.Future[None]] = deque()
+        self.waiters: dict[int, asyncio.Future[None]] = {}
+        self._woken: deque[int] = deque()
         self._is_scheduled = False
 
-    def add(self, waiter: asyncio.Future[None]) -> None:
-        """Resolve `waiter` soon. Any thread may call this."""
-        self._woken.append(waiter)
+    def add(self, key: int) -> None:
+        """Resolve the waiter of the call `key` soon, if it has one by then. Any thread may call this."""
+        self._woken.append(key)
         if not self._is_scheduled:
             self._is_scheduled = True
             self.loop.call_soon_threadsafe(self._drain)
@@ -55,7 +56,7 @@ class _WakeQueue:
     def _drain(self) -> None:
         self._is_scheduled = False
         while self._woken:
-            if not (waiter := self._woken.popleft()).done():
+            if (waiter := self.waiters.get(self._woken.popleft())) is not None and not waiter.done():
                 waiter.set_result(None)
 
     def raise_error(self) -> None:
@@ -66,7 +67,8 @@ class _WakeQueue:
 
 
 _keys = itertools.count()
-_waiting: dict[int, tuple[_WakeQueue, asyncio.Future[None]]] = {}
+_queues: dict[int, _WakeQueue] = {}
+"""The queue of each call in progress, by its key."""
 _ready: dict[int, None] = {}
 _thread = threading.local()
 
@@ -80,8 +82,8 @@ def _continue_call(key: int, code: int) -> None:
         # Python would otherwise create and destroy a thread state, with its stack, for every callback.
         ctypes.pythonapi.PyGILState_Ensure()
         _thread.is_registered = True
-    if (entry := _waiting.pop(key, None)) is not None:
-        entry[0].add(entry[1])
+    if (queue := _queues.get(key)) is not None:
+        queue.add(key)
 
 
 _continuation = ctypes.CFUNCTYPE(None, ctypes.c_uint64, ctypes.c_int8)(_continue_call)
@@ -115,7 +117,7 @@ class DirectStreamCalls:
         if getattr(_thread, "queue", None) is None or _thread.queue.loop is not loop:
             _thread.queue = _WakeQueue(loop)
         self._queue: _WakeQueue = _thread.queue
-        self._pending: dict[asyncio.Future[None], None] = {}
+        self._pending: dict[int, asyncio.Future[None]] = {}
         self._is_canceled = False
         self.has_waited = False
         """Set whenever a call has yielded to the event loop."""
@@ -123,7 +125,7 @@ class DirectStreamCalls:
     def cancel(self) -> None:
         """Make the calls in progress raise `CancelledError`, even those that have just been woken."""
         self._is_canceled = True
-        for waiter in self._pending:
+        for waiter in self._pending.values():
             waiter.cancel()
 
     async def read(self, receiving: iroh.RecvStream, bytes_max: int) -> bytes:
@@ -132,14 +134,18 @@ class DirectStreamCalls:
         handle = _lib.uniffi_iroh_ffi_fn_clone_recvstream(receiving._handle, status)
         del receiving  # The traceback of an error must not keep the handle, which keeps the UDP socket open.
         call, key = _lib.uniffi_iroh_ffi_fn_method_recvstream_read(handle, bytes_max), next(_keys)
+        _queues[key] = queue
         try:
-            await self._poll(_lib.ffi_iroh_ffi_rust_future_poll_rust_buffer, call, key)
+            _lib.ffi_iroh_ffi_rust_future_poll_rust_buffer(call, _continuation, key)
+            if key not in _ready:
+                await self._wait(_lib.ffi_iroh_ffi_rust_future_poll_rust_buffer, call, key)
             buffer = _lib.ffi_iroh_ffi_rust_future_complete_rust_buffer(call, status)
             if queue.status.code:
                 queue.raise_error()
         finally:
             _lib.ffi_iroh_ffi_rust_future_free_rust_buffer(call)
             _ready.pop(key, None)
+            del _queues[key]
         try:
             data: bytes = buffer.data[_LENGTH_BYTES : buffer.len]
         finally:
@@ -157,30 +163,30 @@ class DirectStreamCalls:
         handle = _lib.uniffi_iroh_ffi_fn_clone_sendstream(sending._handle, status)
         del sending
         call, key = _lib.uniffi_iroh_ffi_fn_method_sendstream_write_all(handle, buffer), next(_keys)
+        _queues[key] = queue
         try:
-            await self._poll(_lib.ffi_iroh_ffi_rust_future_poll_void, call, key)
+            _lib.ffi_iroh_ffi_rust_future_poll_void(call, _continuation, key)
+            if key not in _ready:
+                await self._wait(_lib.ffi_iroh_ffi_rust_future_poll_void, call, key)
             _lib.ffi_iroh_ffi_rust_future_complete_void(call, status)
             if queue.status.code:
                 queue.raise_error()
         finally:
             _lib.ffi_iroh_ffi_rust_future_free_void(call)
             _ready.pop(key, None)
+            del _queues[key]
 
-    async def _poll(self, poll: Any, call: int, key: int) -> None:
-        """Poll the Rust future `call` until it is ready."""
-        while True:
-            waiter = self._queue.loop.create_future()
-            # The wake-up may come from iroh's thread before `poll` has returned.
-            _waiting[key] = (self._queue, waiter)
-            self._pending[waiter] = None
+    async def _wait(self, poll: Any, call: int, key: int) -> None:
+        """Poll the pending Rust future `call` after each wake-up, until it is ready."""
+        queue = self._queue
+        while key not in _ready:
+            # A wake-up that came during the poll is still in the queue, which this thread drains later.
+            waiter = queue.waiters[key] = self._pending[key] = queue.loop.create_future()
             try:
-                poll(call, _continuation, key)
-                if key in _ready:
-                    return
                 await waiter
-                self.has_waited = True
             finally:
-                _waiting.pop(key, None)
-                del self._pending[waiter]
+                del queue.waiters[key], self._pending[key]
             if self._is_canceled:
                 raise asyncio.CancelledError
+            self.has_waited = True
+            poll(call, _continuation, key)

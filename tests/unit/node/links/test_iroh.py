@@ -258,4 +258,4 @@ async def test_streams_yield_to_the_loop_and_fail_cleanly(bind, monkeypatch, dir
     for reading in waiting:
         with pytest.raises(LinkError):
             await reading
-    assert not iroh_calls._waiting and not iroh_calls._ready
+    assert not iroh_calls._queues and not iroh_calls._ready
