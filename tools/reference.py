@@ -35,7 +35,7 @@ from colla.client import deploy_plan, wheels
 from colla.client.volumes import VolumeSettings
 from colla.core.contract import config
 from colla.environments import protocol, workload_api
-from colla.gateway.admission import PublicGatewaySettings
+from colla.gateway.load_control import PublicGatewaySettings
 from colla.model import legacy_names, service
 from colla.model.contribution import Contribution
 from colla.model.public_json import public_name

@@ -1,8 +1,8 @@
 """The client connections of one gateway listener: their limits, their admission, and the fast path.
 
 aiohttp serves a connection's requests through the general path in `server`. `GatewayConnection` sits before
-it and keeps the usual request for itself: one with a cached route (`routes`) and a pooled connection to a
-replica. It needs no task, timer or aiohttp object per request. If the replica fails, is slow or streams its
+it and keeps the usual request for itself: one that is in the `route_cache` and finds a pooled connection to a
+replica. That needs no task, timer or aiohttp object per request. If the replica fails, is slow or streams its
 response, the request is handed to the general path together with its attempt, so retries and timeouts exist
 only there.
 
@@ -24,8 +24,14 @@ from aiohttp import web
 
 from colla.fair_pool import PUBLIC, FairPool, PooledConnection, SharePath, fit_to_file_limit
 from colla.gateway.access_log import AccessLog
-from colla.gateway.admission import AUTHENTICATED_S, AdmissionController, ClientUsage, RefusalReason
-from colla.gateway.routes import ProxyRoute, RouteCache, ServiceLookup, SimpleRequest, SimpleRequestParser
+from colla.gateway.load_control import AUTHENTICATED_S, ClientUsage, LoadController, RefusalReason
+from colla.gateway.route_cache import (
+    ProxyRoute,
+    RouteCache,
+    ServiceLookup,
+    SimpleRequest,
+    SimpleRequestParser,
+)
 from colla.gateway.upstream import (
     INLINE_BYTES_MAX,
     AttemptPhase,
@@ -82,7 +88,7 @@ class GatewayHandlers(NamedTuple):
 class PublicTraffic(NamedTuple):
     """The admission control and the access log, if any, that all public listeners of a node share."""
 
-    admission: AdmissionController
+    admission: LoadController
     access_log: AccessLog | None = None
 
 
@@ -193,7 +199,7 @@ class ListenerServer(RedactingServer):
         self,
         request: web.BaseRequest,
         connection: GatewayConnection,
-        admission: AdmissionController,
+        admission: LoadController,
         address: str,
     ) -> web.StreamResponse:
         if connection.is_general_only:  # One read, which had one turn, may have held many requests.

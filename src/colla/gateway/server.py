@@ -42,7 +42,6 @@ from aiohttp import web
 from aiohttp.http_exceptions import HttpProcessingError
 
 from colla.fair_pool import MEMBERS, PUBLIC
-from colla.gateway.admission import AdmissionController, PublicGatewaySettings, RefusalReason
 from colla.gateway.browser_state import (
     MARKER_COOKIE_PREFIX,
     BrowserStateCleaner,
@@ -67,9 +66,10 @@ from colla.gateway.interface import (
     listen_as_localhost,
 )
 from colla.gateway.listener import GatewayConnection, GatewayHandlers, ListenerServer, PublicTraffic
+from colla.gateway.load_control import LoadController, PublicGatewaySettings, RefusalReason
 from colla.gateway.local_auth import SESSION_COOKIE, TOKEN_COOKIE_PREFIX, LocalAuthenticator
 from colla.gateway.progress import progress_timeout
-from colla.gateway.routes import ProxyRoute, RequestSupervisor, ServiceLookup
+from colla.gateway.route_cache import ProxyRoute, RequestSupervisor, ServiceLookup
 from colla.gateway.upstream import (
     SHARED_SESSION,
     AttemptPhase,
@@ -968,7 +968,7 @@ class Gateway:
     ) -> None:
         self.counts = GatewayStats()
         self.authenticator = LocalAuthenticator()
-        self.public = PublicTraffic(AdmissionController(PublicGatewaySettings()))
+        self.public = PublicTraffic(LoadController(PublicGatewaySettings()))
         """The limits and the log of contributed listeners. A node replaces it before it opens any."""
         self._page = page
         self._browsers = BrowserStateCleaner(origins or OriginHistory())
@@ -1162,7 +1162,7 @@ class Gateway:
     ) -> web.StreamResponse | None:
         """Let a subclass handle a request by other criteria than its Host. Return None to route by Host.
 
-        The fast path repeats that choice for equivalent requests, as `routes` describes.
+        The fast path repeats that choice for equivalent requests, as `route_cache` describes.
         """
         return None
 

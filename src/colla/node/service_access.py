@@ -24,7 +24,6 @@ from colla.core.node import Core
 from colla.core.services.discovery import LocateService
 from colla.environments.protocol import PORTS_SUFFIX
 from colla.gateway.access_log import ACCESS_LOG_NAME, AccessLog
-from colla.gateway.admission import AdmissionController, PublicGatewaySettings
 from colla.gateway.browser_state import OriginHistory
 from colla.gateway.identity_proxy import (
     IdentityProxyStream,
@@ -49,6 +48,7 @@ from colla.gateway.interface import (
 )
 from colla.gateway.lan import LanGateway
 from colla.gateway.listener import PublicTraffic
+from colla.gateway.load_control import LoadController, PublicGatewaySettings
 from colla.gateway.local_auth import find_listener_uid
 from colla.gateway.output_gate import OutputGateStream
 from colla.gateway.server import LOGIN_PATH, DashboardHandler, Gateway, ListenerConfig
@@ -656,7 +656,7 @@ class GatewayListeners:
 def create_public_traffic(settings: PublicGatewaySettings, directory: Path) -> PublicTraffic:
     """Return the limits and the access log that `settings` ask for, in the group's `directory`."""
     access_log = AccessLog(directory / ACCESS_LOG_NAME) if settings.access_log else None
-    return PublicTraffic(AdmissionController(settings), access_log)
+    return PublicTraffic(LoadController(settings), access_log)
 
 
 def _describe_port_conflict(port: int, error: CollaError) -> str:

@@ -16,7 +16,7 @@ import msgspec
 from msgspec import Meta
 
 from colla.api.paths import NODE_KEY_NAME, SETTINGS_NAME
-from colla.gateway.admission import PublicGatewaySettings
+from colla.gateway.load_control import PublicGatewaySettings
 from colla.model import legacy_names
 from colla.model.contribution import ISOLATIONS, NO_CONTRIBUTION, Contribution
 from colla.model.errors import DECODE_ERRORS, CollaError

@@ -14,7 +14,7 @@ from aiohttp import web
 from colla.gateway.http1 import BodyFraming, ResponseReader
 from colla.gateway.interface import TokenCaller
 from colla.gateway.listener import IDLE_CLIENT_S
-from colla.gateway.routes import ROUTE_TTL_S, VARIABLE_HEADERS, SimpleRequestParser
+from colla.gateway.route_cache import ROUTE_TTL_S, VARIABLE_HEADERS, SimpleRequestParser
 from colla.gateway.server import Gateway, ListenerConfig
 from colla.gateway.sign_in import TOKEN_HEADER, SignInGateway
 from colla.gateway.tunnels import SocketStream

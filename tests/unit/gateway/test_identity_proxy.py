@@ -10,7 +10,7 @@ from aiohttp import web
 
 from colla.gateway.identity_proxy import IdentityProxyStream
 from colla.gateway.port_forward import PortForwardManager
-from colla.gateway.routes import ROUTE_TTL_S
+from colla.gateway.route_cache import ROUTE_TTL_S
 
 GET = b"GET / HTTP/1.1\r\nHost: localhost\r\n"
 IDENTITY_HEADER = b"X-Colla-Member: ben\r\n"

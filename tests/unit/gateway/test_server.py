@@ -143,7 +143,7 @@ async def test_login_code_is_consumed_by_an_authenticated_browser(access):
 
 async def test_other_local_user_needs_a_login_code(access, group, monkeypatch):
     """The client's user stays the same. The test makes the node appear to run as another user."""
-    monkeypatch.setattr("colla.gateway.local_auth.os.geteuid", lambda: 4711)
+    monkeypatch.setattr("colla.gateway.local_auth.get_user_id", lambda: 4711)
     replica = await group.add(echo)
     for host in ("blog.localhost", "nothing.localhost", "localhost"):
         async with access.ask(host=host) as answer:

@@ -75,7 +75,7 @@ def _widen_address(address: str) -> str:
     return str(IPv6Network((address, 64), strict=False)) if ":" in address else address
 
 
-class AdmissionController:
+class LoadController:
     """Decides when, and whether, the public's requests run. All public listeners of a node share one.
 
     Whoever is admitted must increment `ClientUsage.active` for as long as the request lasts.

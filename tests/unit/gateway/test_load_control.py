@@ -12,10 +12,10 @@ import pytest
 from aiohttp import web
 from virtual_time import now_s
 
-from colla.gateway import access_log, admission
+from colla.gateway import access_log, load_control
 from colla.gateway.access_log import AccessLog
-from colla.gateway.admission import TURNS_MAX, TURNS_MIN, AdmissionController, PublicGatewaySettings
 from colla.gateway.listener import PublicTraffic
+from colla.gateway.load_control import TURNS_MAX, TURNS_MIN, LoadController, PublicGatewaySettings
 
 COMBINED = re.compile(
     r"(\S+) - - \[\d\d/[A-Z][a-z]{2}/\d{4}(?::\d\d){3} \+0000\] "
@@ -35,7 +35,7 @@ async def open_public(open_access, group, tmp_path):
     log = AccessLog(tmp_path / "access.log")
 
     async def make(proxies=("127.0.0.1",), **settings):
-        public = PublicTraffic(AdmissionController(PublicGatewaySettings(**settings)), log)
+        public = PublicTraffic(LoadController(PublicGatewaySettings(**settings)), log)
         return await open_access(public=public, public_only=True, proxies=proxies)
 
     yield make
@@ -98,9 +98,9 @@ async def test_connections_of_one_address_are_limited(open_public):
         writer.close()
 
 
-def test_the_defaults_let_a_household_browse_photo_galleries():
+def test_the_defaults_let_a_family_browse_photo_galleries():
     """Four people behind one address each load 1,000 thumbnails, 100 at a time, with 0.1 s per request."""
-    controller, now = AdmissionController(PublicGatewaySettings()), 0.0
+    controller, now = LoadController(PublicGatewaySettings()), 0.0
     client = controller.find_client("203.0.113.1")
     for _ in range(10):
         delays = []
@@ -111,8 +111,8 @@ def test_the_defaults_let_a_household_browse_photo_galleries():
 
 
 def test_the_table_of_clients_is_bounded(monkeypatch):
-    monkeypatch.setattr(admission, "CLIENTS_MAX", 3)
-    controller = AdmissionController(PublicGatewaySettings())
+    monkeypatch.setattr(load_control, "CLIENTS_MAX", 3)
+    controller = LoadController(PublicGatewaySettings())
     busy, idle = controller.find_client("10.0.0.1"), controller.find_client("10.0.0.2")
     for number in range(3, 9):
         controller.find_client(f"10.0.0.{number}")
@@ -122,7 +122,7 @@ def test_the_table_of_clients_is_bounded(monkeypatch):
 
 @pytest.mark.parametrize(("iteration_s", "turns"), [(0.0, TURNS_MAX), (0.1, TURNS_MIN)])
 async def test_public_work_per_iteration_is_bounded_and_in_order(iteration_s, turns):
-    controller, done = AdmissionController(PublicGatewaySettings()), []
+    controller, done = LoadController(PublicGatewaySettings()), []
 
     async def work(number: int) -> None:
         await controller.wait_for_turn()
@@ -164,7 +164,7 @@ async def test_load_is_shed_while_the_event_loop_lags_but_not_after_one_stall(op
 async def test_the_members_listener_has_no_limits_and_no_log(open_access, group, tmp_path):
     await group.add(respond)
     settings, log = PublicGatewaySettings(1, 1, 1), AccessLog(tmp_path / "access.log")
-    access = await open_access(public=PublicTraffic(AdmissionController(settings), log))
+    access = await open_access(public=PublicTraffic(LoadController(settings), log))
     assert set(await asyncio.gather(*(visit(access, "203.0.113.1") for _ in range(9)))) == {(200, "")}
     await log.close()
     assert not list(tmp_path.iterdir())
