@@ -18,11 +18,13 @@ from virtual_machine import build_bundle
 from waiting import eventually
 from wiki_cluster import wiki_cluster
 
+from colla.api.paths import VOLUMES_NAME
 from colla.api.types import UpgradeStatus
 from colla.client.bundle import read_bundle_header
 from colla.installation import CURRENT, PREVIOUS, Installation, read_program_state
 from colla.model.errors import CollaError
 from colla.model.service import VolumeSpec
+from colla.node.volumes.volume_replica import STORE_FILE
 
 pytestmark = [pytest.mark.cluster, pytest.mark.partition, pytest.mark.nightly, pytest.mark.timeout(1200)]
 
@@ -63,7 +65,7 @@ async def wait_for_phase(node: RealNode, phase: str, version: str) -> UpgradeSta
 
 def read_formats(node: RealNode) -> tuple[str, int]:
     """Return the first line of the settings, and the format version of a stopped node's volume."""
-    (store,) = node.directory.glob("seats/*/seat.db")
+    (store,) = node.directory.glob(f"{VOLUMES_NAME}/*/{STORE_FILE}")
     with contextlib.closing(sqlite3.connect(store)) as database:
         version = database.execute("PRAGMA user_version").fetchone()[0]
     return (node.directory / "settings.toml").read_text().splitlines()[0], version

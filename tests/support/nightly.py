@@ -22,7 +22,11 @@ PARTS = {
         "tests/conformance/environments/test_unprivileged_user.py",
     ),
     "machine": ("tests/cluster/test_machine",),
-    "upgrades": ("tests/cluster/test_upgrades", "tests/cluster/test_mixed_versions.py"),
+    "upgrades": (
+        "tests/cluster/test_upgrades.py",
+        "tests/cluster/test_upgrades_in_machine.py",
+        "tests/cluster/test_mixed_versions.py",
+    ),
     "platforms": (
         "tests/cluster/test_windows.py",
         "tests/cluster/test_macos_bundle.py",

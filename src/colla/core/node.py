@@ -265,17 +265,15 @@ class Core:
         """Build the subsystems that do work for the group and for this node's member."""
         context, config, outbox, writes = self.context, self.config, self.outbox, self.writes
         self.releases, self.upgrade_lock = ReleaseRegistry(context, writes), UpgradeLock(context)
-        references = ObjectReferences(
-            self.record_set, self.membership, self.catalog, self.names, self.releases.list_objects
-        )
+        released = self.releases.list_objects
+        references = ObjectReferences(self.record_set, self.membership, self.catalog, self.names, released)
         self.holdings = holdings
         shares = DiskShares(context, references, holdings)
         self.newcomers = NewMemberTracker(context, self.membership, self.record_set)
         placing = CopyPlacer(config.copies, outbox, context.can_reach, context.node_name)
         counting = CopyCounter(context.me, config.copies, outbox, holdings, context.repositories_for)
         upkeep = ObjectGarbageCollector(config.copies, outbox, holdings)
-        meetings = AntiEntropyScheduler(context, self.record_set, self.sessions, writes)
-        self.meetings = meetings
+        self.meetings = meetings = AntiEntropyScheduler(context, self.record_set, self.sessions, writes)
         serving = self._build_service_subsystems(holdings, shares)
         self.repository = RepositoryAgent(context, references, holdings, placing, counting, upkeep, shares)
         self.programs = ServiceObjects(context, self.record_set, self.names, writes)

@@ -12,6 +12,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from colla.api.paths import VOLUMES_NAME
 from colla.capture.protocol import FILE, FileEntry, PageWrite
 from colla.installation import (
     CURRENT,
@@ -30,6 +31,7 @@ from colla.node.record_store import RecordStore
 from colla.node.upgrades import program_switch, start_check
 from colla.node.upgrades.program_switch import choose_program
 from colla.node.volumes.store import VolumeStore
+from colla.node.volumes.volume_replica import STORE_FILE
 from colla.process_identity import ProcessIdentity
 from colla.version import build_version
 
@@ -172,7 +174,7 @@ def test_the_check_converts_only_a_copy_of_a_volume(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, bytes_max: int
 ) -> None:
     monkeypatch.setattr(start_check, "SAMPLE_BYTES_MAX", bytes_max)
-    path, corrupt = (tmp_path / "seats" / name / "seat.db" for name in ("aa", "bb"))
+    path, corrupt = (tmp_path / VOLUMES_NAME / name / STORE_FILE for name in ("aa", "bb"))
     with contextlib.closing(VolumeStore(path)) as store:
         store.write([FileEntry(b"f", FILE, mode=0o600, size=4), PageWrite(b"f", 0, b"data")], 2**30)
         store.commit(NO_POSITION)
@@ -186,7 +188,7 @@ def test_the_check_converts_only_a_copy_of_a_volume(
     before = path.read_bytes()
     copy = start_check.copy_for_start_check(tmp_path)
     start_check.pass_start_check(copy)
-    with contextlib.closing(VolumeStore(copy / "seats" / "aa" / "seat.db")) as store:
+    with contextlib.closing(VolumeStore(copy / VOLUMES_NAME / "aa" / STORE_FILE)) as store:
         assert store.metadata == metadata
     assert path.read_bytes() == before
 

@@ -315,7 +315,7 @@ export const texts = {
     version: 'Version',
     policy: 'New releases',
     policies: { ask: 'Ask me', automatic: 'Install automatically', never: 'Never install' },
-    policyHint: 'You can change the policy only on this computer, with “colla upgrade --policy”.',
+    policyHint: 'Only a command on this computer changes the policy, such as “colla upgrade --policy never”.',
     consent: 'It will run in your account on this computer, so accept it only if you trust its publisher.',
     actions: { offered: 'Accept and upgrade', failed: 'Try again' },
     restarting: {

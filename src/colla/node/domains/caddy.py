@@ -42,7 +42,7 @@ LOG_LINES_MAX = 3
 PROXY_SOCKET, ADMIN_DIRECTORY, CHALLENGES_DIRECTORY = "proxy.sock", "admin", "challenges"
 ADMIN_SOCKET = f"{ADMIN_DIRECTORY}/admin.sock"
 INSTALL_HINT = (
-    "An administrator can publish it to the group with a release (see `colla upgrade --help`). Or put Caddy "
+    "An administrator can publish it to the group with a release (`colla upgrade FILE`). Or put Caddy "
     "2.9 or newer from caddyserver.com on the node's PATH, without starting it as a service."
 )
 _DIE_WITH_PARENT = """
