@@ -218,7 +218,7 @@ async def test_up_down_and_the_unit_control_one_process(group: MachineGroup) -> 
         await group.shell("loginctl disable-linger; colla doctor --json; colla node autostart >&2")
     )
     assert any("lingering is off" in check["text"] for check in warning)
-    await wait_until_logged_out(group)
+    assert (await get_autostart_check(group))["status"] == "ok"
 
 
 async def test_group_of_the_same_name_in_another_data_directory_has_its_own_unit(group: MachineGroup) -> None:
