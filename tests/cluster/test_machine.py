@@ -248,8 +248,8 @@ async def test_uninstall_refuses_the_last_copy_and_then_leaves_nothing(group: Ma
     assert "colla is uninstalled" in await group.shell("colla uninstall", typed="y\n")
     assert await group.shell(LIST_IMAGES) == (group.base / "images").read_text()
     assert await group.shell(LIST_FILES) == (group.base / "files").read_text()
-    leftovers = await group.shell("""
-        podman ps -aq; systemctl --user list-units --all --no-legend '*colla*'; ls /var/lib/systemd/linger
+    leftovers = await group.shell("""set +e
+        podman ps -aq; systemctl --user list-units --all --full | grep colla; ls /var/lib/systemd/linger
         pgrep -af '[c]olla-program|[h]ttpd' || true""")
     assert leftovers == ""
     await group.write_until_confirmed(attic)

@@ -9,17 +9,21 @@ Invariant: the group directory goes last, so that an interrupted removal can be 
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from pathlib import Path
+
+import psutil
 
 from colla import engine_images, service_units
 from colla.api.paths import CONTAINER_RUNTIME_NAME, SETTINGS_NAME, archive_group_directory
 from colla.container_files import take_container_files
-from colla.environments.runtime import RuntimeDirectory, remove_tree
+from colla.environments.runtime import RuntimeDirectory, kill, remove_tree
 from colla.model.errors import CollaError
 from colla.node.settings import NODE_KEY
 from colla.node.shutdown import RUN_DIRECTORY
 from colla.node.workload_api import build_workload_access
 from colla.platforms import IS_LINUX, get_user_id
+from colla.process_identity import ProcessIdentity
 
 
 def remove_node(directory: Path, *, archive: bool) -> tuple[Path | None, list[str]]:
@@ -35,6 +39,7 @@ def remove_node(directory: Path, *, archive: bool) -> tuple[Path | None, list[st
     directory, problems = directory.absolute(), []
     if IS_LINUX and (directory / CONTAINER_RUNTIME_NAME).is_dir():
         problems = _remove_from_engines(RuntimeDirectory(directory / CONTAINER_RUNTIME_NAME))
+        _release_scope()
     for replicas in sorted((directory / RUN_DIRECTORY).glob("*/replicas")):
         runtime = RuntimeDirectory(replicas.parent)
         runtime.kill_all()
@@ -94,6 +99,24 @@ def _remove_from_engines(runtime: RuntimeDirectory) -> list[str]:
         except CollaError as error:
             problems.append(f"The image {image.name} remains. {error}")
     return problems
+
+
+def _release_scope() -> None:
+    """End Podman's pause process if it is all that keeps the systemd scope of a container environment alive.
+
+    Podman does not always move that process to a scope of its own. It starts another one when needed.
+    """
+    runtime = Path(os.environ.get("XDG_RUNTIME_DIR") or f"/run/user/{get_user_id()}")
+    # There is no such process, or Podman cannot say whether it is needed.
+    with suppress(OSError, ValueError, CollaError):
+        pid = int((runtime / "libpod/tmp/pause.pid").read_text())
+        process = ProcessIdentity.of(pid)
+        cgroup = Path(f"/proc/{pid}/cgroup").read_text().strip().rpartition("::")[2]
+        is_alone = Path(f"/sys/fs/cgroup{cgroup}/cgroup.procs").read_text().split() == [str(pid)]
+        if process and is_alone and cgroup.endswith(".scope/environment"):
+            others = [one for one in psutil.process_iter(["name"]) if one.info["name"] == "podman"]
+            if not others and not engine_images.run_engine("podman", "ps", "--quiet"):
+                kill(process)
 
 
 def _take_ownership(directory: Path) -> None:
