@@ -76,6 +76,7 @@ CONTRIBUTION = {
         "The total bandwidth limit for replicating volumes and forwarding; 0 means no limit."
     ),
     "https": "Whether this node may be a gateway for the group's domains, with ports 80 and 443 open.",
+    "public_ports": "Whether, as a gateway, it also opens the TCP and UDP ports that the domains publish.",
     "https_ports": "The local ports for HTTP and HTTPS. Unset means 80 and 443, or else 8680 and 8643.",
     "voting": "Whether the node stores volumes and votes on them. Unset means yes, except on macOS.",
     "root_containers": (
@@ -191,6 +192,10 @@ PROJECT = {
     "user_header": (
         "The header in which a private service is told the user's name, such as `Remote-User`. See "
         "[single sign-on](../how-to/use-single-sign-on.md)."
+    ),
+    "expose": 'Further ports of the program that members can forward to, such as `5432` or `"27015/udp"`.',
+    "public_ports": (
+        "Further ports that anyone may use once a domain [publishes](../how-to/publish-a-port.md) them."
     ),
     "oidc_redirects": "The app's OpenID Connect callbacks, as paths or URIs. Any entry enables it.",
     "public": "Whether contributed gateways may serve the service to anyone.",

@@ -457,6 +457,7 @@ WITHOUT_CASE = {
         "upgrade", "upgrade --accept", "upgrade --policy",
     ),
     "The problem needs a domain. `test_internet.py` runs these commands in the test Internet.": (
+        "domain unpublish", "node contribute --public-ports",
         "domain add", "domain add --gateway", "domain add --remove-gateway", "domain bind", "domain unbind",
         "node contribute --https", "node contribute --no-https",
     ),

@@ -1518,6 +1518,7 @@ class DomainInfo(msgspec.Struct, frozen=True):
         dns: Who maintains its address records: `manual`, `provider` or `zone`.
         acme_directory: The URL of its certificate authority.
         hosts: The service that each host name leads to.
+        ports: The service that each published port, such as `2222/tcp`, leads to.
     """
 
     name: str
@@ -1526,6 +1527,7 @@ class DomainInfo(msgspec.Struct, frozen=True):
     acme_directory: str
     gateways: tuple[DomainGatewayInfo, ...]
     hosts: dict[str, str]
+    ports: dict[str, str] = {}
 
 
 class DomainAddRequest(msgspec.Struct, frozen=True):
@@ -1550,6 +1552,20 @@ class HostBindRequest(msgspec.Struct, frozen=True):
 
     host: str
     service: str
+
+
+class PortPublishRequest(msgspec.Struct, frozen=True):
+    """A request to forward a port of a domain's gateways to a service.
+
+    Attributes:
+        port: The port that visitors connect to, as `NUMBER` or `NUMBER/udp`.
+        target: The number of the service's public port. With 0, that is the only one with this protocol,
+            or else the one with the same number.
+    """
+
+    port: str
+    service: str
+    target: int = 0
 
 
 class DomainChangeResponse(msgspec.Struct, frozen=True):

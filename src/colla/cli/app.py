@@ -129,6 +129,8 @@ COMMANDS = {
     "domain rm": "domains.remove_domain",
     "domain bind": "domains.bind_host",
     "domain unbind": "domains.unbind_host",
+    "domain publish": "domains.publish_port",
+    "domain unpublish": "domains.unpublish_port",
     "token create": "tokens.create_token",
     "token ls": "tokens.list_tokens",
     "token revoke": "tokens.revoke_token",

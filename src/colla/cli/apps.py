@@ -16,6 +16,7 @@ from colla.cli.deploy import (
     MemoryOption,
     OidcRedirectOption,
     PublicOption,
+    PublicPortOption,
     SecretsOption,
     UnsetOption,
     UserHeaderOption,
@@ -140,6 +141,7 @@ async def install(
     domain: DomainOption = None,
     user_header: UserHeaderOption = "",
     oidc_redirect: OidcRedirectOption = None,
+    public_port: PublicPortOption = None,
     unset: UnsetOption = None,
     yes: YesOption = False,
     wait: WaitOption = True,
@@ -170,6 +172,7 @@ async def install(
         domains=tuple(domain or ()),
         user_header=user_header,
         oidc_redirects=tuple(oidc_redirect or ()),
+        public_ports=tuple(public_port or ()),
         unset=parse_unset(unset or ()),
     )
     async with context.open_client() as client:

@@ -296,6 +296,14 @@ class ContributionOptions:
             "HTTP,HTTPS",
         ),
     ] = None
+    public_ports: Annotated[
+        bool | None,
+        _declare_option(
+            "--public-ports/--no-public-ports",
+            "As a gateway, also open the TCP and UDP ports that the owners of the domains publish, such as "
+            "one for SSH or a game. They choose the numbers.",
+        ),
+    ] = None
     voting: Annotated[
         bool | None,
         _declare_option(
@@ -408,6 +416,7 @@ def apply_contribution_options(
             ("forwarding", options.forwarding),
             ("voting", options.voting),
             ("https", options.https),
+            ("public_ports", options.public_ports),
             ("https_ports", _parse_https_ports(options.https_ports)),
         )
         if value is not None
@@ -747,7 +756,8 @@ def _list_entries(contribution: Contribution) -> dict[str, Sequence[str]]:
 def _describe_https(contribution: Contribution) -> str:
     ports = contribution.https_ports
     where = "" if ports is msgspec.UNSET else f" (local ports {ports[0]} and {ports[1]})"
-    return ("yes" if contribution.allows_https else "no") + where
+    more = ", with public ports" if contribution.public_ports is True else ""
+    return (f"yes{more}" if contribution.allows_https else "no") + where
 
 
 def _describe_forwarding(contribution: Contribution) -> str:

@@ -156,6 +156,22 @@ OidcRedirectOption = Annotated[
         help="Single sign-on by OpenID Connect: the app's callback, as a path or a whole URI. Repeatable.",
     ),
 ]
+ExposeOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--expose",
+        metavar="PORT",
+        help="A further port of the program for members, such as 5432 or 27015/udp. Repeatable.",
+    ),
+]
+PublicPortOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--public-port",
+        metavar="PORT",
+        help="A further port that anyone may use once a domain publishes it. Repeatable.",
+    ),
+]
 GrantOption = Annotated[
     list[str] | None,
     typer.Option(
@@ -203,6 +219,8 @@ async def deploy(
     domain: DomainOption = None,
     user_header: UserHeaderOption = "",
     oidc_redirect: OidcRedirectOption = None,
+    expose: ExposeOption = None,
+    public_port: PublicPortOption = None,
     health: Annotated[
         str | None,
         typer.Option("--healthcheck", metavar="PATH", help="The URL path to request as a health check."),
@@ -246,6 +264,8 @@ async def deploy(
         domains=tuple(domain or ()),
         user_header=user_header,
         oidc_redirects=tuple(oidc_redirect or ()),
+        expose=tuple(expose or ()),
+        public_ports=tuple(public_port or ()),
         env=parse_option(parse_pairs, env or [], "--env"),
         health_path=health,
         runs_on=tuple(allowed or ()),

@@ -8,7 +8,13 @@ from typing import Annotated
 import typer
 from msgspec.structs import replace
 
-from colla.api.types import DoctorCheck, DomainAddRequest, DomainChangeResponse, DomainInfo
+from colla.api.types import (
+    DoctorCheck,
+    DomainAddRequest,
+    DomainChangeResponse,
+    DomainInfo,
+    PortPublishRequest,
+)
 from colla.cli.command import CommandContext, poll_until
 from colla.cli.completion import complete_services
 from colla.cli.output import format_list, format_stored_on
@@ -22,6 +28,9 @@ CHECK_INTERVAL_S = 2.0
 DomainArgument = Annotated[str, typer.Argument(metavar="DOMAIN", help="The domain, such as our-club.org.")]
 HostArgument = Annotated[
     str, typer.Argument(metavar="HOST", help="The host name, such as wiki.our-club.org.")
+]
+PortArgument = Annotated[
+    str, typer.Argument(metavar="PORT", help="The port that visitors connect to, such as 2222 or 27015/udp.")
 ]
 WaitOption = Annotated[
     bool,
@@ -195,12 +204,12 @@ async def list_domains(context: CommandContext) -> None:
     """
     async with context.open_client() as client:
         found = await client.list_domains()
-    context.out.print_rows(found, ("DOMAIN", "OWNER", "DNS", "GATEWAYS", "HOSTS"), _format_row)
+    context.out.print_rows(found, ("DOMAIN", "OWNER", "DNS", "GATEWAYS", "HOSTS AND PORTS"), _format_row)
 
 
 def _format_row(domain: DomainInfo) -> tuple[str, ...]:
     gateways = format_list([f"{one.node_name} ({one.status})" for one in domain.gateways])
-    hosts = format_list([f"{host} ({service})" for host, service in domain.hosts.items()])
+    hosts = format_list([f"{host} ({service})" for host, service in (domain.hosts | domain.ports).items()])
     return domain.name, domain.owner, domain.dns, gateways, hosts
 
 
@@ -255,3 +264,45 @@ async def unbind_host(context: CommandContext, host: HostArgument) -> None:
         context.out.warn(
             f"It still leads to {service}, until you run `colla service release {service} {host}`."
         )
+
+
+async def publish_port(
+    context: CommandContext,
+    name: DomainArgument,
+    port: PortArgument,
+    service: Annotated[
+        str, typer.Argument(metavar="SERVICE", help="The service.", autocompletion=complete_services)
+    ],
+    target: Annotated[
+        int,
+        typer.Option(
+            "--to", metavar="PORT", min=0, max=65535, show_default=False, help="Which of its public ports."
+        ),
+    ] = 0,
+    wait: WaitOption = True,
+) -> None:
+    """Forward a TCP or UDP port of a domain's gateways to a service, for SSH or a game.
+
+    Anyone on the Internet can then connect, so the program must authenticate its users itself. The service
+    must have been deployed with --public-port, and each gateway's owner must contribute --public-ports.
+
+    Examples:
+        colla domain publish our-club.org 2222 git
+        colla domain publish our-club.org 27015/udp game --to 27016
+    """
+    async with context.open_client() as client:
+        response = await client.publish_port(name, PortPublishRequest(port, service, target))
+        _report_change(context, response, f"Port {port} of {response.domain.name} is assigned to {service}.")
+        if wait:
+            await _show_remaining_steps(context, client, response.domain.name)
+
+
+async def unpublish_port(context: CommandContext, name: DomainArgument, port: PortArgument) -> None:
+    """Undo `colla domain publish`. The gateways close the port and end its connections.
+
+    Examples:
+        colla domain unpublish our-club.org 2222
+    """
+    async with context.open_client() as client:
+        response = await client.unpublish_port(name, port)
+    _report_change(context, response, f"{response.domain.name} no longer publishes port {port}.")

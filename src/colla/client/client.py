@@ -245,6 +245,22 @@ class Client:
         """Undo `bind_host`. Raises `CollaError` (`not_found` or `not_allowed`)."""
         return await self._call("DELETE", f"hosts/{_quote_segment(host)}", types.DomainChangeResponse)
 
+    async def publish_port(
+        self, domain: str, request: types.PortPublishRequest
+    ) -> types.DomainChangeResponse:
+        """Forward a TCP or UDP port of a domain's gateways to a service.
+
+        Raises:
+            CollaError: `not_found`, `not_allowed`, `bad_option`, `not_public` or `port_in_use`.
+        """
+        path = f"domains/{_quote_segment(domain)}/ports"
+        return await self._call("POST", path, types.DomainChangeResponse, request)
+
+    async def unpublish_port(self, domain: str, port: str) -> types.DomainChangeResponse:
+        """Undo `publish_port` for `NUMBER[/udp]`. Raises `CollaError` (`not_found` or `not_allowed`)."""
+        path = f"domains/{_quote_segment(domain)}/ports/{_quote_segment(port.replace('/', '-'))}"
+        return await self._call("DELETE", path, types.DomainChangeResponse)
+
     async def create_token(self, request: types.TokenCreateRequest) -> types.TokenCreateResponse:
         """Create an access token, a password with which a device without colla uses services.
 

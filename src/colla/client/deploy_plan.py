@@ -378,6 +378,8 @@ class CollaTomlSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True)
     request_timeout_s: float = 0.0
     user_header: str = ""
     oidc_redirects: tuple[str, ...] = ()
+    expose: tuple[int | str, ...] = ()
+    public_ports: tuple[int | str, ...] = ()
     labels: dict[str, str] = {}
     runs_on: Annotated[tuple[str, ...], msgspec.Meta(min_length=1)] = ()
     platforms: tuple[Literal["any", "linux-x86_64", "linux-aarch64"], ...] = ()
@@ -420,6 +422,8 @@ class DeployOptions(msgspec.Struct, frozen=True):
     request_timeout_s: float | None = None
     user_header: str = ""
     oidc_redirects: tuple[str, ...] = ()
+    expose: tuple[str, ...] = ()
+    public_ports: tuple[str, ...] = ()
     unset: tuple[str, ...] = ()
     recalled: tuple[str, ...] = ()
 
@@ -605,6 +609,8 @@ def plan_deploy(path: Path, options: DeployOptions = DEFAULT_OPTIONS) -> DeployP
         domains=options.domains or settings.domains,
         user_header=options.user_header or settings.user_header,
         oidc_redirects=options.oidc_redirects or settings.oidc_redirects,
+        expose=options.expose or tuple(map(str, settings.expose)),
+        public_ports=options.public_ports or tuple(map(str, settings.public_ports)),
         labels=settings.labels,
         platforms=tuple(dict.fromkeys(settings.platforms)),
         volume=build_volume_spec(volume_settings, environment, path) if has_volume else None,
@@ -646,6 +652,8 @@ def request_privileges(plan: DeployPlan) -> Iterator[GrantRequest]:
         yield GrantRequest("public", "let anyone on the Internet use the service")
     for domain in () if options.domains else specification.domains:
         yield GrantRequest(f"domain:{domain}", "serve this domain")
+    for port in () if options.public_ports else specification.public_ports:
+        yield GrantRequest(f"public-port:{port}", "let a domain open this port to anyone on the Internet")
     if specification.needs_egress and options.internet is None:
         yield GrantRequest("internet", "let the service connect to the Internet")
     for name in (one for one in specification.uses if one != EGRESS_USE):

@@ -6,7 +6,7 @@ grant's name is what `colla deploy --grant` takes:
 
 | name | allows |
 | --- | --- |
-| `public`, `domain:NAME`, `internet` | the setting of that name |
+| `public`, `domain:NAME`, `public-port:PORT`, `internet` | the setting of that name |
 | `uses:NAME`, `used-by:NAME`, `origin:URL`, `runs-on:WHO` | that entry of the service's access lists |
 | `replace:NAME` | updating the existing service whose name a file gives |
 | `read:PATH`, `env:NAME` | reading that file, directory or variable of the deploying machine |
@@ -128,6 +128,7 @@ async def _is_held(name: str, service: ServiceInfo | None, find_service: Service
     held = {
         "public": specification.public,
         "domain": value in specification.domains,
+        "public-port": value in specification.public_ports,
         "internet": specification.needs_egress,
         "uses": value in specification.uses,
         "origin": value in specification.allowed_origins,

@@ -72,6 +72,7 @@ from colla.environments.sandbox import Bubblewrap, Landlock, find_containment, l
 from colla.environments.server import make_builtin_info
 from colla.environments.volume_mounts import VolumeMounts, limits_with_sidecar
 from colla.model.service import EGRESS_USE, HealthCheck, LimitName, ResourceLimits, Specification
+from colla.model.service_ports import list_extra_ports
 from colla.model.single_sign_on import OIDC_DESTINATION, OIDC_PORT, OIDC_URL_VARIABLE
 from colla.platforms.local_sockets import listen_on
 from colla.process_identity import ProcessIdentity
@@ -224,6 +225,8 @@ class ShimDescriptors(msgspec.Struct, frozen=True):
     """The cgroup freezer's descriptors and values, from `ReplicaCgroup.open_freezer`."""
     volume_fds: tuple[int, ...] = ()
     """The capture sidecar's listening socket, the lock on the volume directory, and its size limit file."""
+    ports_listener: int | None = None
+    """The socket that leads to the program's further ports, if it has declared any."""
 
 
 def build_shim_config(
@@ -267,6 +270,8 @@ def build_shim_config(
         "check_timeout_s": health.timeout_s,
         "rlimits": {"RLIMIT_CORE": 0, "RLIMIT_NOFILE": OPEN_FILES},
         "ways": _build_outbound_ports(spec, containment),
+        "ports_listener": inherited.ports_listener,
+        "extra_ports": [[one.number, one.protocol] for one in list_extra_ports(spec.specification)],
     }
     if containment is not None:
         config["scratch"] = [sandbox.SCRATCH if in_bubblewrap else str(paths.scratch)]
@@ -780,6 +785,10 @@ class ProcessDriver:
                 "A program cannot listen on a Unix socket without bubblewrap.",
                 "Listen on $PORT.",
             )
+        # Without a network namespace, a declared port could be that of any program on this computer.
+        if self._bubblewrap is None and list_extra_ports(spec.specification):
+            message = "A program cannot have further ports without bubblewrap."
+            raise make_error("not_supported", message, "Install bubblewrap on this node.")
         if self.info.needs_consent and not allow_unsandboxed:
             raise make_error(
                 "consent_needed",
@@ -908,15 +917,17 @@ class ProcessDriver:
                 if directories
                 else ()
             )
+            has_ports = self._bubblewrap is not None and list_extra_ports(spec.specification)
+            ports = [stack.enter_context(listen_on(paths.ports)).fileno()] if has_ports else []
             passed = ShimDescriptors(
-                listener.fileno(), status, tuple(logs), control.fileno(), freezing, volume_fds
+                listener.fileno(), status, tuple(logs), control.fileno(), freezing, volume_fds, *ports
             )
             shim_config = build_shim_config(spec, paths, passed, packages, self._bubblewrap or self._landlock)
             shim_config["rlimits"]["RLIMIT_NOFILE"] = self._open_files
             config.write(msgspec.json.encode(shim_config))
             config.seek(0)
             inherited = [listener.fileno(), control.fileno(), status, *logs, config.fileno(), *volume_fds]
-            inherited += [file for file in (freezing or {}).values() if isinstance(file, int)]
+            inherited += ports + [file for file in (freezing or {}).values() if isinstance(file, int)]
             read, write = (
                 stack.enter_context(os.fdopen(fd, mode))
                 for fd, mode in zip(os.pipe(), ("rb", "wb"), strict=True)

@@ -190,7 +190,7 @@ class ReplicaPaths:
         self.capture_socket = endpoint.with_name(endpoint.name + ".fol")
         """The socket on which the capture sidecar listens."""
         self.ports = endpoint.with_name(endpoint.name + PORTS_SUFFIX)
-        """The socket through which a pod's additional ports are reached."""
+        """The socket through which a replica's further ports are reached."""
         self._record = path / "record.json"
 
     def create(self, record: ReplicaRecord) -> None:

@@ -152,7 +152,7 @@ class PortForward:
         return _COOKIES.sub(lambda cookies: strip_gateway_cookies(cookies[0]), text).encode("latin-1")
 
 
-class _UdpSession:
+class UdpSession:
     """The datagrams of one UDP sender as a `ByteStream`. Each datagram has a two-byte length prefix."""
 
     def __init__(self, reply: Callable[[bytes], object]) -> None:
@@ -188,7 +188,7 @@ class UdpPortForward(PortForward):
     async def listen(self, listener: socket) -> None:
         """Start receiving datagrams on `listener`."""
         self._socket = listener
-        self._senders: dict[tuple[str, int], tuple[_UdpSession, asyncio.Task[None]]] = {}
+        self._senders: dict[tuple[str, int], tuple[UdpSession, asyncio.Task[None]]] = {}
         listener.setblocking(False)
         self._receiver = spawn(self._receive())
 
@@ -208,11 +208,11 @@ class UdpPortForward(PortForward):
                     check_uid and find_udp_port_uids(source[1]) != {get_user_id()}
                 ):
                     return
-                sender = _UdpSession(lambda reply: self._socket.sendto(reply, source))
+                sender = UdpSession(lambda reply: self._socket.sendto(reply, source))
                 self._senders[source] = sender, spawn(self._relay(source, sender))
             self._senders[source][0].waiting.put_nowait(data)
 
-    async def _relay(self, source: tuple[str, int], sender: _UdpSession) -> None:
+    async def _relay(self, source: tuple[str, int], sender: UdpSession) -> None:
         try:
             await pump(sender, await self._forwards.connect(self.host_name, MEMBER_CALLER, self.to))
         except OSError as error:
@@ -253,7 +253,7 @@ def find_port(located: ResolvedService, selector: str) -> ContainerPort:
     hint = (
         f"Choose one of these ports: {choices}."
         if choices
-        else "Add the port under `ports` in the service's Compose file, and deploy again."
+        else "Deploy the service with --expose PORT, or add the port under `ports` in its Compose file."
     )
     raise CollaError(
         "port_unknown", f"{located.name} has {'more than one' if found else 'no'} port {selector}.", hint

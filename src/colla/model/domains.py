@@ -91,13 +91,23 @@ class PublicPort(msgspec.Struct, frozen=True):
     Attributes:
         number: The port that visitors connect to, on every gateway.
         protocol: `tcp` or `udp`.
-        target: The number of the service's port.
+        target: The number of the service's port, or 0 for the main port of a raw TCP service.
     """
 
     number: Annotated[int, Meta(ge=1, le=65535)]
     protocol: str
     service: ServiceId
     target: Annotated[int, Meta(ge=0, le=65535)]
+
+    @property
+    def label(self) -> str:
+        """The number and protocol, such as `2222/tcp`."""
+        return f"{self.number}/{self.protocol}"
+
+    @property
+    def is_reserved(self) -> bool:
+        """Whether gateways must not open it, because it is for HTTP or DNS or its protocol is unknown."""
+        return self.number in (53, 80, 443) or self.protocol not in ("tcp", "udp")
 
 
 class DomainSettings(msgspec.Struct, frozen=True):

@@ -389,6 +389,10 @@ class Specification(msgspec.Struct, frozen=True):
 
     A deploy reads this from the files. If it is empty, no node is excluded.
     """
+    expose: tuple[str, ...] = ()
+    """Further ports of a program or single image, for members, such as `5432` or `27015/udp`."""
+    public_ports: tuple[str, ...] = ()
+    """The further ports that anyone may use, once a domain publishes them. They need not be in `expose`."""
 
     def start_timeout_s(self, object_bytes: int) -> float:
         """Return how many seconds to allow for a replica of this service to start.

@@ -46,6 +46,7 @@ FLAG_NAMES: Final = {
     "healthcheck.path": "healthcheck",
     "limits.memory_bytes": "memory",
     "oidc_redirects": "oidc-redirect",
+    "public_ports": "public-port",
     "runs_on": "allow",
     "volume.consistency": "consistency",
     VOLUME_PATHS: "volume",

@@ -348,6 +348,7 @@ class NodeDaemon:
             self.gateway,
             self.core_client,
             self.releases,
+            self.forwards,
             self.node_events.publish,
         )
         stack.push_async_callback(self.https.close)

@@ -66,6 +66,7 @@ from colla.model.contribution import AgentKind, Contribution, check_trusted_prox
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ReplicaId, ServiceId
 from colla.model.service import ContainerPort, Service
+from colla.model.service_ports import list_extra_ports, list_public_ports
 from colla.node.lan_gateway import LanGatewayManager
 from colla.node.links import LinkError, Links
 from colla.node.runner import CoreClient, now
@@ -112,7 +113,7 @@ class NodeResolver:
         number, _, name = host_name.partition(".")
         if not number.isdigit() or (service := self._find_service(name)) is None:
             return None
-        for index, port in enumerate(service.specification.ports):
+        for index, port in enumerate(list_extra_ports(service.specification)):
             if port.protocol != "udp" and str(port.published or port.number) == number:
                 return msgspec.structs.replace(
                     self._describe_location(service), port=index, public=False, base_url=None
@@ -217,7 +218,7 @@ class NodeResolver:
             active=service.active,
             desired_replicas=service.replicas,
             public=service.specification.public,
-            ports=service.specification.ports,
+            ports=list_extra_ports(service.specification),
             raw_tcp=service.specification.raw_tcp,
             sticky=service.specification.environment != "static",
             allowed_origins=service.specification.allowed_origins,
@@ -313,7 +314,10 @@ class NodeTunnels:
         raw = service.specification.raw_tcp if port is None else port.protocol != "http"
         # Reject a gateway now, so that it tries another replica. A service that speaks HTTP instead gets the
         # reason in the response to its first request.
-        if raw or not isinstance(header.caller, ServiceCaller):
+        if port is not None and port in list_public_ports(service.specification):
+            if self._core().membership.owner_of(peer) is None:
+                raise TunnelError("refused", "the gateway is not a member of the group")
+        elif raw or not isinstance(header.caller, ServiceCaller):
             try:
                 build_identity_headers(self._core(), peer, header)
             except RequestRejectedError as refusal:
@@ -412,16 +416,18 @@ def _select_port(service: Service, header: TunnelHeader) -> ContainerPort | None
     """Return the requested extra port, or None for the main port.
 
     Raises `TunnelError` if there is no such port or access is denied. Non-HTTP ports, such as a database's,
-    are for members only, even if the service is public.
+    are for members only, even if the service is public, unless its owner has marked them public.
     """
-    ports = service.specification.ports
+    ports = list_extra_ports(service.specification)
     if header.port is None:
         return None
     if not 0 <= header.port < len(ports):
         raise TunnelError("endpoint_refused", "the service has no such port")
-    if ports[header.port].protocol != "http" and not isinstance(header.caller, MemberCaller):
+    port = ports[header.port]
+    is_open = port.protocol == "http" or port in list_public_ports(service.specification)
+    if not is_open and not isinstance(header.caller, MemberCaller):
         raise TunnelError("refused", "only members may use that port")
-    return ports[header.port]
+    return port
 
 
 async def _connect_port(

@@ -74,6 +74,7 @@ from colla.model.service import (
     check_secret_name,
     is_secret_name,
 )
+from colla.model.service_ports import check_ports
 from colla.model.service_settings import (
     FLAG,
     VOLUME_SIZE,
@@ -1146,6 +1147,7 @@ class ServiceCatalog:
                 "Deploy it yourself, then run `colla service transfer SERVICE --to MEMBER`.",
             )
         check_specification(specification)
+        check_ports(specification)
         if (fault := find_single_sign_on_fault(specification)) is not None:
             raise fault
         claimed = self._entries[service].names if service is not None else ()

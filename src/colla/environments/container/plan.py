@@ -37,9 +37,10 @@ from colla.model.service import (
     LimitName,
     substitute_secrets,
 )
+from colla.model.service_ports import SINGLE_CONTAINER_NAME as SINGLE_CONTAINER_NAME
+from colla.model.service_ports import list_extra_ports
 from colla.process_identity import ProcessIdentity
 
-SINGLE_CONTAINER_NAME: Final = "app"
 """The name of the container in a pod that consists of a single image."""
 ROOT_HOST_ID: Final = 0x7000_0000
 """The host uid of container root if the agent runs as root.
@@ -150,10 +151,9 @@ def get_secrets_dir(replica: str) -> Path:
 
 
 def list_ports(spec: ReplicaSpec) -> tuple[ContainerPort, ...]:
-    """Return the ports that the pod exposes. A single image has one default port."""
-    return (
-        spec.specification.ports if spec.specification.containers else (ContainerPort(SINGLE_CONTAINER_NAME),)
-    )
+    """Return the ports that the pod exposes. A single image has one default port before those declared."""
+    main = () if spec.specification.containers else (ContainerPort(SINGLE_CONTAINER_NAME),)
+    return (*main, *list_extra_ports(spec.specification))
 
 
 def get_primary_port(spec: ReplicaSpec) -> ContainerPort | None:

@@ -7,6 +7,7 @@ agent. It is started with `python -I -S -c` and reads its configuration from a f
 
 - accepts on the inherited Unix socket and relays bytes to the program's port (`port_finder`), which is
   unreachable from outside the network namespace; a program with socket activation accepts by itself;
+- relays connections and datagrams to the further ports that the program has declared (`extra_ports`);
 - opens a loopback port for each destination that the program may reach (`OutboundPort`);
 - writes the program's output, numbered and timestamped, to two log segments of bounded size;
 - forwards signals to the program's process group, with SIGALRM forwarded as SIGKILL; as PID 1 of a namespace,
@@ -94,6 +95,11 @@ class Shim:
         self.outbound_ports = [OutboundPort(self, way) for way in config["ways"]]
         if config.get("fence"):
             config["fence"]["ways"] = [way.port for way in self.outbound_ports]
+        if config.get("ports_listener") is not None:
+            from .extra_ports import ExtraPortServer
+
+            ports = config["ports_listener"], config["extra_ports"]
+            ExtraPortServer(*ports, self.selector, self.list_reserved_ports, self.relay_extra_port)
         self.signals, wake = os.pipe()
         for fd in (self.signals, wake):
             os.set_blocking(fd, False)
@@ -238,6 +244,23 @@ class Shim:
         relay = SocketRelay(self, client, upstream)
         self.relays[id(relay)] = relay
         self.update_accepting()
+
+    def list_reserved_ports(self) -> list[int]:
+        """Return the TCP ports that no raw connection may reach: the HTTP port and the shim's own."""
+        found = [self.target[1][1]] if self.target and self.target[0] != socket.AF_UNIX else []
+        return [
+            *(() if self.config["raw"] else (self.port, *found)),
+            *(one.port for one in self.outbound_ports),
+        ]
+
+    def relay_extra_port(self, client: socket.socket, upstream: socket.socket, first_bytes: bytes) -> None:
+        """Copy data between a client and one of the program's further ports, unless too many are open."""
+        if len(self.relays) >= CONNECTIONS_MAX:
+            client.close()
+            upstream.close()
+            return
+        relay = SocketRelay(self, client, upstream, first_bytes)
+        self.relays[id(relay)] = relay
 
     def on_relay_closed(self, relay: SocketRelay) -> None:
         """Forget a forwarded connection that has closed, and accept clients again if there is now room."""

@@ -85,7 +85,10 @@ class PortFinder:
         if now >= self.due:
             self.due = now + PORT_SCAN_INTERVAL_S
             new = [
-                target for target in list_listening_addresses(processes()) if target not in self.discovered
+                target
+                for target in list_listening_addresses(processes())
+                if target not in self.discovered
+                and [target[1][1], "tcp"] not in self.config.get("extra_ports", ())
             ]
             for target in new[: PORTS_MAX - len(self.discovered)]:
                 self.discovered[target] = now

@@ -11,9 +11,11 @@ from msgspec.structs import replace
 from colla.api import types
 from colla.core.domains.registry import RemoveDomain, SetDomain
 from colla.core.node import Core
-from colla.model.domains import DomainSettings, GroupDomain, HostBinding, check_domains
+from colla.model.domains import DomainSettings, GroupDomain, HostBinding, PublicPort, check_domains
 from colla.model.errors import CollaError
+from colla.model.service_ports import list_public_ports, parse_port
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, RouteTable
+from colla.node.domains.published_ports import find_target
 from colla.node.runner import now
 
 LOCAL_SUFFIXES = ("local", "localhost", "internal", "lan", "arpa")
@@ -99,6 +101,45 @@ async def _unbind_host(call: ApiCall[None]) -> types.DomainChangeResponse:
     return await change_domain(call, replace(domain, settings=replace(domain.settings, hosts=others)))
 
 
+@routes.post("domains/{name}/ports", "bad_option", "not_public", "port_in_use", *_CHANGE_ERRORS)
+async def _publish_port(call: ApiCall[types.PortPublishRequest]) -> types.DomainChangeResponse:
+    """Forward a TCP or UDP port of a domain's gateways to a public port of a service."""
+    domain, (number, protocol) = resolve_domain(call), _parse_port(call.body.port)
+    service = dataclasses.replace(call, path={"name": call.body.service}).resolve_service()
+    public = [one for one in list_public_ports(service.specification) if one.protocol == protocol]
+    target = call.body.target or (public[0].number if len(public) == 1 else number if public else 0)
+    port = PublicPort(number, protocol, service.id, target)
+    if port.is_reserved:
+        raise CollaError("bad_option", f"Gateways need port {number} themselves.", "Choose another port.")
+    find_target(service, port)
+    for other in call.core.domains.list_all():
+        for one in other.settings.ports:
+            holder = call.core.catalog.service(one.service)
+            if one.label == port.label and holder and (other.name, holder.id) != (domain.name, service.id):
+                message = f"Port {port.label} of {other.name} already leads to {holder.name}."
+                hint = f"Choose another port, or run `colla domain unpublish {other.name} {port.label}`."
+                raise CollaError("port_in_use", message, hint)
+    ports = (*(one for one in domain.settings.ports if one.label != port.label), port)
+    return await change_domain(call, replace(domain, settings=replace(domain.settings, ports=ports)))
+
+
+@routes.delete("domains/{name}/ports/{port}", "bad_option", *_CHANGE_ERRORS)
+async def _unpublish_port(call: ApiCall[None]) -> types.DomainChangeResponse:
+    """Close a published port, given as `NUMBER-tcp` or `NUMBER-udp`, and end its connections."""
+    domain, wanted = resolve_domain(call), _parse_port(call.path["port"].replace("-", "/"))
+    ports = tuple(one for one in domain.settings.ports if (one.number, one.protocol) != wanted)
+    if ports == domain.settings.ports:
+        message = f"{domain.name} does not publish port {wanted[0]}/{wanted[1]}."
+        raise CollaError("not_found", message, "Run `colla domain ls` to list its ports.")
+    return await change_domain(call, replace(domain, settings=replace(domain.settings, ports=ports)))
+
+
+def _parse_port(text: str) -> tuple[int, str]:
+    if (port := parse_port(text)) is None:
+        raise CollaError("bad_option", f"{text!r} is not a port.", "Write it like 2222 or 27015/udp.")
+    return port
+
+
 async def change_domain(call: ApiCall[Any], domain: GroupDomain) -> types.DomainChangeResponse:
     """Write a domain's new owner and settings, and return the response. Raises the errors of `SetDomain`."""
     durable_nodes = await call.submit(SetDomain(domain))
@@ -163,4 +204,8 @@ def describe_domain(core: Core, domain: GroupDomain) -> types.DomainInfo:
         domain.settings.acme_directory,
         tuple(gateways),
         {host: core.display_name(service) for host, service in registry.list_hosts(domain).items()},
+        {
+            one.label: core.display_name(service) if (service := core.catalog.service(one.service)) else "?"
+            for one in domain.settings.ports
+        },
     )

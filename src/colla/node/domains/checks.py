@@ -149,6 +149,7 @@ class DomainChecker:
             return DoctorCheck(PROBLEM, "ports", text, ports.suggest_fix(port))
 
         found += await asyncio.gather(*(check_port(one, port) for one in addresses for port in ports.mappers))
+        found += service.published_ports.check(domain)
         return found + self._check_certificates(domain) + self._check_revocations(domain)
 
     def _check_certificates(self, domain: GroupDomain) -> list[DoctorCheck]:

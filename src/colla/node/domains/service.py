@@ -20,6 +20,7 @@ from pathlib import Path
 from colla.core.contract.effects import LocalEvent
 from colla.core.domains.registry import GatewayBody, PublishGateway
 from colla.core.node import Core
+from colla.gateway.port_forward import PortForwardManager
 from colla.model.domains import GroupDomain
 from colla.model.errors import CollaError
 from colla.node.background import BackgroundTasks
@@ -30,6 +31,7 @@ from colla.node.domains.challenges import ChallengeBoard, ChallengeSolver, HttpS
 from colla.node.domains.checks import DomainChecker
 from colla.node.domains.probes import HTTP_PORT
 from colla.node.domains.public_ports import PublicPorts, open_listeners
+from colla.node.domains.published_ports import PublishedPortManager
 from colla.node.domains.rpc import DomainRpc
 from colla.node.domains.witnesses import PortWitnesses
 from colla.node.durable_files import translate_disk_errors
@@ -61,6 +63,7 @@ class HttpsService:
         gateway: GatewayListeners,
         core_client: CoreClient,
         releases: ReleaseStore,
+        forwards: PortForwardManager,
         notify: Callable[[LocalEvent], None],
     ) -> None:
         self.rpc = DomainRpc(core, links)
@@ -72,6 +75,7 @@ class HttpsService:
         self.ports: PublicPorts | None = None
         self.addresses: tuple[str, ...] | None = None
         """This gateway's public addresses, or None while it is not listening or is asking the router."""
+        self.published_ports = PublishedPortManager(core, forwards, settings, notify)
         self.checker = DomainChecker(core, self)
         self.error: CollaError | None = None
         """Why Caddy does not run although it should."""
@@ -102,12 +106,14 @@ class HttpsService:
     async def close(self) -> None:
         """Stop Caddy and delete the router's mappings. This is idempotent."""
         await self._tasks.cancel_and_wait()
+        await self.published_ports.close()
         await self._stop_listening()
 
     async def _reconcile_periodically(self) -> None:
         while True:
             self._wake.clear()
             try:
+                await self.published_ports.reconcile()
                 await self._publish(await self._reconcile())
                 self.board.drop_stale()
             except CollaError as error:  # The core is starting or the disk is full. The next round retries.

@@ -1,0 +1,158 @@
+"""Public TCP and UDP ports in the test Internet, through a gateway without root behind a home router."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+import sys
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import gitea
+import pytest
+from internet import DOMAIN, GATEWAY, SmallInternet, needs_internet
+from msgspec.structs import replace
+from real_nodes import everything
+from waiting import eventually
+
+pytestmark = [pytest.mark.cluster, pytest.mark.partition, pytest.mark.nightly, needs_internet]
+
+SERVERS = ("loft", "shed", "barn")
+GITEA_SETTINGS = """[server]
+HTTP_ADDR = 127.0.0.1
+HTTP_PORT = 8080
+OFFLINE_MODE = true
+START_SSH_SERVER = true
+SSH_LISTEN_PORT = 2222
+BUILTIN_SSH_SERVER_USER = git
+[database]
+DB_TYPE = sqlite3
+PATH = /data/gitea.db
+[repository]
+ENABLE_PUSH_CREATE_USER = true
+[security]
+INSTALL_LOCK = true
+"""
+GITEA_START = """set -e
+export GITEA_WORK_DIR=/data
+if [ ! -e /data/configured ]; then
+  mkdir -p /data/custom/conf
+  cat app.ini > /data/custom/conf/app.ini
+  ./gitea migrate
+  ./gitea admin user create --username anna --password long-secret --email anna@example.org \\
+    --must-change-password=false
+  touch /data/configured
+fi
+exec ./gitea web
+"""
+ECHO_PROGRAM = """
+import http.server, socket, threading
+def echo():
+    with socket.socket(type=socket.SOCK_DGRAM) as udp:
+        udp.bind(("127.0.0.1", 7000))
+        while True:
+            data, source = udp.recvfrom(65535)
+            udp.sendto(data.upper(), source)
+threading.Thread(target=echo).start()
+http.server.HTTPServer(("127.0.0.1", 8080), http.server.SimpleHTTPRequestHandler).serve_forever()
+"""
+UDP_CLIENT = """
+import socket, sys
+udp = socket.socket(type=socket.SOCK_DGRAM)
+udp.settimeout(3)
+udp.sendto(b"ping", (sys.argv[1], 27015))
+print(udp.recv(99).decode())
+"""
+
+
+@pytest.fixture
+async def internet(tmp_path: Path) -> AsyncIterator[SmallInternet]:
+    with SmallInternet(tmp_path) as made:
+        await made.start_group(SERVERS, contribution=everything(("process",)))
+        made.add_home("attic")
+        await made.add_node("attic", replace(GATEWAY, disk_bytes=0, environments=()))
+        made.set_records(f"*.{DOMAIN}. A {made.addresses['attic']}")
+        await eventually(lambda: knows_gateway(made), "the administrator knows the gateway")
+        await run(made, "domain", "add", DOMAIN, "--acme-directory", made.acme_url, "--no-wait")
+        yield made
+
+
+async def knows_gateway(internet: SmallInternet) -> bool:
+    return any(one.https for one in await internet.nodes["loft"].ask(lambda client: client.list_nodes()))
+
+
+async def run(internet: SmallInternet, *words: str, on: str = "loft", code: int = 0) -> str:
+    done = await internet.run_colla(internet.nodes[on], *words)
+    print(output := done.stdout + done.stderr)
+    assert done.returncode == code, output
+    return " ".join(output.split())
+
+
+async def test_udp_port_opens_only_with_every_consent_and_closes_again(internet, tmp_path) -> None:
+    (directory := tmp_path / "game").mkdir()
+    (directory / "game.py").write_text(ECHO_PROGRAM)
+    deploy = ("deploy", str(directory), "--command", "python3 game.py")
+    publish = ("domain", "publish", DOMAIN, "27015/udp", "game")
+
+    async def echoes() -> bool:
+        done = await internet.run("visitor", sys.executable, "-c", UDP_CLIENT, f"game.{DOMAIN}")
+        return done.stdout.strip() == "PING"
+
+    await run(internet, *deploy, "--expose", "7000/udp")
+    assert "--public-port" in await run(internet, *publish, code=1)
+    await run(internet, *deploy, "--public-port", "7000/udp")
+    assert "colla node contribute --public-ports" in await run(internet, *publish)
+    assert not await echoes()
+    await run(internet, "node", "contribute", "--public-ports", on="attic")
+    await eventually(echoes, "the program answers a visitor")
+    assert "27015/udp (game)" in await run(internet, "domain", "ls")
+    await run(internet, "domain", "unpublish", DOMAIN, "27015/udp")
+
+    async def is_closed() -> bool:
+        return not await echoes()
+
+    await eventually(is_closed, "the port is closed")
+
+
+@pytest.mark.skipif(bool(gitea.MISSING), reason=gitea.MISSING)
+async def test_gitea_accepts_git_push_over_ssh_before_and_after_a_failover(internet, tmp_path) -> None:
+    (directory := tmp_path / "git").mkdir()
+    shutil.copy(gitea.PROGRAM, directory)
+    (directory / "app.ini").write_text(GITEA_SETTINGS)
+    (directory / "start.sh").write_text(GITEA_START)
+    (directory / "colla.toml").write_text("healthcheck.start_period_s = 300\n")
+    options = ("--command", "sh start.sh", "--volume", "/data", "--consistency", "consistent", "--public")
+    await run(
+        internet, "deploy", str(directory), *options, "--domain", f"git.{DOMAIN}", "--public-port", "2222"
+    )
+    await run(internet, "node", "contribute", "--public-ports", on="attic")
+    await run(internet, "domain", "publish", DOMAIN, "22", "git", "--no-wait")
+
+    async def succeeds(script: str) -> bool:
+        # A changed host key is refused, so the second push also shows that the key has survived.
+        ssh = f"ssh -F none -i {tmp_path}/key -o UserKnownHostsFile={tmp_path}/hosts -o BatchMode=yes"
+        settings = f"export GIT_SSH_COMMAND='{ssh} -o StrictHostKeyChecking=accept-new' HOME={tmp_path}"
+        done = await internet.run("visitor", "sh", "-ec", f"{settings}; cd {tmp_path}; {script}")
+        print(done.stdout + done.stderr)
+        return done.returncode == 0
+
+    async def find_primary() -> str:
+        status = await internet.nodes["attic"].ask(lambda client: client.get_volume("git"))
+        is_safe = sum(one.role == "voter" and one.has_data for one in status.replicas) == len(SERVERS)
+        return status.primary if is_safe else ""
+
+    remote, commit = f"git@git.{DOMAIN}:anna/club.git", "git -c user.name=A -c user.email=a@b.c commit -qm"
+    assert await succeeds("ssh-keygen -q -t ed25519 -N '' -f key; git init -q -b main work")
+    add_key = (
+        f'curl -sSf --cacert {internet.roots} -u anna:long-secret -d title=laptop'
+        f" --data-urlencode key@key.pub https://git.{DOMAIN}/api/v1/user/keys"
+    )
+    await eventually(lambda: succeeds(add_key), "Gitea has the key")
+    primary = await eventually(find_primary, "three nodes have the volume")
+    assert await succeeds(f"cd work; echo one > one; git add .; {commit} one; git push {remote} main")
+
+    await asyncio.to_thread(internet.cut_power, primary)
+    await eventually(lambda: succeeds(f"git clone {remote} clone"), "another node serves the repository")
+    assert (tmp_path / "clone/one").read_text() == "one\n"
+    assert await succeeds(f"cd clone; echo two > two; git add .; {commit} two; git push")
+    assert await succeeds(f"cd work; git pull {remote} main; test -e two")

@@ -1,0 +1,153 @@
+"""Public ports: which ones a service has, who may reach them, and the limits on each visitor."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import selectors
+import socket
+from types import SimpleNamespace
+
+import pytest
+from link_streams import stream_pair
+from waiting import eventually
+
+from colla.environments.shim.extra_ports import ExtraPortServer
+from colla.gateway import public_forward
+from colla.gateway.interface import ANONYMOUS_CALLER, MEMBER_CALLER, TunnelError
+from colla.gateway.public_forward import PublicTcpForward, PublicUdpForward, PublicUdpSession
+from colla.model.errors import CollaError
+from colla.model.service import ContainerPort, ContainerSpec, Specification
+from colla.model.service_ports import check_ports, list_extra_ports, list_public_ports
+from colla.node.service_access import _select_port
+
+WEB, SSH, ADMIN = ContainerPort("a", 3000), ContainerPort("a", 22, "tcp", 222), ContainerPort("a", 9000)
+
+
+def make_pod(**settings: tuple[str, ...]) -> Specification:
+    containers = (ContainerSpec("a", "image"),)
+    return Specification("git", "container", containers=containers, ports=(WEB, SSH, ADMIN), **settings)
+
+
+def test_pod_ports_are_public_by_either_number_but_never_the_http_port() -> None:
+    assert list_public_ports(make_pod(public_ports=("222",))) == [SSH]
+    assert list_public_ports(make_pod(public_ports=("22/udp", "3000", "nonsense"))) == []
+    assert list_extra_ports(make_pod(public_ports=("9000",))) == (WEB, SSH, ContainerPort("a", 9000, "tcp"))
+
+
+@pytest.mark.parametrize(
+    ("specification", "reason"),
+    [
+        (Specification("a", "process", expose=("70000",)), "not a port"),
+        (Specification("a", "process", public_ports=("22",)), "without root"),
+        (Specification("a", "static", expose=("2222",)), "has no ports"),
+        (make_pod(public_ports=("3000",)), "HTTP requests"),
+        (make_pod(public_ports=("23",)), "has no port 23"),
+        (make_pod(expose=("23",)), "come from its file"),
+    ],
+)
+def test_unusable_port_is_refused_at_deploy(specification: Specification, reason: str) -> None:
+    with pytest.raises(CollaError, match=reason):
+        check_ports(specification)
+
+
+def test_anonymous_caller_reaches_only_the_ports_that_are_marked_public() -> None:
+    service = SimpleNamespace(
+        specification=Specification("a", "process", public=True, expose=("5432",), public_ports=("2222",))
+    )
+    assert _select_port(service, SimpleNamespace(port=1, caller=ANONYMOUS_CALLER)).number == 2222
+    assert _select_port(service, SimpleNamespace(port=0, caller=MEMBER_CALLER)).number == 5432
+    with pytest.raises(TunnelError, match="only members"):
+        _select_port(service, SimpleNamespace(port=0, caller=ANONYMOUS_CALLER))
+
+
+@pytest.mark.parametrize(("declared", "reserved"), [(True, False), (False, False), (True, True)])
+def test_shim_connects_only_to_a_declared_port_that_is_not_reserved(declared: bool, reserved: bool) -> None:
+    with (
+        socket.create_server(("127.0.0.1", 0)) as program,
+        socket.create_server(("127.0.0.1", 0)) as listener,
+        socket.create_connection(listener.getsockname()) as node,
+        selectors.DefaultSelector() as selector,
+    ):
+        number, relayed = program.getsockname()[1], []
+
+        def relay(client: socket.socket, upstream: socket.socket, first_bytes: bytes) -> None:
+            relayed.append(first_bytes)
+            client.close()
+            upstream.close()
+
+        ports = [[number, "tcp" if declared else "udp"]]
+        server = ExtraPortServer(listener.dup().detach(), ports, selector, lambda: [number] * reserved, relay)
+        node.sendall(json.dumps({"number": number, "protocol": "tcp"}).encode() + b"\nSSH-2.0")
+        for _ in ("accept", "read"):
+            for key, mask in selector.select():
+                key.data(key.fileobj, mask)
+        server.listener.close()
+        assert relayed == ([b"SSH-2.0"] if declared and not reserved else [])
+        assert not node.recv(1) and not server.open_count
+
+
+class RecordingForwards:
+    """Stands in for the manager of port forwards, and keeps the service's end of each stream."""
+
+    def __init__(self) -> None:
+        self.streams = []
+
+    async def connect(self, host_name: str, caller: object, to: object) -> object:
+        assert caller == ANONYMOUS_CALLER
+        ours, theirs = stream_pair()
+        self.streams.append(theirs)
+        return ours
+
+    def unregister(self, forward: object) -> None:
+        pass
+
+
+async def test_one_visitor_cannot_take_all_connections(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(public_forward, "CLIENT_CONNECTIONS_MAX", 2)
+    forwards, listener = RecordingForwards(), socket.create_server(("127.0.0.1", 0))
+    forward = PublicTcpForward(forwards, "git", 0, SSH)
+    await forward.listen(listener)
+    sources = ("127.0.0.1", "127.0.0.1", "127.0.0.1", "127.0.0.2")
+    clients = [await asyncio.open_connection(*listener.getsockname(), local_addr=(one, 0)) for one in sources]
+    await eventually(lambda: len(forwards.streams) == 3)
+    await forwards.streams[-1].write(b"hello")
+    assert await clients[-1][0].read(5) == b"hello"
+    await forward.close()
+    for _, writer in clients:
+        writer.close()
+
+
+async def test_replies_to_a_source_that_has_not_answered_are_limited() -> None:
+    sent: list[bytes] = []
+    session = PublicUdpSession(SimpleNamespace(sendto=lambda data, _: sent.append(data)), ("192.0.2.1", 9))
+    reply = (1000).to_bytes(2) + bytes(1000)
+    session.receive(b"query")
+    await session.write(reply * 5)
+    assert len(sent) == 1
+    session.receive(b"more")
+    await session.write(reply * 5)
+    assert len(sent) == 6
+
+
+async def test_forged_sources_do_not_evict_a_player(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(public_forward, "UDP_SESSIONS_MAX", 2)
+    forwards, loop = RecordingForwards(), asyncio.get_running_loop()
+    listener, player, *forged = (
+        socket.socket(type=socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) for _ in range(5)
+    )
+    listener.bind(("127.0.0.1", 0))
+    forward = PublicUdpForward(forwards, "game", 0, None)
+    await forward.listen(listener)
+    player.sendto(b"hi", listener.getsockname())
+    await eventually(lambda: forwards.streams)
+    for number, sender in enumerate([player, *forged], 1):
+        await forwards.streams[0].write(b"\0\2ok")
+        assert await loop.sock_recv(player, 9) == b"ok"
+        sender.sendto(b"hi", listener.getsockname())
+        await eventually(lambda count=number: len(forwards.streams) == count)
+    assert len(forward._sessions) == 2
+    await forward.close()
+    assert not forward._open_by_client
+    for one in (player, *forged):
+        one.close()
