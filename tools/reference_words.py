@@ -77,6 +77,7 @@ CONTRIBUTION = {
     ),
     "https": "Whether this node may be a gateway for the group's domains, with ports 80 and 443 open.",
     "public_ports": "Whether, as a gateway, it also opens the TCP and UDP ports that the domains publish.",
+    "name_server": "Whether, as a gateway, it also serves DNS on port 53. Its address must be fixed.",
     "https_ports": "The local ports for HTTP and HTTPS. Unset means 80 and 443, or else 8680 and 8643.",
     "voting": "Whether the node stores volumes and votes on them. Unset means yes, except on macOS.",
     "root_containers": (
@@ -319,6 +320,7 @@ NODE_EVENTS = {
     "object_lost": "No online node has a complete copy of a service's files or of a named object.",
     "chunk_corrupt": "A chunk of an object is corrupt on this disk and was quarantined.",
     "replica_files_corrupt": "A replica's files changed on this disk, so the replica is being replaced.",
+    "dns_failed": "A DNS provider has refused to update a domain's records, or has failed for a day.",
     "listener_failed": "The contributed gateway cannot listen on a LAN address or serve HTTPS. It retries.",
     "gateway_moved": (
         "The gateway's port is in use by another program, so the gateway moved to a different port."

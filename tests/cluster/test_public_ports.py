@@ -28,8 +28,6 @@ BUILTIN_SSH_SERVER_USER = git
 [database]
 DB_TYPE = sqlite3
 PATH = /data/gitea.db
-[repository]
-ENABLE_PUSH_CREATE_USER = true
 [security]
 INSTALL_LOCK = true
 """
@@ -143,11 +141,10 @@ async def test_gitea_accepts_git_push_over_ssh_before_and_after_a_failover(inter
 
     remote, commit = f"git@git.{DOMAIN}:anna/club.git", "git -c user.name=A -c user.email=a@b.c commit -qm"
     assert await succeeds("ssh-keygen -q -t ed25519 -N '' -f key; git init -q -b main work")
-    add_key = (
-        f'curl -sSf --cacert {internet.roots} -u anna:long-secret -d title=laptop'
-        f" --data-urlencode key@key.pub https://git.{DOMAIN}/api/v1/user/keys"
-    )
+    post = f"curl -sSf --cacert {internet.roots} -u anna:long-secret https://git.{DOMAIN}/api/v1/user"
+    add_key = f"{post}/keys -d title=laptop --data-urlencode key@key.pub"
     await eventually(lambda: succeeds(add_key), "Gitea has the key")
+    assert await succeeds(f"{post}/repos -d name=club -d private=true")
     primary = await eventually(find_primary, "three nodes have the volume")
     assert await succeeds(f"cd work; echo one > one; git add .; {commit} one; git push {remote} main")
 

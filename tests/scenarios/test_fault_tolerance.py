@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from colla.core.contract.views import ElectionKind
-from colla.core.services.fault_tolerance import GroupObservation, forecast_failure
+from colla.core.services.fault_tolerance import DomainAccess, GroupObservation, forecast_failure
 from colla.core.services.requests import CreateService
 from colla.model.contribution import AgentKind, Contribution
 from colla.model.service import VolumeSpec
@@ -67,6 +67,26 @@ def test_replicated_volume_does_not_survive_if_no_standby_can_run_the_program() 
     storage = with_agents(AgentKind.REPOSITORY, AgentKind.DISPATCHER)
     group = make_group(storage, storage, volume=VolumeSpec())
     assert forecast(group, group[0]) == ["stops capacity"]
+
+
+@pytest.mark.parametrize(
+    ("gateways", "dns_nodes", "is_own_zone", "expected"),
+    [
+        ((1,), (1,), False, "stops gateway"),
+        ((1, 2), (), False, "unknown dns"),
+        ((1, 2), (1,), False, "unknown dns"),
+        ((1, 2), (1, 2), False, "survives"),
+        ((2,), (1,), True, "stops name_server"),
+        ((1, 2), (1, 2), True, "survives"),
+    ],
+)
+def test_domain_needs_another_gateway_and_a_way_to_change_dns(gateways, dns_nodes, is_own_zone, expected):
+    group = make_group(DEFAULT_CONTRIBUTION, DEFAULT_CONTRIBUTION)
+    observed = observe_group(group, group[0])
+    access = DomainAccess(*(tuple(group[at].node for at in one) for one in (gateways, dns_nodes)), is_own_zone)
+    observed = replace(observed, domains=dict.fromkeys(observed.locations, (access,)))
+    assert forecast(group, group[1], observed) == [expected]
+    assert forecast(group, group[0], observed) == ["survives"]
 
 
 def test_tie_breaker_of_two_voters_is_critical() -> None:

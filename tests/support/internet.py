@@ -16,6 +16,7 @@ from __future__ import annotations
 import asyncio
 import os
 import shutil
+import signal
 import subprocess
 import sys
 import time
@@ -168,6 +169,23 @@ class SmallInternet:
             rule = ("-I" if dropped else "-D", chain, way, "home0", "-j", "DROP")
             subprocess.run([*self.network.prefixes[name], nat_program(), *rule], check=True)
 
+    def cut_off_from_group(self, name: str) -> None:
+        """Drop a server's UDP packets except DNS, so that it loses its peers but still serves visitors."""
+        for chain in ("INPUT", "OUTPUT"):
+            rule = f"-I {chain} -p udp ! --dport 53 ! --sport 53 -j DROP"
+            subprocess.run([*self.network.prefixes[name], nat_program(), *rule.split()], check=True)
+
+    def change_address(self, name: str, address: str) -> None:
+        """Give a server another address in the Internet's network, as a provider does to a home."""
+        script = f"""ip address del {self.addresses[name]}/24 dev home0; ip address add {address}/24 dev home0
+            ip route replace default via {INTERNET}.254"""
+        subprocess.run([*self.network.prefixes[name], "sh", "-ec", script], check=True)
+        self.addresses[name] = address
+
+    def pause_daemon(self, name: str, *, paused: bool = True) -> None:
+        """Suspend or resume a program of `start_daemon`. A restarted pebble would have another root."""
+        self._daemons[name].send_signal(signal.SIGSTOP if paused else signal.SIGCONT)
+
     def cut_power(self, name: str) -> None:
         """Silence a node's host and kill the node. Nobody gets a reset until `restore_power`."""
         self.drop_packets(name)
@@ -248,6 +266,14 @@ class SmallInternet:
         """Return the sorted IPv4 addresses that the visitor's resolver gives for a name."""
         output = (await self.run("visitor", "getent", "ahostsv4", name)).stdout
         return sorted({line.split()[0] for line in output.splitlines()})
+
+    async def wait_for_dns(self, name: str, *hosts: str) -> None:
+        """Wait until the visitor's resolver gives exactly the addresses of these hosts for a name."""
+
+        async def lists_them() -> bool:
+            return await self.resolve(name) == sorted(self.addresses[host] for host in hosts)
+
+        await eventually(lists_them, f"DNS lists {', '.join(hosts)}")
 
     def _start_authority(self) -> None:
         address, directory = self.addresses["infra"], self.directory

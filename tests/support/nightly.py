@@ -40,6 +40,7 @@ PARTS = {
         "tests/cluster/test_example_packages.py",
     ),
     "internet": ("tests/cluster/test_internet.py",),
+    "dns": ("tests/cluster/test_dns_failover.py", "tests/cluster/test_public_ports.py"),
     "sign-in": ("tests/cluster/test_sign_in.py", "tests/cluster/test_proxies_and_vpns.py"),
     "cluster": ("tests/cluster/",),
     "rest": ("",),

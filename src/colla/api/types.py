@@ -1538,6 +1538,11 @@ class DomainAddRequest(msgspec.Struct, frozen=True):
         removed_gateways: The nodes to remove from them. Their certificates are revoked.
         owner: The member who owns the domain. The default is the caller.
         acme_directory: The URL of the certificate authority. The default is Let's Encrypt.
+        dns: Who maintains the address records: `manual`, `zone`, or a provider by `dyndns2` or `rfc2136`.
+        dns_server: The provider's URL or name server. This and the next two default to the present values.
+        dns_user: The user name at the provider, or the name of the TSIG key.
+        dns_name: The name whose addresses the gateways set. The default is `gateways.NAME`.
+        dns_secret: The password or TSIG key. It is stored encrypted, and is never returned.
     """
 
     name: str
@@ -1545,6 +1550,11 @@ class DomainAddRequest(msgspec.Struct, frozen=True):
     removed_gateways: tuple[str, ...] = ()
     owner: str = ""
     acme_directory: str = ""
+    dns: str = ""
+    dns_server: str = ""
+    dns_user: str = ""
+    dns_name: str = ""
+    dns_secret: str = ""
 
 
 class HostBindRequest(msgspec.Struct, frozen=True):

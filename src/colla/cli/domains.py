@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import getpass
+import sys
 from collections.abc import Sequence
 from typing import Annotated
 
@@ -19,7 +21,7 @@ from colla.cli.command import CommandContext, poll_until
 from colla.cli.completion import complete_services
 from colla.cli.output import format_list, format_stored_on
 from colla.client.client import Client
-from colla.model.domains import GATEWAYS_MAX, check_domains
+from colla.model.domains import GATEWAYS_MAX, PROVIDER_KINDS, check_domains
 from colla.model.errors import CollaError
 
 WAIT_S = 90.0
@@ -31,6 +33,25 @@ HostArgument = Annotated[
 ]
 PortArgument = Annotated[
     str, typer.Argument(metavar="PORT", help="The port that visitors connect to, such as 2222 or 27015/udp.")
+]
+DnsOption = Annotated[
+    str,
+    typer.Option(
+        "--dns",
+        metavar="MODE",
+        help="Who takes a dead gateway out of DNS: you (`manual`, the default), the gateways through your "
+        "provider (`dyndns2` or `rfc2136`), or the group's own name servers (`zone`). A provider's secret is "
+        "asked for, or read from standard input.",
+    ),
+]
+DnsServerOption = Annotated[
+    str, typer.Option("--dns-server", metavar="SERVER", help="The provider's update URL or name server.")
+]
+DnsUserOption = Annotated[
+    str, typer.Option("--dns-user", metavar="NAME", help="The user at the provider, or the TSIG key's name.")
+]
+DnsNameOption = Annotated[
+    str, typer.Option("--dns-name", metavar="HOST", help="The name to update. Default: gateways.DOMAIN.")
 ]
 WaitOption = Annotated[
     bool,
@@ -68,6 +89,10 @@ async def add_domain(
             "--acme-directory", metavar="URL", help="The certificate authority. Default: Let's Encrypt."
         ),
     ] = "",
+    dns: DnsOption = "",
+    dns_server: DnsServerOption = "",
+    dns_user: DnsUserOption = "",
+    dns_name: DnsNameOption = "",
     behind_proxy: Annotated[
         bool,
         typer.Option(
@@ -87,15 +112,18 @@ async def add_domain(
         colla domain add our-club.org
         colla domain add our-club.org --gateway vps --gateway attic
         colla domain add our-club.org --remove-gateway attic
+        colla domain add club.dedyn.io --dns dyndns2 --dns-server https://update.dedyn.io --dns-user club
+        colla domain add apps.our-club.org --dns zone
     """
     (name,) = check_domains([name])
+    dns_options = (dns, dns_server, dns_user, dns_name, _read_dns_secret() if dns in PROVIDER_KINDS else "")
     async with context.open_client() as client:
         is_new = all(one.name != name for one in await client.list_domains())
         chosen = tuple(
             gateways or (await _choose_gateways(context, client) if is_new and not behind_proxy else ())
         )
         response = await client.add_domain(
-            DomainAddRequest(name, chosen, tuple(removed_gateways or ()), owner, acme_directory)
+            DomainAddRequest(name, chosen, tuple(removed_gateways or ()), owner, acme_directory, *dns_options)
         )
         names = format_list([one.node_name for one in response.domain.gateways], "none")
         text = (
@@ -107,6 +135,13 @@ async def add_domain(
             context.out.note(f"Let the proxy forward login.{name} to the gateway, like the services' names.")
         elif wait:
             await _show_remaining_steps(context, client, name)
+
+
+def _read_dns_secret() -> str:
+    # An argument would be visible to other users, and would stay in the shell's history.
+    return (
+        getpass.getpass("The provider's secret: ") if sys.stdin.isatty() else sys.stdin.readline()
+    ).strip()
 
 
 async def _choose_gateways(context: CommandContext, client: Client) -> list[str]:

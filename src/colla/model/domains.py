@@ -27,6 +27,8 @@ LOGIN_LABEL: Final = "login"
 """`login.DOMAIN` is the sign-in page. No service can have that name."""
 LETS_ENCRYPT: Final = "https://acme-v02.api.letsencrypt.org/directory"
 DNS_MANUAL, DNS_PROVIDER, DNS_OWN_ZONE = DNS_MODES = ("manual", "provider", "zone")
+DYNDNS2, RFC2136 = PROVIDER_KINDS = ("dyndns2", "rfc2136")
+SECRET_HOLDERS_MAX: Final = 16
 _LABEL: Final = re.compile(r"[a-z0-9_](?:[a-z0-9_-]{0,61}[a-z0-9_])?")
 _IDNA_DEVIATIONS: Final = re.compile("[ßẞς\u200c\u200d]")
 """The characters that Python's IDNA 2003 encodes differently from browsers (UTS 46, section 4)."""
@@ -110,6 +112,24 @@ class PublicPort(msgspec.Struct, frozen=True):
         return self.number in (53, 80, 443) or self.protocol not in ("tcp", "udp")
 
 
+class DnsProvider(msgspec.Struct, frozen=True):
+    """How the gateways of a domain update its address records.
+
+    Attributes:
+        kind: The protocol: `dyndns2` or `rfc2136`.
+        server: The URL for dyndns2, or the primary name server as `HOST[:PORT]`.
+        user: The user name, or the name of the TSIG key.
+        name: The one name whose A and AAAA records are set. The domain's other names are aliases of it.
+        secrets: The password or key, encrypted for each node that may read it.
+    """
+
+    kind: str
+    server: Annotated[str, Meta(max_length=512)]
+    user: Annotated[str, Meta(max_length=DOMAIN_CHARACTERS_MAX)]
+    name: Annotated[str, Meta(max_length=DOMAIN_CHARACTERS_MAX)]
+    secrets: Annotated[tuple[tuple[NodeId, bytes], ...], Meta(max_length=SECRET_HOLDERS_MAX)] = ()
+
+
 class DomainSettings(msgspec.Struct, frozen=True):
     """What a domain's owner or an administrator has decided. It is the body of a `settings` record.
 
@@ -128,6 +148,7 @@ class DomainSettings(msgspec.Struct, frozen=True):
     hosts: Annotated[tuple[HostBinding, ...], Meta(max_length=HOSTS_MAX)] = ()
     ports: Annotated[tuple[PublicPort, ...], Meta(max_length=PUBLIC_PORTS_MAX)] = ()
     former_gateways: Annotated[tuple[NodeId, ...], Meta(max_length=FORMER_GATEWAYS_MAX)] = ()
+    provider: DnsProvider | None = None
 
 
 class GroupDomain(msgspec.Struct, frozen=True):

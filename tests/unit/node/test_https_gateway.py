@@ -69,7 +69,7 @@ async def test_only_a_gateway_of_the_domain_can_share_a_challenge_or_ask_for_a_p
     assert await send(bob.node, ProbeRequest("127.0.0.1", 80)) == "not_allowed"
     group.call(ada, SetDomain(replace(club, settings=DomainSettings((ada.node,)))))
     assert await send(bob.node, ProbeRequest("192.88.99.2", 80)) == "not_allowed"
-    assert board.list_pending("http-01", "wiki.club.example") == []
+    assert board.list_pending("http-01") == []
     assert len(list_files()) == CHALLENGES_PER_NODE_MAX
 
 

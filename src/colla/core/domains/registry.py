@@ -76,10 +76,14 @@ class GatewayBody(msgspec.Struct, frozen=True):
     Attributes:
         addresses: The public IP addresses at which it expects connections to ports 80 and 443.
         is_listening: Whether its TLS terminator was running when it wrote this.
+        unreached: Those of its addresses that a node in another network has not reached.
+        is_name_server: Whether it serves the zones of its domains.
     """
 
     addresses: Annotated[tuple[str, ...], Meta(max_length=ADDRESSES_MAX)] = ()
     is_listening: bool = False
+    unreached: Annotated[tuple[str, ...], Meta(max_length=ADDRESSES_MAX)] = ()
+    is_name_server: bool = False
 
 
 class IssuedCertificate(msgspec.Struct, frozen=True):
@@ -120,6 +124,8 @@ class GatewayState(msgspec.Struct, frozen=True):
         consents: Whether its owner contributes HTTPS, by its latest known announcement.
         addresses: Its public IP addresses, or its last ones if it is offline.
         expiries: For each name for which it serves a certificate, the expiry as Unix time.
+        unreached: See `GatewayBody`, also for `is_name_server`.
+        is_draining: Whether it has announced that it is about to stop.
     """
 
     node: NodeId
@@ -128,6 +134,9 @@ class GatewayState(msgspec.Struct, frozen=True):
     is_listening: bool
     addresses: tuple[str, ...]
     expiries: Mapping[str, int]
+    unreached: tuple[str, ...] = ()
+    is_name_server: bool = False
+    is_draining: bool = False
 
     def has_certificate(self, host: str, now_s: float) -> bool:
         """Return whether it serves a certificate for `host` that is valid at the Unix time `now_s`."""
@@ -356,6 +365,9 @@ class DomainRegistry:
             body.is_listening,
             tuple(filter(_is_public_ip, body.addresses)),
             {one.name: one.expires_s for one in self.list_certificates(node) if one.expires_s},
+            body.unreached,
+            body.is_name_server,
+            entry is not None and entry.announcement.contribution.draining,
         )
 
     def list_certificates(self, node: NodeId) -> list[CertificateBody]:

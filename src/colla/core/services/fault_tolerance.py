@@ -47,9 +47,24 @@ Blocker = Literal[
     "secrets",
     "links",
     "gateway",
+    "name_server",
+    "dns",
     "unverified",
 ]
 DataLoss = Literal["", "none", "last_writes", "replication_lag"]
+
+
+class DomainAccess(msgspec.Struct, frozen=True):
+    """The online nodes through which visitors reach one domain.
+
+    Attributes:
+        dns_nodes: The nodes that could take a dead gateway out of DNS. None do if its records are manual.
+        is_own_zone: Whether `dns_nodes` are the domain's name servers, without which no name resolves.
+    """
+
+    gateways: tuple[NodeId, ...]
+    dns_nodes: tuple[NodeId, ...]
+    is_own_zone: bool
 
 
 class GroupObservation(msgspec.Struct, frozen=True):
@@ -59,11 +74,13 @@ class GroupObservation(msgspec.Struct, frozen=True):
         reports: The reports of the online nodes that responded.
         volumes: The status of each active service's volume.
         locations: For each active service, the nodes to which its master routes requests.
+        domains: For each service, the domains in which it has a host name or a port.
     """
 
     reports: Mapping[NodeId, ReadinessReport]
     volumes: Mapping[ServiceId, VolumeStatus]
     locations: Mapping[ServiceId, tuple[NodeId, ...]]
+    domains: Mapping[ServiceId, tuple[DomainAccess, ...]] = {}
 
 
 class ServiceForecast(msgspec.Struct, frozen=True):
@@ -175,7 +192,8 @@ class _SurvivingGroup:
     def doubt(self, blocker: Blocker) -> Blocker:
         """Return how to explain to users that `blocker` could not be ruled out."""
         silent = any(node not in self._observed.reports for node in self._nodes)
-        return blocker if blocker in ("platform", "links") and not silent else "unverified"
+        is_certain = blocker == "dns" or (blocker in ("platform", "links") and not silent)
+        return blocker if is_certain else "unverified"
 
     def _contribution(self, node: NodeId) -> Contribution:
         entry = self._context.presence.entry(node)
@@ -237,6 +255,13 @@ class _SurvivingGroup:
         users = [node for node in self._nodes if any(presence.has_link(node, host) for host in current)]
         if not all(map(has_access, users)):
             return "links"
+        for domain in self._observed.domains.get(service.id, ()):
+            if domain.is_own_zone and domain.dns_nodes == (self._failed,):
+                return "name_server"
+            if self._failed in domain.gateways and not any(node in users for node in domain.gateways):
+                return "gateway"
+            if self._failed in domain.gateways and self._strict and domain.dns_nodes in ((), (self._failed,)):
+                return "dns"
         gateways = [
             node
             for node in (presence.present() if service.specification.public else ())

@@ -11,10 +11,23 @@ from msgspec.structs import replace
 from colla.api import types
 from colla.core.domains.registry import RemoveDomain, SetDomain
 from colla.core.node import Core
-from colla.model.domains import DomainSettings, GroupDomain, HostBinding, PublicPort, check_domains
+from colla.model.domains import (
+    DNS_MANUAL,
+    DNS_OWN_ZONE,
+    DNS_PROVIDER,
+    GATEWAYS_MAX,
+    PROVIDER_KINDS,
+    DnsProvider,
+    DomainSettings,
+    GroupDomain,
+    HostBinding,
+    PublicPort,
+    check_domains,
+)
 from colla.model.errors import CollaError
 from colla.model.service_ports import list_public_ports, parse_port
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, RouteTable
+from colla.node.domains.dns_providers import check_provider, decrypt_secret, encrypt_secret
 from colla.node.domains.published_ports import find_target
 from colla.node.runner import now
 
@@ -33,7 +46,7 @@ async def _list_domains(call: ApiCall[None]) -> tuple[types.DomainInfo, ...]:
 
 @routes.post("domains", *_CHANGE_ERRORS)
 async def _add_domain(call: ApiCall[types.DomainAddRequest]) -> types.DomainChangeResponse:
-    """Add a domain, or change the owner, gateways or certificate authority of an existing one."""
+    """Add a domain, or change the owner, gateways, DNS or certificate authority of an existing one."""
     body, (name,) = call.body, check_domains([call.body.name])
     if (suffix := name.rpartition(".")[2]).isdigit() or suffix in LOCAL_SUFFIXES:
         hint = "Use a domain that you have registered. Providers such as deSEC (dedyn.io) offer free ones."
@@ -49,9 +62,43 @@ async def _add_domain(call: ApiCall[types.DomainAddRequest]) -> types.DomainChan
         gateways=tuple(dict.fromkeys((*kept, *map(call.resolve_node, body.gateways)))),
         acme_directory=_check_directory(body.acme_directory or domain.settings.acme_directory),
     )
+    settings = _apply_dns_options(call, name, settings)
     return await change_domain(
         call, GroupDomain(name, call.resolve_member(body.owner) if body.owner else domain.owner, settings)
     )
+
+
+def _apply_dns_options(
+    call: ApiCall[types.DomainAddRequest], name: str, settings: DomainSettings
+) -> DomainSettings:
+    """Return `settings` with the requested DNS mode, and with the secret encrypted for all gateways."""
+    body, core, provider = call.body, call.core, settings.provider
+    given = (body.dns_server, body.dns_user, body.dns_name, body.dns_secret)
+    if body.dns not in ("", DNS_MANUAL, DNS_OWN_ZONE, *PROVIDER_KINDS) or (
+        any(given) and body.dns not in PROVIDER_KINDS
+    ):
+        hint = "Use --dns manual or --dns zone alone, or --dns dyndns2 or --dns rfc2136 with their options."
+        raise CollaError("bad_domain", "The DNS options do not fit together.", hint)
+    if body.dns in (DNS_MANUAL, DNS_OWN_ZONE):
+        return replace(settings, dns=body.dns, provider=None)
+    if body.dns:
+        old = (
+            provider
+            if provider and provider.kind == body.dns
+            else DnsProvider("", "", "", f"gateways.{name}")
+        )
+        host = (body.dns_name or old.name).lower().removesuffix(".")
+        provider = DnsProvider(body.dns, body.dns_server or old.server, body.dns_user or old.user, host)
+        check_provider(name, provider, body.dns_secret)
+    if provider is None:
+        return settings
+    me = core.identity.node
+    secret = body.dns_secret or decrypt_secret(name, provider, me, core.identity.secret.seed)
+    if secret is None:
+        return settings  # A new gateway stays without it, which `colla domain check` reports.
+    # This node keeps a copy, so that its owner can add a gateway without entering the secret again.
+    holders = (me, *settings.gateways[:GATEWAYS_MAX])
+    return replace(settings, dns=DNS_PROVIDER, provider=encrypt_secret(name, provider, secret, holders))
 
 
 @routes.delete("domains/{name}", *_CHANGE_ERRORS)

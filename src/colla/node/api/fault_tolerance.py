@@ -10,21 +10,26 @@ import contextlib
 from typing import Any, Final
 
 from colla.api import types
+from colla.core.domains.address_records import list_writers
+from colla.core.node import Core
 from colla.core.services.discovery import LocateService
 from colla.core.services.fault_tolerance import (
+    DomainAccess,
     GroupObservation,
     ServiceForecast,
     forecast_failure,
     list_unsupported_nodes,
 )
 from colla.core.volumes.requests import DescribeVolume
+from colla.model.domains import DNS_OWN_ZONE
 from colla.model.errors import CollaError
-from colla.model.ids import NodeId
+from colla.model.ids import NodeId, ServiceId
 from colla.model.node_platform import NodePlatform, format_platforms
 from colla.model.service import Service
 from colla.model.volume import VolumeStatus
 from colla.node.api.routes import ApiCall, RouteTable
 from colla.node.api.volume_size import describe_fullness
+from colla.node.runner import now
 
 NODES_ASKED_MAX: Final = 32
 """In a larger group, the other nodes count as silent, so no service is assumed to move there."""
@@ -39,8 +44,10 @@ STOP_REASONS: Final = {
     "quorum": "its volume would have no quorum until a node returns or its owner forces a failover",
     "links": "some of the remaining nodes could not reach it",
     "gateway": "no other node serves it to the public",
+    "name_server": "its domain has no other name server",
 }
 DOUBT_REASONS: Final = {
+    "dns": "nothing would take that gateway's address out of DNS, so some browsers would wait or give up",
     "platform": "the other nodes have a processor architecture on which it has not run",
     "links": "some of the remaining nodes may not reach each other",
     "unverified": "no other node has confirmed that it could take over. A node may be busy, still be copying "
@@ -111,7 +118,24 @@ async def _observe_group(call: ApiCall[Any]) -> GroupObservation:
         {node: report for node, report in zip(asked, reports, strict=True) if report is not None},
         {one.service: one for one in volumes if one is not None},
         locations,
+        _observe_domains(core),
     )
+
+
+def _observe_domains(core: Core) -> dict[ServiceId, tuple[DomainAccess, ...]]:
+    found: dict[ServiceId, tuple[DomainAccess, ...]] = {}
+    for domain in core.domains.list_all():
+        gateways, is_own_zone = core.domains.list_gateways(domain), domain.settings.dns == DNS_OWN_ZONE
+        servers = [one.node for one in gateways if one.is_online and one.is_name_server]
+        access = DomainAccess(
+            tuple(one.node for one in core.domains.list_serving(domain, now())),
+            tuple(servers if is_own_zone else list_writers(domain, gateways)),
+            is_own_zone,
+        )
+        hosted = [one.id for one in core.domains.list_hosts(domain).values()]
+        for service in dict.fromkeys((*hosted, *(one.service for one in domain.settings.ports))):
+            found[service] = (*found.get(service, ()), access)
+    return found
 
 
 async def _describe_tolerance(

@@ -8,6 +8,7 @@
 - `certificates`: orders, renewals and revocations. `core/domains/renewal.py` decides when.
 - `acme_jobs`, `acme_worker`: the child process that speaks ACME.
 - `challenges`: the challenges that gateways answer for each other, and the solver for HTTP-01.
+- `dns_failover`: takes dead gateways out of DNS, through `dns_providers` or `own_zone` and `name_server`.
 - `rpc`, `probes`, `witnesses`: requests to other nodes, and to public ports from here and from outside.
-- `checks`: the findings of `colla domain check` and `colla doctor`.
+- `checks`, `dns_checks`: the findings of `colla domain check` and `colla doctor`.
 """

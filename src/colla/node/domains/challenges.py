@@ -65,15 +65,17 @@ class ChallengeBoard:
     def __init__(self, core: Callable[[], Core], rpc: DomainRpc) -> None:
         self.web_root: Path | None = None
         """The directory from which Caddy serves HTTP-01 challenges, while it runs."""
+        self.load_dns_challenges: Callable[[], Awaitable[None]] = lambda: asyncio.sleep(0)
+        """Returns once this node's name server answers with the pending challenges."""
         self._core = core
         self._rpc = rpc
         self._deadlines: dict[tuple[NodeId, AcmeChallenge], float] = {}
         rpc.register(ShareChallenge, self._on_shared)
 
-    def list_pending(self, kind: str, host: str) -> list[AcmeChallenge]:
-        """Return the challenges of one type that any gateway has shared for `host`."""
+    def list_pending(self, kind: str) -> list[AcmeChallenge]:
+        """Return the challenges of one type that any gateway has shared."""
         self.drop_stale()
-        return [one for _, one in self._deadlines if (one.kind, one.host) == (kind, host)]
+        return [one for _, one in self._deadlines if one.kind == kind]
 
     @asynccontextmanager
     async def share(self, challenge: AcmeChallenge, nodes: Sequence[NodeId]) -> AsyncIterator[list[NodeId]]:
@@ -129,6 +131,8 @@ class ChallengeBoard:
                 path.parent.mkdir(parents=True, exist_ok=True)
                 path.write_text(challenge.value)
         self._deadlines[sender, challenge] = time.monotonic() + JOB_TIMEOUT_S
+        if challenge.kind == "dns-01":
+            await self.load_dns_challenges()
 
     def _drop(self, sender: NodeId, challenge: AcmeChallenge) -> None:
         if (
@@ -142,7 +146,7 @@ class ChallengeBoard:
                 remove_tree(path.parents[2])
 
     def _find_path(self, challenge: AcmeChallenge) -> Path | None:
-        if self.web_root is None:
+        if self.web_root is None or challenge.kind != "http-01":
             return None
         return self.web_root / challenge.host / CHALLENGE_PATH.strip("/") / challenge.token
 

@@ -19,9 +19,10 @@ from colla.core.contract.roles import Permission
 from colla.core.domains.registry import GatewayState
 from colla.core.domains.renewal import DAY_S
 from colla.core.node import Core
-from colla.model.domains import DNS_MANUAL, GroupDomain
+from colla.model.domains import DNS_MANUAL, DNS_OWN_ZONE, DNS_PROVIDER, GroupDomain
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId
+from colla.node.domains.dns_checks import check_maintained_records, check_zone_delegation
 from colla.node.domains.probes import HTTPS_PORT, load_trusted_roots, probe
 
 if TYPE_CHECKING:
@@ -60,21 +61,29 @@ class DomainChecker:
         registry = self._core().domains
         gateways, hosts = registry.list_gateways(domain), registry.list_certified_hosts(domain)
         delegation, resolved, reports = await asyncio.gather(
-            _check_delegation(domain),
+            self._check_delegation(domain),
             _resolve_hosts(hosts),
             asyncio.gather(*(self._ask_gateway(domain, one) for one in gateways)),
         )
-        found = [delegation, *(one for report in reports for one in report)]
+        found = [*delegation, *(one for report in reports for one in report)]
         if not gateways:
             hint = f"Choose a node with a public address: `colla domain add {domain.name} --gateway NODE`."
             found.append(DoctorCheck(PROBLEM, "gateways", "The domain has no gateway.", hint))
         elif not any(one.is_online for one in gateways):
             found.append(DoctorCheck(PROBLEM, "gateways", "No gateway is online.", "Start one of them."))
-        found += self._check_records(domain, resolved)
+        if domain.settings.dns in (DNS_PROVIDER, DNS_OWN_ZONE):
+            found += await check_maintained_records(self._core(), domain, resolved)
+        else:
+            found += self._check_records(domain, resolved)
         if all(one.status in (OK, WARNING) for one in found):
             found += await self._check_services(domain, resolved)
         found += self._list_unapproved(domain)
         return sorted(found, key=lambda one: SUBJECTS.index(one.subject) if one.subject in SUBJECTS else 0)
+
+    async def _check_delegation(self, domain: GroupDomain) -> list[DoctorCheck]:
+        if domain.settings.dns == DNS_OWN_ZONE:
+            return await check_zone_delegation(self._core(), domain)
+        return [await _check_delegation(domain)]
 
     def diagnose(self) -> list[DoctorCheck]:
         """Return the findings for `colla doctor`, which need no network."""
@@ -91,7 +100,8 @@ class DomainChecker:
             if (error := self._service.error) is not None:
                 found.append(DoctorCheck(PROBLEM, "domains", error.message, error.hint))
                 continue
-            failed = [one for one in self._check_certificates(domain) if one.status in (WARNING, PROBLEM)]
+            own = (*self._service.dns.check(domain), *self._check_certificates(domain))
+            failed = [one for one in own if one.status in (WARNING, PROBLEM)]
             found += [DoctorCheck(one.status, "domains", one.text, hint) for one in failed[:1]]
         return found
 
@@ -149,7 +159,7 @@ class DomainChecker:
             return DoctorCheck(PROBLEM, "ports", text, ports.suggest_fix(port))
 
         found += await asyncio.gather(*(check_port(one, port) for one in addresses for port in ports.mappers))
-        found += service.published_ports.check(domain)
+        found += service.published_ports.check(domain) + service.dns.check(domain)
         return found + self._check_certificates(domain) + self._check_revocations(domain)
 
     def _check_certificates(self, domain: GroupDomain) -> list[DoctorCheck]:

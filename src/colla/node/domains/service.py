@@ -21,7 +21,7 @@ from colla.core.contract.effects import LocalEvent
 from colla.core.domains.registry import GatewayBody, PublishGateway
 from colla.core.node import Core
 from colla.gateway.port_forward import PortForwardManager
-from colla.model.domains import GroupDomain
+from colla.model.domains import DNS_OWN_ZONE, GroupDomain
 from colla.model.errors import CollaError
 from colla.node.background import BackgroundTasks
 from colla.node.domains.caddy import CHALLENGES_DIRECTORY, CaddyProcess, check_caddy
@@ -29,6 +29,8 @@ from colla.node.domains.certificate_store import CertificateStore
 from colla.node.domains.certificates import CertificateManager
 from colla.node.domains.challenges import ChallengeBoard, ChallengeSolver, HttpSolver
 from colla.node.domains.checks import DomainChecker
+from colla.node.domains.dns_failover import DnsFailover
+from colla.node.domains.own_zone import ZoneSolver
 from colla.node.domains.probes import HTTP_PORT
 from colla.node.domains.public_ports import PublicPorts, open_listeners
 from colla.node.domains.published_ports import PublishedPortManager
@@ -76,10 +78,12 @@ class HttpsService:
         self.addresses: tuple[str, ...] | None = None
         """This gateway's public addresses, or None while it is not listening or is asking the router."""
         self.published_ports = PublishedPortManager(core, forwards, settings, notify)
+        self.dns = DnsFailover(core, self, notify)
         self.checker = DomainChecker(core, self)
         self.error: CollaError | None = None
         """Why Caddy does not run although it should."""
         self._http_solver = HttpSolver(core, self.board, self._is_port_80_closed)
+        self._zone_solver = ZoneSolver(core, self.board)
         self._directory = directory
         self._core = core
         self._settings = settings
@@ -96,16 +100,19 @@ class HttpsService:
 
     def choose_solver(self, domain: GroupDomain) -> ChallengeSolver:
         """Return the way in which this gateway proves control of the domain's names."""
-        return self._http_solver
+        return self._zone_solver if domain.settings.dns == DNS_OWN_ZONE else self._http_solver
 
     def start(self) -> None:
         """Start to follow the domains in the background."""
         self._tasks.spawn_restarting(self._reconcile_periodically)
         self._tasks.spawn_restarting(self._keep_certificates)
+        for loop in self.dns.loops:
+            self._tasks.spawn_restarting(loop)
 
     async def close(self) -> None:
         """Stop Caddy and delete the router's mappings. This is idempotent."""
         await self._tasks.cancel_and_wait()
+        await self.dns.close()
         await self.published_ports.close()
         await self._stop_listening()
 
@@ -199,7 +206,9 @@ class HttpsService:
                 self.addresses = await ports.find_addresses(core.contribution.address)
                 self._addresses_due_s = time.monotonic() + ADDRESS_POLL_S
             addresses = self.addresses
-        body = GatewayBody(addresses, is_listening=self.caddy is not None)
+        body = GatewayBody(
+            addresses, self.caddy is not None, self.dns.list_unreached(addresses), self.dns.is_name_server
+        )
         request = PublishGateway(body, self.certificates.describe_served(served))
         if core.domains.list_unpublished(request):
             await self._core_client.submit(request)

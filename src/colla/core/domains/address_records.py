@@ -1,0 +1,117 @@
+"""Decides which addresses DNS lists for a domain, and when a provider is told. These rules do no I/O.
+
+Several address records alone are not failover, because some browsers wait minutes for a silent address. A
+dead gateway must therefore leave DNS (decision 0092).
+
+Invariants:
+- An offline gateway stays listed only while it answers a probe with a valid certificate.
+- A provider is never sent an empty set, and never more than its limit of updates.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass, field
+from typing import Final
+
+from msgspec.structs import replace
+
+from colla.core.domains.registry import GatewayState, choose_serving
+from colla.model.domains import GroupDomain
+from colla.model.ids import NodeId
+from colla.model.rendezvous import rank_nodes_by_hash
+
+SETTLE_S: Final = 20.0
+"""How long a change that no failure has caused must last before a provider is told."""
+DYNDNS_UPDATES_MAX, DYNDNS_WINDOW_S = 2, 120.0
+"""The limit of deSEC, which is the strictest that we know."""
+RETRY_FIRST_S, RETRY_MAX_S, REFUSED_RETRY_S = 5.0, 300.0, 3600.0
+REFRESH_S: Final = 86400.0
+
+
+def choose_addresses(
+    gateways: Sequence[GatewayState], hosts: Sequence[str], answering: Collection[str], now_s: float
+) -> tuple[str, ...]:
+    """Return the sorted addresses that DNS should list, or none if no gateway works.
+
+    Gateways with certificates are preferred, then those that another network has reached, then those that are
+    not draining. A preference that no gateway meets is dropped, because the first certificate needs DNS too.
+
+    Args:
+        hosts: The names that need a certificate.
+        answering: The addresses of offline gateways that still answer, or whose first probe is under way.
+        now_s: The Unix time.
+    """
+    alive = [
+        replace(one, is_online=True, addresses=addresses)
+        for one in gateways
+        if one.consents
+        and one.is_listening
+        and (addresses := tuple(each for each in one.addresses if one.is_online or each in answering))
+    ]
+    found = [(one, each) for one in choose_serving(alive, hosts, now_s) or alive for each in one.addresses]
+    preferences: tuple[Callable[[GatewayState, str], bool], ...] = (
+        lambda gateway, address: address not in gateway.unreached,
+        lambda gateway, _: not gateway.is_draining,
+    )
+    for is_preferred in preferences:
+        found = [pair for pair in found if is_preferred(*pair)] or found
+    return tuple(sorted(dict.fromkeys(address for _, address in found)))
+
+
+def list_writers(domain: GroupDomain, gateways: Sequence[GatewayState]) -> list[NodeId]:
+    """Return the online gateways that can update the domain's provider. The first one does."""
+    provider = domain.settings.provider
+    holders = [node for node, _ in provider.secrets] if provider else []
+    able = [one.node for one in gateways if one.is_online and one.consents and one.node in holders]
+    return rank_nodes_by_hash(domain.name.encode(), able)
+
+
+@dataclass
+class ProviderSchedule:
+    """When the writer of one domain updates its provider. Times are monotonic seconds.
+
+    Attributes:
+        is_limited: Whether the provider accepts only `DYNDNS_UPDATES_MAX` updates in `DYNDNS_WINDOW_S`.
+        written: The addresses that the provider confirmed, or None if another node may have written since.
+        failing_since_s: When the present series of failures began, or None.
+    """
+
+    is_limited: bool
+    written: tuple[str, ...] | None = None
+    failing_since_s: float | None = None
+    _wanted: tuple[str, ...] = ()
+    _wanted_since_s: float = 0.0
+    _retry_s: float = float("-inf")
+    _pause_s: float = 0.0
+    _attempts_s: list[float] = field(default_factory=list)
+
+    def is_due(self, wanted: tuple[str, ...], working: Collection[str], now_s: float) -> bool:
+        """Return whether to send `wanted` now. `working` has the addresses of the gateways that are up."""
+        if wanted != self._wanted:
+            self._wanted, self._wanted_since_s = wanted, now_s
+        recent = [at_s for at_s in self._attempts_s if now_s - at_s < DYNDNS_WINDOW_S]
+        if not wanted or now_s < self._retry_s or (self.is_limited and len(recent) >= DYNDNS_UPDATES_MAX):
+            return False
+        if self.written is None or (
+            wanted != self.written and any(one not in working for one in self.written)
+        ):
+            return True
+        if wanted == self.written:
+            return now_s - self._attempts_s[-1] > REFRESH_S
+        # Gateways obtain the certificate of a new name one after another. Each step would use up an update.
+        return now_s - self._wanted_since_s >= SETTLE_S
+
+    def record_success(self, addresses: tuple[str, ...], now_s: float) -> None:
+        """Note that the provider has accepted `addresses`."""
+        self._attempts_s = [*self._attempts_s, now_s][-DYNDNS_UPDATES_MAX:]
+        self.written, self.failing_since_s, self._pause_s = addresses, None, 0.0
+
+    def record_failure(self, now_s: float, *, is_refused: bool) -> None:
+        """Note a failed update. A provider that has refused may block a client that repeats it soon."""
+        self._attempts_s = [*self._attempts_s, now_s][-DYNDNS_UPDATES_MAX:]
+        self._pause_s = min(max(RETRY_FIRST_S, 2 * self._pause_s), RETRY_MAX_S)
+        self._retry_s = now_s + (REFUSED_RETRY_S if is_refused and self.is_limited else self._pause_s)
+        self.written = None
+        if self.failing_since_s is None:
+            self.failing_since_s = now_s

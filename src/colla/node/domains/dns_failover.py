@@ -1,0 +1,240 @@
+"""Keeps DNS in line with the gateways that work, through a provider or the group's own name servers.
+
+This runs on every gateway of a domain whose DNS is not manual. It gathers the facts for the rules in
+`core/domains/address_records.py`, and carries out their result.
+
+Invariant: no probe or provider delays the own zone's answers, because each runs in a task of its own.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from colla.api.types import DoctorCheck
+from colla.core.contract.effects import LocalEvent
+from colla.core.domains.address_records import ProviderSchedule, choose_addresses, list_writers
+from colla.core.domains.renewal import DAY_S
+from colla.core.node import Core
+from colla.model.domains import DNS_OWN_ZONE, DNS_PROVIDER, DYNDNS2, DnsProvider, GroupDomain
+from colla.model.errors import CollaError
+from colla.model.ids import NodeId
+from colla.node.domains.dns_providers import decrypt_secret, update_records
+from colla.node.domains.own_zone import NameServerProcess, build_zone
+from colla.node.domains.probes import HTTPS_PORT, load_trusted_roots, probe
+
+if TYPE_CHECKING:
+    import ssl
+
+    from colla.node.domains.service import HttpsService
+
+POLL_S = 0.5
+OFFLINE_PROBE_TIMEOUT_S = 2.5
+"""This adds to the time for which a silent address stays in DNS."""
+ANSWERING_PROBE_S, SILENT_PROBE_S = 2.0, 10.0
+WITNESS_INTERVAL_S, WITNESS_RETRY_S = 60.0, 5.0
+WITNESS_FAILURES_MAX = 3
+NAME_SERVER_RETRY_S = 5.0
+
+
+class ProviderWriter:
+    """This node's updates of one domain's provider. `error` is that of the last update, if it failed."""
+
+    def __init__(self, provider: DnsProvider) -> None:
+        self.provider, self.schedule = provider, ProviderSchedule(provider.kind == DYNDNS2)
+        self.writers: list[NodeId] = []
+        self.error: CollaError | None = None
+        self.is_reported = False
+
+
+class DnsFailover:
+    """Probes offline gateways, has this one probed, and updates the providers and the name server.
+
+    Attributes:
+        is_name_server: Whether this node's name server runs.
+    """
+
+    def __init__(
+        self, core: Callable[[], Core], service: HttpsService, notify: Callable[[LocalEvent], None]
+    ) -> None:
+        self.is_name_server = False
+        self._core, self._service, self._notify = core, service, notify
+        self._answering: dict[str, bool] = {}
+        """For each address of another gateway, whether it counts as answering if its gateway is offline."""
+        self._probe_due_s: dict[str, float] = {}
+        self._witness_failures: dict[str, int] = {}
+        self._roots: ssl.SSLContext | None = None
+        self._writers: dict[str, ProviderWriter] = {}
+        self._last_addresses: dict[str, tuple[str, ...]] = {}
+        self._name_server, self._name_server_lock = NameServerProcess(), asyncio.Lock()
+        self._name_server_error: CollaError | None = None
+        service.board.load_dns_challenges = self._load_zones
+        self.loops = (self._probe_offline, self._ask_witnesses, self._update_providers, self._serve_zones)
+        """The coroutine functions that the owner must run until it calls `close`."""
+
+    async def close(self) -> None:
+        """Stop the name server."""
+        await self._name_server.close()
+
+    def _list_domains(self, *modes: str) -> list[GroupDomain]:
+        modes = modes or (DNS_PROVIDER, DNS_OWN_ZONE)
+        return [one for one in self._core().domains.list_served_here() if one.settings.dns in modes]
+
+    def _choose_addresses(self, domain: GroupDomain) -> tuple[str, ...]:
+        registry = self._core().domains
+        answering = [address for address, answers in self._answering.items() if answers]
+        hosts = registry.list_certified_hosts(domain)
+        return choose_addresses(registry.list_gateways(domain), hosts, answering, time.time())
+
+    # -- facts ----------------------------------------------------------------------------------------------
+
+    async def _probe_offline(self) -> None:
+        while True:
+            due, known = {}, {}
+            for domain in self._list_domains():
+                for gateway in self._core().domains.list_gateways(domain):
+                    for address in gateway.addresses:
+                        known[address] = gateway.is_online or self._answering.get(address, False)
+                        if gateway.is_online:
+                            self._probe_due_s.pop(address, None)
+                        elif self._probe_due_s.get(address, 0.0) <= time.monotonic():
+                            due[address] = domain.login_host
+            self._answering = known
+            self._probe_due_s = {key: at_s for key, at_s in self._probe_due_s.items() if key in known}
+            if known and self._roots is None:
+                self._roots = await asyncio.to_thread(load_trusted_roots)
+            await asyncio.gather(*(self._probe(address, host) for address, host in due.items()))
+            await asyncio.sleep(POLL_S)
+
+    async def _probe(self, address: str, host: str) -> None:
+        # The certificate is verified, because someone else may have received a home's address.
+        answers = False
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(OFFLINE_PROBE_TIMEOUT_S):
+                result = await probe(address, HTTPS_PORT, host, roots=self._roots)
+            answers = result.outcome == "answered" and result.status < 500
+        self._answering[address] = answers
+        self._probe_due_s[address] = time.monotonic() + (ANSWERING_PROBE_S if answers else SILENT_PROBE_S)
+
+    def list_unreached(self, addresses: tuple[str, ...]) -> tuple[str, ...]:
+        """Return those of this gateway's addresses that another network has not reached yet, or no longer."""
+        failures = self._witness_failures
+        untested = WITNESS_FAILURES_MAX if self._list_domains() else 0
+        return tuple(one for one in addresses if failures.get(one, untested) >= WITNESS_FAILURES_MAX)
+
+    async def _ask_witnesses(self) -> None:
+        due_s, tested = 0.0, tuple[str, ...]()
+        while True:
+            await asyncio.sleep(POLL_S)
+            caddy, addresses = self._service.caddy, self._service.addresses or ()
+            if caddy is None or not self._list_domains():
+                self._witness_failures, tested = {}, ()
+            elif addresses != tested or due_s <= time.monotonic():
+                ask = self._service.witnesses.probe_from_outside
+                results = await asyncio.gather(*(ask(one, HTTPS_PORT, caddy.nonce) for one in addresses))
+                before, tested = self._witness_failures, addresses
+                # Without a node in another network, an address counts on its owner's word.
+                self._witness_failures = {
+                    address: before.get(address, WITNESS_FAILURES_MAX) + 1
+                    if result is not None and result.body != caddy.nonce
+                    else 0
+                    for address, result in zip(addresses, results, strict=True)
+                }
+                is_sure = all(results) and not any(self._witness_failures.values())
+                due_s = time.monotonic() + (WITNESS_INTERVAL_S if is_sure else WITNESS_RETRY_S)
+
+    # -- providers ------------------------------------------------------------------------------------------
+
+    async def _update_providers(self) -> None:
+        while True:
+            providers = [(one, one.settings.provider) for one in self._list_domains(DNS_PROVIDER)]
+            self._writers = {
+                domain.name: old
+                if (old := self._writers.get(domain.name)) and old.provider == provider
+                else ProviderWriter(provider)
+                for domain, provider in providers
+                if provider is not None
+            }
+            await asyncio.gather(*(self._update(one) for one, provider in providers if provider is not None))
+            await asyncio.sleep(POLL_S)
+
+    async def _update(self, domain: GroupDomain) -> None:
+        core, writer = self._core(), self._writers[domain.name]
+        gateways, schedule = core.domains.list_gateways(domain), writer.schedule
+        if (writers := list_writers(domain, gateways)) != writer.writers:
+            # A gateway that returns may have been writing on the other side of a partition.
+            is_new = any(one not in writer.writers for one in writers) or writers[:1] != writer.writers[:1]
+            writer.writers, schedule.written = writers, None if is_new else schedule.written
+        wanted = self._choose_addresses(domain)
+        working = [each for one in gateways if one.is_online and one.is_listening for each in one.addresses]
+        if writers[:1] != [core.identity.node]:
+            writer.error = None
+        elif schedule.is_due(wanted, working, time.monotonic()):
+            try:
+                secret = decrypt_secret(domain.name, writer.provider, writers[0], core.identity.secret.seed)
+                await update_records(writer.provider, secret or "", wanted)
+            except CollaError as error:
+                schedule.record_failure(time.monotonic(), is_refused=error.code == "dns_refused")
+                writer.error, failing_s = error, time.monotonic() - (schedule.failing_since_s or 0.0)
+                if not writer.is_reported and (error.code == "dns_refused" or failing_s >= DAY_S):
+                    writer.is_reported = True
+                    self._notify(LocalEvent("dns_failed", str(error)))
+            else:
+                schedule.record_success(wanted, time.monotonic())
+                writer.error, writer.is_reported = None, False
+
+    # -- the own zone ---------------------------------------------------------------------------------------
+
+    async def _serve_zones(self) -> None:
+        while True:
+            try:
+                await self._load_zones()
+            except CollaError as error:
+                if self._name_server_error is None or self._name_server_error.code != error.code:
+                    self._notify(LocalEvent("listener_failed", str(error)))
+                self._name_server_error, self.is_name_server = error, False
+                await asyncio.sleep(NAME_SERVER_RETRY_S)
+            await asyncio.sleep(POLL_S)
+
+    async def _load_zones(self) -> None:
+        """Bring the name server up to date. Raises `CollaError` if it should run and does not."""
+        async with self._name_server_lock:
+            core, zones = self._core(), {}
+            domains = self._list_domains(DNS_OWN_ZONE) if core.contribution.name_server is True else []
+            challenges = self._service.board.list_pending("dns-01")
+            # An empty answer would be cached, and is never better than the last one.
+            self._last_addresses = {
+                one.name: self._choose_addresses(one) or self._last_addresses.get(one.name, ())
+                for one in domains
+            }
+            for domain in domains:
+                own = [one for one in challenges if core.domains.find(one.host) == domain]
+                known = [each for one in core.domains.list_gateways(domain) for each in one.addresses]
+                zones[domain.name] = build_zone(core, domain, self._last_addresses[domain.name] or known, own)
+            await (self._name_server.load(zones, core.contribution) if zones else self._name_server.close())
+            self._name_server_error, self.is_name_server = None, bool(zones)
+
+    # -- findings -------------------------------------------------------------------------------------------
+
+    def check(self, domain: GroupDomain) -> list[DoctorCheck]:
+        """Return what this gateway knows about its own part in the domain's DNS."""
+        core = self._core()
+        name, writer = core.node_name(core.identity.node), self._writers.get(domain.name)
+        if domain.settings.dns == DNS_OWN_ZONE and core.contribution.name_server is True:
+            if error := self._name_server_error:
+                return [DoctorCheck("problem", "gateways", f"{name}: {error.message}", error.hint)]
+            if not core.domains.describe_gateway(core.identity.node).is_name_server:
+                return [DoctorCheck("waiting", "gateways", f"{name} is starting its name server.")]
+        if writer is None:
+            return []
+        if core.identity.node not in dict(writer.provider.secrets):
+            text = f"{name} lacks the secret of the DNS provider, so it cannot remove a dead gateway."
+            hint = f"Run `colla domain add {domain.name} --dns {writer.provider.kind}`, and enter it again."
+            return [DoctorCheck("warning", "records", text, hint)]
+        if error := writer.error:
+            hint = error.hint.replace("DOMAIN --dns KIND", f"{domain.name} --dns {writer.provider.kind}")
+            return [DoctorCheck("problem", "records", f"{name}: {error.message}", hint)]
+        return []

@@ -1,0 +1,157 @@
+"""The authoritative name server for the group's own zones. It runs as a child process of a gateway's node.
+
+The arguments are the descriptors of bound UDP and TCP sockets. Each line of standard input holds all zones as
+JSON, `{zone: [[name, ttl, type, data], ...]}`, and is acknowledged with an empty line.
+
+Invariants:
+- It never recurses, transfers a zone or accepts an update, and it ends with its standard input.
+- A name without records of its own gets the addresses of the zone's apex, unless it has an underscore.
+- Over UDP, a network gets at most `RESPONSES_PER_S` full responses a second, so forged queries gain nothing.
+
+Source: RFC 1034, section 4.3.2; RFC 2308; RFC 8482; BIND's response rate limiting.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import ipaddress
+import json
+import socket
+import sys
+import time
+from collections import Counter
+from collections.abc import Sequence
+from typing import Any
+
+import dns.exception
+import dns.flags
+import dns.message
+import dns.name
+import dns.opcode
+import dns.rcode
+import dns.rdata
+import dns.rdataclass
+import dns.rrset
+from dns.rdatatype import RdataType
+
+from colla.fair_pool import FairPool, identify_client
+
+UDP_BYTES_MAX = 1232
+RESPONSES_PER_S = 50
+STALE_S = 60.0
+"""If the node sends nothing for this long, it has hung, and resolvers should ask another name server."""
+TCP_CONNECTIONS_MAX, TCP_LIFETIME_S = 256, 10.0
+
+ZoneRecords = dict[dns.name.Name, dict[RdataType, dns.rrset.RRset]]
+
+
+class ZoneResponder:
+    """Answers DNS queries from the zones that were loaded last."""
+
+    def __init__(self) -> None:
+        self._zones: dict[dns.name.Name, ZoneRecords] = {}
+        self._loaded_s = self._second_s = time.monotonic()
+        self._responses: Counter[str] = Counter()
+
+    def load(self, zones: dict[str, Sequence[Sequence[Any]]]) -> None:
+        """Replace all zones. Each must have an SOA record. Names are absolute, without the last dot."""
+        self._zones, self._loaded_s = {}, time.monotonic()
+        for zone, records in zones.items():
+            names = self._zones[dns.name.from_text(zone)] = {}
+            for text, ttl_s, kind, data in records:
+                name, record = dns.name.from_text(text), dns.rdata.from_text("IN", kind, data)
+                empty = dns.rrset.RRset(name, dns.rdataclass.IN, record.rdtype)
+                names.setdefault(name, {}).setdefault(record.rdtype, empty).add(record, ttl_s)
+
+    def respond(self, wire: bytes, udp_source: str = "") -> bytes:
+        """Return the response to a query, or nothing. `udp_source` is the sender's address, or "" for TCP."""
+        # Above the limit, every second query is told to use TCP, so that a real resolver is still served.
+        excess = self._count_excess(udp_source) if udp_source else 0
+        if excess % 2:
+            return b""
+        try:
+            query = dns.message.from_wire(wire)
+            response = dns.message.make_response(query, our_payload=UDP_BYTES_MAX)
+        except (dns.exception.DNSException, ValueError):
+            return b""  # It is malformed, or is itself a response.
+        if excess:
+            response.flags |= dns.flags.TC
+        else:
+            response.set_rcode(self._answer(query, response))
+        bytes_max = min(UDP_BYTES_MAX, max(512, query.payload)) if udp_source else 0xFFFF
+        return response.to_wire(max_size=bytes_max, prefer_truncation=True)
+
+    def _count_excess(self, source: str) -> int:
+        if (now_s := time.monotonic()) - self._second_s >= 1:
+            self._second_s, self._responses = now_s, Counter()
+        network = str(ipaddress.ip_network((source.partition("%")[0], 56 if ":" in source else 24), False))
+        self._responses[network] += 1
+        return max(0, self._responses[network] - RESPONSES_PER_S)
+
+    def _answer(self, query: dns.message.Message, response: dns.message.Message) -> dns.rcode.Rcode:
+        if query.opcode() != dns.opcode.QUERY or len(query.question) != 1:
+            return dns.rcode.NOTIMP
+        if query.edns > 0:
+            return dns.rcode.BADVERS
+        question = query.question[0]
+        name, kind = question.name, question.rdtype
+        zone = max((one for one in self._zones if name.is_subdomain(one)), key=len, default=None)
+        if zone is None or question.rdclass != dns.rdataclass.IN or kind in (RdataType.AXFR, RdataType.IXFR):
+            return dns.rcode.REFUSED
+        if time.monotonic() - self._loaded_s > STALE_S:
+            return dns.rcode.SERVFAIL
+        names, kind = self._zones[zone], RdataType.A if kind == RdataType.ANY else kind
+        is_host = kind in (RdataType.A, RdataType.AAAA) and not any(b"_" in label for label in name.labels)
+        response.flags |= dns.flags.AA
+        if found := names.get(name, names[zone] if is_host else {}).get(kind):
+            # The name is that of the question, because resolvers check its letter case.
+            response.answer.append(dns.rrset.from_rdata_list(name, found.ttl, list(found)))
+        else:
+            response.authority.append(names[zone][RdataType.SOA])
+        return dns.rcode.NOERROR
+
+
+async def serve(sockets: Sequence[socket.socket]) -> None:
+    """Answer on the sockets, and load zones from standard input until that ends."""
+    loop, responder, pool = asyncio.get_running_loop(), ZoneResponder(), FairPool(TCP_CONNECTIONS_MAX)
+
+    def on_datagram(udp: socket.socket) -> None:
+        with contextlib.suppress(OSError):  # A datagram may be lost.
+            wire, source = udp.recvfrom(UDP_BYTES_MAX)
+            if response := responder.respond(wire, source[0]):
+                udp.sendto(response, source)
+
+    async def on_connection(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        slot = pool.acquire((identify_client(writer.transport),), writer.transport.abort)
+        with contextlib.closing(writer), contextlib.suppress(OSError, EOFError):  # The client has gone.
+            try:
+                async with asyncio.timeout(TCP_LIFETIME_S):
+                    while slot is not None:
+                        size = int.from_bytes(await reader.readexactly(2))
+                        if not (response := responder.respond(await reader.readexactly(size))):
+                            break
+                        writer.write(len(response).to_bytes(2) + response)
+                        await writer.drain()
+                        await asyncio.sleep(0)  # Pipelined queries must not starve other clients.
+            finally:
+                if slot is not None:
+                    slot.release()
+
+    lines = asyncio.StreamReader(limit=1 << 24)
+    await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(lines), sys.stdin)
+    unserved = list(sockets)
+    while line := await lines.readline():
+        responder.load(json.loads(line))
+        while unserved:  # Before the first zones arrive, every query would be refused.
+            (one := unserved.pop()).setblocking(False)
+            if one.type == socket.SOCK_DGRAM:
+                loop.add_reader(one, on_datagram, one)
+            else:
+                await asyncio.start_server(on_connection, sock=one)
+        sys.stdout.write("\n")
+        sys.stdout.flush()
+
+
+if __name__ == "__main__":
+    asyncio.run(serve([socket.socket(fileno=int(word)) for word in sys.argv[1:]]))

@@ -1,0 +1,196 @@
+"""DNS failover in the test Internet. Together with `test_internet.py`, this plays each kind of failure.
+
+A crashed gateway is played there, a signed-in visitor in `test_sign_in.py`, and a flood in the gateway's tests.
+"""
+
+from __future__ import annotations
+
+import base64
+import json
+import shutil
+import sys
+from pathlib import Path
+
+import pytest
+from internet import DOMAIN, GATEWAY, SEARCH_PATH, SmallInternet, needs_internet
+from msgspec.structs import replace
+from namespaces import INTERNET
+from real_nodes import RealNode, deploy
+from waiting import eventually
+
+pytestmark = [pytest.mark.cluster, pytest.mark.partition, pytest.mark.nightly, needs_internet]
+
+WIKI, TSIG_KEY = f"wiki.{DOMAIN}", base64.b64encode(bytes(range(32))).decode()
+KNOT_CONFIG = """
+server:
+    listen: 0.0.0.0@53
+    rundir: {directory}
+database:
+    storage: {directory}
+key:
+  - id: colla
+    algorithm: hmac-sha256
+    secret: {key}
+acl:
+  - id: gateways
+    key: colla
+    action: update
+    update-owner: name
+    update-owner-match: equal
+    update-owner-name: [gateways]
+zone:
+  - domain: {domain}
+    file: {directory}/provider.zone
+    acl: gateways
+"""
+
+
+async def run(internet: SmallInternet, node: RealNode, *words: str, code: int = 0) -> str:
+    done = await internet.run_colla(node, *words)
+    print(output := done.stdout + done.stderr)
+    assert done.returncode == code, output
+    return " ".join(output.split())
+
+
+async def deploy_wiki(node: RealNode, tmp_path: Path, *hosts: str) -> None:
+    (site := tmp_path / "site").mkdir()
+    (site / "index.html").write_text("<script>document.write('secure: ' + isSecureContext)</script>")
+    await deploy(node, site, "wiki", 3, public=True, domains=hosts)
+
+
+async def wait_until_served(internet: SmallInternet, host: str, *gateways: str) -> None:
+    for gateway in gateways:
+
+        async def is_served(at: str = gateway) -> bool:
+            return (await internet.fetch(f"https://{host}/", "--fail", at=at)).returncode == 0
+
+        await eventually(is_served, f"{gateway} serves {host}")
+
+
+async def wait_for_text(node: RealNode, text: str) -> str:
+    """Return the hint of the first finding that contains `text`, or its text if it has no hint."""
+
+    async def find() -> str:
+        checks = await node.ask(lambda client: client.check_domain(DOMAIN))
+        return next((one.hint or one.text for one in checks if text in one.text), "")
+
+    return await eventually(find, f"the check reports {text!r}")
+
+
+async def wait_until_offline(observer: RealNode, name: str) -> None:
+    async def is_offline() -> bool:
+        (domain,) = await observer.ask(lambda client: client.list_domains())
+        return any((one.node_name, one.status) == (name, "offline") for one in domain.gateways)
+
+    await eventually(is_offline, f"{name} is offline")
+
+
+def expire_certificates(node: RealNode) -> None:
+    for path in (node.directory / "https").glob("*.certificate.json"):
+        stored = json.loads(path.read_text())
+        stored["issued"]["expires_s"], stored["schedule"] = 1, {}
+        path.write_text(json.dumps(stored))
+
+
+async def test_own_zone_outlives_a_name_server_an_order_and_an_expired_certificate(tmp_path: Path) -> None:
+    with SmallInternet(tmp_path) as internet:
+        name_server, everyone = replace(GATEWAY, name_server=True), ("vps", "cloud", "attic")
+        vps, cloud = (await internet.start_group(["vps", "cloud"], contribution=name_server)).values()
+        internet.add_home("attic")
+        await internet.add_node("attic")
+        internet.delegate({})
+        gateways = [word for name in everyone for word in ("--gateway", name)]
+        options = ("--dns", "zone", "--acme-directory", internet.acme_url, *gateways)
+        assert "not delegated" in await run(internet, vps, "domain", "add", DOMAIN, *options)
+        advice = (await wait_for_text(vps, "not delegated")).partition("set: ")[2].split(" and ")
+        internet.delegate({one.split()[0][:-1]: one.split()[2] for one in advice if " A " in one})
+        await deploy_wiki(vps, tmp_path, WIKI)
+        await wait_for_text(vps, "Resolvers reach")
+        await wait_until_served(internet, WIKI, *everyone)
+        await internet.wait_for_dns(WIKI, *everyone)
+        assert "secure: true" in await internet.browse(f"https://{WIKI}/")
+        assert WIKI not in (internet.directory / "pebble.log").read_text(), "a wildcard covers the name"
+        await run(internet, vps, "domain", "check", DOMAIN)
+        assert "wiki survives the failure of any one node" in await run(internet, vps, "status")
+
+        # A name server loses power while its order waits for an authority that is down.
+        internet.pause_daemon("pebble")
+        await run(internet, vps, "domain", "bind", other := f"wiki.old.{DOMAIN}", "wiki", "--no-wait")
+        await wait_for_text(vps, "cloud is ordering")
+        internet.cut_power("cloud")
+        await internet.wait_for_dns(WIKI, "vps", "attic")
+        assert "secure" in (await internet.fetch(f"https://{WIKI}/")).stdout
+        internet.pause_daemon("pebble", paused=False)
+        await wait_until_served(internet, other, "vps", "attic")
+        assert "no other name server" in await run(internet, vps, "status")
+
+        internet.pause_daemon("pebble")
+        expire_certificates(cloud)
+        await internet.restore_power("cloud")
+        await wait_for_text(vps, "cloud is ordering")
+        await internet.wait_for_dns(WIKI, "vps", "attic")
+        internet.pause_daemon("pebble", paused=False)
+        await internet.wait_for_dns(WIKI, *everyone)
+        await wait_until_served(internet, WIKI, "cloud")
+
+        await run(internet, internet.nodes["attic"], "node", "drain")
+        await internet.wait_for_dns(WIKI, "vps", "cloud")
+        await wait_until_served(internet, WIKI, "attic")
+
+
+def start_provider(internet: SmallInternet) -> None:
+    internet.add_server("provider")
+    address, directory = internet.addresses["provider"], internet.directory
+    records = ("$TTL 1", "@ SOA ns root 1 1 1 1 1", "@ NS ns", f"ns A {address}", "* CNAME gateways", "")
+    (directory / "provider.zone").write_text("\n".join(records))
+    (directory / "knot.conf").write_text(KNOT_CONFIG.format(directory=directory, key=TSIG_KEY, domain=DOMAIN))
+    internet.start_daemon("knot", "provider", "knotd", "--config", "knot.conf")
+    internet.delegate({f"ns.{DOMAIN}": address})
+
+
+async def wait_for_provider(internet: SmallInternet, *hosts: str) -> None:
+    """Wait until the provider has these hosts' addresses. A resolver would add its TTL of a minute."""
+    script = f"""import dns.resolver
+print(*sorted(map(str, dns.resolver.resolve_at("{internet.addresses["provider"]}", "gateways.{DOMAIN}."))))"""
+
+    async def has_them() -> bool:
+        found = (await internet.run("visitor", sys.executable, "-c", script)).stdout.split()
+        return found == sorted(internet.addresses[host] for host in hosts)
+
+    await eventually(has_them, f"the provider lists {', '.join(hosts)}")
+
+
+@pytest.mark.skipif(not shutil.which("knotd", path=SEARCH_PATH), reason="Knot DNS is not installed")
+async def test_provider_follows_a_new_address_a_partition_and_a_power_cut(tmp_path: Path) -> None:
+    with SmallInternet(tmp_path) as internet:
+        vps, *_ = (await internet.start_group(everyone := ("vps", "cloud", "barn"))).values()
+        start_provider(internet)
+        gateways = " ".join(f"--gateway {name}" for name in everyone)
+        add = (
+            f"{sys.executable} -m colla domain add {DOMAIN} --home {vps.home} {gateways} --no-wait --dns rfc2136 "
+            f"--dns-server {internet.addresses['provider']} --dns-user colla --acme-directory {internet.acme_url}"
+        )
+        assert (await internet.run("vps", "sh", "-c", f"echo d3Jvbmc= | {add}")).returncode == 0
+        assert f"colla domain add {DOMAIN} --dns rfc2136" in await wait_for_text(vps, "did not update")
+        await deploy_wiki(vps, tmp_path, WIKI)
+        assert (await internet.run("vps", "sh", "-c", f"echo {TSIG_KEY} | {add}")).returncode == 0
+        await wait_for_text(vps, f"https://{WIKI}/ responds with a valid certificate")
+        await wait_until_served(internet, f"{WIKI}", *everyone)
+        await wait_for_provider(internet, *everyone)
+        stored = b"".join(one.read_bytes() for one in vps.directory.rglob("*") if one.is_file())
+        assert TSIG_KEY.encode() not in stored
+
+        internet.drop_packets("provider")
+        internet.change_address("cloud", f"{INTERNET}.200")
+        assert "keep trying" in await wait_for_text(vps, "it cannot be reached")
+        await wait_until_served(internet, WIKI, "vps")
+        internet.drop_packets("provider", dropped=False)
+        await wait_for_provider(internet, *everyone)
+
+        # Each side of a partition keeps the gateways that answer, and removes the one that has lost power.
+        internet.cut_off_from_group("barn")
+        await wait_until_offline(vps, "barn")
+        internet.cut_power("cloud")
+        await wait_for_provider(internet, "vps", "barn")
+        internet.cut_power("vps")
+        await wait_for_provider(internet, "barn")

@@ -1,0 +1,154 @@
+"""Which addresses DNS lists, when a provider is told, the dyndns2 client, and the name server's answers."""
+
+from __future__ import annotations
+
+import base64
+from itertools import pairwise
+from random import Random
+
+import dns.flags
+import dns.message
+import dns.rcode
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import TestServer
+from msgspec.structs import replace
+
+from colla.core.domains.address_records import DYNDNS_WINDOW_S, ProviderSchedule, choose_addresses
+from colla.core.domains.registry import GatewayState
+from colla.model.domains import DnsProvider
+from colla.model.errors import CollaError
+from colla.model.keys import SecretKey
+from colla.node.domains import dns_providers, name_server
+from colla.node.domains.dns_providers import check_provider, decrypt_secret, encrypt_secret, update_records
+from colla.node.domains.name_server import ZoneResponder
+
+A = GatewayState(b"a", True, True, True, ("a",), {"*.club.org": 1 << 40})
+B = replace(A, node=b"b", addresses=("b",))
+PROVIDER = DnsProvider("dyndns2", "https://dns.example", "anna", "gateways.club.org")
+
+
+@pytest.mark.parametrize(
+    ("changes", "answering", "beside_another", "alone"),
+    [
+        ({}, "", "ab", "b"),
+        ({"is_online": False}, "", "a", ""),
+        ({"is_online": False}, "b", "ab", "b"),
+        ({"is_listening": False}, "b", "a", ""),
+        ({"consents": False}, "b", "a", ""),
+        ({"expiries": {"*.club.org": 1}}, "", "a", "b"),
+        ({"unreached": ("b",)}, "", "a", "b"),
+        ({"is_draining": True}, "", "a", "b"),
+    ],
+)
+def test_gateway_is_listed_only_if_it_works_or_nothing_is_better(changes, answering, beside_another, alone):
+    for gateways, expected in (([A, replace(B, **changes)], beside_another), ([replace(B, **changes)], alone)):
+        assert choose_addresses(gateways, ["wiki.club.org"], list(answering), 9999) == tuple(expected)
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_flapping_gateways_stay_within_the_providers_limit_and_converge(seed: int) -> None:
+    rng, schedule, attempts_s, working = Random(seed), ProviderSchedule(is_limited=True), [], ("a",)
+    for now_s in range(4000):
+        if now_s < 3000 and rng.random() < 0.05:
+            working = tuple(one for one in "abc" if rng.random() < 0.6 or (one == "a" and now_s > 2000))
+        if schedule.is_due(working, working, now_s):
+            assert working
+            attempts_s.append(now_s)
+            if now_s < 3000 and rng.random() < 0.2:
+                schedule.record_failure(now_s, is_refused=False)
+            else:
+                schedule.record_success(working, now_s)
+    assert schedule.written == working
+    assert all(b - a >= DYNDNS_WINDOW_S for start in (0, 1) for a, b in pairwise(attempts_s[start::2]))
+
+
+def test_dead_address_is_removed_at_once_and_a_refusal_is_not_repeated_soon() -> None:
+    schedule = ProviderSchedule(is_limited=True)
+    schedule.record_success(("a", "b"), 0)
+    assert not schedule.is_due(("a",), "ab", 500) and schedule.is_due(("a",), "a", 500)
+    schedule.record_failure(500, is_refused=True)
+    assert not schedule.is_due(("a",), "a", 3000)
+
+
+def test_secret_opens_only_on_its_node_and_for_its_server() -> None:
+    key, other = SecretKey(bytes(32)), SecretKey(bytes(range(32)))
+    sealed = encrypt_secret("club.org", PROVIDER, "token", [key.public])
+    assert decrypt_secret("club.org", sealed, key.public, key.seed) == "token"
+    assert decrypt_secret("club.org", sealed, key.public, other.seed) is None
+    assert decrypt_secret("club.org", replace(sealed, server="https://evil"), key.public, key.seed) is None
+
+
+@pytest.mark.parametrize(
+    ("changes", "secret"),
+    [({"server": "http://dns.example"}, "x"), ({}, ""), ({"kind": "rfc2136", "server": "ns"}, "not base64")],
+)
+def test_unusable_provider_settings_are_refused(changes: dict[str, str], secret: str) -> None:
+    check_provider("club.org", PROVIDER, "token")
+    with pytest.raises(CollaError, match="were not changed"):
+        check_provider("club.org", replace(PROVIDER, **changes), secret)
+
+
+@pytest.mark.parametrize(
+    ("status", "text", "code"),
+    [
+        (200, "good 1.2.3.4", ""),
+        (200, "nochg", ""),
+        (200, "badauth", "dns_refused"),
+        (401, "", "dns_refused"),
+        (200, "<html>", "dns_failed"),
+        (429, "good", "dns_failed"),
+    ],
+)
+async def test_dyndns2_sends_all_addresses_and_believes_only_a_confirmation(monkeypatch, status, text, code):
+    async def respond(request: web.Request) -> web.Response:
+        seen.append((dict(request.query), request.headers["Authorization"]))
+        return web.Response(status=status, text=text)
+
+    seen, app, failure = [], web.Application(), ""
+    app.router.add_get("/nic/update", respond)
+    monkeypatch.setattr(dns_providers, "_is_https_url", bool)
+    async with TestServer(app) as server:
+        try:
+            provider = replace(PROVIDER, server=str(server.make_url("/")))
+            await update_records(provider, "token", ["1.2.3.4", "5.6.7.8", "2001:db8::1"])
+        except CollaError as error:
+            failure = error.code
+    query = {"hostname": PROVIDER.name, "myip": "1.2.3.4,5.6.7.8", "myipv6": "2001:db8::1"}
+    assert (seen, failure) == ([(query, "Basic " + base64.b64encode(b"anna:token").decode())], code)
+
+
+@pytest.fixture
+def responder() -> ZoneResponder:
+    made = ZoneResponder()
+    records = [("club.org", 5, "SOA", "ns. root. 1 1 1 1 5"), ("club.org", 5, "A", "1.1.1.1")]
+    made.load({"club.org": [*records, ("ns.club.org", 60, "A", "2.2.2.2")]})
+    return made
+
+
+@pytest.mark.parametrize(
+    ("name", "kind", "expected"),
+    [
+        ("WiKi.cluB.org", "A", "WiKi.cluB.org. 5 IN A 1.1.1.1"),
+        ("ns.club.org", "ANY", "ns.club.org. 60 IN A 2.2.2.2"),
+        ("_acme-challenge.club.org", "A", "NOERROR"),
+        ("wiki.club.org", "SOA", "NOERROR"),
+        ("notclub.org", "A", "REFUSED"),
+        ("club.org", "AXFR", "REFUSED"),
+    ],
+)
+def test_name_server_answers_only_for_its_zone(responder, name: str, kind: str, expected: str) -> None:
+    response = dns.message.from_wire(responder.respond(dns.message.make_query(name, kind).to_wire(), "9.9.9.9"))
+    assert (response.answer[0].to_text() if response.answer else dns.rcode.to_text(response.rcode())) == expected
+    assert not response.flags & dns.flags.RA
+
+
+def test_name_server_amplifies_no_flood_and_survives_garbage(responder, monkeypatch) -> None:
+    monkeypatch.setattr(name_server.time, "monotonic", lambda: 0.0)
+    query, rng = dns.message.make_query("club.org", "SOA", use_edns=0).to_wire(), Random(1)
+    responses = [responder.respond(query, f"9.9.9.{number}") for number in range(250)]
+    assert sum(len(one) > len(query) for one in responses) == name_server.RESPONSES_PER_S
+    assert len(responder.respond(query, "8.8.8.8")) > len(query)
+    assert not responder.respond(responses[0], "7.7.7.7")
+    for _ in range(3000):
+        responder.respond(bytes(rng.randrange(256) if rng.random() < 0.06 else one for one in query))
