@@ -3,8 +3,8 @@
     python benchmarks/dns_failover.py [--rounds 5] [--quick]
 
 Method. Three gateways run in the test Internet, and two of them are the name servers. In each round, one name
-server's packets are dropped and its node is killed. A visitor asks the resolver unbound ten times a second, and
-the time is taken when the answer first has the other two addresses only. The records' TTL is 5 s.
+server's packets are dropped and its node is killed. A visitor asks the resolver unbound ten times a second,
+and the time is taken when the answer first has the other two addresses only. The records' TTL is 5 s.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """DNS failover in the test Internet. Together with `test_internet.py`, this plays each kind of failure.
 
-A crashed gateway is played there, a signed-in visitor in `test_sign_in.py`, and a flood in the gateway's tests.
+A crashed gateway is played there, a signed-in visitor in `test_sign_in.py`, and a flood in another test.
 """
 
 from __future__ import annotations
@@ -88,8 +88,9 @@ async def wait_until_offline(observer: RealNode, name: str) -> None:
 def expire_certificates(node: RealNode) -> None:
     for path in (node.directory / "https").glob("*.certificate.json"):
         stored = json.loads(path.read_text())
-        stored["issued"]["expires_s"], stored["schedule"] = 1, {}
-        path.write_text(json.dumps(stored))
+        if stored["issued"]:
+            stored["issued"]["expires_s"], stored["schedule"] = 1, {}
+            path.write_text(json.dumps(stored))
 
 
 async def test_own_zone_outlives_a_name_server_an_order_and_an_expired_certificate(tmp_path: Path) -> None:
@@ -167,11 +168,12 @@ async def test_provider_follows_a_new_address_a_partition_and_a_power_cut(tmp_pa
         start_provider(internet)
         gateways = " ".join(f"--gateway {name}" for name in everyone)
         add = (
-            f"{sys.executable} -m colla domain add {DOMAIN} --home {vps.home} {gateways} --no-wait --dns rfc2136 "
-            f"--dns-server {internet.addresses['provider']} --dns-user colla --acme-directory {internet.acme_url}"
+            f"{sys.executable} -m colla domain add {DOMAIN} --home {vps.home} {gateways} --no-wait "
+            f"--dns rfc2136 --dns-server {internet.addresses['provider']} --dns-user colla "
+            f"--acme-directory {internet.acme_url}"
         )
         assert (await internet.run("vps", "sh", "-c", f"echo d3Jvbmc= | {add}")).returncode == 0
-        assert f"colla domain add {DOMAIN} --dns rfc2136" in await wait_for_text(vps, "did not update")
+        assert f"colla domain add {DOMAIN} --dns rfc2136" in await wait_for_text(vps, "the TSIG key")
         await deploy_wiki(vps, tmp_path, WIKI)
         assert (await internet.run("vps", "sh", "-c", f"echo {TSIG_KEY} | {add}")).returncode == 0
         await wait_for_text(vps, f"https://{WIKI}/ responds with a valid certificate")

@@ -83,7 +83,9 @@ def test_replicated_volume_does_not_survive_if_no_standby_can_run_the_program() 
 def test_domain_needs_another_gateway_and_a_way_to_change_dns(gateways, dns_nodes, is_own_zone, expected):
     group = make_group(DEFAULT_CONTRIBUTION, DEFAULT_CONTRIBUTION)
     observed = observe_group(group, group[0])
-    access = DomainAccess(*(tuple(group[at].node for at in one) for one in (gateways, dns_nodes)), is_own_zone)
+    access = DomainAccess(
+        *(tuple(group[at].node for at in one) for one in (gateways, dns_nodes)), is_own_zone
+    )
     observed = replace(observed, domains=dict.fromkeys(observed.locations, (access,)))
     assert forecast(group, group[1], observed) == [expected]
     assert forecast(group, group[0], observed) == ["survives"]

@@ -42,7 +42,10 @@ PROVIDER = DnsProvider("dyndns2", "https://dns.example", "anna", "gateways.club.
     ],
 )
 def test_gateway_is_listed_only_if_it_works_or_nothing_is_better(changes, answering, beside_another, alone):
-    for gateways, expected in (([A, replace(B, **changes)], beside_another), ([replace(B, **changes)], alone)):
+    for gateways, expected in (
+        ([A, replace(B, **changes)], beside_another),
+        ([replace(B, **changes)], alone),
+    ):
         assert choose_addresses(gateways, ["wiki.club.org"], list(answering), 9999) == tuple(expected)
 
 
@@ -138,8 +141,12 @@ def responder() -> ZoneResponder:
     ],
 )
 def test_name_server_answers_only_for_its_zone(responder, name: str, kind: str, expected: str) -> None:
-    response = dns.message.from_wire(responder.respond(dns.message.make_query(name, kind).to_wire(), "9.9.9.9"))
-    assert (response.answer[0].to_text() if response.answer else dns.rcode.to_text(response.rcode())) == expected
+    response = dns.message.from_wire(
+        responder.respond(dns.message.make_query(name, kind).to_wire(), "9.9.9.9")
+    )
+    assert (
+        response.answer[0].to_text() if response.answer else dns.rcode.to_text(response.rcode())
+    ) == expected
     assert not response.flags & dns.flags.RA
 
 

@@ -156,7 +156,9 @@ class DomainChecker:
             if result.body == caddy.nonce:
                 return DoctorCheck(OK, "ports", f"{what} is reachable from another network.")
             text = f"{what} is not reachable from another network: {result.describe_failure()}."
-            return DoctorCheck(PROBLEM, "ports", text, ports.suggest_fix(port))
+            # With DNS-01, port 80 only redirects visitors who type no scheme.
+            is_optional = port != HTTPS_PORT and domain.settings.dns == DNS_OWN_ZONE
+            return DoctorCheck(WARNING if is_optional else PROBLEM, "ports", text, ports.suggest_fix(port))
 
         found += await asyncio.gather(*(check_port(one, port) for one in addresses for port in ports.mappers))
         found += service.published_ports.check(domain) + service.dns.check(domain)

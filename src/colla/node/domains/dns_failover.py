@@ -178,10 +178,13 @@ class DnsFailover:
                 await update_records(writer.provider, secret or "", wanted)
             except CollaError as error:
                 schedule.record_failure(time.monotonic(), is_refused=error.code == "dns_refused")
-                writer.error, failing_s = error, time.monotonic() - (schedule.failing_since_s or 0.0)
+                writer.error = CollaError(
+                    error.code, error.message, error.hint.replace("DOMAIN", domain.name)
+                )
+                failing_s = time.monotonic() - (schedule.failing_since_s or 0.0)
                 if not writer.is_reported and (error.code == "dns_refused" or failing_s >= DAY_S):
                     writer.is_reported = True
-                    self._notify(LocalEvent("dns_failed", str(error)))
+                    self._notify(LocalEvent("dns_failed", str(writer.error)))
             else:
                 schedule.record_success(wanted, time.monotonic())
                 writer.error, writer.is_reported = None, False
@@ -235,6 +238,5 @@ class DnsFailover:
             hint = f"Run `colla domain add {domain.name} --dns {writer.provider.kind}`, and enter it again."
             return [DoctorCheck("warning", "records", text, hint)]
         if error := writer.error:
-            hint = error.hint.replace("DOMAIN --dns KIND", f"{domain.name} --dns {writer.provider.kind}")
-            return [DoctorCheck("problem", "records", f"{name}: {error.message}", hint)]
+            return [DoctorCheck("problem", "records", f"{name}: {error.message}", error.hint)]
         return []

@@ -19,7 +19,7 @@ import msgspec
 from msgspec.structs import replace
 
 import colla
-from colla.model.domains import DYNDNS2, RFC2136, DnsProvider, canonicalize_domain
+from colla.model.domains import DYNDNS2, RFC2136, DnsProvider, canonicalize_domain, list_parent_names
 from colla.model.encryption import EPHEMERAL_BYTES, DecryptionError, DecryptionKey, wrap_key
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId
@@ -36,7 +36,6 @@ DYNDNS_REFUSALS = {
     "abuse": "it has blocked the host name for too many updates",
     "badagent": "it does not accept this client",
 }
-REFUSED_HINT = "Correct the settings with `colla domain add DOMAIN --dns KIND`, and enter the secret again."
 
 
 def check_provider(domain: str, provider: DnsProvider, secret: str) -> None:
@@ -109,9 +108,8 @@ async def update_records(provider: DnsProvider, secret: str, addresses: Sequence
 
 
 def _refusal(provider: DnsProvider, reason: str) -> CollaError:
-    return CollaError(
-        "dns_refused", f"{provider.server} did not update {provider.name}: {reason}.", REFUSED_HINT
-    )
+    hint = f"Correct the settings with `colla domain add DOMAIN --dns {provider.kind}`."
+    return CollaError("dns_refused", f"{provider.server} did not update {provider.name}: {reason}.", hint)
 
 
 def _failure(provider: DnsProvider, reason: str) -> CollaError:
@@ -149,7 +147,6 @@ async def _update_by_rfc2136(provider: DnsProvider, secret: str, ipv4: list[str]
     import dns.exception
     import dns.message
     import dns.rcode
-    import dns.rdatatype
     import dns.tsig
     import dns.update
 
@@ -165,12 +162,15 @@ async def _update_by_rfc2136(provider: DnsProvider, secret: str, ipv4: list[str]
                 message, min(servers, key=lambda one: ":" in one), TIMEOUT_S, int(port)
             )
 
-        found = await exchange(dns.message.make_query(provider.name, "SOA"))
-        zones = [one.name for one in (*found.answer, *found.authority) if one.rdtype == dns.rdatatype.SOA]
-        if not zones:
+        # A name without records may match a wildcard alias, whose response does not name the zone.
+        for zone in list_parent_names(provider.name):
+            found = await exchange(dns.message.make_query(zone, "SOA"))
+            if found.get_rrset(found.answer, found.question[0].name, "IN", "SOA"):
+                break
+        else:
             raise _refusal(provider, "it is not a name server of that zone")
         signer = dns.tsig.Key(provider.user, key, algorithm or TSIG_ALGORITHMS[0])
-        update = dns.update.UpdateMessage(zones[0], keyring=signer)
+        update = dns.update.UpdateMessage(zone, keyring=signer)
         for kind, addresses in (("A", ipv4), ("AAAA", ipv6)):
             update.delete(f"{provider.name}.", kind)
             for address in addresses:
