@@ -271,10 +271,11 @@ async def test_node_starts_at_login_after_a_power_cut(group: MixedGroup) -> None
 
 
 async def test_release_upgrades_the_node_and_its_command(group: MixedGroup) -> None:
-    laptop, version = group.laptop, "99.0.0"
+    laptop = group.laptop
     newer = await asyncio.to_thread(
-        wine.build_windows_bundle, group.bundle.parent / "newer", "--version", version
+        wine.build_windows_bundle, group.bundle.parent / "newer", "--version", "99.0.0"
     )
+    version = read_bundle_header(newer).version
     await run_on_linux(group.servers[0], "upgrade", "--yes", "--no-wait", newer)
 
     async def is_offered() -> bool:
