@@ -35,7 +35,7 @@ def colla(node: RealNode, *words: str) -> str:
     }
     keys, terminal = pty.openpty()
     with os.fdopen(keys, "wb", 0) as typing, os.fdopen(terminal) as stdin:
-        typing.write(b"\n\n")
+        typing.write(b"\n" * 4)
         command = [sys.executable, "-m", "colla", *words, "--home", str(node.home)]
         done = subprocess.run(command, stdin=stdin, env=env, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr

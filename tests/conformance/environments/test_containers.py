@@ -145,3 +145,16 @@ async def test_exit_is_reported_after_engine_outage(tmp_path: Path) -> None:
             assert not engine.list_containers(spec.replica)
         finally:
             await bench.close()
+
+
+@pytest.mark.extended
+async def test_probe_container_runs_once_and_leaves_nothing(
+    bench: ContainerHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    engine = bench.driver._engine
+    replicas = bench.runtime.list_replica_paths()
+    await bench.driver.probe()
+    assert len(bench.runtime.list_replica_paths()) == len(replicas)
+    assert not [one for one in engine.call("GET", "/containers/json?all=true") if "probe" in one["Names"][0]]
+    monkeypatch.delattr(type(bench.driver), "launch")
+    await bench.driver.probe()

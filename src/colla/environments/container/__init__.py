@@ -7,7 +7,7 @@ Unlike in a Kubernetes pod, each container has its own network address.
 - `docker`: creating a pod's containers on Docker.
 - `runner_container`: running the pod runner in a container, for a Docker daemon that runs as root.
 - `docker_files`: deleting, measuring and taking over the files of such a daemon's containers.
-- `helper_image`: the image of the probe container, and of colla's own containers on Docker.
+- `tools_image`: the helper image of the probe container, and of colla's own containers on Docker.
 - `image`: reading and validating images.
 - `plan`: validating a pod's specification and building the engine's requests.
 - `pod`: the runner process, which handles start order, health, restarts and shutdown.

@@ -19,7 +19,7 @@ from pathlib import Path
 from colla.engine_images import build_image_name
 from colla.environments.container.docker import build_helper_request
 from colla.environments.container.engine import ContainerEngine, helper_name, list_docker_urls
-from colla.environments.container.helper_image import write_helper_image
+from colla.environments.container.tools_image import write_helper_image
 from colla.environments.protocol import EnvironmentCallError
 from colla.environments.runtime import log_warning
 

@@ -35,7 +35,6 @@ from colla.environments.container.engine import (
     run_health_command,
     stop_podman_service,
 )
-from colla.environments.container.helper_image import HELPER_IMAGE_DIRECTORY, write_helper_image
 from colla.environments.container.image import MANIFEST, ContainerImage, read_image
 from colla.environments.container.mounts import WRITTEN_BYTES_MAX
 from colla.environments.container.network import PREFIX, list_hostnames
@@ -52,6 +51,7 @@ from colla.environments.container.plan import (
 )
 from colla.environments.container.processes import is_other_users, list_container_pids, set_frozen
 from colla.environments.container.runner_container import RootDockerEngine
+from colla.environments.container.tools_image import HELPER_IMAGE_DIRECTORY, write_helper_image
 from colla.environments.process import (
     LOOPBACK_URL,
     PROXY_VARIABLES,
