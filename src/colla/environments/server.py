@@ -528,6 +528,8 @@ class ManagedReplica:
         if self.record.ready_at is None:
             if self.record.spec.volume_dir and isinstance(running, SupportsCapture):
                 await running.wait_materialized()
+            if (wait_until_created := getattr(running, "wait_until_created", None)) is not None:
+                await wait_until_created()
             try:
                 async with asyncio.timeout(check.start_period_s):
                     await running.wait_until_listening()

@@ -122,6 +122,8 @@ RUNNER_EXIT_TIMEOUT_S: Final = 30.0
 """How long the pod runner may take to exit after its containers are killed."""
 RUNNER_LIMITS: Final = ResourceLimits(0, 1 << 30, 0)
 """The resource limits of the pod runner and the capture sidecar, which reads untrusted data."""
+CREATE_TIMEOUT_S: Final = 60.0
+"""How long the engine may take to create a pod before its start period begins. Docker needs seconds."""
 PROBE_TIMEOUT_S: Final = 120.0
 PROBE_FILE: Final = "probe.json"
 """The file in the runtime directory that says for which boot and engine a probe container has run."""
@@ -160,6 +162,13 @@ class ContainerReplica:
     async def wait_materialized(self) -> None:
         while not read_report(self._paths.path).materialized:  # noqa: ASYNC110 - another process writes it
             await asyncio.sleep(RETRY_S)
+
+    async def wait_until_created(self) -> None:
+        """Wait until the first container exists, so that the engine does not use up the start period."""
+        with suppress(TimeoutError):  # The start period then ends with the reason.
+            async with asyncio.timeout(CREATE_TIMEOUT_S):
+                while not ((report := read_report(self._paths.path)).init_processes or report.ready):  # noqa: ASYNC110 - another process writes it
+                    await asyncio.sleep(RETRY_S)
 
     async def wait_until_listening(self) -> None:
         """Wait, without a timeout, until the replica's containers are ready to serve.
