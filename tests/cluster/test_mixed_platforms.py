@@ -118,7 +118,7 @@ async def test_node_that_joins_later_is_named_if_it_cannot_run_a_service(nodes: 
         return text if "files are built for linux-x86_64, not for linux-aarch64" in text else ""
 
     text = await eventually(explain, "`why` gives pi's reason")
-    assert "native would stop if attic failed" in text and "It cannot run on pi (linux-aarch64)" in text
+    assert "native would stop if attic failed" in text and "cannot run on pi (linux-aarch64)" in text
 
 
 async def test_static_site_is_served_from_each_platform_in_turn(nodes: MixedGroup) -> None:

@@ -451,6 +451,8 @@ class FaultToleranceInfo(msgspec.Struct, frozen=True):
     """A warning that the volume is at least 80 % full or over its limit, or empty."""
     unsupported_nodes: tuple[str, ...] = ()
     """The nodes that offer the service's environment, but whose platform its files are not built for."""
+    platform_warning: str = ""
+    """The sentences of `summary` that name those nodes, or empty."""
 
 
 class LogsQuery(msgspec.Struct, frozen=True):

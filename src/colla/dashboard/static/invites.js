@@ -41,6 +41,7 @@ function InviteForm({ refresh }) {
     </form>
     <${ErrorNotice} error=${error} />
     ${invite?.connectivity_warning && html`<p class="notice">${invite.connectivity_warning}</p>`}
+    ${invite?.install?.warning && html`<p class="notice">${invite.install.warning}</p>`}
     ${invite && html`<div class="credential" role="status">
       <${QrCode} qr=${invite.qr} label=${labels.qrCode} />
       <div>

@@ -104,8 +104,8 @@ export function Overview({ status, activity, trash, refresh }) {
   const volumes = useVolumes(active, status)
   const { tolerance, error } = useFaultTolerance(status)
   const [severity, headline, detail] = assessHealth(status, tolerance)
-  const warnings = [...(tolerance || []).map(one => one.guarantee_warning), status.recovery_warning,
-    ...status.nodes.map(node => node.incompatibility)].filter(Boolean)
+  const warnings = [...(tolerance || []).flatMap(one => [one.guarantee_warning, one.platform_warning]),
+    status.recovery_warning, ...status.nodes.map(node => node.incompatibility)].filter(Boolean)
   const nodes = status.nodes.filter(node => node.status !== 'left' || node.me)
   // If the selected node really fails, the diagram drops the forecast and shows the actual state.
   const selected = nodes.some(node => node.name === clicked && node.status === 'online') ? clicked : ''

@@ -170,30 +170,30 @@ async def _describe_tolerance(
         lossy = any(one.data_loss not in ("", "none") for one in infos.values())
         summary = f"{name} survives the failure of any one node{', but may lose its latest writes' * lossy}."
     unsupported = {node_name(node): one for node, one in list_unsupported_nodes(call.core.context, service)}
-    if unsupported:
-        summary += f" {_describe_unsupported(service, unsupported)}"
+    platform_warning = _describe_unsupported(name, service, unsupported) if unsupported else ""
     return types.FaultToleranceInfo(
         name,
         "stops" if critical else "unknown" if uncertain else "survives",
-        summary,
+        f"{summary} {platform_warning}".rstrip(),
         tuple(critical),
         tuple(uncertain),
         infos,
         f"{name}: {volume.guarantee_warning}." if volume and volume.guarantee_warning else "",
         await describe_fullness(call, service, volume) if volume else "",
         unsupported_nodes=tuple(sorted(unsupported)),
+        platform_warning=platform_warning,
     )
 
 
-def _describe_unsupported(service: Service, nodes: dict[str, NodePlatform]) -> str:
+def _describe_unsupported(display_name: str, service: Service, nodes: dict[str, NodePlatform]) -> str:
     """Return sentences that name the nodes that cannot run the service's files, and say what would help."""
     platforms = service.specification.platforms
     named = [f"{name} ({one.describe(platforms)})" for name, one in sorted(nodes.items())]
     more = f" and {len(named) - NODES_NAMED_MAX} more" * (len(named) > NODES_NAMED_MAX)
     return (
-        f"It cannot run on {', '.join(named[:NODES_NAMED_MAX])}{more}, because its files are built for "
-        f"{format_platforms(platforms)}. Each deploy includes the wheels and images that exist for the nodes "
-        "that the group has at that time."
+        f"{display_name} cannot run on {', '.join(named[:NODES_NAMED_MAX])}{more}, because its files are "
+        f"built for {format_platforms(platforms)}. Each deploy includes the wheels and images that exist for "
+        "the nodes that the group has at that time."
     )
 
 
