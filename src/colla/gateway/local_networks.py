@@ -20,6 +20,7 @@ from typing import Final, NamedTuple
 import psutil
 
 from colla.platforms import IS_LINUX
+from colla.platforms.interfaces import read_interface_states
 
 Address = ipaddress.IPv4Address | ipaddress.IPv6Address
 Network = ipaddress.IPv4Network | ipaddress.IPv6Network
@@ -63,8 +64,8 @@ def list_local_networks() -> list[Network]:
         if one.family in (socket.AF_INET, socket.AF_INET6)
     ]
     if IS_LINUX:
-        flags = {name: stats.flags for name, stats in psutil.net_if_stats().items()}
-        tunnels = {index for index, name in socket.if_nameindex() if "pointopoint" in flags.get(name, "")}
+        names = {name for name, state in read_interface_states().items() if state.is_point_to_point}
+        tunnels = {index for index, name in socket.if_nameindex() if name in names}
         for destination, gateways, interface in _read_routes():
             is_on_link = not gateways and interface not in tunnels
             bits_min = ON_LINK_BITS_MIN if is_on_link else ROUTED_BITS_MIN[destination.version]

@@ -3,6 +3,7 @@
 - `files`: descriptors, durable writes, locks, permissions and file names.
 - `local_sockets`: connections between the processes of one user.
 - `processes`: background processes, signals and resource limits.
+- `interfaces`: the state of network interfaces.
 - `clock`: a monotonic clock that counts sleep.
 - `windows_account`: the `PATH` and the login commands of a Windows user.
 - `windows`: the calls into the Windows API that the other modules need.

@@ -20,6 +20,7 @@ import psutil
 from colla.gateway.egress_proxy import is_external_address
 from colla.gateway.local_networks import list_local_networks
 from colla.node.links import RELAY_PREFIX
+from colla.platforms.interfaces import read_interface_states
 
 ADDRESSES_MAX = 32
 """How many addresses are remembered and dialed per peer."""
@@ -161,7 +162,7 @@ def local_ips() -> tuple[tuple[str, ...], tuple[str, ...]]:
     The second group leads only to local containers and virtual machines. Loopback addresses, IPv6 link-local
     addresses and interfaces that are down are excluded from both.
     """
-    up = {name for name, stats in psutil.net_if_stats().items() if stats.isup}
+    up = {name for name, state in read_interface_states().items() if state.is_up}
     reachable: dict[str, None] = {}
     virtual: dict[str, None] = {}
     for name, entries in sorted(psutil.net_if_addrs().items()):

@@ -128,14 +128,24 @@ def test_own_addresses_exclude_unreachable_interfaces(monkeypatch) -> None:
         },
     )
     monkeypatch.setattr(
-        psutil,
-        "net_if_stats",
+        addresses,
+        "read_interface_states",
         lambda: {
-            name: SimpleNamespace(isup=name != "wlan0")
+            name: SimpleNamespace(is_up=name != "wlan0")
             for name in ("lo", "eth0", "docker0", "veth1", "wlan0")
         },
     )
     assert addresses.local_ips() == (("192.0.2.5", "2001:db8::5"), ("172.17.0.1", "172.18.0.1"))
+
+
+def test_own_addresses_do_not_depend_on_link_speeds(monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail() -> None:
+        raise OSError("Function not implemented (originated from ioctl(SIOCETHTOOL))")
+
+    expected = {name: one.isup for name, one in psutil.net_if_stats().items()}
+    monkeypatch.setattr(psutil, "net_if_stats", fail)
+    addresses.local_ips()
+    assert {name: one.is_up for name, one in addresses.read_interface_states().items()} == expected
 
 
 def test_dial_address_limit_is_32() -> None:
