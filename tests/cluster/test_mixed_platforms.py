@@ -27,7 +27,7 @@ pytestmark = [
     pytest.mark.asyncio(loop_scope="module"),
 ]
 PLATFORMS = (LINUX_X86_64, LINUX_AARCH64, WINDOWS_X86_64)
-# The emulator cannot load the sandbox's seccomp filter, which is for arm64, into an x86-64 kernel.
+# The emulated computer has no sandbox.
 OPTIONS = "--environments static,process --unsandboxed --no-lan --gateway-port 0"
 COMPILED_APP = """
 import http.server, os, platform, msgspec

@@ -2,6 +2,7 @@
 
 The emulator is registered with binfmt_misc in a private user namespace, which needs Linux 6.7. The host's own
 handlers do not change. Only colla and its Python are arm64 programs; the shell and its tools are the host's.
+bubblewrap is hidden, because the kernel sees x86-64 system calls, which the sandbox's filter for arm64 kills.
 """
 
 from __future__ import annotations
@@ -62,6 +63,7 @@ def emulate_arm64(directory: Path) -> Iterator[list[str]]:
     uname.chmod(0o755)
     script = (
         "mount -t overlay -o lowerdir=lib:/usr/lib none /usr/lib; mount -t binfmt_misc none binfmt;"
+        "[ ! -e /usr/bin/bwrap ] || mount --bind /dev/null /usr/bin/bwrap;"
         'printf %s "$0" >binfmt/register; echo ready; exec cat'
     )
     handler = f":aarch64:M::{AARCH64_MAGIC}:{AARCH64_MASK}:{QEMU}:F"
