@@ -9,7 +9,6 @@ import tarfile
 from collections.abc import Sequence
 from pathlib import Path
 
-import colla
 from colla.client.bundle import get_local_platform, read_bundle_header
 from colla.model.bundle_header import BundleHeader, format_bundle_header
 
@@ -42,7 +41,7 @@ CONVERTS_AND_CRASHES = (
 
 
 def derive_bundle(base: Path, target: Path, version: str, edits: Sequence[SourceEdit] = ()) -> Path:
-    """Write a bundle that differs from `base` in its version and in edits to this checkout's sources.
+    """Write a bundle that differs from `base` in its version and in edits to colla's sources.
 
     The changed files follow in a second archive, so that nothing large is compressed again.
     """
@@ -50,12 +49,15 @@ def derive_bundle(base: Path, target: Path, version: str, edits: Sequence[Source
     archive_bytes, bundle_bytes = (found[1] for found in re.finditer(rb"tail -c (\d+ *) <", content[:8192]))
     script, archive = content[: -int(archive_bytes)], content[-int(archive_bytes) :]
     sources = {".version": version}
-    for name, old, new in edits:
-        text = sources.get(name) or (Path(colla.__file__).parent / name).read_text("utf-8")
-        assert old in text, f"{name} no longer contains {old!r}"
-        sources[name] = text.replace(old, new)
+    edited = {name for name, _, _ in edits}
     with tarfile.open(fileobj=io.BytesIO(archive)) as tar:
         package = next(one.name for one in tar if one.name.endswith("/site-packages/colla"))
+        for member in tar:
+            if (name := member.name.removeprefix(f"{package}/")) in edited:
+                sources[name] = tar.extractfile(member).read().decode()
+    for name, old, new in edits:
+        assert old in sources[name], f"{name} no longer contains {old!r}"
+        sources[name] = sources[name].replace(old, new)
     with tarfile.open(fileobj=(changes := io.BytesIO()), mode="w:gz") as tar:
         for name, text in sources.items():
             entry = tarfile.TarInfo(f"{package}/{name}")
