@@ -12,6 +12,7 @@ import pytest
 from typer.testing import Result
 
 from colla import engine_images
+from colla.api.paths import VOLUMES_NAME
 from colla.api.types import ApiError
 from colla.cli import removal
 from colla.installation import Installation
@@ -52,11 +53,12 @@ def test_leave_needs_confirmation_and_deletes_the_directory(
 
 @pytest.mark.parametrize("option", ["--force", "--archive"])
 def test_unverified_data_are_archived(colla: RunColla, leaving: Any, home: Path, option: str) -> None:
-    write(home / "club/seats/aa/live/locked/file").parent.chmod(0)
+    write(home / f"club/{VOLUMES_NAME}/aa/live/locked/file").parent.chmod(0)
     result = colla("group", "leave", "--yes", option)
     (archive,) = (home / "left").iterdir()
     assert (
-        str(archive) in result.stdout and (archive / "seats/aa/live/locked").stat().st_mode & 0o700 == 0o700
+        str(archive) in result.stdout
+        and (archive / f"{VOLUMES_NAME}/aa/live/locked").stat().st_mode & 0o700 == 0o700
     )
     refused = colla("uninstall", "--yes")
     assert refused.exit_code == 1 and "may be the last copy" in refused.stderr and archive.exists()
@@ -117,7 +119,7 @@ def test_uninstall_removes_the_program_unless_a_data_directory_is_named(
 
 
 def test_df_counts_each_file_once(colla: RunColla, home: Path, user_home: Path) -> None:
-    store = write(home / "club/seats/aabb/store", "x" * 200_000)
+    store = write(home / f"club/{VOLUMES_NAME}/aabb/store", "x" * 200_000)
     os.link(store, store.with_name("again"))
     (home / "club/link").symlink_to(write(user_home / "large/file", "x" * 900_000).parent)
     write(home / "club/objects/chunk", "x" * 400_000)
