@@ -14,6 +14,7 @@ from colla.cli.command import CommandContext, TimeoutOption, YesOption, poll_unt
 from colla.cli.output import format_count, format_list, format_size
 from colla.installation import read_program_state
 from colla.model.errors import CollaError
+from colla.model.versions import is_newer
 from colla.process_identity import ProcessIdentity
 
 UPGRADE_TIMEOUT_S = 900.0
@@ -175,7 +176,7 @@ async def _wait_until_upgraded(
             return status is not None and (status.phase not in ACTIVE_PHASES or status.is_stalled)
 
         status = await poll_until(fetch_status, is_settled, timeout_s, POLL_INTERVAL_S)
-    if status is not None and status.version != first.version:
+    if status is not None and not is_newer(wanted, status.version):
         if not context.out.json:
             context.out.print_text(f"This node now runs colla {status.version}.")
         return status
