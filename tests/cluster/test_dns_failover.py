@@ -55,7 +55,7 @@ async def run(internet: SmallInternet, node: RealNode, *words: str, code: int = 
 async def deploy_wiki(node: RealNode, tmp_path: Path, *hosts: str) -> None:
     (site := tmp_path / "site").mkdir()
     (site / "index.html").write_text("<script>document.write('secure: ' + isSecureContext)</script>")
-    await deploy(node, site, "wiki", 3, public=True, domains=hosts)
+    await deploy(node, site, "wiki", 2, public=True, domains=hosts)
 
 
 async def wait_until_served(internet: SmallInternet, host: str, *gateways: str) -> None:
