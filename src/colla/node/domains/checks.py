@@ -126,6 +126,7 @@ class DomainChecker:
         role, name = core.membership.role_of(caller), core.node_name(core.identity.node)
         if role is None or not role.has_permission(Permission.OFFER):
             raise CollaError("not_allowed", "Guests cannot check a gateway.", "Ask a member.")
+        await service.retry_start()
         if service.error is not None:
             return [DoctorCheck(PROBLEM, "gateways", f"{name}: {service.error.message}", service.error.hint)]
         domain = next((one for one in core.domains.list_served_here() if one.name == request.domain), None)

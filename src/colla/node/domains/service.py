@@ -47,8 +47,9 @@ from colla.platforms import IS_LINUX
 log = logging.getLogger(__name__)
 
 POLL_S = 1.0
-RESTART_PAUSE_S = 5.0
-"""The shortest time between two starts of Caddy."""
+RESTART_PAUSE_FIRST_S, RESTART_PAUSE_MAX_S = 2.0, 60.0
+"""The time between two starts of Caddy, which doubles while they fail."""
+RETRY_WAIT_S = 3.0
 ADDRESS_POLL_S = 10.0
 DISK_PAUSE_S = 30.0
 
@@ -95,6 +96,8 @@ class HttpsService:
         self._listening = contextlib.AsyncExitStack()
         self._started_with: object = None
         self._restart_s = 0.0
+        self._restart_pause_s = RESTART_PAUSE_FIRST_S
+        self._start_attempted = asyncio.Event()
         self._addresses_due_s = 0.0
         self._wake = asyncio.Event()
 
@@ -108,6 +111,15 @@ class HttpsService:
         self._tasks.spawn_restarting(self._keep_certificates)
         for loop in self.dns.loops:
             self._tasks.spawn_restarting(loop)
+
+    async def retry_start(self) -> None:
+        """If Caddy could not start, try again now and wait briefly, so that `error` is up to date."""
+        if self.error is not None:
+            self._restart_s = min(self._restart_s, time.monotonic())
+            self._start_attempted.clear()
+            self._wake.set()
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._start_attempted.wait(), RETRY_WAIT_S)
 
     async def close(self) -> None:
         """Stop Caddy and delete the router's mappings. This is idempotent."""
@@ -160,11 +172,16 @@ class HttpsService:
                 self._notify(LocalEvent("listener_failed", f"This node cannot serve HTTPS. {error}"))
             self.error = error
             return []
+        finally:
+            self._start_attempted.set()
         self.error = None
         return list(served)
 
     async def _start_listening(self) -> CaddyProcess:
-        self._restart_s = time.monotonic() + RESTART_PAUSE_S
+        if time.monotonic() > self._restart_s + RESTART_PAUSE_MAX_S:
+            self._restart_pause_s = RESTART_PAUSE_FIRST_S
+        self._restart_s = time.monotonic() + self._restart_pause_s
+        self._restart_pause_s = min(2 * self._restart_pause_s, RESTART_PAUSE_MAX_S)
         if not IS_LINUX:
             raise CollaError("not_supported", "Only Linux nodes can be gateways.", "Choose another node.")
         core, stack = self._core(), self._listening
