@@ -457,9 +457,19 @@ WITHOUT_CASE = {
         "upgrade", "upgrade --accept", "upgrade --policy",
     ),
     "The problem needs a domain. `test_internet.py` runs these commands in the test Internet.": (
-        "domain unpublish", "node contribute --public-ports",
+        "domain check", "domain ls",
         "domain add", "domain add --gateway", "domain add --remove-gateway", "domain bind", "domain unbind",
         "node contribute --https", "node contribute --no-https",
+    ),
+    "The problem needs a domain. `test_public_ports.py` runs these commands.": (
+        "domain unpublish", "node contribute --public-ports", "service deploy --public-port",
+    ),
+    "The problem needs a provider or a zone. `test_dns_failover.py` sets both up with these options.": (
+        "domain add --dns", "node contribute --name-server",
+    ),
+    "The problem needs bundles for several platforms.": ("invite create --platform",),
+    "The problem is a user header on a public service, and the option only removes `public`.": (
+        "service deploy --private",
     ),
     "The problem needs a Docker daemon. `test_docker_failover.py` runs this command.": (
         "node contribute --root-containers",

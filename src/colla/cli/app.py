@@ -143,7 +143,7 @@ COMMANDS = {
     "node pause": "local_node.pause",
     "node resume": "local_node.resume",
     "node connect": "local_node.connect",
-    "node autostart": "autostart.autostart",
+    "node autostart": "up.autostart",
     "node logs": "local_node.show_node_logs",
     "node events": "event_streams.show_node_events",
     "object put": "objects.put",

@@ -1,4 +1,4 @@
-"""`colla node autostart`, and the same setup as a step of `colla group create` and `colla join`.
+"""The setup that `colla node autostart`, `colla group create` and `colla join` share, and its diagnosis.
 
 `colla.service_units` owns the files. This module decides what to tell the user, and never reports a start at
 boot unless systemd has loaded the unit and lingering is on.
@@ -14,7 +14,6 @@ import typer
 
 from colla import service_units
 from colla.api.types import DoctorCheck
-from colla.cli.command import CommandContext
 from colla.cli.output import CommandOutput
 from colla.model.errors import CollaError
 from colla.platforms import IS_LINUX, IS_MACOS
@@ -28,38 +27,6 @@ AutostartOption = Annotated[
         help="Start the node whenever this computer starts (the default).",
     ),
 ]
-
-
-async def autostart(
-    context: CommandContext,
-    remove: Annotated[bool, typer.Option("--remove", help="Turn automatic start off.")] = False,
-) -> None:
-    """Start this node whenever the computer starts. Creating or joining a group sets this up by default.
-
-    On Linux, the node becomes a systemd user service, which also runs while you are logged out. A running
-    node is restarted as that service, and its replicas keep running. On macOS and Windows, the node
-    starts when you log in. Without --group, the command applies to all groups on this computer.
-
-    Examples:
-        colla node autostart
-        colla node autostart --remove
-    """
-    from colla.cli.up import move_to_service
-
-    paths: list[Path] = []
-    for directory in context.find_group_directories():
-        if remove:
-            paths += service_units.remove_autostart(directory)
-        else:
-            paths += enable_autostart(context.out, directory)
-            await move_to_service(directory)
-    verb = "Removed" if remove else "Wrote"
-    context.out.print_result(
-        {"removed" if remove else "written": list(map(str, paths))},
-        "\n".join(f"{verb} {path}" for path in paths) or "Automatic start was already off.",
-    )
-    if remove and paths:
-        context.out.note("A running node continues until you run `colla down` or log out.")
 
 
 def offer_autostart(out: CommandOutput, directory: Path, wanted: bool | None, *, may_ask: bool) -> None:

@@ -172,6 +172,10 @@ PublicPortOption = Annotated[
         help="A further port that anyone may use once a domain publishes it. Repeatable.",
     ),
 ]
+HealthcheckOption = Annotated[
+    str | None,
+    typer.Option("--healthcheck", metavar="PATH", help="The URL path to request as a health check."),
+]
 GrantOption = Annotated[
     list[str] | None,
     typer.Option(
@@ -221,10 +225,7 @@ async def deploy(
     oidc_redirect: OidcRedirectOption = None,
     expose: ExposeOption = None,
     public_port: PublicPortOption = None,
-    health: Annotated[
-        str | None,
-        typer.Option("--healthcheck", metavar="PATH", help="The URL path to request as a health check."),
-    ] = None,
+    health: HealthcheckOption = None,
     unset: UnsetOption = None,
     grant: GrantOption = None,
     wait: WaitOption = True,
@@ -273,9 +274,7 @@ async def deploy(
         consistency=consistency,
         memory_bytes=parse_option(parse_size, memory, "--memory") if memory else 0,
         internet=internet,
-        request_timeout_s=parse_option(parse_duration, request_timeout, "--request-timeout")
-        if request_timeout
-        else None,
+        request_timeout_s=_parse_request_timeout(request_timeout),
         unset=parse_unset(unset or ()),
         grants=tuple(grant or ()),
     )
@@ -283,6 +282,10 @@ async def deploy(
     await deploy_with_grants(
         context, path, options, lambda granted: _deploy_path(context, path, granted, values, wait_s, watch)
     )
+
+
+def _parse_request_timeout(text: str) -> float | None:
+    return parse_option(parse_duration, text, "--request-timeout") if text else None
 
 
 async def _deploy_path(

@@ -27,7 +27,7 @@ import typer
 from colla import service_units
 from colla.api.paths import LOG_NAME, START_ERRORS_NAME, list_group_directories
 from colla.api.types import ApiError, LocalNodeInfo
-from colla.cli.autostart import AutostartOption, offer_autostart
+from colla.cli.autostart import AutostartOption, enable_autostart, offer_autostart
 from colla.cli.command import CommandContext, identify_node, poll_until, wait_for_exit
 from colla.cli.contribution import (
     ContributionOptions,
@@ -687,3 +687,33 @@ def _get_default_node_name() -> str:
 def make_valid_name(text: str, fallback: str) -> str:
     """Convert `text` to a valid name (a DNS label), or return `fallback` if no character is usable."""
     return re.sub(r"[^a-z0-9]+", "-", text.lower()).strip("-")[:63].strip("-") or fallback
+
+
+async def autostart(
+    context: CommandContext,
+    remove: Annotated[bool, typer.Option("--remove", help="Turn automatic start off.")] = False,
+) -> None:
+    """Start this node whenever the computer starts. Creating or joining a group sets this up by default.
+
+    On Linux, the node becomes a systemd user service, which also runs while you are logged out. A running
+    node is restarted as that service, and its replicas keep running. On macOS and Windows, the node
+    starts when you log in. Without --group, the command applies to all groups on this computer.
+
+    Examples:
+        colla node autostart
+        colla node autostart --remove
+    """
+    paths: list[Path] = []
+    for directory in context.find_group_directories():
+        if remove:
+            paths += service_units.remove_autostart(directory)
+        else:
+            paths += enable_autostart(context.out, directory)
+            await move_to_service(directory)
+    verb = "Removed" if remove else "Wrote"
+    context.out.print_result(
+        {"removed" if remove else "written": list(map(str, paths))},
+        "\n".join(f"{verb} {path}" for path in paths) or "Automatic start was already off.",
+    )
+    if remove and paths:
+        context.out.note("A running node continues until you run `colla down` or log out.")

@@ -908,15 +908,14 @@ class ProcessDriver:
             config = stack.enter_context(_config_file(paths))
             freezing = group.open_freezer(stack)
             directories = VolumeMounts(spec, self._bubblewrap is not None) if spec.volume_dir else None
-            volume_fds = (
-                (
-                    stack.enter_context(listen_on(paths.capture_socket)).fileno(),
+            volume_fds: tuple[int, ...] = ()
+            if directories:
+                capture = stack.enter_context(listen_on(paths.capture_socket)).fileno()
+                volume_fds = (
+                    capture,
                     directories.create_and_lock(stack),
                     *directories.open_size_limit(stack),
                 )
-                if directories
-                else ()
-            )
             has_ports = self._bubblewrap is not None and list_extra_ports(spec.specification)
             ports = [stack.enter_context(listen_on(paths.ports)).fileno()] if has_ports else []
             passed = ShimDescriptors(

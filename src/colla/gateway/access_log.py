@@ -15,12 +15,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import os
 import re
 import time
 from pathlib import Path
 from typing import Final
 
+from colla.platforms.files import open_descriptor
 from colla.tasks import spawn
 
 log = logging.getLogger(__name__)
@@ -135,7 +135,7 @@ class AccessLog:
         with contextlib.suppress(FileNotFoundError):
             if self._path.stat().st_size + len(lines) > FILE_BYTES_MAX:
                 self._rotate()
-        with open(self._path, "ab", opener=lambda path, flags: os.open(path, flags, 0o600)) as file:
+        with open(self._path, "ab", opener=open_descriptor) as file:
             file.write(lines)
 
     def _rotate(self) -> None:

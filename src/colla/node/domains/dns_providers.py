@@ -58,7 +58,7 @@ def check_provider(domain: str, provider: DnsProvider, secret: str) -> None:
         elif not is_valid:
             fault = "the secret must be a TSIG key in base64, after `hmac-sha512:` if it is not for SHA-256"
     if fault:
-        hint = "Run `colla domain add --help` for examples."
+        hint = "Correct the options, and run the command again."
         raise CollaError("bad_domain", f"The DNS settings of {domain} were not changed: {fault}.", hint)
 
 

@@ -27,6 +27,7 @@ from colla.model.service_ports import UNPRIVILEGED_PORT_MIN, list_public_ports, 
 from colla.node.links.addresses import is_public_ip
 from colla.node.links.port_mapping import PortMapper, default_routes
 from colla.node.settings import SettingsStore
+from colla.platforms import IS_LINUX
 
 LOW_PORT_OFFSET = 8600
 """Behind a router, a port that needs root is received on a local port that is higher by this much."""
@@ -40,7 +41,8 @@ def find_target(service: Service | None, port: PublicPort) -> ContainerPort | No
         CollaError: `not_public` if the service is gone, or its owner has not opened that port to everyone.
     """
     if service is None:
-        raise CollaError("not_public", "Its service no longer exists.", "Run `colla domain unpublish`.")
+        hint = f"Run `colla domain unpublish DOMAIN {port.label}`."
+        raise CollaError("not_public", "Its service no longer exists.", hint)
     specification = service.specification
     for one in list_public_ports(specification):
         if matches_port(one, port.target, port.protocol):
@@ -90,7 +92,8 @@ class PublishedPortManager:
 
     def _list_wanted(self) -> dict[str, tuple[PublicPort, str, ContainerPort | None]]:
         core, wanted = self._core(), dict[str, tuple[PublicPort, str, ContainerPort | None]]()
-        for domain in core.domains.list_served_here() if core.contribution.public_ports is True else ():
+        is_allowed = IS_LINUX and core.contribution.public_ports is True
+        for domain in core.domains.list_served_here() if is_allowed else ():
             for port in domain.settings.ports:
                 service = core.catalog.service(port.service)
                 try:
