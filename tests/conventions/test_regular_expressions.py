@@ -28,6 +28,7 @@ PATTERN_SOURCES = {
     ("colla.cli.interruption", "pattern"): "list(CHANGES)",
     ("colla.client.engine", "signs"): "[one[0] for one in _HINTS]",
     ("colla.client.frameworks", "pattern"): "[one[0] for one in WRITE_SIGNATURES]",
+    ("colla.node.single_sign_on", "_build_header_pattern(name)"): "[_build_header_pattern('Remote-User')]",
     # `fnmatch.translate` builds this one. It runs in the sandbox of the service that wrote the patterns.
     ("colla.capture.file_tree", "os.fsencode('|'.join(translated) or '(?!)')"): "[]",
 }

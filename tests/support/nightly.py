@@ -21,7 +21,8 @@ PARTS = {
         "tests/cluster/test_pods.py",
         "tests/conformance/environments/test_unprivileged_user.py",
     ),
-    "machine": ("tests/cluster/test_machine",),
+    "docker": ("tests/cluster/test_docker_failover.py", "tests/conformance/environments/test_docker.py"),
+    "machine": ("tests/cluster/test_machine.py",),
     "upgrades": (
         "tests/cluster/test_upgrades.py",
         "tests/cluster/test_upgrades_in_machine.py",
@@ -32,7 +33,6 @@ PARTS = {
         "tests/cluster/test_macos_bundle.py",
         "tests/cluster/test_mixed_platforms.py",
     ),
-    "docker": ("tests/cluster/test_docker_failover.py", "tests/conformance/environments/test_docker.py"),
     "conformance": ("tests/conformance/",),
     "deploy": (
         "tests/cluster/test_advice.py",

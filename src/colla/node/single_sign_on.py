@@ -100,7 +100,11 @@ def apply_trusted_header(core: Core, service: Service, head: bytes, identity: st
 
 @functools.lru_cache(HEADER_PATTERNS_MAX)
 def _match_related_headers(name: str) -> re.Pattern[bytes]:
-    return re.compile(rb"\r\n(?:%b):[^\r]*" % "|".join(list_related_headers(name)).encode(), re.IGNORECASE)
+    return re.compile(_build_header_pattern(name), re.IGNORECASE)
+
+
+def _build_header_pattern(name: str) -> bytes:
+    return rb"\r\n(?:%b):[^\r]*" % "|".join(list_related_headers(name)).encode()
 
 
 def is_oidc_request(service: Service, head: bytes) -> bool:

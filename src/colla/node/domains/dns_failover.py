@@ -25,6 +25,7 @@ from colla.model.ids import NodeId
 from colla.node.domains.dns_providers import decrypt_secret, update_records
 from colla.node.domains.own_zone import NameServerProcess, build_zone
 from colla.node.domains.probes import HTTPS_PORT, load_trusted_roots, probe
+from colla.platforms import IS_LINUX
 
 if TYPE_CHECKING:
     import ssl
@@ -81,7 +82,8 @@ class DnsFailover:
 
     def _list_domains(self, *modes: str) -> list[GroupDomain]:
         modes = modes or (DNS_PROVIDER, DNS_OWN_ZONE)
-        return [one for one in self._core().domains.list_served_here() if one.settings.dns in modes]
+        served = self._core().domains.list_served_here() if IS_LINUX else []
+        return [one for one in served if one.settings.dns in modes]
 
     def _choose_addresses(self, domain: GroupDomain) -> tuple[str, ...]:
         registry = self._core().domains

@@ -147,6 +147,7 @@ async def _update_by_rfc2136(provider: DnsProvider, secret: str, ipv4: list[str]
     import dns.exception
     import dns.message
     import dns.rcode
+    import dns.rdatatype
     import dns.tsig
     import dns.update
 
@@ -165,7 +166,9 @@ async def _update_by_rfc2136(provider: DnsProvider, secret: str, ipv4: list[str]
         # A name without records may match a wildcard alias, whose response does not name the zone.
         for zone in list_parent_names(provider.name):
             found = await exchange(dns.message.make_query(zone, "SOA"))
-            if found.get_rrset(found.answer, found.question[0].name, "IN", "SOA"):
+            if any(
+                (one.name, one.rdtype) == (found.question[0].name, dns.rdatatype.SOA) for one in found.answer
+            ):
                 break
         else:
             raise _refusal(provider, "it is not a name server of that zone")
