@@ -46,7 +46,7 @@ NODES_DIRECTORY = "nodes"
 BUNDLE_NAME = "bundle.exe" if IS_WINDOWS else "bundle.sh"
 PROGRAM_STATE_NAME = "program.json"
 FROM_RELEASE_NAME = "from-release"
-"""An empty file in a program that a node unpacked. Other nodes do not switch to it without being asked."""
+"""The file with the bundle's SHA-256 in a program that a node unpacked. Other nodes ask before using it."""
 UNPACKING_PREFIX = ".fresh-"
 """The prefix of a program's directory while it is being unpacked."""
 
@@ -106,6 +106,11 @@ class Installation:
     def is_from_release(self, version: str) -> bool:
         """Return whether only a node has installed this version, and the user has not done so by hand."""
         return (self.program(version) / FROM_RELEASE_NAME).exists()
+
+    def is_from_other_bundle(self, version: str, sha256: str) -> bool:
+        """Return whether a node has unpacked this version from a bundle that does not have this hash."""
+        path = self.program(version) / FROM_RELEASE_NAME
+        return path.exists() and path.read_bytes() != sha256.encode()
 
     def list_versions(self) -> list[str]:
         """Return the installed versions, oldest first."""

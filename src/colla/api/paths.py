@@ -64,6 +64,11 @@ def is_node_directory(path: Path) -> bool:
     )
 
 
+def has_stored_data(directory: Path) -> bool:
+    """Return whether a group directory or an archived one holds volumes or objects. This opens no store."""
+    return any((directory / VOLUMES_NAME).glob("*")) or any(directory.glob("objects/held/*"))
+
+
 def list_archives(base: Path) -> list[Path]:
     """Return the archived directories of the groups that this machine has left, sorted by name."""
     return list(filter(is_node_directory, list_group_directories(base / ARCHIVE_DIRECTORY)))

@@ -65,6 +65,9 @@ async def leave(
         colla group leave --now --yes
     """
     directory = context.find_group_directory()
+    if not paths.is_node_directory(directory):
+        text = f"{directory} is not the directory of a node, because it has neither a key nor a database."
+        raise CollaError("no_group", text, "Check the data directory, or delete this directory yourself.")
     archive = force if delete is None else not delete
     outcome = f"moved to {context.home / paths.ARCHIVE_DIRECTORY}" if archive else "deleted"
     context.out.note(f"This node will leave {directory.name} and stop. Its keys and files will be {outcome}.")
@@ -177,8 +180,8 @@ async def uninstall(
     homes = list(dict.fromkeys((context.home.absolute(), *(one.parent for one in directories))))
     archives = [archive for home in homes for archive in paths.list_archives(home)]
     for archive in () if force else archives:
-        if any((archive / paths.VOLUMES_NAME).glob("*")):
-            text = f"The archive {archive} holds volumes of a former group, and they may be the last copy."
+        if paths.has_stored_data(archive):
+            text = f"The archive {archive} holds data of a former group, and they may be the last copy."
             raise CollaError("last_copy", text, "Move it elsewhere to keep it, or pass --force to delete it.")
     doomed = [*directories, *archives, *([installation.root] if installation else [])]
     context.out.note("This computer will leave its groups. colla's units and images will be deleted, and:")

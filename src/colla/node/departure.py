@@ -6,6 +6,7 @@ volumes, checks again, and only then tells the group.
 Invariants:
 - A copy counts only if an online node reports it now. A draining node's copy does not count, because that
   node may be leaving at the same time and counting on this one.
+- A volume's store that this node has not read counts as the last copy, because its content is unknown.
 - Without `force`, the last check happens after this node's programs with volumes have stopped.
 - A departure that is refused or canceled leaves the node's contribution as it was.
 """
@@ -19,14 +20,14 @@ from collections.abc import Sequence
 
 import msgspec
 
-from colla.api.paths import STOPPING_LOG_PREFIX
+from colla.api.paths import STOPPING_LOG_PREFIX, VOLUMES_NAME, has_stored_data
 from colla.core.members.requests import LeaveGroup
 from colla.core.node import SetContribution
 from colla.core.objects.requests import CopyCountResult, CountCopies, ObjectPlaced, PlaceObject
 from colla.core.volumes.requests import DescribeVolume, HandOverVolumes
 from colla.core.volumes.status import is_draining
 from colla.model.errors import CollaError
-from colla.model.ids import NodeId, ObjectId, ServiceId
+from colla.model.ids import NodeId, ObjectId, ServiceId, short_id
 from colla.model.service import Service
 from colla.model.volume import VolumePosition, VolumeStatus
 from colla.node.api.routes import NodeComponents
@@ -34,6 +35,7 @@ from colla.node.object_service import PLACE_TIMEOUT_S
 from colla.node.operations import ApiOperation
 from colla.node.runner import now
 from colla.node.shutdown import ShutdownTimer
+from colla.node.volumes.volume_replica import STORE_FILE
 
 log = logging.getLogger(__name__)
 
@@ -99,8 +101,8 @@ class GroupDeparture:
         node = self._node
         if not node.core.joined:
             # The group does not answer a node that it has removed, so nothing can be verified.
-            if node.volumes.disk_bytes():
-                raise _make_refusal(["its volumes, as far as a node outside the group can tell"])
+            if has_stored_data(node.directory):
+                raise _make_refusal(["its data, as far as a node outside the group can tell"])
             return
         while (  # noqa: ASYNC110 - the core announces no such event
             len(node.core.context.online_peers()) + 1 < len(node.core.membership.nodes())
@@ -136,6 +138,9 @@ class GroupDeparture:
             return
         try:
             await operation.wait_unless_canceled(self._hand_over(skip_drain, force))
+            if not force and node.core.joined:
+                # The handover may take hours, during which the other administrators can leave.
+                node.core.administering.leave(now())
             operation.commit()
         except CollaError:
             await self._submit(HandOverVolumes(leaving=False))
@@ -195,11 +200,29 @@ class GroupDeparture:
     async def _list_last_copies(self, *, copy: bool) -> list[str]:
         """Describe the data that only this node stores. With `copy`, first offer them to other nodes."""
         core, found = self._node.core, []
+        unread = self._list_unread_volumes()
         for service in core.catalog.services():
-            if service.id in core.volumes.controllers or service.id in self._node.volumes.services():
+            if service.id in unread:
+                found.append(f"the volume of {service.name}")
+            elif service.id in core.volumes.controllers or service.id in self._node.volumes.services():
                 found += await self._list_last_volume_copies(service, copy)
+        found += [f"the volume {short_id(one)}" for one in unread if core.catalog.service(one) is None]
         found += [core.repository.describe(one) for one in await self._list_last_objects(copy)]
         return list(dict.fromkeys(found))
+
+    def _list_unread_volumes(self) -> list[ServiceId]:
+        """Return the services whose store is on disk, but is still being opened or cannot be opened."""
+        node, found = self._node, []
+        for path in sorted((node.directory / VOLUMES_NAME).glob(f"[0-9a-f]*/{STORE_FILE}")):
+            try:
+                service = ServiceId(bytes.fromhex(path.parent.name))
+            except ValueError:
+                continue  # colla did not create this directory.
+            controller = node.core.volumes.controllers.get(service)
+            is_read = service in node.volumes.services() and (controller is None or controller.voter.surveyed)
+            if not is_read and not node.core.catalog.is_removed(service):
+                found.append(service)
+        return found
 
     async def _list_last_volume_copies(self, service: Service, copy: bool) -> list[str]:
         node, found = self._node, []

@@ -64,6 +64,19 @@ def test_unverified_data_are_archived(colla: RunColla, leaving: Any, home: Path,
     assert refused.exit_code == 1 and "may be the last copy" in refused.stderr and archive.exists()
 
 
+def test_uninstall_keeps_an_archive_with_objects(colla: RunColla, leaving: Any, home: Path) -> None:
+    write(home / "club/objects/held/aa")
+    assert colla("group", "leave", "--yes", "--force").exit_code == 0
+    assert "may be the last copy" in colla("uninstall", "--yes").stderr
+    assert list(home.glob("left/*/objects/held/aa"))
+
+
+def test_leave_never_removes_a_directory_of_the_user(colla: RunColla, user_home: Path) -> None:
+    settings = write(user_home / "code/project/settings.toml")
+    result = colla("group", "leave", "--yes", "--force", "--delete", "--home", user_home / "code")
+    assert "not the directory of a node" in result.stderr and settings.exists()
+
+
 def test_leave_can_skip_the_drain_and_force_the_deletion(colla: RunColla, leaving: Any, home: Path) -> None:
     assert colla("group", "leave", "--yes", "--now", "--delete", "--force").exit_code == 0
     assert leaving.bodies("POST leave") == [{"skip_drain": True, "force": True, "archive_directory": False}]

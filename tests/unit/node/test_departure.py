@@ -1,14 +1,26 @@
-"""Which copies of a volume allow a node to leave."""
+"""What a node verifies before it leaves its group."""
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import AsyncIterator
+from pathlib import Path
 from typing import Any
 
 import pytest
+from waiting import eventually
 
+from colla.api.paths import VOLUMES_NAME
+from colla.core.node import Core
+from colla.model.contribution import NO_CONTRIBUTION
+from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ServiceId
 from colla.model.volume import VolumeBallot, VolumeContents, VolumePosition, VolumeReplicaStatus, VolumeStatus
+from colla.node.daemon import NodeDaemon
 from colla.node.departure import has_other_copy
+from colla.node.group_directory import create_group
+from colla.node.operations import ApiOperation
+from colla.node.volumes.volume_replica import STORE_FILE
 
 ME, OTHER = NodeId(b"me"), NodeId(b"other")
 
@@ -39,3 +51,47 @@ def test_only_a_current_copy_on_a_staying_node_counts(
     replicas = (VolumeReplicaStatus(ME, "voter", own), VolumeReplicaStatus(OTHER, role, contents))
     status = VolumeStatus(ServiceId(b""), "consistent", ME, own.position, replicas)
     assert has_other_copy(status, own.position, staying, as_voter=as_voter) == expected
+
+
+@pytest.fixture
+async def node(tmp_path: Path) -> AsyncIterator[NodeDaemon]:
+    directory = create_group(tmp_path, "club", "hashing", "ana", "attic", NO_CONTRIBUTION, 0, 0, False)
+    daemon = await NodeDaemon.open(directory)
+    running = asyncio.create_task(daemon.run())
+    await eventually((directory / "api.sock").exists)
+    yield daemon
+    daemon.request_stop()
+    await running
+
+
+@pytest.mark.parametrize(
+    ("is_joined", "name"),
+    [
+        (True, f"{VOLUMES_NAME}/{'ab' * 16}/{STORE_FILE}"),
+        (False, f"{VOLUMES_NAME}/{'ab' * 16}/{STORE_FILE}"),
+        (False, f"objects/held/{'ab' * 32}"),
+    ],
+)
+async def test_data_that_the_node_has_not_opened_count_as_the_last_copy(
+    node: NodeDaemon, monkeypatch: pytest.MonkeyPatch, is_joined: bool, name: str
+) -> None:
+    monkeypatch.setattr(Core, "joined", is_joined)
+    await node.check_leave()
+    (node.directory / name).parent.mkdir(parents=True, exist_ok=True)
+    (node.directory / name).touch()
+    with pytest.raises(CollaError) as refusal:
+        await node.check_leave()
+    assert refusal.value.code == "last_copy"
+
+
+async def test_node_that_becomes_the_last_administrator_during_the_handover_stays(
+    node: NodeDaemon, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def refuse_once_draining(*_: object, force: bool = False) -> None:
+        if node.core.contribution.draining:
+            raise CollaError("last_administrator", "The other administrator has left meanwhile.")
+
+    monkeypatch.setattr(type(node.core.administering), "leave", refuse_once_draining)
+    with pytest.raises(CollaError, match="has left meanwhile"):
+        await node.leave(skip_drain=False, force=False, operation=ApiOperation())
+    assert not node.stop_requested.is_set() and not node.core.contribution.draining

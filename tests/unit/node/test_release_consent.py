@@ -15,6 +15,7 @@ from waiting import eventually
 from colla.client.bundle import get_local_platform
 from colla.client.client import Client
 from colla.core.members.releases import PublishRelease
+from colla.installation import FROM_RELEASE_NAME, find_user_installation
 from colla.model.bundle_header import BundleHeader, format_bundle_header
 from colla.model.contribution import NO_CONTRIBUTION
 from colla.model.errors import CollaError
@@ -113,6 +114,23 @@ async def test_consent_can_be_withdrawn_until_the_node_stops(node: NodeDaemon, t
     await eventually(lambda: not node.core.own.upgrading and not node.upgrader.state.pending)
     node.upgrader.set_policy("ask")
     assert describe_upgrade(node).phase == "offered" and not node.stop_requested.is_set()
+    async with Client(node.directory) as client:
+        await client.accept_upgrade((await client.get_upgrade()).offer)
+    await eventually(lambda: node.upgrader.error or node.core.own.upgrading)
+    assert not node.upgrader.error
+
+
+async def test_consent_does_not_extend_to_other_content_of_the_same_version(
+    node: NodeDaemon, tmp_path: Path
+) -> None:
+    # Another group's release, or that of an administrator who has since been removed, was unpacked earlier.
+    program = find_user_installation().program("9.1")
+    program.mkdir(parents=True)
+    (program / FROM_RELEASE_NAME).write_text(hashlib.sha256(b"other").hexdigest())
+    async with Client(node.directory) as client:
+        await client.publish_release([write_failing_bundle(tmp_path / "colla.sh", "9.1")])
+    await eventually(lambda: node.upgrader.error or node.core.own.upgrading)
+    assert "different content" in describe_upgrade(node).text
 
 
 async def test_status_names_the_node_that_is_too_old(node: NodeDaemon) -> None:

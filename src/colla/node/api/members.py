@@ -71,8 +71,9 @@ async def _get_group_status(call: ApiCall[None]) -> types.GroupStatusResponse:
         warnings.append(f"This node could not join the group: {node.joiner.error_message}{retry_note}")
     elif exclusion_reason := core.admission.exclusion_reason():
         warnings.append(
-            f"This node no longer belongs to the group. {exclusion_reason} Run `colla group leave` to "
-            "archive its directory. With a new invite, it can join again as a new node."
+            f"This node no longer belongs to the group. {exclusion_reason} Run "
+            "`colla group leave --force` to archive its directory. With a new invite, it can join again as "
+            "a new node."
         )
     elif not core.joined and not node.settings.current.join_token:
         warnings.append(

@@ -242,9 +242,17 @@ class NodeUpgrader:
                 return
             with translate_disk_errors(installation.root):
                 python = installation.python(target.version).relative_to(installation.program(target.version))
-                unpack = partial(_unpack, bundle, python)
+                unpack = partial(_unpack, bundle, target.release.bundle.sha256, python)
                 await asyncio.to_thread(installation.add_program, target.version, unpack)
                 remove_tree(bundle)  # The program's directory has a copy.
+        with translate_disk_errors(installation.root):
+            release = target.release
+            if release and installation.is_from_other_bundle(release.version, release.bundle.sha256):
+                raise CollaError(
+                    "bad_release",
+                    f"An earlier release installed colla {target.version} here with different content.",
+                    "Ask an administrator to publish a newer release.",
+                )
         self.error, self._step = "", "waiting"
         try:
             while is_wanted():
@@ -310,7 +318,7 @@ class NodeUpgrader:
         return True
 
 
-def _unpack(bundle: Path, python: Path, directory: Path) -> None:
+def _unpack(bundle: Path, sha256: str, python: Path, directory: Path) -> None:
     """Let an accepted bundle unpack itself, and compile the modules that a node needs.
 
     Args:
@@ -331,7 +339,7 @@ def _unpack(bundle: Path, python: Path, directory: Path) -> None:
         except subprocess.SubprocessError:
             text = f"The release cannot be unpacked: {read_last_line(Path(output.name))}."
             raise CollaError("bad_release", text, "The node tries again later.") from None
-    (directory / FROM_RELEASE_NAME).touch()
+    (directory / FROM_RELEASE_NAME).write_text(sha256, "ascii")
     # On a slow computer, compiling would take much of the start check's time, during which the node is down.
     command = [str(directory / python), "-I", "-c", "import colla.cli.app, colla.cli.up, colla.node.daemon"]
     try:
