@@ -21,6 +21,7 @@ from collections.abc import Sequence
 import msgspec
 
 from colla.api.paths import STOPPING_LOG_PREFIX, VOLUMES_NAME, has_stored_data
+from colla.core.contract.roles import Permission
 from colla.core.members.requests import LeaveGroup
 from colla.core.node import SetContribution
 from colla.core.objects.requests import CopyCountResult, CountCopies, ObjectPlaced, PlaceObject
@@ -110,7 +111,7 @@ class GroupDeparture:
         ):
             await asyncio.sleep(POLL_S)
         try:
-            node.core.administering.leave(now())
+            self._check_administrators()
         except CollaError as error:
             # The user may answer with --force, and must know everything that it overrides.
             if last_copies := await self._list_last_copies(copy=False):
@@ -119,6 +120,28 @@ class GroupDeparture:
             raise
         if not self._has_receiver() and (last_copies := await self._list_last_copies(copy=False)):
             raise _make_refusal(last_copies)
+
+    def _check_administrators(self) -> None:
+        """Raise `last_administrator` unless the other members verifiably keep an administrator's key."""
+        core = self._node.core
+        core.administering.leave(now())
+
+        def is_administrator(node: NodeId) -> bool:
+            role = core.membership.role_of(node)
+            return role is not None and role.has_permission(Permission.ADMINISTER)
+
+        if (
+            len(core.membership.members()) > 1
+            and is_administrator(core.identity.node)
+            and not any(map(is_administrator, self._list_staying_nodes()))
+        ):
+            raise CollaError(
+                "last_administrator",
+                "No other node of an administrator is online and not draining, so this one may have the last "
+                "administrator key.",
+                "Start such a node, or run `colla member role NAME administrator` for a member who is "
+                "online. Pass --force to go ahead anyway.",
+            )
 
     async def run(self, *, skip_drain: bool, force: bool, operation: ApiOperation) -> None:
         """Hand over replicas and data, and remove this node from the group. The caller stops the node.
@@ -140,7 +163,7 @@ class GroupDeparture:
             await operation.wait_unless_canceled(self._hand_over(skip_drain, force))
             if not force and node.core.joined:
                 # The handover may take hours, during which the other administrators can leave.
-                node.core.administering.leave(now())
+                self._check_administrators()
             operation.commit()
         except CollaError:
             await self._submit(HandOverVolumes(leaving=False))

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 from waiting import eventually
 
 from colla.api.paths import VOLUMES_NAME
@@ -95,3 +96,14 @@ async def test_node_that_becomes_the_last_administrator_during_the_handover_stay
     with pytest.raises(CollaError, match="has left meanwhile"):
         await node.leave(skip_drain=False, force=False, operation=ApiOperation())
     assert not node.stop_requested.is_set() and not node.core.contribution.draining
+
+
+async def test_an_offline_administrator_does_not_count(
+    node: NodeDaemon, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (own,) = node.core.membership.members()
+    with monkeypatch.context() as patch:
+        patch.setattr(type(node.core.membership), "members", lambda _: (own, replace(own, id=b"ben")))
+        patch.setattr(type(node.core.administering), "leave", lambda *_: None)
+        with pytest.raises(CollaError, match="No other node of an administrator is online"):
+            await node.check_leave()
