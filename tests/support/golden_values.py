@@ -91,6 +91,8 @@ class SampleBuilder:
                     f"/d{serial}",
                     f"https://h{serial}.test",
                     f"{serial:064x}",
+                    f"0.1.{serial}",
+                    f"linux-x{serial}",
                 )
                 return next(text for text in texts if re.search(info.pattern or "", text))
             case _:
