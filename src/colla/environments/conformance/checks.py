@@ -456,7 +456,7 @@ async def start_period(subject: EnvironmentUnderTest) -> None:
         health = HealthCheck(path=MISSING_PATH, start_period_s=longer * period_s, timeout_s=0.5)
         spec = subject.make_spec(healthcheck=health)
         await subject.client.start(spec)
-        ended = (await subject.wait_for_event(spec.replica, ReplicaExitedEvent)).exit
+        ended = (await subject.wait_for_event(spec.replica, ReplicaExitedEvent, health.start_period_s)).exit
         expect(ended.reason, "never_listened", f"its exit reason ({ended.message})")
         expect((await subject.status(spec)).ready_at, None, "when it was ready")
         await subject.client.delete(spec.replica_id)

@@ -198,8 +198,10 @@ class EnvironmentUnderTest:
         """Return the status of all replicas, keyed by replica ID."""
         return {status.replica: status for status in await self.client.list()}
 
-    async def wait_for_event(self, replica: str, event_type: type[EventType]) -> EventType:
-        """Wait for and return the replica's first event of the given type.
+    async def wait_for_event(
+        self, replica: str, event_type: type[EventType], delay_s: float = 0.0
+    ) -> EventType:
+        """Wait for and return the replica's first event of the given type, which is due after `delay_s`.
 
         Raises:
             AssertionError: The replica exited first, or the wait timed out.
@@ -215,16 +217,18 @@ class EnvironmentUnderTest:
                     )
             return None
 
-        return await self.wait_until(found, f"no {event_type.__name__} of replica {replica}")
+        return await self.wait_until(found, f"no {event_type.__name__} of replica {replica}", delay_s)
 
-    async def wait_until(self, found: Callable[[], EventType | None], failure_message: str) -> EventType:
+    async def wait_until(
+        self, found: Callable[[], EventType | None], failure_message: str, delay_s: float = 0.0
+    ) -> EventType:
         """Call `found` after each event until it returns a value, and return that value.
 
         Raises:
             AssertionError: The event stream failed, or the wait timed out.
         """
         try:
-            async with asyncio.timeout(OPERATION_TIMEOUT_S):
+            async with asyncio.timeout(delay_s + OPERATION_TIMEOUT_S):
                 while True:
                     event_arrived = self._event_arrived
                     if (result := found()) is not None:
@@ -233,7 +237,7 @@ class EnvironmentUnderTest:
                         raise AssertionError(f"the event stream failed: {self._error}")
                     await event_arrived.wait()
         except TimeoutError:
-            raise AssertionError(f"{failure_message} within {OPERATION_TIMEOUT_S:g} s") from None
+            raise AssertionError(f"{failure_message} within {delay_s + OPERATION_TIMEOUT_S:g} s") from None
 
     # --- bare HTTP ---------------------------------------------------------------------------------------
 
