@@ -16,9 +16,12 @@ from colla.environments.shim.extra_ports import ExtraPortServer
 from colla.gateway import public_forward
 from colla.gateway.interface import ANONYMOUS_CALLER, MEMBER_CALLER, TunnelError
 from colla.gateway.public_forward import PublicTcpForward, PublicUdpForward, PublicUdpSession
+from colla.model.contribution import Contribution
+from colla.model.domains import PublicPort
 from colla.model.errors import CollaError
 from colla.model.service import ContainerPort, ContainerSpec, Specification
 from colla.model.service_ports import check_ports, list_extra_ports, list_public_ports
+from colla.node.domains import published_ports
 from colla.node.service_access import _select_port
 
 WEB, SSH, ADMIN = ContainerPort("a", 3000), ContainerPort("a", 22, "tcp", 222), ContainerPort("a", 9000)
@@ -85,6 +88,22 @@ def test_shim_connects_only_to_a_declared_port_that_is_not_reserved(declared: bo
         server.listener.close()
         assert relayed == ([b"SSH-2.0"] if declared and not reserved else [])
         assert not node.recv(1) and not server.open_count
+
+
+@pytest.mark.parametrize(
+    ("number", "settings"), [(8680, {}), (43, {}), (18443, {"https_ports": (18080, 18443)})]
+)
+async def test_published_port_never_takes_a_local_port_of_https(monkeypatch, number: int, settings) -> None:
+    monkeypatch.setattr(published_ports, "_is_behind_router", lambda: True)
+    contribution = Contribution(**settings)
+    core = SimpleNamespace(
+        contribution=contribution, identity=SimpleNamespace(secret=SimpleNamespace(seed=bytes(32)))
+    )
+    events, stored = [], SimpleNamespace(current=SimpleNamespace(port_mapping=False))
+    manager = published_ports.PublishedPortManager(lambda: core, RecordingForwards(), stored, events.append)
+    await manager._try_to_open(PublicPort(number, "tcp", b"service", 22), "git", SSH)
+    await manager.close()
+    assert len(events) == 1 and "needs it for HTTPS" in str(events[0])
 
 
 class RecordingForwards:

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import base64
 from itertools import pairwise
 from random import Random
+from types import SimpleNamespace
 
+import dns.edns
 import dns.flags
 import dns.message
 import dns.rcode
@@ -13,15 +16,17 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 from msgspec.structs import replace
+from waiting import eventually
 
 from colla.core.domains.address_records import DYNDNS_WINDOW_S, ProviderSchedule, choose_addresses
 from colla.core.domains.registry import GatewayState
-from colla.model.domains import DnsProvider
+from colla.model.domains import DnsProvider, DomainSettings, GroupDomain
 from colla.model.errors import CollaError
 from colla.model.keys import SecretKey
-from colla.node.domains import dns_providers, name_server
+from colla.node.domains import dns_failover, dns_providers, name_server
 from colla.node.domains.dns_providers import check_provider, decrypt_secret, encrypt_secret, update_records
 from colla.node.domains.name_server import ZoneResponder
+from colla.node.domains.probes import ProbeResult
 
 A = GatewayState(b"a", True, True, True, ("a",), {"*.club.org": 1 << 40})
 B = replace(A, node=b"b", addresses=("b",))
@@ -47,6 +52,43 @@ def test_gateway_is_listed_only_if_it_works_or_nothing_is_better(changes, answer
         ([replace(B, **changes)], alone),
     ):
         assert choose_addresses(gateways, ["wiki.club.org"], list(answering), 9999) == tuple(expected)
+
+
+def test_unreachable_gateway_with_more_certificates_does_not_displace_a_reachable_one() -> None:
+    hosts, closed = ["wiki.club.org", "new.club.org"], replace(A, unreached=("a",))
+    behind = replace(B, expiries={"wiki.club.org": 1 << 40})
+    assert choose_addresses([closed, behind], hosts, [], 9999) == ("b",)
+    # Without its address in DNS, the reachable gateway could never pass its first validation.
+    assert choose_addresses([closed, replace(B, expiries={})], hosts, [], 9999) == ("a", "b")
+
+
+async def test_restarted_gateway_probes_the_others_before_it_updates_the_provider(monkeypatch) -> None:
+    async def probe(*_: object, **__: object) -> ProbeResult:
+        await asyncio.sleep(0)
+        return ProbeResult("answered", 200)
+
+    async def update(provider: DnsProvider, secret: str, addresses: tuple[str, ...]) -> None:
+        written.append(addresses)
+
+    written, key = [], SecretKey(bytes(32))
+    provider = encrypt_secret("club.org", PROVIDER, "token", [key.public])
+    domain = GroupDomain("club.org", b"", DomainSettings(dns="provider", provider=provider))
+    registry = SimpleNamespace(
+        list_served_here=lambda: [domain],
+        list_certified_hosts=lambda _: ["wiki.club.org"],
+        list_gateways=lambda _: [replace(A, node=key.public), replace(B, is_online=False)],
+    )
+    core = SimpleNamespace(domains=registry, identity=SimpleNamespace(node=key.public, secret=key))
+    for name, value in {"probe": probe, "update_records": update, "load_trusted_roots": object}.items():
+        monkeypatch.setattr(dns_failover, name, value)
+    monkeypatch.setattr(dns_failover, "POLL_S", 0.01)
+    failover = dns_failover.DnsFailover(lambda: core, SimpleNamespace(board=SimpleNamespace()), print)
+    async with asyncio.TaskGroup() as group:
+        tasks = [group.create_task(one()) for one in (failover._probe_offline, failover._update_providers)]
+        await eventually(lambda: written)
+        for task in tasks:
+            task.cancel()
+    assert written == [("a", "b")]
 
 
 @pytest.mark.parametrize("seed", range(10))
@@ -90,6 +132,14 @@ def test_unusable_provider_settings_are_refused(changes: dict[str, str], secret:
     check_provider("club.org", PROVIDER, "token")
     with pytest.raises(CollaError, match="were not changed"):
         check_provider("club.org", replace(PROVIDER, **changes), secret)
+
+
+async def test_mistyped_server_name_is_refused_and_does_not_crash_the_writer() -> None:
+    provider = replace(PROVIDER, server="https://update..dns.example")
+    with pytest.raises(CollaError, match="https"):
+        await update_records(provider, "token", ["1.2.3.4"])
+    with pytest.raises(CollaError, match="were not changed"):
+        check_provider("club.org", provider, "token")
 
 
 @pytest.mark.parametrize(
@@ -159,3 +209,26 @@ def test_name_server_amplifies_no_flood_and_survives_garbage(responder, monkeypa
     assert not responder.respond(responses[0], "7.7.7.7")
     for _ in range(3000):
         responder.respond(bytes(rng.randrange(256) if rng.random() < 0.06 else one for one in query))
+
+
+def test_name_server_does_not_pad_its_responses(responder, monkeypatch) -> None:
+    monkeypatch.setattr(name_server.time, "monotonic", lambda: 0.0)
+    padding = dns.edns.GenericOption(dns.edns.OptionType.PADDING, b"")
+    query = dns.message.make_query("club.org", "A", use_edns=0, options=[padding]).to_wire()
+    sizes = [len(responder.respond(query, "9.9.9.9")) for _ in range(2 * name_server.RESPONSES_PER_S)]
+    assert max(sizes) < 2 * len(query) and max(sizes[name_server.RESPONSES_PER_S :]) <= len(query)
+
+
+def test_name_that_is_too_long_does_not_stop_the_other_records_and_zones(responder) -> None:
+    host = ".".join(["a" * 59] * 4) + ".org"
+    records = [
+        ("club.org", 5, "SOA", "ns. root. 1 1 1 1 5"),
+        (f"_acme-challenge.{host}", 0, "TXT", '"value"'),
+        ("club.org", 5, "A", "3.3.3.3"),
+    ]
+    responder.load({host: [(host, 5, "SOA", f"ns. hostmaster.{host}. 1 1 1 1 5")], "club.org": records})
+    found, refused = (
+        dns.message.from_wire(responder.respond(dns.message.make_query(name, "A").to_wire()))
+        for name in ("club.org", host)
+    )
+    assert (found.answer[0][0].to_text(), refused.rcode()) == ("3.3.3.3", dns.rcode.REFUSED)

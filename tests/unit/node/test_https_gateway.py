@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import psutil
@@ -12,17 +13,28 @@ from msgspec.structs import replace
 from sim_groups import start_sim_group
 from waiting import eventually
 
-from colla.core.domains.registry import GatewayBody, PublishGateway, SetDomain
+from colla.core.contract.time import Instant
+from colla.core.domains.registry import (
+    KIND_CERTIFICATE,
+    CertificateBody,
+    GatewayBody,
+    IssuedCertificate,
+    PublishGateway,
+    SetDomain,
+)
 from colla.core.domains.renewal import DAY_S, WEEK_S, IssuanceHistory, RenewalSchedule, find_order_time
 from colla.core.node import SetContribution
+from colla.core.services.name_claims import hash_name
 from colla.model.domains import DomainSettings, GroupDomain
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId
+from colla.model.record import TOPIC_DOMAINS, RecordKey, encode_body
 from colla.node.domains.acme_jobs import AcmeChallenge
 from colla.node.domains.caddy import check_caddy
 from colla.node.domains.certificate_store import CertificateStore, StoredCertificate
+from colla.node.domains.certificates import CertificateManager, DueRevocation
 from colla.node.domains.challenges import CHALLENGES_PER_NODE_MAX, ChallengeBoard, ShareChallenge
-from colla.node.domains.checks import compare_records
+from colla.node.domains.checks import DomainChecker, compare_records
 from colla.node.domains.rpc import DomainRpc, _make_frame
 from colla.node.domains.witnesses import PortWitnesses, ProbeRequest
 
@@ -69,7 +81,7 @@ async def test_only_a_gateway_of_the_domain_can_share_a_challenge_or_ask_for_a_p
     assert await send(bob.node, ProbeRequest("127.0.0.1", 80)) == "not_allowed"
     group.call(ada, SetDomain(replace(club, settings=DomainSettings((ada.node,)))))
     assert await send(bob.node, ProbeRequest("192.88.99.2", 80)) == "not_allowed"
-    assert board.list_pending("http-01") == []
+    assert "wiki.club.example" not in [one.host for one in board.list_pending("http-01")]
     assert len(list_files()) == CHALLENGES_PER_NODE_MAX
 
 
@@ -124,6 +136,42 @@ def test_a_refusal_is_obeyed_but_a_wrong_clock_does_not_stop_orders_for_good() -
     refused = RenewalSchedule().begin_attempt(now_s).obey_refusal(DAY_S, now_s)
     assert find_order_time("a.org", {"a.org": refused}, history, now_s) == now_s + DAY_S
     assert find_order_time("a.org", {"a.org": refused}, history, now_s - 50 * WEEK_S) == 0.0
+
+
+def test_a_former_gateway_cannot_use_up_the_weekly_limit_with_copies_of_a_record() -> None:
+    (host,), name = start_sim_group(1, settle_s=1.0).hosts, "wiki.club.example"
+    body = encode_body(CertificateBody(name, 1, (IssuedCertificate(b"", b"", 1, 1),)))
+    items = [(RecordKey(KIND_CERTIFICATE, hash_name(one)), body) for one in (name, "a.org", "b.org")]
+    records, _ = host.core.record_set.write(TOPIC_DOMAINS, items, Instant(0.0, 0.0))
+    host.core.record_set.receive([one.signed for one in records])
+    assert len(host.core.domains.list_certificates(host.node)) == 1
+
+
+async def test_endless_revocations_do_not_starve_an_order(tmp_path: Path, monkeypatch) -> None:
+    async def note(*job: object) -> None:
+        done.append("revoke" if len(job) == 1 else "order")
+
+    done, due = [], DueRevocation(CLUB, NodeId(b"eve"), "a.club.example", IssuedCertificate(b"", b"", 1))
+    core = SimpleNamespace(
+        domains=SimpleNamespace(list_served_here=lambda: [CLUB]), identity=SimpleNamespace(node=b"me")
+    )
+    manager = CertificateManager(CertificateStore(tmp_path), lambda: core, None, print)
+    monkeypatch.setattr(manager, "list_names", lambda _: [])
+    monkeypatch.setattr(manager, "find_order_times", lambda _: {"wiki.club.example": 0.0})
+    monkeypatch.setattr(manager, "list_revocations", lambda: [due])
+    monkeypatch.setattr(manager, "_revoke", note)
+    monkeypatch.setattr(manager, "_order", note)
+    for _ in range(4):
+        assert await manager.work(is_listening=True)
+    assert done == ["revoke", "order"] * 2
+
+
+def test_an_absurd_expiry_of_a_former_gateway_does_not_break_the_check() -> None:
+    due = DueRevocation(CLUB, NodeId(b"eve"), "a.club.example", IssuedCertificate(b"", b"", 1 << 62))
+    manager = SimpleNamespace(list_revocations=lambda: [due], store=SimpleNamespace(revocations={}))
+    service = SimpleNamespace(certificates=manager, rpc=DomainRpc(None, None))
+    checker = DomainChecker(lambda: SimpleNamespace(node_name=bytes.decode), service)
+    assert "is not revoked yet" in checker._check_revocations(CLUB)[0].text
 
 
 def test_records_are_compared_with_the_gateways() -> None:

@@ -10,7 +10,7 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -34,8 +34,9 @@ def choose_addresses(
 ) -> tuple[str, ...]:
     """Return the sorted addresses that DNS should list, or none if no gateway works.
 
-    Gateways with certificates are preferred, then those that another network has reached, then those that are
-    not draining. A preference that no gateway meets is dropped, because the first certificate needs DNS too.
+    Gateways that another network has reached and that have certificates are preferred, then those that meet
+    one of these conditions, then any, because the first certificate needs DNS too. A draining gateway is
+    listed only if there is no other.
 
     Args:
         hosts: The names that need a certificate.
@@ -49,14 +50,16 @@ def choose_addresses(
         and one.is_listening
         and (addresses := tuple(each for each in one.addresses if one.is_online or each in answering))
     ]
-    found = [(one, each) for one in choose_serving(alive, hosts, now_s) or alive for each in one.addresses]
-    preferences: tuple[Callable[[GatewayState, str], bool], ...] = (
-        lambda gateway, address: address not in gateway.unreached,
-        lambda gateway, _: not gateway.is_draining,
-    )
-    for is_preferred in preferences:
-        found = [pair for pair in found if is_preferred(*pair)] or found
-    return tuple(sorted(dict.fromkeys(address for _, address in found)))
+    reached = [
+        replace(one, addresses=addresses)
+        for one in alive
+        if (addresses := tuple(each for each in one.addresses if each not in one.unreached))
+    ]
+    # A gateway that nobody reaches still obtains certificates through the others. If it displaced them, no
+    # validation could succeed again.
+    found = choose_serving(reached, hosts, now_s) or [*reached, *choose_serving(alive, hosts, now_s)] or alive
+    found = [one for one in found if not one.is_draining] or found
+    return tuple(sorted(dict.fromkeys(each for one in found for each in one.addresses)))
 
 
 def list_writers(domain: GroupDomain, gateways: Sequence[GatewayState]) -> list[NodeId]:

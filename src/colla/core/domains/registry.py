@@ -374,8 +374,11 @@ class DomainRegistry:
         """Return the certificates that a current or former node has published, for all domains."""
         if node not in self._cached_certificates:
             keys = self._records.keys(TOPIC_DOMAINS, KIND_CERTIFICATE)
-            found = [_decode(self._list_by(node, key), CertificateBody) for key in keys]
-            self._cached_certificates[node] = [one for one in found if one is not None]
+            found = [(key, _decode(self._list_by(node, key), CertificateBody)) for key in keys]
+            # Copies under other subjects would all count against the authority's weekly limit for the name.
+            self._cached_certificates[node] = [
+                one for key, one in found if one is not None and hash_name(one.name) == key.subject
+            ]
         return self._cached_certificates[node]
 
     def _list_by(self, node: NodeId, key: RecordKey) -> list[Record]:

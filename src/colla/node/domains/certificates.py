@@ -98,6 +98,7 @@ class CertificateManager:
         self._run = run
         self._clock = clock
         self._rng = SystemRandom()
+        self._was_revoking = False
 
     def list_names(self, domain: GroupDomain) -> list[str]:
         """Return the names for which this gateway needs a certificate."""
@@ -169,14 +170,19 @@ class CertificateManager:
             (max(at_s, self.obstacles[name].retry_s if name in self.obstacles else 0.0), name)
             for name, (at_s, _) in wanted.items()
         ]
-        for due in self.list_revocations():
+        first = min(times, key=lambda one: one[0], default=None)
+        ordered = first[1] if first is not None and first[0] <= now_s else ""
+        # Orders and revocations take turns, because a former gateway can list certificates without end.
+        is_order_next, self._was_revoking = ordered and self._was_revoking, False
+        for due in () if is_order_next else self.list_revocations():
             stored = self.store.revocations.get(due.digest)
             is_possible = due.node == core.identity.node or due.domain in domains
             if is_possible and (stored is None or (not stored.is_done and stored.retry_s <= now_s)):
+                self._was_revoking = True
                 await self._revoke(due)
                 return True
-        if times and (first := min(times, key=lambda one: one[0]))[0] <= now_s:
-            await self._order(wanted[first[1]][1], first[1])
+        if ordered:
+            await self._order(wanted[ordered][1], ordered)
             return True
         for name, (_, domain) in wanted.items():
             certificate = self._load(domain, name)

@@ -36,6 +36,8 @@ DNS_TIMEOUT_S = 4.0
 GATEWAY_TIMEOUT_S = 15.0
 RECORD_TTL_S = 60
 CONCURRENT_HOSTS_MAX = 32
+SHOWN_TIME_MAX_S = 253_402_300_799
+"""The end of the year 9999, which is the limit of `datetime`. Another node can publish any expiry."""
 
 
 class GatewayCheckRequest(msgspec.Struct, frozen=True):
@@ -45,7 +47,7 @@ class GatewayCheckRequest(msgspec.Struct, frozen=True):
 
 
 def _format_time(at_s: float) -> str:
-    return datetime.fromtimestamp(at_s, UTC).strftime("%Y-%m-%d %H:%M UTC")
+    return datetime.fromtimestamp(min(at_s, SHOWN_TIME_MAX_S), UTC).strftime("%Y-%m-%d %H:%M UTC")
 
 
 class DomainChecker:

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 from colla.api.types import DoctorCheck
 from colla.core.contract.effects import LocalEvent
 from colla.core.domains.address_records import ProviderSchedule, choose_addresses, list_writers
+from colla.core.domains.registry import GatewayState
 from colla.core.domains.renewal import DAY_S
 from colla.core.node import Core
 from colla.model.domains import DNS_OWN_ZONE, DNS_PROVIDER, DYNDNS2, DnsProvider, GroupDomain
@@ -121,6 +122,11 @@ class DnsFailover:
         self._answering[address] = answers
         self._probe_due_s[address] = time.monotonic() + (ANSWERING_PROBE_S if answers else SILENT_PROBE_S)
 
+    def _has_probed(self, gateways: list[GatewayState]) -> bool:
+        """Return whether each offline gateway has been probed. After a restart, all others seem offline."""
+        online = [each for one in gateways if one.is_online for each in one.addresses]
+        return all(each in online or each in self._probe_due_s for one in gateways for each in one.addresses)
+
     def list_unreached(self, addresses: tuple[str, ...]) -> tuple[str, ...]:
         """Return those of this gateway's addresses that another network has not reached yet, or no longer."""
         failures = self._witness_failures
@@ -174,7 +180,7 @@ class DnsFailover:
         working = [each for one in gateways if one.is_online and one.is_listening for each in one.addresses]
         if writers[:1] != [core.identity.node]:
             writer.error = None
-        elif schedule.is_due(wanted, working, time.monotonic()):
+        elif self._has_probed(gateways) and schedule.is_due(wanted, working, time.monotonic()):
             try:
                 secret = decrypt_secret(domain.name, writer.provider, writers[0], core.identity.secret.seed)
                 await update_records(writer.provider, secret or "", wanted)

@@ -65,7 +65,8 @@ def check_provider(domain: str, provider: DnsProvider, secret: str) -> None:
 def _is_https_url(text: str) -> bool:
     try:
         parts = urlsplit(text)
-        return parts.scheme == "https" and bool(parts.hostname) and parts.port != 0 and not parts.username
+        host = (parts.hostname or "").encode("idna")  # An empty or long label makes the resolver raise too.
+        return parts.scheme == "https" and bool(host) and parts.port != 0 and not parts.username
     except ValueError:
         return False
 
@@ -120,7 +121,7 @@ def _failure(provider: DnsProvider, reason: str) -> CollaError:
 async def _update_by_dyndns2(provider: DnsProvider, secret: str, ipv4: list[str], ipv6: list[str]) -> None:
     """Source: Dyn's "Remote Access API"; deSEC's "IP Update API" for lists and `myipv6`."""
     if not _is_https_url(provider.server):
-        raise _refusal(provider, "its URL does not use https")
+        raise _refusal(provider, "its URL is not a valid https URL")
     has_path = urlsplit(provider.server).path.strip("/")
     url = provider.server if has_path else f"{provider.server.rstrip('/')}/nic/update"
     login = base64.b64encode(f"{provider.user}:{secret}".encode()).decode()

@@ -55,14 +55,23 @@ class ZoneResponder:
         self._responses: Counter[str] = Counter()
 
     def load(self, zones: dict[str, Sequence[Sequence[Any]]]) -> None:
-        """Replace all zones. Each must have an SOA record. Names are absolute, without the last dot."""
+        """Replace all zones. Names are absolute, without the last dot.
+
+        A record with a name that is too long is left out, and so is a zone without an SOA record. Other nodes
+        choose the names, and one of them must not stop every zone.
+        """
         self._zones, self._loaded_s = {}, time.monotonic()
         for zone, records in zones.items():
-            names = self._zones[dns.name.from_text(zone)] = {}
+            apex, names = dns.name.from_text(zone), ZoneRecords()
             for text, ttl_s, kind, data in records:
-                name, record = dns.name.from_text(text), dns.rdata.from_text("IN", kind, data)
+                try:
+                    name, record = dns.name.from_text(text), dns.rdata.from_text("IN", kind, data)
+                except dns.exception.DNSException:
+                    continue
                 empty = dns.rrset.RRset(name, dns.rdataclass.IN, record.rdtype)
                 names.setdefault(name, {}).setdefault(record.rdtype, empty).add(record, ttl_s)
+            if RdataType.SOA in names.get(apex, ()):
+                self._zones[apex] = names
 
     def respond(self, wire: bytes, udp_source: str = "") -> bytes:
         """Return the response to a query, or nothing. `udp_source` is the sender's address, or "" for TCP."""
@@ -72,7 +81,8 @@ class ZoneResponder:
             return b""
         try:
             query = dns.message.from_wire(wire)
-            response = dns.message.make_response(query, our_payload=UDP_BYTES_MAX)
+            # The padding that a query can ask for would make even a truncated response ten times as large.
+            response = dns.message.make_response(query, our_payload=UDP_BYTES_MAX, pad=0)
         except (dns.exception.DNSException, ValueError):
             return b""  # It is malformed, or is itself a response.
         if excess:

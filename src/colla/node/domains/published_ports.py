@@ -20,10 +20,12 @@ from colla.core.node import Core
 from colla.gateway.interface import BACKLOG
 from colla.gateway.port_forward import PortForwardManager
 from colla.gateway.public_forward import PublicTcpForward, PublicUdpForward
+from colla.model.contribution import Contribution
 from colla.model.domains import GroupDomain, PublicPort
 from colla.model.errors import CollaError
 from colla.model.service import ContainerPort, Service
 from colla.model.service_ports import UNPRIVILEGED_PORT_MIN, list_public_ports, matches_port
+from colla.node.domains.public_ports import HIGH_PORTS
 from colla.node.links.addresses import is_public_ip
 from colla.node.links.port_mapping import PortMapper, default_routes
 from colla.node.settings import SettingsStore
@@ -106,7 +108,7 @@ class PublishedPortManager:
 
     async def _try_to_open(self, port: PublicPort, name: str, target: ContainerPort | None) -> None:
         try:
-            listener = _listen(port)
+            listener = _listen(port, self._core().contribution)
         except CollaError as error:
             if port.label not in self._failed:
                 self._notify(LocalEvent("listener_failed", str(error)))
@@ -171,10 +173,14 @@ def _is_behind_router() -> bool:
     return bool(local_ip) and not is_public_ip(local_ip)
 
 
-def _listen(port: PublicPort) -> socket.socket:
+def _listen(port: PublicPort, contribution: Contribution) -> socket.socket:
     """Return a socket on all addresses. Raises `CollaError` (`port_not_allowed` or `port_in_use`)."""
     is_shifted = port.number < UNPRIVILEGED_PORT_MIN and _is_behind_router()
     number, has_ipv6 = port.number + LOW_PORT_OFFSET * is_shifted, socket.has_dualstack_ipv6()
+    # The router sends ports 80 and 443 there, so this service would get the traffic of every domain.
+    if port.protocol != "udp" and number in (contribution.https_ports or HIGH_PORTS):
+        message = f"The node cannot listen on port {number}/tcp: the gateway needs it for HTTPS."
+        raise CollaError("port_in_use", message, "Publish the service on another port.")
     family = socket.AF_INET6 if has_ipv6 else socket.AF_INET
     try:
         if port.protocol != "udp":
