@@ -940,9 +940,7 @@ class ProcessDriver:
                     inherited.append(system_calls)
                 inherited.append(write.fileno())
                 artifact = check_artifact(spec.artifact)
-                api_directory = (
-                    Path(spec.workload_api.socket).parent if spec.workload_api is not None else None
-                )
+                api_directory = Path(spec.workload_api.socket).parent if spec.workload_api else None
                 mounts = directories.mounts if directories else []
                 command = self._bubblewrap.shim_command(
                     artifact, paths.scratch, write.fileno(), system_calls, api_directory, packages, mounts

@@ -10,7 +10,7 @@ import asyncio
 import time
 from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol
 
 import msgspec
 
@@ -22,13 +22,16 @@ from colla.core.node import Core
 from colla.model.domains import DNS_MANUAL, DNS_OWN_ZONE, DNS_PROVIDER, GroupDomain
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId
+from colla.node.domains.certificates import CertificateManager
 from colla.node.domains.dns_checks import check_maintained_records, check_zone_delegation
+from colla.node.domains.dns_failover import DnsFailover, GatewayListenerView
 from colla.node.domains.probes import HTTPS_PORT, load_trusted_roots, probe
+from colla.node.domains.public_ports import PublicPorts
+from colla.node.domains.published_ports import PublishedPortManager
+from colla.node.domains.rpc import DomainRpc
 
 if TYPE_CHECKING:
     import ssl
-
-    from colla.node.domains.service import HttpsService
 
 OK, WAITING, WARNING, PROBLEM = "ok", "waiting", "warning", "problem"
 SUBJECTS = ("delegation", "gateways", "records", "ports", "certificates", "services")
@@ -50,10 +53,24 @@ def _format_time(at_s: float) -> str:
     return datetime.fromtimestamp(min(at_s, SHOWN_TIME_MAX_S), UTC).strftime("%Y-%m-%d %H:%M UTC")
 
 
+class CheckedGateway(GatewayListenerView, Protocol):
+    """What the checks use of `HttpsService`, which describes the attributes."""
+
+    rpc: DomainRpc
+    certificates: CertificateManager
+    published_ports: PublishedPortManager
+    dns: DnsFailover
+    ports: PublicPorts | None
+    error: CollaError | None
+
+    async def retry_start(self) -> None:
+        """Try again at once to start Caddy, if it should run and does not."""
+
+
 class DomainChecker:
     """Examines a domain from this node, and this node as one of its gateways."""
 
-    def __init__(self, core: Callable[[], Core], service: HttpsService) -> None:
+    def __init__(self, core: Callable[[], Core], service: CheckedGateway) -> None:
         self._core = core
         self._service = service
         service.rpc.register(GatewayCheckRequest, self._check_own_gateway)

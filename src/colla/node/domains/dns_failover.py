@@ -12,7 +12,7 @@ import asyncio
 import contextlib
 import time
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol
 
 from colla.api.types import DoctorCheck
 from colla.core.contract.effects import LocalEvent
@@ -23,15 +23,16 @@ from colla.core.node import Core
 from colla.model.domains import DNS_OWN_ZONE, DNS_PROVIDER, DYNDNS2, DnsProvider, GroupDomain
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId
+from colla.node.domains.caddy import CaddyProcess
+from colla.node.domains.challenges import ChallengeBoard
 from colla.node.domains.dns_providers import decrypt_secret, update_records
 from colla.node.domains.own_zone import NameServerProcess, build_zone
 from colla.node.domains.probes import HTTPS_PORT, load_trusted_roots, probe
+from colla.node.domains.witnesses import PortWitnesses
 from colla.platforms import IS_LINUX
 
 if TYPE_CHECKING:
     import ssl
-
-    from colla.node.domains.service import HttpsService
 
 POLL_S = 0.5
 OFFLINE_PROBE_TIMEOUT_S = 2.5
@@ -40,6 +41,15 @@ ANSWERING_PROBE_S, SILENT_PROBE_S = 2.0, 10.0
 WITNESS_INTERVAL_S, WITNESS_RETRY_S = 60.0, 5.0
 WITNESS_FAILURES_MAX = 3
 NAME_SERVER_RETRY_S = 5.0
+
+
+class GatewayListenerView(Protocol):
+    """What DNS failover uses of `HttpsService`, which describes the attributes."""
+
+    board: ChallengeBoard
+    witnesses: PortWitnesses
+    caddy: CaddyProcess | None
+    addresses: tuple[str, ...] | None
 
 
 class ProviderWriter:
@@ -60,7 +70,7 @@ class DnsFailover:
     """
 
     def __init__(
-        self, core: Callable[[], Core], service: HttpsService, notify: Callable[[LocalEvent], None]
+        self, core: Callable[[], Core], service: GatewayListenerView, notify: Callable[[LocalEvent], None]
     ) -> None:
         self.is_name_server = False
         self._core, self._service, self._notify = core, service, notify

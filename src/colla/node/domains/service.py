@@ -79,7 +79,7 @@ class HttpsService:
         self.addresses: tuple[str, ...] | None = None
         """This gateway's public addresses, or None while it is not listening or is asking the router."""
         self.published_ports = PublishedPortManager(core, forwards, settings, notify)
-        self.dns = DnsFailover(core, self, notify)
+        self.dns: DnsFailover = DnsFailover(core, self, notify)
         self.checker = DomainChecker(core, self)
         self.error: CollaError | None = None
         """Why Caddy does not run although it should."""
