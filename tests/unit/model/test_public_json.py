@@ -8,6 +8,7 @@ from typing import Any
 
 import msgspec
 import pytest
+from golden_values import SampleBuilder
 
 from colla.api import types
 from colla.model.contribution import Contribution
@@ -66,11 +67,8 @@ def test_errors_use_public_names(fields: dict[str, Any], message: str) -> None:
 
 def test_the_schema_describes_the_public_json() -> None:
     _, schemas = public_schemas([types.DeployRequest, types.ContributeRequest], "{name}")
-    for value in (
-        SPECIFICATION,
-        VolumeSpec(),
-        Contribution(egress=True, exec=True, awaits_sandbox=True, forwarding=True),
-    ):
+    # A field that is unset is left out of the JSON, so the sample must set them all.
+    for value in (SPECIFICATION, VolumeSpec(), SampleBuilder().build_samples(Contribution)[0]):
         assert list(schemas[type(value).__name__]["properties"]) == list(json.loads(encode_public(value)))
     assert schemas[ContainerPort.__name__]["required"] == ["container"]
     assert "retries" in schemas[Specification.__name__]["properties"]["healthcheck"]["default"]
