@@ -23,6 +23,7 @@ from colla.node.settings import NODE_KEY
 from colla.node.shutdown import RUN_DIRECTORY
 from colla.node.workload_api import build_workload_access
 from colla.platforms import IS_LINUX, get_user_id
+from colla.platforms.files import retry_while_in_use
 from colla.process_identity import ProcessIdentity
 
 
@@ -49,11 +50,11 @@ def remove_node(directory: Path, *, archive: bool) -> tuple[Path | None, list[st
     if archive and IS_LINUX:
         _take_ownership(directory)
     if archive:
-        archived = archive_group_directory(directory)
+        archived = retry_while_in_use(lambda: archive_group_directory(directory))
     # This may end the user's systemd instance, and with it a node that is removing itself.
     service_units.remove_autostart(directory)
     if not archive:
-        delete_group_directory(directory)
+        retry_while_in_use(lambda: delete_group_directory(directory))
     return archived if archive else None, problems
 
 

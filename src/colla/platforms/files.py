@@ -12,9 +12,9 @@ import re
 import stat
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeVar
 
 from colla.platforms import IS_LINUX, IS_WINDOWS
 
@@ -25,11 +25,13 @@ if sys.platform == "win32":
 else:
     import fcntl
 
+T = TypeVar("T")
+
 HAS_MODE_BITS: Final = not IS_WINDOWS
 """Whether files have POSIX permission bits, and so can be executable."""
 NO_FOLLOW: Final[int] = getattr(os, "O_NOFOLLOW", 0) | getattr(os, "O_NONBLOCK", 0)
 """Flags with which `open_descriptor` neither follows a link nor waits for a pipe, except on Windows."""
-REPLACE_ATTEMPTS, REPLACE_PAUSE_S = 20, 0.05
+REPLACE_ATTEMPTS, IN_USE_ATTEMPTS, IN_USE_PAUSE_S = 20, 400, 0.05
 LOCK_OFFSET: Final = 1 << 30
 """The byte that is locked on Windows. It lies beyond the content, because nobody can read a locked byte."""
 EXECUTABLE_PREFIXES: Final = (b"#!", b"\x7fELF")
@@ -95,19 +97,22 @@ def drop_page_cache(descriptor: int) -> None:
         os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
 
 
-def rename_over(source: Path, target: Path) -> None:
-    """Rename `source` to `target`, replacing a file of that name.
+def retry_while_in_use(change: Callable[[], T], attempts: int = IN_USE_ATTEMPTS) -> T:
+    """Call a function that renames or deletes files, and repeat it on Windows if they are open.
 
-    Windows refuses that while a reader or a virus scanner has either file open, so it gets up to a second.
+    Windows refuses such a change while a reader, a virus scanner or an exiting process has the file open.
     """
-    for attempts_left in reversed(range(REPLACE_ATTEMPTS if IS_WINDOWS else 1)):
+    for _ in range(attempts - 1 if IS_WINDOWS else 0):
         try:
-            source.replace(target)
-            return
+            return change()
         except PermissionError:
-            if not attempts_left:
-                raise
-            time.sleep(REPLACE_PAUSE_S)
+            time.sleep(IN_USE_PAUSE_S)
+    return change()
+
+
+def rename_over(source: Path, target: Path) -> None:
+    """Rename `source` to `target`, replacing a file of that name. Windows gets up to a second for that."""
+    retry_while_in_use(lambda: source.replace(target), REPLACE_ATTEMPTS)
 
 
 def lock_exclusively(descriptor: int) -> None:
