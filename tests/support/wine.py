@@ -102,6 +102,20 @@ class WindowsNode(RealNode):
             if not library.exists():
                 target = "advapi32.SystemFunction036"
                 library.write_bytes(build_forwarding_library(library.name, "ProcessPrng", target))
+        await self.start_desktop()
+
+    async def start_desktop(self) -> None:
+        """Start Explorer, and a terminal that keeps it running.
+
+        Wine would otherwise start it as a child of the node, and it would keep the node's files open.
+        """
+        quiet = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
+        self._desktop = [
+            await asyncio.create_subprocess_exec(
+                WINE, *words, stdin=subprocess.PIPE, env=self._environment, cwd=self.drive, **quiet
+            )
+            for words in (["cmd"], ["explorer", "/desktop"])
+        ]
 
     async def run(self, *words: str | Path, check: bool = True) -> WindowsResult:
         """Run a Windows program until it exits. With `check`, it must succeed."""

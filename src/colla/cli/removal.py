@@ -208,7 +208,7 @@ async def uninstall(
         raise CollaError("not_removed", text, "Remove them with Podman or Docker.")
     text = "colla is uninstalled." if installation else f"Removed colla's data in {context.home}."
     if installation and IS_WINDOWS:
-        text += f" Windows deletes {installation.root} a few seconds after this command has ended."
+        text += f" Windows deletes {installation.root} after this command has ended."
     if is_complete and installation is None:
         text += " No invite installed this program, so remove its checkout or package yourself."
     context.out.print_result({"removed": list(map(str, doomed))}, text)
