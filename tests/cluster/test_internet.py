@@ -225,8 +225,8 @@ async def test_a_gateway_without_caddy_gets_it_from_an_accepted_release(tmp_path
     with SmallInternet(tmp_path) as internet:
         (admin,) = (await internet.start_group(["admin"], contribution=everything())).values()
         (programs := tmp_path / "bin").mkdir()
-        (programs / "bwrap").symlink_to(shutil.which("bwrap"))
-        (programs / "true").symlink_to(shutil.which("true"))
+        for name in ("bwrap", "true", "git"):  # Without Git, a checkout would compute another version.
+            (programs / name).symlink_to(shutil.which(name))
         internet.add_server("vps").append(f"PATH={programs}")
         vps = await internet.add_node("vps")
         internet.set_records(f"*.{DOMAIN}. A {internet.addresses['vps']}")

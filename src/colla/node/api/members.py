@@ -103,7 +103,23 @@ async def _get_group_status(call: ApiCall[None]) -> types.GroupStatusResponse:
     warnings += secret_rotation_warnings(core)
     warnings += list_name_conflicts(core)
     warnings += [f"{one.service}: {one.warning}" for one in node.backups.list_schedules() if one.warning]
-    alone = len(core.membership.nodes()) == 1
+    warnings += _list_service_warnings(services, alone=len(core.membership.nodes()) == 1)
+    warnings.extend(warn_about_missing_links(call.core))
+    upgrade = describe_upgrade(node)
+    warnings += list_upgrade_warnings(core, upgrade)
+    recovery_warning = "".join(f"{line.text} {line.hint}" for line in check_administrators(core))
+    return types.GroupStatusResponse(
+        await get_local_node(call),
+        await list_nodes(call),
+        services,
+        tuple(warnings),
+        recovery_warning=recovery_warning,
+        upgrade=upgrade,
+    )
+
+
+def _list_service_warnings(services: tuple[types.ServiceInfo, ...], *, alone: bool) -> list[str]:
+    warnings = []
     for service in services:
         running = len(service.locations)
         if service.active and service.secrets_missing:
@@ -120,18 +136,7 @@ async def _get_group_status(call: ApiCall[None]) -> types.GroupStatusResponse:
         if service.conflicts:
             kinds = ", ".join(service.conflicts)
             warnings.append(f"{service.name}: concurrent changes to {kinds}; the later change won.")
-    warnings.extend(warn_about_missing_links(call.core))
-    upgrade = describe_upgrade(node)
-    warnings += list_upgrade_warnings(core, upgrade)
-    recovery_warning = "".join(f"{line.text} {line.hint}" for line in check_administrators(core))
-    return types.GroupStatusResponse(
-        await get_local_node(call),
-        await list_nodes(call),
-        services,
-        tuple(warnings),
-        recovery_warning=recovery_warning,
-        upgrade=upgrade,
-    )
+    return warnings
 
 
 @routes.get("members")
