@@ -32,7 +32,7 @@ async def measure(internet: SmallInternet, rounds: int) -> None:
     nodes = await internet.start_group(GATEWAYS[:2], contribution=replace(GATEWAY, name_server=True))
     internet.add_home("attic")
     await internet.add_node("attic")
-    ids = {one.name: one.id for one in await nodes["vps"].ask(lambda client: client.list_nodes())}
+    ids = {one.name: one.node for one in await nodes["vps"].ask(lambda client: client.list_nodes())}
     internet.delegate({f"ns-{ids[name][:6]}.{DOMAIN}": internet.addresses[name] for name in GATEWAYS[:2]})
     request = types.DomainAddRequest(DOMAIN, GATEWAYS, acme_directory=internet.acme_url, dns="zone")
     await nodes["vps"].ask(lambda client: client.add_domain(request))

@@ -20,7 +20,7 @@ from real_nodes import deploy, get_replica_locations
 from virtual_machine import HOST_NAME, USER
 from waiting import eventually
 
-from colla.model.service import ResourceLimits, VolumeSpec
+from colla.model.service import HealthCheck, ResourceLimits, VolumeSpec
 
 pytestmark = [
     pytest.mark.cluster,
@@ -119,8 +119,10 @@ async def test_sandbox_has_limits_under_cgroup_v2(group: MachineGroup) -> None:
     directory.mkdir()
     (directory / "probe.py").write_text(PROBE)
     limits = ResourceLimits(cpus=1.0, memory_bytes=200 << 20, processes=40)
+    # On a busy host, Python needs longer than the default period to start in the machine.
+    settings = {"limits": limits, "healthcheck": HealthCheck(start_period_s=120)}
     await deploy(
-        attic, directory, "probe", 1, environment="process", command=("python3", "probe.py"), limits=limits
+        attic, directory, "probe", 1, environment="process", command=("python3", "probe.py"), **settings
     )
     for node in group.nodes:
         await group.colla(node, "node", "drain", "--no-wait")
