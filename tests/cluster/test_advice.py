@@ -445,6 +445,7 @@ WITHOUT_CASE = {
         "service deploy --name --command",
     ),
     "The problem needs a third node, or a lost node, member or volume, which would spoil the shared group.": (
+        "group leave --force",
         "group recovery restore", "group recovery restore --with-invite", "invite create --member",
         "node drain", "service deploy --consistency", "service transfer", "service transfer --to",
         "snapshot restore --at", "volume failover --force", "volume restore --from",
