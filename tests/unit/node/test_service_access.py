@@ -71,5 +71,6 @@ async def test_domain_leads_to_its_holder_only_if_that_is_public() -> None:
     for public in (True, False):
         said: Any = {"public": public, "domains": ("shop.example",), "owner": b"o" * 32}
         signed = SignedSpecification("shop", "static", version=1, object=b"", object_bytes=0, **said)
-        found._core().catalog.by_domain = {"shop.example": Service(ServiceId(b"o" * 16), signed, True, 1)}.get
+        holders = {"shop.example": Service(ServiceId(b"o" * 16), signed, True, 1)}
+        found._core().domains = SimpleNamespace(find_service=holders.get)
         assert (found.locate_domain("shop.example") is not None) == public
