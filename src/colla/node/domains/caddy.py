@@ -153,8 +153,8 @@ def build_command(program: Path, directory: Path, *, sandboxed: bool) -> list[st
     return [
         *(shutil.which("bwrap") or "bwrap", "--unshare-all", "--unshare-user", "--cap-drop", "ALL"),
         *("--die-with-parent", "--new-session", *libraries, "--dev", "/dev"),
-        *("--ro-bind", str(program), "/caddy", "--ro-bind", str(directory), "/work"),
-        *("--bind", str(directory / ADMIN_DIRECTORY), f"/work/{ADMIN_DIRECTORY}", "--chdir", "/work"),
+        *("--ro-bind", str(program), "/caddy", "--ro-bind", str(directory), "/state"),
+        *("--bind", str(directory / ADMIN_DIRECTORY), f"/state/{ADMIN_DIRECTORY}", "--chdir", "/state"),
         *("--remount-ro", "/", "/caddy", *arguments),
     ]
 
