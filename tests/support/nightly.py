@@ -42,6 +42,16 @@ PARTS = {
     "internet": ("tests/cluster/test_internet.py",),
     "dns": ("tests/cluster/test_dns_failover.py", "tests/cluster/test_public_ports.py"),
     "sign-in": ("tests/cluster/test_sign_in.py", "tests/cluster/test_proxies_and_vpns.py"),
+    "monitoring": ("tests/cluster/test_alerts.py", "tests/cluster/test_metrics.py"),
+    "processes": (
+        "tests/cluster/test_release_command.py",
+        "tests/cluster/test_jobs.py",
+        "tests/cluster/test_django_project.py",
+        "tests/cluster/test_direct_egress.py",
+    ),
+    "sources": ("tests/cluster/test_deploy_sources.py", "tests/cluster/test_starter_apps.py"),
+    "dashboard": ("tests/cluster/test_dashboard_actions.py",),
+    "kubernetes": ("tests/cluster/test_kubernetes.py",),
     "cluster": ("tests/cluster/",),
     "rest": ("",),
 }
