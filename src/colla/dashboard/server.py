@@ -28,6 +28,7 @@ import msgspec
 from aiohttp import web
 
 from colla.api import types
+from colla.dashboard.routes import ALLOWED_ROUTES
 from colla.model.errors import CollaError
 from colla.model.public_json import encode_public
 from colla.node.api.routes import ApiRoute, NodeComponents, respond_or_report_error, serve_route
@@ -62,42 +63,6 @@ SECURITY_HEADERS: Final = {
     "X-Content-Type-Options": "nosniff",
     "X-Frame-Options": "DENY",
 }
-ALLOWED_ROUTES: Final = frozenset(
-    {
-        "GET status",
-        "GET members",
-        "GET invites",
-        "GET events",
-        "GET node/events",
-        "GET environments",
-        "GET fault-tolerance",
-        "GET services/{name}/why",
-        "GET services/{name}/logs",
-        "GET trash",
-        "GET services/{name}/volume",
-        "POST services/{name}/volume/restore",
-        "POST services/{name}/volume/clone",
-        "POST services/{name}/volume/failover",
-        "DELETE services/{name}/snapshots/{id}",
-        "POST services/{name}/activate",
-        "POST services/{name}/deactivate",
-        "POST services/{name}/scale",
-        "POST services/{name}/secrets",
-        "POST services/{name}/owner",
-        "DELETE services/{name}",
-        "POST invites",
-        "POST connect-back",
-        "POST qr",
-        "DELETE invites/{id}",
-        "GET tokens",
-        "POST tokens",
-        "DELETE tokens/{id}",
-        "POST contribute",
-        "POST leave",
-        "POST upgrade/accept",
-    }
-)
-"""The routes of the local API that the dashboard may call."""
 
 
 def _json_response(value: object) -> web.Response:

@@ -13,7 +13,8 @@ import pytest
 from waiting import eventually
 
 from colla.api import types
-from colla.dashboard.server import ALLOWED_ROUTES, STATIC_DIRECTORY, DashboardServer
+from colla.dashboard.routes import ALLOWED_ROUTES
+from colla.dashboard.server import STATIC_DIRECTORY, DashboardServer
 from colla.gateway.interface import ResolvedService
 from colla.node.api import ROUTES
 from colla.node.api.routes import ApiCall, ApiRoute, RouteTable

@@ -1,4 +1,4 @@
-// Client for the local node's API. `dashboard/server.py` lists the routes that the dashboard may call.
+// Client for the local node's API. `dashboard/routes.py` lists the routes that the dashboard may call.
 
 import { texts } from './texts.js'
 
@@ -8,6 +8,9 @@ const UNSAFE_CHARACTERS =
   /[\u0000-\u0008\u000b-\u001f\u007f-\u009f\u200e\u200f\u2028-\u202e\u2066-\u2069\ufeff]/g
 const sanitize = value => typeof value === 'string' ? value.replace(UNSAFE_CHARACTERS, '\ufffd') : value
 const parseJson = text => JSON.parse(text, (_, value) => sanitize(value))
+
+/** What this browser may do. The server enforces it, and the dashboard only hides what would be refused. */
+export const session = { readOnly: false }
 
 /** A failed request. `code` is the API's error code, and `hint` tells the user what to do. */
 export class ApiError extends Error {

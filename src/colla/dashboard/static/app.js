@@ -1,7 +1,7 @@
 // Entry point of the dashboard: routing, the loop that polls the local node, and the shared layout.
 
 import { ActivityFeed } from './activity.js'
-import { request, servicePath } from './api.js'
+import { request } from './api.js'
 import { AppView } from './app-catalog.js'
 import { ErrorNotice } from './components.js'
 import { DeployView } from './deploy.js'
@@ -21,24 +21,21 @@ const FAILED_POLLS_MAX = 2 // The node is reported as unreachable after this man
  */
 const VIEWS = {
   overview: { component: Overview, queries: () => ({ trash: 'trash' }) },
-  service: {
-    component: ServiceView,
-    queries: (name, { services }) => services.some(service => service.name === name && service.master)
-      ? { why: `${servicePath(name)}/why`, logs: `${servicePath(name)}/logs?tail=200` } : {},
-  },
+  service: { component: ServiceView, queries: () => ({}) },
   members: {
     component: MembersView,
     queries: () => ({ members: 'members', invites: 'invites', tokens: 'tokens' }),
   },
-  settings: { component: SettingsView, queries: () => ({ environments: 'environments' }) },
+  settings: { component: SettingsView, queries: () => ({}) },
   deploy: { component: DeployView, queries: () => ({}) },
   app: { component: AppView, queries: () => ({ progress: 'app-catalog/progress' }) },
 }
 
-/** Parse the URL fragment, `#/VIEW` or `#/VIEW/NAME`. */
+/** Parse the URL fragment: `#/VIEW`, `#/VIEW/NAME`, `#/service/NAME/TAB` or `#/settings/TAB`. */
 function parseRoute() {
-  const [view, name = ''] = location.hash.replace(/^#\/?/, '').split('/')
-  return { view: view || 'overview', name: decodeURIComponent(name) }
+  const [view, name = '', tab = ''] = location.hash.replace(/^#\/?/, '').split('/')
+  if (view === 'settings') return { view, name: '', tab: name }
+  return { view: view || 'overview', name: decodeURIComponent(name), tab }
 }
 
 /** Poll the data of a route while the tab is visible. Returns `[state, refresh]`; `refresh` polls at once. */
@@ -107,7 +104,13 @@ function App() {
   const main = useRef(null)
   const [state, refresh] = usePolling(route)
   useEffect(() => {
-    const onHashChange = () => { setRoute(parseRoute()); main.current?.focus(); scrollTo(0, 0) }
+    const onHashChange = () => {
+      setRoute(parseRoute())
+      // A tab keeps the focus, so that the keyboard can move on to the next one.
+      if (document.activeElement?.closest('.tabs')) return
+      main.current?.focus()
+      scrollTo(0, 0)
+    }
     addEventListener('hashchange', onHashChange)
     return () => removeEventListener('hashchange', onHashChange)
   }, [])
@@ -145,7 +148,8 @@ function App() {
       <${ErrorNotice} error=${pollError?.code === 'unreachable' ? stoppedNotice : pollError} />
       ${!component ? html`<h1>${texts.notFound}</h1>`
         : isLoaded ? html`
-          <${component} key=${route.view + route.name} ...${state} name=${route.name} refresh=${refresh} />`
+          <${component} key=${route.view + route.name} ...${state} name=${route.name} tab=${route.tab}
+            refresh=${refresh} />`
         : !pollError && html`<p class="muted" role="status">${texts.loading}</p>`}
     </main>`
 }

@@ -1,8 +1,11 @@
 // Components, hooks and helpers that several views share.
 
-import { encode } from './api.js'
-import { formatTime, texts } from './texts.js'
-import { html, useCallback, useLayoutEffect, useRef, useState } from './vendor/preact-htm.js'
+import { encode, request, session } from './api.js'
+import { capitalize, formatTime, texts, toSentence } from './texts.js'
+import { html, useCallback, useEffect, useLayoutEffect, useRef, useState } from './vendor/preact-htm.js'
+
+const POLL_INTERVAL_MS = 2000
+let fieldCount = 0
 
 /**
  * Wrap an async action so that only one call runs at a time. Returns `[run, busy, error, result, reset]`.
@@ -36,7 +39,7 @@ export const handleSubmit = handler => event => { event.preventDefault(); handle
 /** Return a polled list, or an empty list if it is not loaded or its request failed. */
 export const listOrEmpty = response => Array.isArray(response) ? response : []
 
-export const serviceHref = name => `#/service/${encode(name)}`
+export const serviceHref = (name, tab = '') => `#/service/${encode(name)}${tab && `/${tab}`}`
 
 /** Return the names of the nodes that run a replica of the service. */
 export const runningNodes = service => [...new Set(service.locations.map(replica => replica.node_name))]
@@ -86,13 +89,13 @@ export const ReplicaStepper = ({ count, max, label, editable, busy, onChange }) 
 </p>`
 
 /** A button that asks for confirmation before it calls `onConfirm`. */
-export function ConfirmButton({ label, question, onConfirm, busy }) {
+export function ConfirmButton({ label, name, question, onConfirm, busy }) {
   const [open, setOpen] = useState(null)
   const focusTarget = useRef(null)
   // Opening or closing the prompt removes the focused button, so the focus must be moved explicitly.
   useLayoutEffect(() => { if (open !== null) focusTarget.current?.focus() }, [open])
   if (!open) {
-    return html`<button type="button" ref=${focusTarget} aria-disabled=${busy}
+    return html`<button type="button" ref=${focusTarget} aria-label=${name} aria-disabled=${busy}
       onClick=${() => busy || setOpen(true)}>${label}</button>`
   }
   return html`<span class="confirm" role="group" aria-label=${question}>
@@ -101,4 +104,123 @@ export function ConfirmButton({ label, question, onConfirm, busy }) {
       onClick=${() => { setOpen(false); onConfirm() }}>${label}</button>
     <button type="button" ref=${focusTarget} onClick=${() => setOpen(false)}>${texts.cancel}</button>
   </span>`
+}
+
+export const Loading = () => html`<p class="muted" role="status">${texts.loading}</p>`
+
+/**
+ * Poll `GET path` while the browser tab is visible. Returns `[response, refresh]`. The response is undefined
+ * at first and while `path` is empty, and it is the `ApiError` if the latest request failed.
+ */
+export function usePoll(path, intervalMs = POLL_INTERVAL_MS) {
+  const [state, setState] = useState({})
+  const [generation, setGeneration] = useState(0)
+  useEffect(() => {
+    if (!path) return undefined
+    let stopped = false, timer = 0
+    const poll = async () => {
+      if (!document.hidden) {
+        const response = await request('GET', path).catch(error => error)
+        if (!stopped) setState({ path, response })
+      }
+      if (!stopped) timer = setTimeout(poll, intervalMs)
+    }
+    poll()
+    return () => { stopped = true; clearTimeout(timer) }
+  }, [path, generation])
+  return [state.path === path ? state.response : undefined, () => setGeneration(previous => previous + 1)]
+}
+
+/** Show a response of `usePoll`: "Loading…", its error, or what the function child returns for it. */
+export const Loaded = ({ value, children }) => value === undefined ? html`<${Loading} />`
+  : value instanceof Error ? html`<${ErrorNotice} error=${value} />` : children(value)
+
+/** The outcome of an action: its error, or what `done` (text, or a function of the result) says about it. */
+function Outcome({ error, result, done }) {
+  const message = result && (typeof done === 'function' ? done(result.value) : done)
+  return html`<${ErrorNotice} error=${error} />
+    ${message && html`<div class="notice good" role="status">${message}</div>`}`
+}
+
+/**
+ * A button that calls the async function `action` and shows its outcome. With a `question`, it asks first.
+ * `name` is for screen readers where several buttons have one label. A read-only dashboard shows nothing.
+ */
+export function ActionButton({ label, name, question, action, done, refresh, primary }) {
+  const [run, busy, error, result] = useAction(async () => ({ value: await action() }), refresh)
+  if (session.readOnly) return null
+  return html`${question
+    ? html`<${ConfirmButton} ...${{ label, name, question, busy }} onConfirm=${run} />`
+    : html`<button type="button" class=${primary ? 'primary' : undefined} aria-label=${name}
+        aria-disabled=${busy} onClick=${run}>${label}</button>`}
+    <${Outcome} ...${{ error, result, done }} />`
+}
+
+/**
+ * A form that calls the async function `action` with its fields, as an object by name, and shows the outcome.
+ * It is cleared after a success unless `keep` is set. A read-only dashboard shows nothing.
+ */
+export function Form({ submit, action, done, refresh, keep, children, ...attributes }) {
+  const [run, busy, error, result] = useAction(async form => {
+    const value = await action(Object.fromEntries(new FormData(form)))
+    if (!keep) form.reset()
+    return { value }
+  }, refresh)
+  if (session.readOnly) return null
+  return html`<form onSubmit=${handleSubmit(run)} ...${attributes}>
+    ${children}
+    <button aria-disabled=${busy}>${busy ? texts.working : submit}</button>
+    <${Outcome} ...${{ error, result, done }} />
+  </form>`
+}
+
+/**
+ * A labeled field of a `Form`, which starts with the value `initial`. `options` (an array of `[value, label]`)
+ * makes it a menu, and `rows` a text area. Other attributes, such as `name` and `type`, go to the control.
+ */
+export function Field({ label, hint, options, initial, ...attributes }) {
+  const [id] = useState(() => `field-${++fieldCount}`)
+  const control = useRef(null)
+  // Setting `value` while rendering would undo what the user typed at every poll.
+  useLayoutEffect(() => {
+    if (initial === undefined) return
+    if (attributes.type === 'checkbox') control.current.defaultChecked = initial
+    else if (!options) control.current.defaultValue = initial
+    else for (const option of control.current.options) option.defaultSelected = option.value === `${initial}`
+  }, [initial])
+  const shared = { id, ref: control, 'aria-describedby': hint && `${id}-hint`, ...attributes }
+  const description = hint && html`<small id=${`${id}-hint`}>${hint}</small>`
+  if (attributes.type === 'checkbox') {
+    return html`<div class="field"><label class="choice"><input ...${shared} />${label}</label>${description}</div>`
+  }
+  return html`<div class="field">
+    <label for=${id}>${label}</label>
+    ${options ? html`<select ...${shared}>${options.map(([value, text]) => html`
+        <option key=${value} value=${value}>${text}</option>`)}</select>`
+      : attributes.rows ? html`<textarea ...${shared} />`
+      : html`<input autocomplete="off" autocapitalize="off" ...${shared} />`}
+    ${description}
+  </div>`
+}
+
+/** A warning. Its children are the buttons that fix the problem, and every warning must have one. */
+export const Warning = ({ text, severe, children }) => html`<div class=${`notice warning ${severe ? 'bad' : ''}`}>
+  <p>${toSentence(capitalize(text))}</p>
+  ${!session.readOnly && html`<div class="buttons">${children}</div>`}
+</div>`
+
+/** One item of a `<ul class="list divided">`: a title, a line of details, and buttons as its children. */
+export const Item = ({ title, detail, children }) => html`<li>
+  <div><b>${title}</b>${detail && html`<small>${detail}</small>`}</div>
+  <div class="buttons">${children}</div>
+</li>`
+
+/** Text that the user will paste elsewhere, such as a command or a key, with a button that copies it. */
+export function Copyable({ text }) {
+  const [copy, , error, copied] = useAction(async () => { await navigator.clipboard.writeText(text); return text })
+  return html`<div class="copyable">
+    <code tabindex="0">${text}</code>
+    <button type="button" onClick=${copy}>${copied === text ? texts.copied : texts.copy}</button>
+    <${ErrorNotice} error=${error} />
+  </div>`
 }

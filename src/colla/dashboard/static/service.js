@@ -1,148 +1,30 @@
-// The view of one service: its status, problems with suggested fixes, replicas, logs and details.
+// The view of one service: its state in one sentence, and its tabs.
 
-import { request, servicePath, updateContribution } from './api.js'
-import {
-  Card, ConfirmButton, ErrorNotice, handleSubmit, isUp, listOrEmpty, Properties, ReplicaStepper, runningNodes,
-  useAction,
-} from './components.js'
-import { formatSize, formatTime, texts } from './texts.js'
-import { html, useEffect, useRef } from './vendor/preact-htm.js'
-import { Volume } from './volume.js'
+import { runningNodes, serviceHref } from './components.js'
+import { SERVICE_TABS } from './panels.js'
+import { Tabs } from './tabs.js'
+import { texts } from './texts.js'
+import { html } from './vendor/preact-htm.js'
 
 const labels = texts.service
-const REPLICAS_MAX = 64
 
-export function ServiceView({ name, status, why, logs, refresh }) {
+export function ServiceView({ name, tab, status, refresh }) {
   const service = status.services.find(candidate => candidate.name === name)
   if (!service) {
     return html`<h1>${labels.notFound(name)}</h1><p><a class="button" href="#/">${labels.toOverview}</a></p>`
   }
   const nodes = runningNodes(service)
-  const { volume } = service.specification
   const [severity, headline] = !service.active ? ['', labels.stopped]
-    : nodes.length === 1 && !volume ? ['good', labels.runningOnly(nodes[0])]
+    : nodes.length === 1 && !service.specification.volume ? ['good', labels.runningOnly(nodes[0])]
     : nodes.length ? ['good', labels.running(nodes)]
     : service.secrets_missing.length ? ['warn', labels.waitingForSecrets]
     : ['bad', labels.down]
   return html`
-    <h1 aria-live="polite" aria-atomic="true">${service.name} <em class=${severity}>${headline}</em></h1>
-    <p class="buttons">${nodes.length > 0 && html`
-      <a class="button primary" href=${service.url} target="_blank" rel="noopener">${labels.open}</a>`}</p>
-    <${Problems} ...${{ service, nodes, status, refresh }} />
-    <div class="row">
-      <div>
-        ${volume && html`<${Volume} ...${{ service, status, refresh }} />`}
-        ${service.active && !(volume && nodes.length) && html`
-          <${Replicas} ...${{ service, why, refresh }} />`}
-        <${Logs} logs=${logs} />
-      </div>
-      <${Details} ...${{ service, refresh }} />
-    </div>`
-}
-
-/** The placement status of each node, and the last failure of the current version if it is not serving. */
-function Replicas({ service, why, refresh }) {
-  const [scale, busy, error] = useAction(
-    replicas => request('POST', `${servicePath(service.name)}/scale`, { replicas }), refresh)
-  const failure = why?.failures?.findLast(
-    ({ version }) => version === service.version && !why.serving_versions.includes(version))
-  const failureNotice = failure
-    && { message: `${failure.node}: ${failure.exit_summary} ${failure.cause}`, hint: failure.hint }
-  return html`<${Card} title=${labels.replicas}>
-    <${ErrorNotice} error=${error} />
-    <ul class="replicas">${listOrEmpty(why?.nodes).map(({ node, status, reason }) => html`
-      <li key=${node} class=${status}><b>${node}</b><span>
-        ${labels.placement[status] || status}${['refused', 'ineligible'].includes(status) && `: ${reason}`}
-      </span></li>`)}</ul>
-    <${ErrorNotice} error=${failureNotice} />
-    ${!service.specification.volume && html`<${ReplicaStepper} count=${service.desired_replicas}
-      max=${REPLICAS_MAX} label=${labels.desired(service.desired_replicas)} editable=${service.can_modify}
-      busy=${busy} onChange=${scale} />`}
-  <//>`
-}
-
-/** The problems that need the user's attention, each with the actions that can fix it. */
-function Problems({ service, nodes, status, refresh }) {
-  const [run, busy, error] = useAction(action => action(), refresh)
-  const post = (action, body) => request('POST', `${servicePath(service.name)}/${action}`, body)
-  const button = (label, action) =>
-    html`<button type="button" disabled=${busy} onClick=${() => run(action)}>${label}</button>`
-  const needsSecrets = service.secrets_missing.length > 0
-  const isDegraded = service.active && !needsSecrets && nodes.length < service.desired_replicas
-  const hasFewNodes = status.nodes.filter(isUp).length <= service.desired_replicas
-  const isSuspended = status.node.contribution.paused || status.node.contribution.draining
-  if (!isDegraded && !needsSecrets && !service.orphaned) return html`<${ErrorNotice} error=${error} />`
-  return html`<section class="notice" aria-label=${labels.problems}>
-    <${ErrorNotice} error=${error} />
-    ${service.orphaned && html`
-      <b>${labels.orphaned(service.owner)}</b>${button(labels.takeOwnership, () => post('owner', {}))}`}
-    ${needsSecrets && html`<${SecretsForm} ...${{ service, refresh }} />`}
-    ${isDegraded && html`<b>${labels.degraded(nodes.length, service.desired_replicas)}</b>
-      <div class="buttons">
-        ${isSuspended && button(labels.resume, () => updateContribution({ paused: false, draining: false }))}
-        ${!isSuspended && !nodes.includes(status.node.name) && html`
-          <a class="button" href="#/settings">${labels.contributeMore}</a>`}
-        ${hasFewNodes && html`<a class="button" href="#/members">${labels.addNode}</a>`}
-        ${service.can_modify && nodes.length > 0
-          && button(labels.scaleTo(nodes.length), () => post('scale', { replicas: nodes.length }))}
-      </div>`}
-  </section>`
-}
-
-function SecretsForm({ service, refresh }) {
-  const [save, busy, error] = useAction(form => {
-    const secrets = Object.fromEntries(new FormData(form))
-    return request('POST', `${servicePath(service.name)}/secrets`, { secrets })
-  }, refresh)
-  return html`<form onSubmit=${handleSubmit(save)}>
-    <b>${labels.secrets}</b>
-    <${ErrorNotice} error=${error} />
-    ${service.secrets_missing.map(key => html`
-      <label key=${key}>${key}<input name=${key} type="password" autocomplete="off" required /></label>`)}
-    <p class="muted">${labels.secretsHint}</p>
-    <button disabled=${busy}>${labels.save}</button>
-  </form>`
-}
-
-function Logs({ logs }) {
-  const output = useRef(null)
-  const lines = listOrEmpty(logs)
-  const last = lines.at(-1)
-  useEffect(() => {
-    if (output.current) output.current.scrollTop = output.current.scrollHeight
-  }, [last && `${last.replica}${last.number}`])
-  const renderLine = ({ stream, at_s, node, text }) =>
-    html`<span class=${stream}><i>${formatTime(at_s, true)} ${node}</i> ${text}${'\n'}</span>`
-  return html`<${Card} title=${labels.logs}>
-    ${logs instanceof Error && html`<${ErrorNotice} error=${logs} />`}
-    ${lines.length === 0 ? html`<p class="muted">${labels.noLogs}</p>` : html`
-      <pre role="region" ref=${output} tabindex="0" aria-label=${labels.logs}>${lines.map(renderLine)}</pre>`}
-  <//>`
-}
-
-function Details({ service, refresh }) {
-  const [send, busy, error] = useAction(
-    (method, suffix) => request(method, servicePath(service.name) + suffix), refresh)
-  const { environment, volume, public: isPublic } = service.specification
-  const rows = [
-    [labels.owner, service.owner],
-    [labels.type, labels.types[environment] || environment],
-    [labels.size, formatSize(service.object_bytes)],
-    [labels.version, service.version],
-    [labels.access, isPublic ? labels.public : labels.private],
-  ]
-  return html`<${Card} title=${labels.details}>
-    <${Properties} rows=${rows} />
-    <${ErrorNotice} error=${error} />
-    ${!service.can_modify ? html`<p class="muted">${labels.readOnly(service.owner)}</p>` : html`
-      <div class="buttons">
-        ${service.active
-          ? html`<${ConfirmButton} key="stop" label=${labels.stop} question=${labels.confirmStop} busy=${busy}
-              onConfirm=${() => send('POST', '/deactivate')} />`
-          : html`<button key="start" type="button" class="primary" disabled=${busy}
-              onClick=${() => send('POST', '/activate')}>${labels.start}</button>`}
-        <${ConfirmButton} label=${labels.remove} busy=${busy} onConfirm=${() => send('DELETE', '')}
-          question=${(volume ? labels.confirmTrash : labels.confirmRemove)(service.name)} />
-      </div>`}
-  <//>`
+    <div class="heading">
+      <h1 aria-live="polite" aria-atomic="true">${service.name} <em class=${severity}>${headline}</em></h1>
+      ${nodes.length > 0 && html`
+        <a class="button primary" href=${service.url} target="_blank" rel="noopener">${labels.open}</a>`}
+    </div>
+    <${Tabs} tabs=${SERVICE_TABS} base=${serviceHref(name)} selected=${tab} label=${name}
+      ...${{ service, status, refresh }} />`
 }

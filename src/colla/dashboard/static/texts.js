@@ -1,12 +1,12 @@
-// All user-visible text and its formatting. Keeping it in one file makes translation possible.
+// The text of the main views, and the formatting of sizes and times. Each panel keeps its own `labels`.
 
 const DAY_MS = 86_400_000
 const CLOCK = { hour: '2-digit', minute: '2-digit', hourCycle: 'h23' }
 const SECONDS = { second: '2-digit' }
 
-const list = (items, conjunction = 'and') =>
+export const list = (items, conjunction = 'and') =>
   items.length < 2 ? items.join('') : `${items.slice(0, -1).join(', ')} ${conjunction} ${items.at(-1)}`
-const count = (number, noun) => `${number} ${noun}${number === 1 ? '' : 's'}`
+export const count = (number, noun) => `${number} ${noun}${number === 1 ? '' : 's'}`
 const isOrAre = number => number === 1 ? 'is' : 'are'
 
 export const capitalize = text => text.charAt(0).toUpperCase() + text.slice(1)
@@ -68,6 +68,10 @@ export const texts = {
   navigation: 'Main navigation',
   skip: 'Skip to content',
   loading: 'Loading…',
+  working: 'Working…',
+  copy: 'Copy',
+  copied: 'Copied',
+  panelFailed: 'This tab could not be shown. Reload the page.',
   cancel: 'Cancel',
   revoke: 'Revoke',
   scaleUp: 'Add a replica',

@@ -1,0 +1,25 @@
+// The tabs of a service's page and of the Settings view.
+//
+// To add a panel:
+// 1. Write one file whose default export is a component. It is loaded when its tab is first opened. Its props
+//    are `status` (the response of `GET status`), `refresh` (polls `status` at once) and, on a service's page,
+//    `service` (that service's entry in `status.services`). `components.js` has `usePoll`, `Loaded`, `Form`,
+//    `Field`, `ActionButton` and `Warning`, and `versions.js` is a short example. Keep the panel's text in a
+//    `labels` object at the top of its file.
+// 2. Add one line below. `when` hides the tab where it does not apply. A read-only dashboard shows only the
+//    tabs that are marked `readable`, and those may use only the `READ_ONLY_ROUTES` of `dashboard/routes.py`.
+// 3. List the API routes that it calls in `dashboard/routes.py`.
+// 4. Test it with `open_dashboard` of `tests/support/dashboard_browser.py`.
+
+export const runsProgram = service => service.specification.environment !== 'static'
+export const hasVolume = service => !!service.specification.volume
+
+export const SERVICE_TABS = [
+  { id: '', label: 'Status', file: './service-status.js', readable: true },
+
+  { id: 'versions', label: 'Versions', file: './versions.js', readable: true },
+]
+
+export const SETTINGS_TABS = [
+  { id: '', label: 'This node', file: './this-node.js' },
+]
