@@ -71,6 +71,22 @@ class NodeResumed(CoreEvent, frozen=True):
     gap_s: float
 
 
+class JobOutcomeReported(CoreEvent, frozen=True):
+    """A run of a service's scheduled job has ended on this node. Alerts about failed jobs follow from this.
+
+    Post it after every run, with `CoreRunner.post`. Only a change between failure and success is stored.
+
+    Attributes:
+        job: The job's name, which is unique in its service.
+        failure: Why the run failed, as a clause such as "exit code 1", or "" if it succeeded. All members can
+            read it, so it must not quote the job's output.
+    """
+
+    service: ServiceId
+    job: str
+    failure: str = ""
+
+
 class LinkOpened(CoreEvent, frozen=True):
     """A link to `peer` is open at `addresses`. The peer's key is verified, but its membership is not yet."""
 
