@@ -59,7 +59,7 @@ async def set_secrets(
         before = await _get_deployed_service(client, service)
         change = await client.set_secrets(service, values)
         text = f"Set {format_list(sorted(values))} for {change.name}"
-        await _report_secret_change(context, client, before, change, text, timeout if wait else None)
+        await report_restart(context, client, before, change, text, timeout if wait else None)
 
 
 async def list_secrets(context: CommandContext, service: ServiceArgument) -> None:
@@ -138,7 +138,7 @@ async def remove_secret(
         before = await _get_deployed_service(client, service)
         change = await client.remove_secret(service, name)
         text = f"Removed {name} from {change.name}"
-        await _report_secret_change(context, client, before, change, text, timeout if wait else None)
+        await report_restart(context, client, before, change, text, timeout if wait else None)
 
 
 def read_secret_values(names: list[str], file: Path | None, env_file: Path | None) -> dict[str, str]:
@@ -228,7 +228,7 @@ async def _get_deployed_service(client: Client, name: str) -> ServiceInfo:
         raise CollaError(error.code, error.message, hint) from None
 
 
-async def _report_secret_change(
+async def report_restart(
     context: CommandContext,
     client: Client,
     before: ServiceInfo,
@@ -236,7 +236,14 @@ async def _report_secret_change(
     text: str,
     wait_s: float | None,
 ) -> None:
-    """Wait for the replicas to restart, then print the result and any secrets that are still missing."""
+    """Wait for the replicas to restart after `change`, then print `text` and any secrets that are missing.
+
+    Args:
+        before: The service before the change.
+        wait_s: How long to wait, or None not to wait.
+    Raises:
+        CollaError: `does_not_start` or `no_capacity`.
+    """
     report = await client.get_service(change.name)
     waits = report.active and not report.secrets_missing and wait_s is not None
     if waits and wait_s is not None:

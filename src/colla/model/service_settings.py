@@ -7,7 +7,7 @@ specification.
 
 A setting is named by its path in the specification, such as `public`, `limits.memory_bytes` or `env.MODE`, so
 a new field of the specification needs no code here. There are three further kinds of name: `internet` for the
-egress entry of `uses`, `replicas`, and `secret.NAME`.
+egress entry of `uses`, `replicas`, and `secret.NAME`. `service_variables` adds the flags of `colla env`.
 """
 
 from __future__ import annotations
@@ -28,12 +28,18 @@ from colla.model.service import (
     Specification,
     VolumeSpec,
 )
+from colla.model.service_variables import ENV_PREFIX as ENV_PREFIX
+from colla.model.service_variables import (
+    list_kept_variables,
+    list_variables,
+    parse_variable_path,
+    with_variable,
+)
 from colla.model.single_sign_on import SINGLE_SIGN_ON_LABEL
 
 FLAG: Final = "flag"
 FILES: Final = "files"
 API: Final = "api"
-ENV_PREFIX: Final = "env."
 SECRET_PREFIX: Final = "secret."
 VOLUME_PATHS: Final = "volume.paths"
 VOLUME_SIZE: Final = "volume.max_size_bytes"
@@ -193,19 +199,23 @@ def list_kept(
         dropped += ["environment", "command"]
     if requested.healthcheck.tcp or requested.healthcheck.command:
         dropped.append("healthcheck.path")
+    variables = list_kept_variables(current, kept, requested, dropped)
     return [
         path
         for path in dict.fromkeys(kept)
-        # The variables of a pod are stored as secrets, so only their origin is found here.
-        if path not in dropped and (path in have or (requested.containers and path.startswith(ENV_PREFIX)))
+        if path not in dropped
+        # The variables of a Compose file are stored as secrets, so only their origin is found here.
+        and (path in have or path in variables or (requested.containers and path.startswith(ENV_PREFIX)))
     ]
 
 
 def keep_settings(current: Specification, requested: SpecificationT, kept: Collection[str]) -> SpecificationT:
     """Return `requested` with the values that `current` has for the settings `kept`."""
-    have = list_settings(current)
+    have, variables = list_settings(current), list_variables(current)
     for path in kept:
-        if path in have and path != VOLUME_PATHS:  # A deploy adds to the volume's paths.
+        if (key := parse_variable_path(current, path)) is not None:
+            requested = with_variable(requested, key, variables.get(key))
+        elif path in have and path != VOLUME_PATHS:  # A deploy adds to the volume's paths.
             requested = with_setting(requested, path, have[path])
     return requested
 

@@ -11,6 +11,7 @@ import records_lab
 from msgspec.structs import replace
 
 from colla.api.types import DeployRequest
+from colla.api.variables import ChangeVariablesRequest
 from colla.client.compose.context import ComposeInputs
 from colla.client.compose.project import read_compose
 from colla.client.deploy_plan import OPTION_SETTINGS, DeployOptions
@@ -29,6 +30,7 @@ from colla.model.service import AllowedNodes, Service, SettingOrigins, substitut
 from colla.model.service_settings import ServiceSettings, list_changes, parse_unset
 from colla.node.api.deploy_settings import merge_request
 from colla.node.api.services import _build_specification
+from colla.node.variable_changes import describe_variables, plan_variable_change
 
 ADA = MemberId(b"a" * 32)
 ONLY_ADA = AllowedNodes((ADA.hex(),))
@@ -112,6 +114,19 @@ class DeployedProject:
         self.secrets = inputs.stored_secrets | project.secrets
         env = self.service.specification.containers[0].env
         return {name: substitute_secrets(value, self.secrets) for name, value in env.items()}
+
+    def change_env(self, *unset: str, container: str = "", **values: str) -> None:
+        request = ChangeVariablesRequest(values, unset, container)
+        write = plan_variable_change(self.service, request, self.secrets)
+        self.write(self.catalog.update(self.service.id, write.settings, ADA))
+        self.secrets |= {name: value.text for name, value in write.secrets}
+
+    def list_env(self) -> dict[str, str]:
+        """Return what `colla env ls` shows, as `CONTAINER/NAME` -> `VALUE SOURCE`."""
+        return {
+            f"{one.container}/{one.name}": f"{substitute_secrets(one.value, self.secrets)} {one.source}"
+            for one in describe_variables(self.service)
+        }
 
     def erase_origins(self) -> None:
         """Rewrite the records as an older version writes them."""
@@ -261,3 +276,62 @@ def test_kept_php_command_still_gets_its_router(shop: DeployedProject) -> None:
     again = plan_redeploy(shop.directory, DeployOptions(), shop.service)
     assert first.extra_files
     assert (again.extra_files, again.specification) == (first.extra_files, first.specification)
+
+
+def test_env_command_outlasts_a_deploy_that_then_restarts_nothing(shop: DeployedProject) -> None:
+    toml = '[env]\nMODE = "test"\nDEBUG = "1"\nLANG = "C"'
+    shop.deploy(toml)
+    shop.change_env("DEBUG", MODE="live", NEW="")
+    expected = {"/DEBUG": " removed", "/LANG": "C files", "/MODE": "live command", "/NEW": " command"}
+    assert shop.list_env() == expected
+    before = shop.service.specification
+    shop.deploy(toml)
+    assert (shop.list_env(), shop.service.specification) == (expected, before)
+    shop.change_env("MODE", "NEW")
+    assert shop.service.specification.env == {"LANG": "C"}
+    shop.deploy(toml, unset=("env.DEBUG",))
+    assert shop.list_env() == {"/DEBUG": "1 files", "/LANG": "C files", "/MODE": "test files"}
+
+
+POD = """
+services:
+  db: {image: postgres, environment: {TZ: UTC, OLD: x, LEVEL: "${LEVEL:-info}"}}
+  web: {image: a, ports: ["80:80"], environment: {URL: "pg://${USER_NAME}@db"}}
+"""
+
+
+def test_env_command_changes_a_pod_and_outlasts_a_deploy(shop: DeployedProject) -> None:
+    shop.deploy_compose(POD, env={"USER_NAME": "ada"})
+    shop.change_env("OLD", LEVEL="debug", NEW="tulip", EMPTY="", USER_NAME="ben")
+    shop.change_env(container="web", TZ="CET")
+    expected = {
+        "db/LEVEL": "debug command", "db/OLD": " removed", "db/TZ": "UTC files", "web/EMPTY": " command",
+        "web/NEW": "tulip command", "web/TZ": "CET command", "web/URL": "pg://ben@db files",
+    }  # fmt: skip
+    before = shop.service.specification
+    assert shop.list_env() == expected and "tulip" not in repr(before)
+    assert set(before.secrets) <= set(shop.secrets)
+    shop.deploy_compose(POD)
+    assert (shop.list_env(), shop.service.specification) == (expected, before)
+    shop.deploy_compose(POD, env={"LEVEL": "warn"}, unset=("env.OLD", "env.NEW"))
+    assert (shop.list_env()["db/LEVEL"], shop.list_env()["db/OLD"]) == ("warn command", "x files")
+    assert "web/NEW" not in shop.list_env()
+
+
+@pytest.mark.parametrize(
+    ("request_", "code"),
+    [
+        (ChangeVariablesRequest({"A B": "1"}), "bad_variable"),
+        (ChangeVariablesRequest({"COLLA_NODE": "1"}), "bad_variable"),
+        (ChangeVariablesRequest({"A": "\0"}), "bad_variable"),
+        (ChangeVariablesRequest({"API_KEY": "1"}), "bad_variable"),
+        (ChangeVariablesRequest({"A": "1"}, ("A",)), "bad_variable"),
+        (ChangeVariablesRequest(unset=("A",)), "not_found"),
+        (ChangeVariablesRequest({"A": "1"}, container="db"), "not_found"),
+    ],
+)
+def test_env_command_refuses(shop: DeployedProject, request_: ChangeVariablesRequest, code: str) -> None:
+    shop.deploy('secrets = ["API_KEY"]')
+    with pytest.raises(CollaError) as raised:
+        plan_variable_change(shop.service, request_, {})
+    assert raised.value.code == code

@@ -76,6 +76,9 @@ class UpdateService(WriteRequest, frozen=True):
     settings: ServiceSettings
     after_failure: bool = False
     """Whether the version being replaced failed to start, so that it must not become the rollback target."""
+    secrets: tuple[tuple[str, SecretText], ...] = ()
+    """The secrets that a command sets in the same write, so that the replicas restart only once."""
+    removed_secrets: tuple[str, ...] = ()
 
 
 class SetActive(WriteRequest, frozen=True):
@@ -227,6 +230,9 @@ class ServiceRequests:
                 )
                 settings = msgspec.structs.replace(settings, specification=specification)
                 items = self._catalog.update(service, settings, me, remember=not failed)
+                items += self._secrets.remove(service, request.removed_secrets, me)
+                if request.secrets:
+                    items = self._secrets.set(service, request.secrets, me, by_command=True) + items
                 return _origin_items(service, origin) + items
             case ForceFailover(node=node):
                 return self._force_failover(self._catalog.require_changeable(service, me), node, now)

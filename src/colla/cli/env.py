@@ -1,0 +1,126 @@
+"""`colla env`: commands on a service's environment variables, which need none of the service's files."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import typer
+
+from colla.api.variables import ChangeVariablesRequest
+from colla.cli.command import (
+    WAIT_S,
+    CommandContext,
+    ServiceArgument,
+    TimeoutOption,
+    WaitOption,
+    parse_option,
+)
+from colla.cli.output import format_list, parse_pairs
+from colla.cli.secret import report_restart
+from colla.client.variables import change_variables, fetch_variables
+from colla.model.errors import CollaError
+from colla.model.service import substitute_secrets
+from colla.model.service_variables import POD_SECRET_PREFIX
+
+ContainerOption = Annotated[
+    str,
+    typer.Option(
+        "--container",
+        metavar="NAME",
+        help="For a Compose app, the container to change. Default: those that have the variable, or else the "
+        "one that serves the main port.",
+    ),
+]
+
+
+async def set_variables(
+    context: CommandContext,
+    service: ServiceArgument,
+    pairs: Annotated[list[str], typer.Argument(metavar="KEY=VALUE...", help="The variables.")],
+    container: ContainerOption = "",
+    wait: WaitOption = True,
+    timeout: TimeoutOption = WAIT_S,
+) -> None:
+    """Set environment variables of a service. Its replicas restart one by one.
+
+    Later deploys keep the values, even if the project's files have others. Every member can read the
+    variables of a program, so use `colla secret set` for passwords. The values for a Compose app are
+    stored as secrets.
+
+    Examples:
+        colla env set shop MODE=live LOG_LEVEL=debug
+        colla env set wiki TZ=Europe/Madrid --container db
+    """
+    values = parse_option(parse_pairs, pairs, "KEY=VALUE")
+    request = ChangeVariablesRequest(set=values, container=container)
+    await _change(
+        context, service, request, f"Set {format_list(list(values))} for", timeout if wait else None
+    )
+
+
+async def unset_variables(
+    context: CommandContext,
+    service: ServiceArgument,
+    names: Annotated[list[str], typer.Argument(metavar="KEY...", help="The names of the variables.")],
+    container: ContainerOption = "",
+    wait: WaitOption = True,
+    timeout: TimeoutOption = WAIT_S,
+) -> None:
+    """Remove environment variables of a service. Its replicas restart one by one.
+
+    A variable that came from the project's files stays removed until you deploy with --unset env.KEY. For one
+    that you set yourself, the next deploy uses the files' value again, if they have one.
+
+    Examples:
+        colla env unset shop LOG_LEVEL
+    """
+    request = ChangeVariablesRequest(unset=tuple(names), container=container)
+    await _change(context, service, request, f"Removed {format_list(names)} from", timeout if wait else None)
+
+
+async def _change(
+    context: CommandContext, service: str, request: ChangeVariablesRequest, action: str, wait_s: float | None
+) -> None:
+    async with context.open_client() as client:
+        before = await client.get_service(service)
+        change = await change_variables(client, service, request)
+        if change.warning:
+            context.out.warn(change.warning)
+        if not change.changes:
+            context.out.print_result(before, f"{change.name} already has these values, so nothing restarts.")
+            return
+        try:
+            await report_restart(context, client, before, change, f"{action} {change.name}", wait_s)
+        except CollaError as error:
+            if error.code != "does_not_start":
+                raise
+            hint = f"The change is stored. Undo it with `colla env set {change.name} KEY=VALUE` or unset it."
+            raise CollaError(error.code, error.message, f"{error.hint} {hint}".strip()) from None
+
+
+async def list_variables(context: CommandContext, service: ServiceArgument) -> None:
+    """List the environment variables of a service, and where each one came from.
+
+    In a Compose app, {{secret:NAME}} stands for the value of a secret. The service's owner sees the values
+    that `colla env set` added.
+
+    Examples:
+        colla env ls shop
+    """
+    async with context.open_client() as client:
+        variables, secrets = await fetch_variables(client, service), {}
+        if any(POD_SECRET_PREFIX in one.value for one in variables):
+            try:
+                secrets = await client.get_secret_values(service)
+            except CollaError as error:
+                if error.code != "not_owner":
+                    raise
+    if context.out.json:
+        context.out.print_json(variables)
+        return
+    shown = {name: value for name, value in secrets.items() if name.startswith(POD_SECRET_PREFIX)}
+    columns = 4 if any(one.container for one in variables) else 3
+    rows = [(one.name, substitute_secrets(one.value, shown), one.source, one.container) for one in variables]
+    context.out.print_table(
+        ("NAME", "VALUE", "SOURCE", "CONTAINER")[:columns], [row[:columns] for row in rows]
+    )

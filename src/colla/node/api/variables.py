@@ -1,0 +1,52 @@
+"""API routes for a service's environment variables (`colla env`)."""
+
+from __future__ import annotations
+
+from colla.api.types import ServiceChangeResponse
+from colla.api.variables import ChangeVariablesRequest, ServiceVariableInfo
+from colla.core.services.requests import ServiceWritten
+from colla.model.service_settings import ServiceSettings, SettingChange
+from colla.node.api.deploy_settings import describe_changes
+from colla.node.api.routes import WRITE_ERRORS, ApiCall, RouteTable
+
+routes = RouteTable()
+
+
+@routes.get("services/{name}/env", "not_found")
+async def _list_variables(call: ApiCall[None]) -> tuple[ServiceVariableInfo, ...]:
+    """List the environment variables of a service. The values of secrets are not included."""
+    from colla.node.variable_changes import describe_variables
+
+    return describe_variables(call.resolve_service())
+
+
+@routes.post(
+    "services/{name}/env",
+    *("bad_variable", "not_found", "not_owner", "guest", "no_effect", "too_large", "too_many_secrets"),
+    *("secrets_too_large", *WRITE_ERRORS),
+)
+async def _change_variables(call: ApiCall[ChangeVariablesRequest]) -> ServiceChangeResponse:
+    """Set and remove environment variables of a service. Its replicas restart, and later deploys keep them.
+
+    The response's `changes` is empty if every variable already had its value. Nothing restarts then.
+    """
+    from colla.client.compose.variables import looks_private
+    from colla.node.variable_changes import plan_variable_change
+
+    core = call.core
+    service = core.catalog.require_changeable(call.resolve_service().id, core.context.require_member())
+    stored = {name: value.text for name, value in core.keyring.decrypt_all(service.id)}
+    request, written = plan_variable_change(service, call.body, stored), ServiceWritten(service.id, 1)
+    if request.settings != ServiceSettings.from_service(service) or request.secrets:
+        written = await call.submit(request)
+    changes = [one for one in describe_changes(call, service) if one.setting != "secrets"]
+    if request.secrets and not changes:
+        changes = [SettingChange(f"env.{name}", "changed") for name in call.body.set]
+    name, warning = core.display_name(service), ""
+    exposed = [key for key, value in call.body.set.items() if looks_private(key, value)]
+    if exposed and not service.specification.containers:
+        warning = (
+            f"Every member can read {', '.join(exposed)}. For a password or a key, unset the variable and "
+            f"run `colla secret set {name} {exposed[0]}`."
+        )
+    return ServiceChangeResponse(service.id.hex(), name, written.copies, False, warning, tuple(changes))
