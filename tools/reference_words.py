@@ -209,6 +209,11 @@ PROJECT = {
         "The seconds that the program may take to start a response. Default: one hour, or five minutes for a "
         "WebAssembly module."
     ),
+    "release": (
+        "A command that must succeed before a new version serves, such as a database migration. Default: the "
+        "Procfile's `release` line. See [Run migrations](../how-to/run-a-release-command.md)."
+    ),
+    "release_timeout_s": "The seconds that the release command may run, at most 3,600. Default: 900.",
     "stop_grace_s": "The seconds between SIGTERM and killing the whole process tree.",
     "labels": 'The labels that a node must have to run the service, such as `site = "home"`.',
     "runs_on": (

@@ -27,7 +27,14 @@ import msgspec
 
 from colla.api.types import DeployRequest
 from colla.client.compose import COMPOSE_NAMES
-from colla.client.frameworks import MIB, BuildSteps, RunRecipe, detect_persistent_writes, detect_recipes
+from colla.client.frameworks import (
+    MIB,
+    BuildSteps,
+    RunRecipe,
+    detect_persistent_writes,
+    detect_recipes,
+    read_procfile,
+)
 from colla.client.grants import GrantRequest, request_build, require_grants
 from colla.client.images import SUFFIXES as IMAGE_SUFFIXES
 from colla.client.images import read_image_volumes, unpack_image
@@ -51,6 +58,8 @@ from colla.model.node_platform import NodePlatform, format_platforms
 from colla.model.public_json import from_public
 from colla.model.service import (
     EGRESS_USE,
+    RELEASE_TIMEOUT_S,
+    RELEASE_TIMEOUT_S_MAX,
     REPLICAS_MAX,
     USED_PATTERN,
     HealthCheck,
@@ -355,11 +364,14 @@ class CollaTomlSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True)
         public: Whether people outside the group may use the service.
         runs_on: The members and nodes that may run the service.
         platforms: The platforms on which the service runs. If empty, they are read from its files.
+        release: The command that runs before a new version serves. If unset, it is the Procfile's `release`.
     """
 
     name: str = ""
     environment: str = ""
     command: str | tuple[str, ...] = ()
+    release: str | tuple[str, ...] | None = None
+    release_timeout_s: Annotated[float, msgspec.Meta(ge=1.0, le=RELEASE_TIMEOUT_S_MAX)] = RELEASE_TIMEOUT_S
     replicas: int | None = None
     env: dict[str, str | int | float | bool] = {}
     uses: tuple[str, ...] = ()
@@ -627,9 +639,29 @@ def plan_deploy(path: Path, options: DeployOptions = DEFAULT_OPTIONS) -> DeployP
         options=options,
         defaults=("environment",) * (not wanted) + ("command",) * (not (options.command or settings.command)),
     )
-    plan = _complete_plan(plan, content, settings, recipe, options.memory_bytes)
+    plan = _add_release(_complete_plan(plan, content, settings, recipe, options.memory_bytes), settings)
     require_grants(specification.name, request_privileges(plan), options.grants, _request_build(plan))
     return plan
+
+
+def _add_release(plan: DeployPlan, settings: CollaTomlSettings) -> DeployPlan:
+    """Add the release command of colla.toml, or else that of the Procfile if the service starts from it."""
+    specification, line = plan.specification, settings.release
+    if line is None:
+        line = read_procfile(plan.path / "Procfile").get("release", "") if plan.uses_procfile else ""
+    command = _read_command(line)
+    if command and specification.environment in (STATIC, WASM):
+        raise CollaError(
+            "not_supported",
+            f"A {specification.environment} service cannot run a release command.",
+            f"Remove `release` from {SETTINGS_NAME}.",
+        )
+    if command and specification.environment == PROCESS:
+        command = _adapt_command(plan.path, command, DEFAULT_RECIPE)[0]
+    specification = msgspec.structs.replace(
+        specification, release_command=command, release_timeout_s=settings.release_timeout_s
+    )
+    return msgspec.structs.replace(plan, specification=specification)
 
 
 def _read_healthcheck(settings: CollaTomlSettings, options: DeployOptions) -> HealthCheck:

@@ -82,7 +82,8 @@ def review_project(
         )
     if unused := [name for name in START_FILES[uses_procfile:] if name in top_level]:
         notes.append(f"Not used to start the service: {format_names(unused)}.")
-    if uses_procfile and (kinds := [kind for kind in read_procfile(project / "Procfile") if kind != "web"]):
+    lines = read_procfile(project / "Procfile") if uses_procfile else {}
+    if kinds := [kind for kind in lines if kind not in ("web", "release")]:
         warnings.append(
             f"Only the `web` line of the Procfile runs. These lines are ignored: {format_names(kinds)}. "
             "Add their commands to the `web` line."

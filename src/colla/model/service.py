@@ -31,6 +31,8 @@ PROCESSES_MAX = 2**22
 """Upper limits for resource values. No node can provide more, and sums over a whole group cannot overflow."""
 UNPACKED_BYTES_PER_S = 200_000
 """The slowest expected rate, in bytes per second, of installing and compiling wheels or loading images."""
+RELEASE_TIMEOUT_S, RELEASE_TIMEOUT_S_MAX = 900.0, 3600.0
+"""The default and the highest time limit of a release command."""
 EGRESS_USE = "network:internet"
 """The entry in `uses` by which a service requests Internet access."""
 SERVICES_USED_MAX = 16
@@ -393,6 +395,10 @@ class Specification(msgspec.Struct, frozen=True):
     """Further ports of a program or single image, for members, such as `5432` or `27015/udp`."""
     public_ports: tuple[str, ...] = ()
     """The further ports that anyone may use, once a domain publishes them. They need not be in `expose`."""
+    release_command: tuple[str, ...] = ()
+    """A command that must succeed before a newly deployed version serves, such as a database migration."""
+    release_timeout_s: Annotated[float, Meta(ge=1.0, le=RELEASE_TIMEOUT_S_MAX)] = RELEASE_TIMEOUT_S
+    """How long `release_command` may run, in seconds."""
 
     def start_timeout_s(self, object_bytes: int) -> float:
         """Return how many seconds to allow for a replica of this service to start.
