@@ -475,6 +475,7 @@ PARTS: dict[str, Callable[[], str]] = {
     "colla.toml limits": lambda: settings_table(deploy_plan.LimitsSettings, words.LIMITS),
     "colla.toml volume": lambda: settings_table(VolumeSettings, words.VOLUME),
     "colla.toml healthcheck": lambda: settings_table(deploy_plan.HealthSettings, words.HEALTHCHECK),
+    "colla.toml jobs": lambda: settings_table(deploy_plan.JobSettings, words.JOB),
     "colla.toml python": lambda: settings_table(wheels.PythonSettings, words.PYTHON),
     "API calls": api_calls,
     "API types": api_types,

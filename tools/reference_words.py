@@ -224,6 +224,19 @@ PROJECT = {
     "healthcheck": "See `[healthcheck]`.",
     "python": "See `[python]`.",
     "volume": "See `[volume]`.",
+    "workers": (
+        'The programs that each replica keeps running beside `command`, such as `mail = "python3 mail.py"`. '
+        "They override the Procfile's lines of the same name, and an empty command disables such a line. "
+        "See [Run workers and scheduled jobs](../how-to/run-workers-and-jobs.md)."
+    ),
+    "jobs": "See `[jobs.NAME]`.",
+}
+
+JOB = {
+    "schedule": "A cron expression with five fields, or an alias such as `@hourly` or `@daily`.",
+    "command": "The command: a string (run by `/bin/sh -c` if it needs a shell) or a list of arguments.",
+    "time_zone": "The IANA time zone in which the schedule is read, such as `Europe/Berlin`.",
+    "timeout_s": "The seconds after which a run is killed, at most one day.",
 }
 
 VOLUME = {

@@ -46,6 +46,7 @@ from colla.cli.secret import read_secret_values
 from colla.client.client import Client
 from colla.http_head import probe
 from colla.model.errors import CollaError
+from colla.model.processes import get_main_worker
 from colla.model.service import REPLICAS_MAX
 from colla.model.service_settings import FLAG, OWN_RECORD_SETTINGS, format_setting, parse_unset
 from colla.model.single_sign_on import OIDC_CLIENT_ID, OIDC_CLIENT_SECRET, OIDC_PORT, OIDC_URL_VARIABLE
@@ -503,7 +504,7 @@ def _print_deploy_result(
         )
     for url in report.https_urls:
         context.out.note(f"Its address is {url}. Test it with `colla domain check {urlsplit(url).hostname}`.")
-    if report.active:
+    if report.active and not get_main_worker(report.specification):
         context.out.print_text(report.url)
 
 
@@ -593,6 +594,7 @@ async def _watch_startup(
 
     until_s, monitor.was_ready, specification = time.monotonic() + watch_s, True, report.specification
     has_pages = not specification.raw_tcp and (specification.ports or not specification.containers)
+    has_pages = has_pages and not get_main_worker(specification)
     fails = has_pages and await _is_home_page_failing(report.url)
     while True:
         await asyncio.sleep(FAILURE_CHECK_INTERVAL_S)
@@ -607,7 +609,25 @@ async def _watch_startup(
         )
         for line in cause.lines:
             context.out.note_verbatim(f"  | {line}")
+    if specification.workers:
+        await _warn_about_failing_workers(context, client, report)
     await warn_about_unpersisted_files(context, client, report)
+
+
+async def _warn_about_failing_workers(context: CommandContext, client: Client, report: ServiceInfo) -> None:
+    """Warn about each worker that has already exited in a current replica, and show its last lines."""
+    replicas = {one.replica for one in report.locations}
+    lines = [line.text async for line in client.stream_logs(report.name, 1000) if line.replica in replicas]
+    for name in report.specification.workers:
+        own = [line.removeprefix(f"{name} | ") for line in lines if line.startswith(f"{name} | ")]
+        exits = [at for at, line in enumerate(own) if line.startswith("[colla] The worker ")]
+        if exits:
+            context.out.warn(
+                f"The worker {name} has exited, and colla keeps restarting it. "
+                f"Run `colla logs {report.name} --container {name}` for its output."
+            )
+            for line in own[: exits[0] + 1][-6:]:
+                context.out.note_verbatim(f"  | {line}")
 
 
 async def _is_home_page_failing(url: str) -> bool:

@@ -493,7 +493,12 @@ async def show_logs(
     ] = 200,
     follow: Annotated[bool, typer.Option("--follow", "-f", help="Keep printing new lines.")] = False,
     container: Annotated[
-        str, typer.Option("--container", "-c", help="Of these lines, show only those from this container.")
+        str,
+        typer.Option(
+            "--container",
+            "-c",
+            help="Of these lines, show only those from this container, worker or `job.NAME`.",
+        ),
     ] = "",
 ) -> None:
     """Show the output of all replicas of a service in time order.

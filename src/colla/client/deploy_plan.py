@@ -17,6 +17,7 @@ import re
 import shlex
 import shutil
 import tempfile
+import time
 import tomllib
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -34,6 +35,7 @@ from colla.client.frameworks import (
     detect_persistent_writes,
     detect_recipes,
     read_procfile,
+    read_procfile_workers,
 )
 from colla.client.grants import GrantRequest, request_build, require_grants
 from colla.client.images import SUFFIXES as IMAGE_SUFFIXES
@@ -55,14 +57,18 @@ from colla.model.errors import CollaError
 from colla.model.ids import check_name
 from colla.model.manifest import EMPTY_DIRECTORY_MARKER, EXCLUDED_NAMES
 from colla.model.node_platform import NodePlatform, format_platforms
+from colla.model.processes import check_processes, get_main_worker, with_processes_label
 from colla.model.public_json import from_public
 from colla.model.service import (
     EGRESS_USE,
+    JOB_TIMEOUT_S,
     RELEASE_TIMEOUT_S,
     RELEASE_TIMEOUT_S_MAX,
     REPLICAS_MAX,
+    SECONDS_MAX,
     USED_PATTERN,
     HealthCheck,
+    JobSpec,
     ResourceLimits,
     SettingOrigins,
     Specification,
@@ -337,6 +343,8 @@ SITE_RECIPE = RunRecipe("", "", memory_bytes=16 * MIB)
 """The recipe for a static site. Its memory limit is the most that the environment caches for one site."""
 DEFAULT_RECIPE = RunRecipe("", "")
 IMAGE_RECIPE = RunRecipe("", "Dockerfile", memory_bytes=256 * MIB)
+EXTRA_PROCESS_BYTES = 128 * MIB
+"""What the default memory limit grows by for each worker beside the main program, and once for all jobs."""
 LARGE_EXECUTABLE_BYTES = 32 * MIB
 """A larger executable is a whole application, such as Gitea, and gets higher limits."""
 LARGE_START_S, LARGE_PROCESSES = 30.0, 256
@@ -351,6 +359,15 @@ class LimitsSettings(ResourceLimits, frozen=True, forbid_unknown_fields=True):
 
 class HealthSettings(HealthCheck, frozen=True, forbid_unknown_fields=True):
     """The `[healthcheck]` section of colla.toml."""
+
+
+class JobSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A `[jobs.NAME]` section of colla.toml."""
+
+    schedule: str
+    command: str | tuple[str, ...]
+    time_zone: str = "UTC"
+    timeout_s: Annotated[float, msgspec.Meta(ge=1, le=SECONDS_MAX)] = JOB_TIMEOUT_S
 
 
 class CollaTomlSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -399,6 +416,8 @@ class CollaTomlSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True)
     healthcheck: HealthSettings = HealthSettings()
     python: PythonSettings = PythonSettings()
     volume: VolumeSettings | None = None
+    workers: dict[str, str | tuple[str, ...]] = {}
+    jobs: dict[str, JobSettings] = {}
 
 
 class DeployOptions(msgspec.Struct, frozen=True):
@@ -574,7 +593,7 @@ def plan_deploy(path: Path, options: DeployOptions = DEFAULT_OPTIONS) -> DeployP
     Raises:
         CollaError: `directory_missing`, `not_a_directory`, `directory_empty`, `unreadable`, `bad_colla_toml`,
             `bad_name`, `bad_replicas`, `not_recognized`, `ambiguous`, `not_supported`, `bad_command`,
-            `bad_healthcheck`, `bad_volume` or `grant_required`.
+            `bad_healthcheck`, `bad_volume`, `bad_procfile`, `bad_worker`, `bad_job` or `grant_required`.
     """
     content = EMPTY_CONTENT if path.is_file() else scan_directory(path)
     settings = _apply_options(
@@ -582,7 +601,7 @@ def plan_deploy(path: Path, options: DeployOptions = DEFAULT_OPTIONS) -> DeployP
     )
     command = _read_command(settings.command if options.command is None else options.command)
     wanted = options.environment or settings.environment
-    environment, command, description, recipe = _detect_directory(path, content, wanted, command)
+    environment, command, description, recipe = _detect_project(path, content, wanted, command, settings)
     if environment == PROCESS:
         command, recipe = _adapt_command(path, command, recipe)
     requested_replicas = options.replicas if options.replicas is not None else settings.replicas
@@ -630,7 +649,7 @@ def plan_deploy(path: Path, options: DeployOptions = DEFAULT_OPTIONS) -> DeployP
     plan = DeployPlan(
         path,
         description,
-        specification,
+        _add_workers_and_jobs(path, specification, settings),
         replicas,
         options.activate,
         requested_replicas is not None,
@@ -662,6 +681,34 @@ def _add_release(plan: DeployPlan, settings: CollaTomlSettings) -> DeployPlan:
         specification, release_command=command, release_timeout_s=settings.release_timeout_s
     )
     return msgspec.structs.replace(plan, specification=specification)
+
+
+def _add_workers_and_jobs(
+    path: Path, specification: Specification, settings: CollaTomlSettings
+) -> Specification:
+    """Return `specification` with the project's workers and jobs. colla.toml overrides the Procfile."""
+    is_program = specification.environment == PROCESS
+
+    def read(line: str | tuple[str, ...]) -> tuple[str, ...]:
+        command = _read_command(line)
+        return _adapt_command(path, command, DEFAULT_RECIPE)[0] if is_program else command
+
+    lines = {**(read_procfile_workers(path / "Procfile") if is_program else {}), **settings.workers}
+    jobs = {
+        name: JobSpec(one.schedule, read(one.command), one.time_zone, one.timeout_s)
+        for name, one in settings.jobs.items()
+    }
+    workers = {name: read(line) for name, line in lines.items() if line}
+    specification = with_processes_label(msgspec.structs.replace(specification, workers=workers, jobs=jobs))
+    if is_program and not (specification.command or workers):
+        message = f"{path} has no web process, and {SETTINGS_NAME} disables all of its workers."
+        raise CollaError("not_recognized", message, "Keep a worker, or pass --command.")
+    check_processes(specification)
+    for job in jobs.values():
+        from colla.cron import check_schedule
+
+        check_schedule(job, time.time())
+    return specification
 
 
 def _read_healthcheck(settings: CollaTomlSettings, options: DeployOptions) -> HealthCheck:
@@ -733,6 +780,8 @@ def _complete_plan(
         memory_bytes = (512 if has_large_program else 256) * MIB
         limits = {"memory_bytes": max(recipe.memory_bytes, memory_bytes), "processes": LARGE_PROCESSES}
         health = {"start_period_s": LARGE_START_S}
+    extra = len(specification.workers) - bool(get_main_worker(specification)) + bool(specification.jobs)
+    limits["memory_bytes"] += extra * EXTRA_PROCESS_BYTES
     if requested_memory_bytes:
         del limits["memory_bytes"]
     toml = (
@@ -752,6 +801,10 @@ def _complete_plan(
     unused = [name for name in ("Procfile", *COMPOSE_NAMES) if name in content.top_level]
     if recipe is IMAGE_RECIPE and unused:
         warnings.append(f"The Dockerfile is deployed, so colla does not apply {', '.join(unused)}.")
+    procfile = read_procfile(path / "Procfile") if program else {}
+    uses_procfile = recipe.source == "Procfile" or any(kind != "web" for kind in procfile)
+    if uses_procfile and recipe.source != "Procfile" and "web" in procfile:
+        warnings.append("The given command replaces the `web` line of the Procfile. Its other lines apply.")
     return replace(
         plan,
         specification=specification,
@@ -761,7 +814,7 @@ def _complete_plan(
         build=recipe.build,
         from_dockerfile=recipe is IMAGE_RECIPE,
         extra_files=recipe.extra_files,
-        uses_procfile=recipe.source == "Procfile",
+        uses_procfile=uses_procfile,
         proposal=_volume_hint(path, content, specification) if program and not specification.volume else "",
     )
 
@@ -921,6 +974,26 @@ def _adapt_command(
     return command if line == original else _split_command(line), recipe
 
 
+def _detect_project(
+    path: Path,
+    content: DirectoryContent,
+    environment: str,
+    command: tuple[str, ...],
+    settings: CollaTomlSettings,
+) -> tuple[str, tuple[str, ...], str, RunRecipe]:
+    """Detect like `_detect_directory`, but accept a program that consists of the workers in colla.toml."""
+    workers_only = PROCESS, (), "a program (workers only)", DEFAULT_RECIPE
+    may_be_workers = settings.workers and not command and environment in ("", PROCESS) and path.is_dir()
+    if may_be_workers and "command" in tomllib.loads((path / SETTINGS_NAME).read_text("utf-8")):
+        return workers_only  # An empty command turns detection off.
+    try:
+        return _detect_directory(path, content, environment, command)
+    except CollaError as error:
+        if may_be_workers and error.code == "not_recognized":
+            return workers_only
+        raise
+
+
 def _detect_directory(
     path: Path, content: DirectoryContent, environment: str, command: tuple[str, ...]
 ) -> tuple[str, tuple[str, ...], str, RunRecipe]:
@@ -942,6 +1015,8 @@ def _detect_directory(
         if site and not any(map(PROJECT_FILE_NAME.fullmatch, content.top_level))
         else detect_recipes(path, content.top_level)
     )
+    if recipes and recipes[0].source == "Procfile" and not recipes[0].command_line:
+        return PROCESS, (), "a program (Procfile, workers only)", recipes[0]
     recipes = [recipe for recipe in recipes if recipe.command_line or not environment]
     if not recipes:
         if site:

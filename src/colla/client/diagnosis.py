@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 
 from colla.client.volumes import format_data_hint, suggest_volume
 from colla.model.errors import CollaError
+from colla.model.processes import JOB_LOG_PREFIX, get_main_worker
 from colla.model.service import Specification
 
 LINES_SHOWN: Final = 12
@@ -365,6 +366,14 @@ DATABASE_PATH: Final = re.compile(
 ANSI_COLORS: Final = re.compile(r"\x1b\[[0-9;]*m")
 
 
+def _select_main_lines(lines: Sequence[str], specification: Specification) -> list[str]:
+    """Return the lines of the main program without their label. Workers and jobs cannot end a replica."""
+    main = f"{get_main_worker(specification)} | "
+    labels = (*specification.workers, *(JOB_LOG_PREFIX + name for name in specification.jobs))
+    others = tuple(f"{label} | " for label in labels if f"{label} | " != main)
+    return [line.removeprefix(main) for line in lines if not line.startswith(others)]
+
+
 def diagnose_failure(
     exit_summary: str, log_lines: Sequence[str], specification: Specification
 ) -> FailureDiagnosis:
@@ -374,6 +383,7 @@ def diagnose_failure(
         exit_summary: How the replica ended, as its node reported it.
         log_lines: The replica's last log lines, oldest first.
     """
+    log_lines = _select_main_lines(log_lines, specification)
     lines = [ANSI_COLORS.sub("", line[:LINE_CHARS_MAX]) for line in log_lines[-LINES_MAX:]]
     lines = [line for line, _ in groupby(lines) if not NOISE_LINE.search(line)]
     end, exit_summary = len(lines), exit_summary[: 4 * LINE_CHARS_MAX]

@@ -19,6 +19,7 @@ import msgspec
 
 from colla.client.php_router import ROUTER_NAME, render_router
 from colla.model.errors import CollaError
+from colla.model.service import PROCESS_NAME_PATTERN
 
 MIB: Final = 1 << 20
 SOURCE_BYTES_MAX: Final = 1 << 20
@@ -45,7 +46,7 @@ class RunRecipe(msgspec.Struct, frozen=True):
         server: The Python server package that the start command needs, or "".
         extra_files: The files that colla adds for the start command, as name -> content.
         localhost_only: Whether the program accepts only `localhost` in the Host header.
-        command_line: The start command. Empty for a static site.
+        command_line: The start command. Empty for a static site, and for a Procfile with only workers.
         source: What the detection is based on, for messages to the user.
         is_definitive: Whether the evidence is strong enough to rule out other recipes.
     """
@@ -75,11 +76,11 @@ def detect_recipes(directory: Path, top_level: frozenset[str]) -> list[RunRecipe
         top_level: The names of the entries in `directory`.
 
     Raises:
-        CollaError: `unreadable` for an invalid package.json, or `not_recognized` for a Procfile without
-            `web:`.
+        CollaError: `unreadable` for an invalid package.json, or `bad_procfile`, or `not_recognized` for
+            a Procfile that starts neither a web process nor a worker.
     """
     if "Procfile" in top_level:
-        return [RunRecipe(_read_procfile_command(directory / "Procfile"), "Procfile", True)]
+        return [_detect_procfile(directory / "Procfile")]
     found = [
         *_detect_node(directory, top_level),
         *_detect_python(directory, top_level),
@@ -95,23 +96,38 @@ def detect_recipes(directory: Path, top_level: frozenset[str]) -> list[RunRecipe
 
 
 def read_procfile(path: Path) -> dict[str, str]:
-    """Return the commands of a Procfile by process type. Of two lines for one type, the first counts."""
+    """Return the commands of a Procfile by process type, in the file's order. A missing file has none.
+
+    Raises:
+        CollaError: `bad_procfile` for a line that is not `TYPE: COMMAND`, or that repeats a type.
+    """
     commands: dict[str, str] = {}
-    for line in _read_prefix(path).splitlines():
-        kind, _, command = line.partition(":")
-        if command.strip() and not line.lstrip().startswith("#"):
-            commands.setdefault(kind.strip(), command)
+    for number, line in enumerate(_read_prefix(path).splitlines(), 1):
+        if not line.strip() or line.lstrip().startswith("#"):
+            continue
+        kind, _, command = (part.strip() for part in line.partition(":"))
+        if not command or not PROCESS_NAME_PATTERN.fullmatch(kind):
+            message = f"Line {number} of {path} does not have the form `TYPE: COMMAND`."
+            hint = "Write it like `worker: python3 work.py`, or start it with # to make it a comment."
+            raise CollaError("bad_procfile", message, hint)
+        if kind in commands:
+            message = f"Line {number} of {path} repeats the process type {kind}."
+            raise CollaError("bad_procfile", message, "Remove one of the two lines, or rename one.")
+        commands[kind] = command
     return commands
 
 
-def _read_procfile_command(path: Path) -> str:
-    kinds = read_procfile(path)
-    if "web" in kinds:
-        return kinds["web"]
-    found = f" (it has: {', '.join(kinds)})" if kinds else ""
-    raise CollaError(
-        "not_recognized", f"{path} has no line `web: COMMAND`{found}.", "Add one, or pass --command."
-    )
+def read_procfile_workers(path: Path) -> dict[str, str]:
+    """Return the commands of a Procfile other than `web` and `release`. Raises like `read_procfile`."""
+    return {kind: line for kind, line in read_procfile(path).items() if kind not in ("web", "release")}
+
+
+def _detect_procfile(path: Path) -> RunRecipe:
+    web = read_procfile(path).get("web", "")
+    if not web and not read_procfile_workers(path):
+        message = f"{path} has neither a line `web: COMMAND` nor a worker."
+        raise CollaError("not_recognized", message, "Add one, or pass --command.")
+    return RunRecipe(web, "Procfile", True)
 
 
 def _read_prefix(path: Path) -> str:

@@ -17,10 +17,11 @@ import msgspec
 
 from colla import htaccess
 from colla.client.compose import COMPOSE_NAMES
-from colla.client.frameworks import PHP, read_procfile
+from colla.client.frameworks import PHP
 from colla.client.php_router import ROUTER_NAME
 from colla.model.errors import CollaError
 from colla.model.manifest import CACHE_NAMES, EXCLUDED_NAMES, LINKS_NAME
+from colla.model.processes import get_main_worker
 from colla.model.service import Specification
 from colla.platforms import quote_argument
 
@@ -82,12 +83,9 @@ def review_project(
         )
     if unused := [name for name in START_FILES[uses_procfile:] if name in top_level]:
         notes.append(f"Not used to start the service: {format_names(unused)}.")
-    lines = read_procfile(project / "Procfile") if uses_procfile else {}
-    if kinds := [kind for kind in lines if kind not in ("web", "release")]:
-        warnings.append(
-            f"Only the `web` line of the Procfile runs. These lines are ignored: {format_names(kinds)}. "
-            "Add their commands to the `web` line."
-        )
+    if specification.workers:
+        where = "There is no web process. Each replica runs" if get_main_worker(specification) else "Workers:"
+        notes.append(f"{where} {format_names(specification.workers)}.")
     return ProjectReview(tuple(notes), tuple(warnings), report.denied)
 
 

@@ -22,7 +22,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import AsyncIterator, Callable
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from functools import partial
 from pathlib import Path
 from typing import IO, Any, Final
@@ -71,6 +71,7 @@ from colla.environments.runtime import (
 from colla.environments.sandbox import Bubblewrap, Landlock, find_containment, list_uncontained_threats
 from colla.environments.server import make_builtin_info
 from colla.environments.volume_mounts import VolumeMounts, limits_with_sidecar
+from colla.model.processes import get_main_worker
 from colla.model.service import EGRESS_USE, HealthCheck, LimitName, ResourceLimits, Specification
 from colla.model.service_ports import list_extra_ports
 from colla.model.single_sign_on import OIDC_DESTINATION, OIDC_PORT, OIDC_URL_VARIABLE
@@ -273,6 +274,10 @@ def build_shim_config(
         "ports_listener": inherited.ports_listener,
         "extra_ports": [[one.number, one.protocol] for one in list_extra_ports(spec.specification)],
     }
+    if workers := dict(spec.specification.workers):
+        if main_worker := get_main_worker(spec.specification):
+            config |= {"command": workers.pop(main_worker), "label": main_worker, "listen": "none"}
+        config |= {"workers": workers, "stop_grace_s": spec.specification.stop_grace_s}
     if containment is not None:
         config["scratch"] = [sandbox.SCRATCH if in_bubblewrap else str(paths.scratch)]
         config["scratch_bytes_max"] = SCRATCH_BYTES_MAX
@@ -455,9 +460,9 @@ class ProcessReplica:
         """Wait, without a timeout, until the program accepts connections.
 
         A program that inherits its listening socket (`listen` is `fds`) counts as listening once it has
-        started.
+        started, and so does one that has only workers.
         """
-        inherits = self._spec.listen == "fds"
+        inherits = self._spec.listen == "fds" or bool(get_main_worker(self._spec.specification))
         await self._wait_for_status(
             lambda shim_status: (shim_status.program if inherits else shim_status.listening) is not None
         )
@@ -632,7 +637,12 @@ class ProcessReplica:
         `EnvironmentCallError` if the replica exits or too many commands are running.
         """
         reader, writer = await self._send_shim_request(
-            {"command": request.command, "timeout_s": request.timeout_s}
+            {
+                "command": request.command,
+                "timeout_s": request.timeout_s,
+                "env": request.env,
+                "logged": bool(request.log_label),
+            }
         )
         try:
             decoder = codecs.getincrementaldecoder("utf-8")("replace")
@@ -653,6 +663,13 @@ class ProcessReplica:
             yield ReplicaExecOutput(text=decoder.decode(b"", final=True), exit_code=int(code))
         finally:
             writer.close()
+
+    async def append_log(self, lines: list[str]) -> None:
+        """Have the shim add lines of at most 16 Ki characters in total to the log, unless it has exited."""
+        with suppress(EnvironmentCallError, ConnectionError):
+            reader, writer = await self._send_shim_request({"log": lines})
+            with closing(writer):
+                await reader.read()  # The shim closes the connection when it is done, which keeps the order.
 
     async def get_health_error(self) -> str:
         """Return why the service's health check command last failed, or "" if it passed.
@@ -762,6 +779,7 @@ class ProcessDriver:
                 "check_command",
                 "secrets",
                 "exec",
+                "workers",
                 *(("freeze", "capture") if sys.platform == "linux" else ()),
             ),
             needs_consent="" if found else f"programs would run without a sandbox because {why_not}",
@@ -771,7 +789,7 @@ class ProcessDriver:
     def check(self, spec: ReplicaSpec, allow_unsandboxed: bool) -> None:
         check_artifact(spec.artifact)
         command = spec.specification.command
-        if not command:
+        if not command and not spec.specification.workers:
             what = spec.specification.name
             raise make_error(
                 "command_missing", f"The service {what} has no command.", "Specify the command to run."

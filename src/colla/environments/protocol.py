@@ -51,6 +51,7 @@ CAPABILITIES: Final[dict[str, str]] = {
     "stats": "a replica's resource usage can be reported",
     "check_command": "a replica's health can be checked with a command that runs beside its program",
     "exec": "a command can be run beside a replica's program, with the same isolation",
+    "workers": "the specification's workers run beside a replica's program, and are restarted when they exit",
     "signal": "a signal can be sent to a replica's program",
     "freeze": "a replica's program and its descendants can be frozen briefly",
     "capture": (
@@ -352,6 +353,13 @@ class ReplicaExecRequest(ProtocolStruct, frozen=True, kw_only=True):
     timeout_s: float = 60.0
     container: str = ""
     """The container of the pod in which to run the command. The default is the one behind the endpoint."""
+    env: dict[str, str] = {}
+    """Further variables for the command."""
+    log_label: str = ""
+    """If set, the output and the result are also written to the replica's log, as lines `LABEL | TEXT`.
+
+    Scheduled jobs set this. Such a command may run for up to a day, and others for up to an hour.
+    """
 
 
 class ReplicaExecOutput(ProtocolStruct, frozen=True, kw_only=True):

@@ -30,6 +30,7 @@ from aiohttp import web
 
 import colla
 from colla.atomic_file import write_atomically
+from colla.environments.command_log import copy_to_log
 from colla.environments.protocol import (
     BODY_BYTES_MAX,
     CALLS,
@@ -149,6 +150,14 @@ class SupportsExec(Protocol):
 
         Closing the iterator kills the command. Raises `EnvironmentCallError`.
         """
+
+
+@runtime_checkable
+class SupportsLogAppend(Protocol):
+    """A running replica to whose log the output of further commands can be added."""
+
+    async def append_log(self, lines: list[str]) -> None:
+        """Add lines to the log. They are dropped if the replica has exited."""
 
 
 @runtime_checkable
@@ -644,6 +653,7 @@ WAIT_S_MAX: Final = 600.0
 TRUE: Final = ("1", "true")
 """The query parameter values that mean true."""
 GRACE_S_MAX: Final = 600.0
+EXEC_S_MAX, LOGGED_EXEC_S_MAX = 3600.0, 86400.0
 SHUTDOWN_PARALLEL_MAX: Final = 16
 STATUS_OF_CODE: Final = {
     "replica_unknown": 404,
@@ -899,7 +909,12 @@ class EnvironmentServer:
                 "The request needs a command and a timeout greater than zero.",
                 "Specify the command to run.",
             )
-        return await _stream(request, _with_keepalives(running.exec(requested)), may_fail=True)
+        timeout_s_max = LOGGED_EXEC_S_MAX if requested.log_label else EXEC_S_MAX
+        requested = msgspec.structs.replace(requested, timeout_s=min(requested.timeout_s, timeout_s_max))
+        output = running.exec(requested)
+        if requested.log_label and isinstance(running, SupportsLogAppend):
+            output = copy_to_log(output, requested, running.append_log)
+        return await _stream(request, _with_keepalives(output), may_fail=True)
 
     async def on_freeze(self, request: web.Request) -> HttpResponse:
         running = self._replica(request.match_info["replica"]).running

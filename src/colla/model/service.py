@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Annotated, Literal
+from typing import Annotated, Literal, TypeVar
 
 import msgspec
 from msgspec import Meta
@@ -316,6 +316,27 @@ def substitute_secrets(text: str, secrets: Mapping[str, str]) -> str:
     return SECRET_PLACEHOLDER.sub(lambda mark: secrets.get(mark[1], mark[0]), text)
 
 
+WORKERS_MAX = 16
+JOBS_MAX = 16
+PROCESS_NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,31}")
+"""The valid names of workers and jobs."""
+JOB_TIMEOUT_S = 3600.0
+
+
+class JobSpec(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A command that runs in one replica of a service on a schedule, at most once per scheduled time."""
+
+    schedule: Annotated[str, Meta(max_length=256)]
+    """A cron expression with five fields, or an alias such as `@daily`."""
+    command: tuple[str, ...]
+    time_zone: Annotated[str, Meta(max_length=100)] = "UTC"
+    """The IANA name of the time zone in which `schedule` is read."""
+    timeout_s: Annotated[float, Meta(ge=1.0, le=SECONDS_MAX)] = JOB_TIMEOUT_S
+    """After how many seconds a run is killed."""
+    container: Annotated[str, Meta(max_length=128)] = ""
+    """The container of a pod in which the command runs, or "" for the main one."""
+
+
 @public_names(legacy_names.SPECIFICATION_FIELDS)
 class Specification(msgspec.Struct, frozen=True):
     """The user's definition of a service. The API, the records and the execution environments all use it."""
@@ -399,6 +420,13 @@ class Specification(msgspec.Struct, frozen=True):
     """A command that must succeed before a newly deployed version serves, such as a database migration."""
     release_timeout_s: Annotated[float, Meta(ge=1.0, le=RELEASE_TIMEOUT_S_MAX)] = RELEASE_TIMEOUT_S
     """How long `release_command` may run, in seconds."""
+    workers: dict[str, tuple[str, ...]] = {}
+    """Name -> command, for the programs that each replica keeps running beside `command`.
+
+    A program without `command` consists of its workers alone.
+    """
+    jobs: dict[str, JobSpec] = {}
+    """The scheduled jobs, by name."""
 
     def start_timeout_s(self, object_bytes: int) -> float:
         """Return how many seconds to allow for a replica of this service to start.
@@ -417,6 +445,9 @@ class Specification(msgspec.Struct, frozen=True):
     def needs_egress(self) -> bool:
         """Whether the program requests Internet access."""
         return EGRESS_USE in self.uses
+
+
+SpecificationT = TypeVar("SpecificationT", bound=Specification)
 
 
 class SignedSpecification(Specification, frozen=True, kw_only=True):

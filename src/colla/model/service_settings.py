@@ -19,6 +19,7 @@ import msgspec
 from msgspec.structs import asdict, replace
 
 from colla.model.errors import CollaError
+from colla.model.processes import PROCESSES_LABEL
 from colla.model.service import (
     EGRESS_USE,
     AllowedNodes,
@@ -26,6 +27,7 @@ from colla.model.service import (
     SettingOrigins,
     SignedSpecification,
     Specification,
+    SpecificationT,
     VolumeSpec,
 )
 from colla.model.service_variables import ENV_PREFIX as ENV_PREFIX
@@ -41,6 +43,7 @@ FLAG: Final = "flag"
 FILES: Final = "files"
 API: Final = "api"
 SECRET_PREFIX: Final = "secret."
+JOB_PREFIX: Final = "jobs."
 VOLUME_PATHS: Final = "volume.paths"
 VOLUME_SIZE: Final = "volume.max_size_bytes"
 OWN_RECORD_SETTINGS: Final = ("replicas", "runs_on")
@@ -64,7 +67,6 @@ UNRECORDED_FLAGS: Final = (
 )  # fmt: skip
 """The settings, besides variables, that may have come from a flag or a command if no origins are recorded."""
 
-SpecificationT = TypeVar("SpecificationT", bound=Specification)
 ValueT = TypeVar("ValueT")
 
 
@@ -160,7 +162,7 @@ def parse_unset(names: Collection[str]) -> tuple[str, ...]:
                 "`colla rm SERVICE`."
             )
             raise CollaError("bad_option", "A volume cannot be unset, because its data would be lost.", hint)
-        if name not in paths and not name.startswith((ENV_PREFIX, SECRET_PREFIX)):
+        if name not in paths and not name.startswith((ENV_PREFIX, SECRET_PREFIX, JOB_PREFIX)):
             hint = "Name a flag, as in `--unset domain`, or a variable, as in `--unset env.MODE`."
             raise CollaError("bad_option", f"There is no setting {name!r} to unset.", hint)
         found += [paths.get(name, name), *(["volume.replicas"] if name == "replicas" else [])]
@@ -287,6 +289,7 @@ def list_changes(before: ServiceSettings, after: ServiceSettings) -> list[Settin
         found = {"files": specification.object, "replicas": settings.replicas} | list_settings(specification)
         del found["containers"]
         found.pop(f"labels.{SINGLE_SIGN_ON_LABEL}", None)
+        found.pop(f"labels.{PROCESSES_LABEL}", None)
         for container in specification.containers:
             prefix = f"containers.{container.name}"
             found |= {f"{prefix}.{name}": value for name, value in asdict(container).items() if name != "env"}
@@ -302,7 +305,7 @@ def list_changes(before: ServiceSettings, after: ServiceSettings) -> list[Settin
         container = next((one for one in _list_container_paths(before, after) if path.startswith(one)), "")
         if container:
             changes[container.removesuffix(".")] = verb
-        elif path in ("files", "ports") or path.startswith((ENV_PREFIX, "containers.")):
+        elif path in ("files", "ports") or path.startswith((ENV_PREFIX, JOB_PREFIX, "containers.")):
             changes[path] = verb
         else:
             values = (_format_value(path, one.get(path)) for one in (old, new))

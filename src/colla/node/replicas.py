@@ -826,6 +826,10 @@ def _missing_capability(effect: LaunchReplica, info: protocol.EnvironmentInfo) -
         return "does not support secrets"
     if effect.specification.healthcheck.command and "check_command" not in info.capabilities:
         return "does not support health check commands"
+    if effect.specification.workers and "workers" not in info.capabilities:
+        return "does not support workers"
+    if effect.specification.jobs and "exec" not in info.capabilities:
+        return "cannot run commands in a replica, which jobs need"
     return ""
 
 

@@ -65,6 +65,7 @@ from colla.gateway.tunnels import (
 from colla.model.contribution import AgentKind, Contribution, check_trusted_proxy, check_vpn_address
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ReplicaId, ServiceId
+from colla.model.processes import get_main_worker
 from colla.model.service import ContainerPort, Service
 from colla.model.service_ports import list_extra_ports, list_public_ports
 from colla.node.lan_gateway import LanGatewayManager
@@ -338,6 +339,10 @@ class NodeTunnels:
         def add_identity(head: bytes) -> bytes:
             nonlocal is_for_oidc
             service, identity = self._identities.get(subject) or self._verify_caller(peer, header)
+            if get_main_worker(service.specification):
+                raise RequestRejectedError(
+                    404, "no_web_process", "This service has only workers, and no pages."
+                )
             is_for_oidc = is_oidc_request(service, head)
             head = apply_trusted_header(self._core(), service, head, identity)
             return head + sign_identity_headers(identity, key).encode()

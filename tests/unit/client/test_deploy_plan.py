@@ -160,7 +160,7 @@ def test_an_unreadable_file_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyP
         (("go.mod",), "not_recognized"),
         (("one.wasm", "two.wasm"), "ambiguous"),
         (("image.tar.gz",), "not_recognized"),
-        (("Procfile",), "not_recognized"),
+        (("Procfile",), "bad_procfile"),
     ],
 )
 def test_unrecognized_or_ambiguous_project_is_rejected(

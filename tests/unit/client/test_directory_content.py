@@ -81,7 +81,7 @@ def test_a_directory_with_only_a_virtual_environment_runs(tmp_path: Path, name: 
         ({"index.html": "", "_redirects": "", "_headers": ""}, "does not apply _headers, _redirects"),
         ({"index.php": "", "conf/nginx.conf": "", "Web.config": ""}, "Web.config, conf/nginx.conf"),
         ({"index.php": "", "data/.user.ini": ""}, "data/.user.ini"),
-        ({"Procfile": "release: migrate\nweb: run\nworker: work\n# old: x"}, "ignored: release, worker."),
+        ({"Procfile": "release: migrate\nweb: run\nworker: work\n# old: x"}, "Workers: worker."),
         (
             {"colla.toml": "command = 'run'", "Procfile": "web: x", "compose.yaml": ""},
             "Procfile, compose.yaml",

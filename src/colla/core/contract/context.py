@@ -20,6 +20,7 @@ from colla.model.contribution import HOST_ROOT_ISOLATION, AgentKind, Contributio
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId, ObjectId, ServiceId, short_id
 from colla.model.node_platform import UNKNOWN_PLATFORM, NodePlatform
+from colla.model.processes import PROCESSES_LABEL, PROCESSES_VALUE
 from colla.model.rendezvous import rank_nodes_across_members
 from colla.model.single_sign_on import SINGLE_SIGN_ON_LABEL, SINGLE_SIGN_ON_VALUE
 
@@ -70,12 +71,14 @@ class LocalNodeState:
         draining, and does not offer to schedule services. A node with a full disk offers neither to schedule
         nor to run services, because both need disk writes.
 
-        A node that announces its platform also announces that it implements single sign-on. It does so with a
-        label, because masters of older versions honor that too.
+        A node that announces its platform also announces that it implements single sign-on, workers and
+        jobs. It does so with labels, because masters of older versions honor those too.
         """
         contribution = self.contribution
         if self.platform != UNKNOWN_PLATFORM:
             label = (SINGLE_SIGN_ON_LABEL, SINGLE_SIGN_ON_VALUE)
+            contribution = replace(contribution, labels=(*contribution.labels, label))
+            label = (PROCESSES_LABEL, PROCESSES_VALUE)
             contribution = replace(contribution, labels=(*contribution.labels, label))
         if contribution.root_containers is not True:
             # Masters cannot see the isolation level, and must not count on this node for others' containers.

@@ -59,6 +59,7 @@ from colla.model.domains import list_valid_domains
 from colla.model.encryption import TAG_BYTES
 from colla.model.errors import CollaError
 from colla.model.ids import KEY, KEY_BYTES, RANDOM_ID_BYTES, MemberId, ServiceId, check_name, digest
+from colla.model.processes import check_processes
 from colla.model.record import TOPIC_CATALOG, Record, RecordKey, Stamp, encode_body
 from colla.model.service import (
     EPOCH_MAX,
@@ -1148,6 +1149,7 @@ class ServiceCatalog:
             )
         check_specification(specification)
         check_ports(specification)
+        check_processes(specification)
         if (fault := find_single_sign_on_fault(specification)) is not None:
             raise fault
         claimed = self._entries[service].names if service is not None else ()

@@ -36,6 +36,7 @@ from colla.core.services.messages import ExecutorCapacity
 from colla.model.contribution import HOST_ROOT_ISOLATION, Contribution, check_policy
 from colla.model.ids import MemberId, NodeId
 from colla.model.node_platform import UNKNOWN_PLATFORM, NodePlatform
+from colla.model.processes import PROCESSES_LABEL
 from colla.model.service import SignedSpecification
 from colla.model.single_sign_on import SINGLE_SIGN_ON_LABEL
 
@@ -333,6 +334,8 @@ def unfit_reason(candidate: PlacementCandidate, specification: SignedSpecificati
         return mismatch
     if SINGLE_SIGN_ON_LABEL in specification.labels and not contribution.label(SINGLE_SIGN_ON_LABEL):
         return "its version of colla does not support single sign-on"
+    if PROCESSES_LABEL in specification.labels and not contribution.label(PROCESSES_LABEL):
+        return "its version of colla does not support workers and jobs"
     if labels:
         return f"it lacks the label {labels[0]}"
     is_host_root = specification.environment == "container" and contribution.root_containers is False

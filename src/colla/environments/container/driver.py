@@ -106,6 +106,8 @@ from colla.tasks import spawn_awaited
 RETRY_S: Final = 0.05
 COMMANDS_MAX: Final = 4
 """The most concurrent exec commands per replica, not counting the health check."""
+LOGGED_COMMANDS_MAX: Final = 24
+"""The same for jobs and `colla run`, so that open terminals cannot keep a job from starting."""
 REMOVE_RETRY_S: Final = 0.5
 REMOVE_TIMEOUT_S: Final = 60.0
 """How long removal is retried while the engine is unavailable, before leftover containers are abandoned."""
@@ -155,8 +157,8 @@ class ContainerReplica:
         self._spec = spec
         self._paths = paths
         self._engine = engine
-        self._commands = 0
-        """The number of exec commands that are running."""
+        self._commands = {False: 0, True: 0}
+        """The number of running exec commands without and with a log label."""
         self._checked_s = -CHECK_INTERVAL_S_MIN
 
     async def wait_materialized(self) -> None:
@@ -233,16 +235,17 @@ class ContainerReplica:
         The last chunk holds the exit code. Raises `EnvironmentCallError` if four commands are already
         running, if the requested container does not exist, or if the engine cannot run the command.
         """
-        if self._commands >= COMMANDS_MAX:
+        is_logged = bool(request.log_label)
+        if self._commands[is_logged] >= (commands_max := LOGGED_COMMANDS_MAX if is_logged else COMMANDS_MAX):
             raise make_error(
                 "exec_failed",
-                f"The replica is already running {COMMANDS_MAX} commands. Try again when one has finished.",
+                f"The replica is already running {commands_max} commands. Try again when one has finished.",
                 retryable=True,
             )
         container = self._container(request.container)
-        self._commands += 1
+        self._commands[is_logged] += 1
         decoder = codecs.getincrementaldecoder("utf-8")("replace")
-        running = run_command(self._engine, container, request.command, request.timeout_s)
+        running = run_command(self._engine, container, request.command, request.timeout_s, request.env)
         try:
             async with aclosing(running):
                 async for piece in running:
@@ -251,7 +254,10 @@ class ContainerReplica:
                     elif text := decoder.decode(piece):
                         yield ReplicaExecOutput(text=text)
         finally:
-            self._commands -= 1
+            self._commands[is_logged] -= 1
+
+    async def append_log(self, lines: list[str]) -> None:
+        await self._inner.append_log(lines)
 
     def _container(self, program: str = "") -> str:
         names = [one.name for one in self._spec.specification.containers] or [
@@ -414,6 +420,7 @@ class ContainerDriver:
                 "secrets",
                 "check_command",
                 "exec",
+                "workers",
                 "capture",
             ),
             not_contained=list_exhaustion_threats(self._capabilities.limits),

@@ -25,7 +25,7 @@ import socket
 import subprocess
 import tempfile
 import time
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, aclosing, closing, suppress
 from pathlib import Path
@@ -286,9 +286,11 @@ class ContainerEngine:
         """Kill the processes of a command in a container. `session_id` is the command's host pid."""
         kill_session(session_id, self.get_init_pid(container))
 
-    def create_exec(self, container: str, command: tuple[str, ...]) -> str:
+    def create_exec(self, container: str, command: tuple[str, ...], env: Sequence[str] = ()) -> str:
         """Create an exec session for a command in a container, without starting it, and return its ID."""
         wanted = {"Cmd": command, "AttachStdout": True, "AttachStderr": True}
+        if env:
+            wanted["Env"] = env
         try:
             return str(self.call("POST", f"/containers/{container}/exec", wanted)["Id"])
         except EnvironmentCallError as error:
@@ -463,7 +465,7 @@ def has_init(info: dict[str, Any], is_podman: bool) -> bool:
 
 
 UNIX: Final = "unix://"
-TIMEOUT_S_MAX: Final = 3600.0
+TIMEOUT_S_MAX: Final = 86400.0
 PIECE_BYTES_MAX: Final = 16 << 10
 HEAD_BYTES_MAX: Final = 16 << 10
 ERROR_BYTES_MAX: Final = 4 << 10
@@ -496,7 +498,11 @@ class ExecState(NamedTuple):
 
 
 async def run_command(
-    engine: ContainerEngine, container: str, command: tuple[str, ...], timeout_s: float
+    engine: ContainerEngine,
+    container: str,
+    command: tuple[str, ...],
+    timeout_s: float,
+    env: dict[str, str] | None = None,
 ) -> AsyncGenerator[bytes | int, None]:
     """Run a command in a container, and yield chunks of stdout and stderr, then its exit code.
 
@@ -506,9 +512,10 @@ async def run_command(
         EnvironmentCallError: The command could not be run.
     """
     deadline_s = time.monotonic() + min(timeout_s, TIMEOUT_S_MAX)
+    variables = [f"{name}={value}" for name, value in (env or {}).items()]
     while True:
         try:
-            async with aclosing(_run_once(engine, container, command, deadline_s)) as running:
+            async with aclosing(_run_once(engine, container, command, deadline_s, variables)) as running:
                 async for piece in running:
                     yield piece
             return
@@ -519,9 +526,9 @@ async def run_command(
 
 
 async def _run_once(
-    engine: ContainerEngine, container: str, command: tuple[str, ...], deadline_s: float
+    engine: ContainerEngine, container: str, command: tuple[str, ...], deadline_s: float, env: Sequence[str]
 ) -> AsyncGenerator[bytes | int, None]:
-    exec_id = await asyncio.to_thread(engine.create_exec, container, command)
+    exec_id = await asyncio.to_thread(engine.create_exec, container, command, env)
     ended = False
     try:
         async with aclosing(_stream_exec_output(engine.url, exec_id, deadline_s)) as output:

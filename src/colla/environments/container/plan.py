@@ -177,13 +177,14 @@ def resolve_containers(spec: ReplicaSpec) -> list[tuple[ContainerSpec, Container
     """Return the specification and image of each of a replica's containers, with dependencies first.
 
     The specifications are validated, secrets are filled in, and each image's default volumes, health check
-    and stop signal are applied. A service that is a single image results in one container named `app`.
+    and stop signal are applied. A service that is a single image results in one container named `app`, and
+    one for each worker.
 
     Raises:
         EnvironmentCallError: The specification or an image is invalid.
     """
     artifact = check_artifact(spec.artifact)
-    specified = spec.specification.containers or (_single_container_spec(spec, read_image(artifact)),)
+    specified = spec.specification.containers or _list_image_containers(spec, read_image(artifact))
     programs = {program.name: program for program in specified}
     waits = {one.name: [*one.depends_on, *filter(None, [one.network_of])] for one in specified}
     named = [
@@ -212,6 +213,17 @@ def resolve_containers(spec: ReplicaSpec) -> list[tuple[ContainerSpec, Container
         _validate_container(program, artifact)
         found.append((program, image))
     return found
+
+
+def _list_image_containers(spec: ReplicaSpec, image: ContainerImage) -> tuple[ContainerSpec, ...]:
+    """Return the container of a single image, and those of its workers, which share its files and network."""
+    main = _single_container_spec(spec, image)
+    shared = (ContainerMount("volume", path, volume_name(main.name, path)) for path in image.volumes)
+    worker = replace(main, mounts=(*shared, *main.mounts), network_of=main.name)
+    return main, *(
+        replace(worker, name=name, command=command, restart="always", essential=False)
+        for name, command in spec.specification.workers.items()
+    )
 
 
 def _single_container_spec(spec: ReplicaSpec, image: ContainerImage) -> ContainerSpec:

@@ -278,7 +278,11 @@ class PodContainer:
                     self._set_status("")
                 return
             if not pod.ending.is_set():
-                log_warning(f"{exit.message} Restarting it.")
+                if program.name in pod.spec.specification.workers:
+                    text = f"[colla] The worker exited with code {self.code}. It restarts in {pause_s:g} s."
+                    self._write_log_lines(2, [text.encode()])
+                else:
+                    log_warning(f"{exit.message} Restarting it.")
                 self._set_status(f"exited with code {self.code}" if self.code else "")
                 await asyncio.sleep(pause_s)
                 pause_s = min(2 * pause_s, RESTART_S_MAX if self.code and is_critical else STARTUP_WINDOW_S)

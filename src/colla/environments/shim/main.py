@@ -14,6 +14,7 @@ agent. It is started with `python -I -S -c` and reads its configuration from a f
   a program without handlers could not be signaled;
 - confines the program with `landlock` if no sandbox surrounds both processes;
 - runs commands beside the program, or freezes it, when the environment requests it (`ShimControlRequest`);
+- keeps the service's workers running beside the program (`workers`), and labels their log lines;
 - kills the program if its scratch directory exceeds the quota (`DiskQuotaMonitor`);
 - has the volume materialized before the start and captured until the exit (`ShimVolumeWorkload`);
 - reaps orphans and leaves no process behind when the program exits.
@@ -58,6 +59,7 @@ POLL_FIRST_S, POLL_GROWTH, POLL_MAX_S = 0.004, 1.2, 0.1
 DRAIN_BYTES_MAX = 1 << 20
 """How much remaining output is read from each pipe after the program has exited."""
 PR_SET_CHILD_SUBREAPER = 36
+THAW_WAIT_S = 10.0
 
 
 class Shim:
@@ -92,6 +94,11 @@ class Shim:
         self.requests = ShimControlServer(self)
         self.scratch_quota = DiskQuotaMonitor(config)
         self.volume: ShimVolumeWorkload | None = None
+        self.workers = None
+        if config.get("workers"):
+            from .workers import WorkerSupervisor
+
+            self.workers = WorkerSupervisor(config["workers"], self.spawn_worker, self.note)
         self.outbound_ports = [OutboundPort(self, way) for way in config["ways"]]
         if config.get("fence"):
             config["fence"]["ways"] = [way.port for way in self.outbound_ports]
@@ -158,9 +165,51 @@ class Shim:
             sys.exit(127)
         self.write_status(program=self.program_pid, port=self.port)
         for fd, stream in ((reads[0], "o"), (reads[1], "e")):
-            output = OutputPipeReader(fd, stream, self.log)
+            output = OutputPipeReader(fd, stream, self.log, self.config.get("label", ""))
             self.outputs.append(output)
             self.selector.register(fd, selectors.EVENT_READ, self.on_output)
+
+    def spawn_worker(self, name: str, command: list[str]) -> int:
+        """Start a worker like the program, log its output under its name, and return its pid.
+
+        If the command cannot be executed, the worker logs why and exits with code 127. Raises `OSError` if no
+        process can be created.
+        """
+        with contextlib.ExitStack() as stack:
+            writes = []
+            for stream in "oe":
+                read, write = os.pipe()
+                writes.append(move_fd_above_3(write))
+                stack.callback(os.close, writes[-1])
+                self.outputs.append(OutputPipeReader(read, stream, self.log, name))
+                self.selector.register(read, selectors.EVENT_READ, self.on_output)
+            if not (pid := self.fork_while_thawed()):
+                config = self.config | {"command": command, "listen": "port"}
+                exec_program(config, self.env, [*writes, writes[1]])
+            return pid
+
+    def fork_while_thawed(self) -> int:
+        """Fork once change capture has thawed the program. A freeze by signals would miss a new process."""
+        is_own_freeze = any(one.freezes for one in self.requests.open)  # Only this thread can end that one.
+        is_locked = not is_own_freeze and self.freezer_lock.acquire(timeout=THAW_WAIT_S)
+        try:
+            return os.fork()
+        finally:
+            if is_locked:
+                self.freezer_lock.release()
+
+    def note(self, label: str, text: str) -> None:
+        """Write one of colla's own lines about a worker to the log, after the worker's pending output."""
+        for output in self.outputs:
+            if output.prefix == f"{label} | ".encode():
+                output.read()
+        self.log.write("e", f"{label} | [colla] {text}".encode())
+
+    def step_workers(self) -> float | None:
+        """Start or stop the workers as needed, and return the seconds until the next call, or None."""
+        if self.workers and self.program_status is not None:
+            self.workers.stop(0.0 if self.over_quota else self.config["stop_grace_s"])
+        return self.workers.step() if self.workers else None
 
     def on_output(self, fd: Any, _mask: int) -> None:
         """Copy available output of the program to the log, and close the pipe at end of file."""
@@ -176,9 +225,11 @@ class Shim:
         children.
 
         SIGALRM is forwarded as SIGKILL, and SIGCHLD is not forwarded. Nothing is forwarded once the program
-        has exited.
+        has exited. The workers get only SIGTERM and SIGKILL.
         """
         for number in os.read(self.signals, 256):
+            if self.workers and number in (signal.SIGTERM, signal.SIGALRM):
+                self.workers.stop(self.config["stop_grace_s"] if number == signal.SIGTERM else 0.0)
             if number != signal.SIGCHLD and self.program_status is None:
                 with contextlib.suppress(ProcessLookupError):
                     os.killpg(self.program_pid, signal.SIGKILL if number == signal.SIGALRM else number)
@@ -201,6 +252,8 @@ class Shim:
                     self.health_check.on_exit(status)
                 else:
                     self.requests.on_child_exit(pid, status)
+                    if self.workers:
+                        self.workers.on_child_exit(pid, status)
 
     # --- the endpoint ------------------------------------------------------------------------------------
 
@@ -288,10 +341,10 @@ class Shim:
         if "kept" in self.config:
             self.volume = ShimVolumeWorkload(self)
         self.launch()
-        pause: float | None = None if self.config["listen"] == "fds" else POLL_FIRST_S
+        pause: float | None = None if self.config["listen"] in ("fds", "none") else POLL_FIRST_S
         search_deadline_s = time.monotonic() + self.config["start_period_s"]
         due = time.monotonic()
-        while self.program_status is None:
+        while self.program_status is None or (self.workers and self.workers.is_running):
             if pause is not None and (self.finder.has_new_response or time.monotonic() >= due):
                 if self.find_target() or time.monotonic() > search_deadline_s:
                     pause = None
@@ -300,7 +353,7 @@ class Shim:
                     due = time.monotonic() + pause
             waits = [max(0.0, due - time.monotonic())] if pause is not None else []
             steps = (self.health_check.step(), self.enforce_scratch_quota(), self.requests.step())
-            waits += [wait for wait in steps if wait is not None]
+            waits += [wait for wait in (*steps, self.step_workers()) if wait is not None]
             timeout = min(waits, default=None)
             for key, mask in self.selector.select(timeout):
                 # A callback may have closed the descriptor of a later key in the same batch.
@@ -344,7 +397,7 @@ class Shim:
             while left > 0 and (count := output.read()):
                 left -= count
             if output.partial_line:
-                self.log.write(output.stream, output.partial_line)
+                self.log.write(output.stream, output.prefix + output.partial_line)
         if self.volume is not None:
             self.volume.supervisor.end()
         code = os.waitstatus_to_exitcode(status)
@@ -541,9 +594,12 @@ class HealthCheckRunner:
 
 
 REQUESTS_MAX = 4
-"""The most concurrent control requests. Further connections are closed."""
+"""The most concurrent exec commands. The connections of further ones are closed."""
+LOGGED_REQUESTS_MAX = 24
+"""The same for jobs and `colla run`, so that open terminals cannot keep a job from starting."""
+CONTROL_CONNECTIONS_MAX = 64
 REQUEST_BYTES_MAX = 128 << 10
-TIMEOUT_S_MAX = 3600.0
+TIMEOUT_S_MAX = 86400.0
 FREEZE_S_MAX = 1.0
 """The longest freeze. It is short so that clients do not consider the program dead."""
 
@@ -566,7 +622,7 @@ class ShimControlServer:
         """Accept a control connection, or close it if too many are open."""
         with contextlib.suppress(OSError):
             connection, _ = self.listener.accept()
-            if len(self.open) >= REQUESTS_MAX:
+            if len(self.open) >= CONTROL_CONNECTIONS_MAX:
                 connection.close()
                 return
             # The socket becomes the command's output, so it must block. The shim itself uses MSG_DONTWAIT.
@@ -602,7 +658,10 @@ class ShimControlRequest:
     The shim (the program's parent process) receives it as a line of JSON from the environment server.
 
     `{"command": [...], "timeout_s": n}` runs a command with the program's isolation, variables and limits.
-    The response is the command's output, followed by a zero byte, the exit code and a newline.
+    The response is the command's output, followed by a zero byte, the exit code and a newline. `env`
+    holds further variables, and `logged` marks the command of a job or of `colla run`.
+
+    `{"log": [...]}` adds lines to the log, and closes the connection.
 
     `{"freeze_s": n}` freezes the program and its descendants. The shim sends one line once all are suspended.
     When the time is up, it resumes them and closes the connection.
@@ -611,7 +670,7 @@ class ShimControlRequest:
     def __init__(self, requests: ShimControlServer, connection: socket.socket) -> None:
         self.requests, self.connection, self.shim = requests, connection, requests.shim
         self.request_bytes, self.pid, self.deadline_s = b"", 0, time.monotonic() + TIMEOUT_S_MAX
-        self.freezes = False
+        self.freezes = self.is_logged = False
         self.trailer = b""
         self.shim.selector.register(connection, selectors.EVENT_READ, self.on_ready)
 
@@ -650,6 +709,11 @@ class ShimControlRequest:
         if the program is already suspended or cannot be suspended in time, and `KeyError` or `TypeError` if
         the request is malformed.
         """
+        if "log" in request:
+            for line in request["log"]:
+                self.shim.log.write("o", str(line).encode(errors="replace")[:LINE_BYTES_MAX])
+            self.close()
+            return
         if "freeze_s" in request:
             self.deadline_s = time.monotonic() + min(float(request["freeze_s"]), FREEZE_S_MAX)
             if not self.shim.freezer_lock.acquire(blocking=False):
@@ -660,12 +724,16 @@ class ShimControlRequest:
             self.connection.send(b"frozen\n", socket.MSG_DONTWAIT)
             return
         command, timeout_s = [str(word) for word in request["command"]], float(request["timeout_s"])
+        self.is_logged = bool(request.get("logged"))
+        running = sum(bool(one.pid) and one.is_logged == self.is_logged for one in self.requests.open)
+        if running >= (LOGGED_REQUESTS_MAX if self.is_logged else REQUESTS_MAX):
+            raise ValueError("too many commands are running")
         self.deadline_s = time.monotonic() + min(timeout_s, TIMEOUT_S_MAX)
-        self.pid = os.fork()
+        self.pid = self.shim.fork_while_thawed()
         if not self.pid:
             output = move_fd_above_3(os.dup(self.connection.fileno()))
             exec_config = self.shim.config | {"command": command, "listen": "port"}
-            exec_program(exec_config, self.shim.env, [output] * 3)
+            exec_program(exec_config, self.shim.env | request.get("env", {}), [output] * 3)
 
     def on_exit(self, status: int) -> None:
         """Kill what is left of the command's process group, and queue its exit code for sending."""
@@ -968,7 +1036,8 @@ class LogSegments:
 class OutputPipeReader:
     """Reads the program's stdout or stderr pipe and writes it to the log line by line."""
 
-    def __init__(self, fd: int, stream: str, log: LogSegments) -> None:
+    def __init__(self, fd: int, stream: str, log: LogSegments, label: str = "") -> None:
+        self.prefix = f"{label} | ".encode() if label else b""
         self.fd, self.stream, self.log, self.partial_line = fd, stream, log, b""
         os.set_blocking(fd, False)
 
@@ -990,7 +1059,7 @@ class OutputPipeReader:
             self.partial_line = b""
         for line in lines:
             for at in range(0, max(len(line), 1), LINE_BYTES_MAX):
-                self.log.write(self.stream, line[at : at + LINE_BYTES_MAX])
+                self.log.write(self.stream, self.prefix + line[at : at + LINE_BYTES_MAX])
         return len(data)
 
 

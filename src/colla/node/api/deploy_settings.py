@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import time
 from typing import Any
 
 from msgspec.structs import replace
 
 from colla.api import types
 from colla.model.ids import MemberId, NodeId
+from colla.model.processes import with_processes_label
 from colla.model.service import AllowedNodes, Service, SettingOrigins, SignedSpecification
 from colla.model.service_settings import (
     API,
@@ -42,9 +44,14 @@ def merge_request(
         requested: The request's specification, with its names resolved and its volume merged.
         current: The service's settings, or None for a new service.
     Raises:
-        CollaError: `bad_option` if the request unsets something that cannot be unset.
+        CollaError: `bad_option` if the request unsets something that cannot be unset, or `bad_job`.
     """
     asked, unset = body.origins, parse_unset(body.unset)
+    if requested.jobs:
+        from colla.cron import check_schedule
+
+        for job in requested.jobs.values():
+            check_schedule(job, time.time())
     default_replicas = SITE_REPLICAS if requested.environment == "static" else 1
     if current is None:
         current = ServiceSettings(
@@ -83,7 +90,7 @@ def merge_request(
     )
     flags = {*kept, *asked.flags, *(origins.flags if asked.source != FILES else ())}
     merged = ServiceSettings(
-        replace(keep_settings(have, requested, kept), runs_on=runs_on),
+        with_processes_label(replace(keep_settings(have, requested, kept), runs_on=runs_on)),
         1 if requested.volume else replicas,
         SettingOrigins(
             asked.source,

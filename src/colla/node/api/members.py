@@ -35,7 +35,6 @@ from colla.model.contribution import Contribution
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId
 from colla.model.keys import SecretKey
-from colla.model.single_sign_on import SINGLE_SIGN_ON_LABEL
 from colla.model.text import escape_controls
 from colla.node.api.audit import secret_rotation_warnings
 from colla.node.api.local_node import get_local_node, warn_about_missing_links
@@ -184,7 +183,7 @@ def _describe_node(node: NodeComponents, info: NodeInfo) -> types.NodeSummary:
         cpus=contribution.cpus,
         memory_bytes=contribution.memory_bytes,
         disk_bytes=contribution.disk_bytes,
-        labels={key: value for key, value in contribution.labels if key != SINGLE_SIGN_ON_LABEL},
+        labels={key: value for key, value in contribution.labels if not key.startswith("colla.")},
         path=""
         if path is None
         else "direct"

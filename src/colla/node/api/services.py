@@ -390,6 +390,8 @@ async def _get_stats(call: ApiCall[None]) -> tuple[types.ReplicaStatsInfo, ...]:
     "too_many_secrets",
     "bad_runs_on",
     "bad_option",
+    "bad_worker",
+    "bad_job",
     "bad_domain",
     "domain_taken",
     "in_trash",

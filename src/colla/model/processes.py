@@ -1,0 +1,96 @@
+"""The rules for a service's workers and scheduled jobs, which run beside its web process (decision 0096).
+
+Invariant: a service with workers or jobs requires a label that only nodes which implement them announce. An
+older node would run the web process alone, and nobody would notice.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec.structs import replace
+
+from colla.model.errors import CollaError
+from colla.model.service import JOBS_MAX, PROCESS_NAME_PATTERN, WORKERS_MAX, Specification, SpecificationT
+from colla.model.service_ports import SINGLE_CONTAINER_NAME
+
+PROCESSES_LABEL, PROCESSES_VALUE = "colla.workers-and-jobs", "yes"
+WEB: Final = "web"
+RUN_LOG_LABEL: Final = "run"
+"""The label of the log lines of `colla run`."""
+JOB_LOG_PREFIX: Final = "job."
+"""Precedes a job's name in the label of its log lines."""
+RESERVED_WORKER_NAMES: Final = (WEB, "release", RUN_LOG_LABEL)
+NAME_HINT: Final = "Use up to 32 letters, digits, hyphens and underscores, starting with a letter or digit."
+
+
+def with_processes_label(specification: SpecificationT) -> SpecificationT:
+    """Return `specification` with `PROCESSES_LABEL` if it has workers or jobs, and otherwise without."""
+    labels = {key: value for key, value in specification.labels.items() if key != PROCESSES_LABEL}
+    if specification.workers or specification.jobs:
+        labels[PROCESSES_LABEL] = PROCESSES_VALUE
+    return replace(specification, labels=labels)
+
+
+def get_main_worker(specification: Specification) -> str:
+    """Return the worker that takes the place of a missing web process, or "" if there is a web process.
+
+    An image has a command of its own, so a container service always has a web process.
+    """
+    has_web = specification.command or specification.environment != "process"
+    return "" if has_web else next(iter(specification.workers), "")
+
+
+def check_processes(specification: Specification) -> None:
+    """Check a service's workers and jobs, except for the syntax of schedules.
+
+    Raises:
+        CollaError: `bad_worker` or `bad_job`.
+    """
+    if specification.workers and (fault := _find_worker_fault(specification)):
+        raise CollaError("bad_worker", *fault)
+    if specification.jobs and (fault := _find_job_fault(specification)):
+        raise CollaError("bad_job", *fault)
+
+
+def _find_worker_fault(specification: Specification) -> tuple[str, str] | None:
+    if specification.containers:
+        return "A Compose app cannot have workers.", "Add each worker as a service of its Compose file."
+    if specification.environment not in ("process", "container"):
+        message = f"A service of the environment {specification.environment} cannot have workers."
+        return message, "Remove them, or run the service as a program or container."
+    if len(specification.workers) > WORKERS_MAX:
+        return f"A service can have at most {WORKERS_MAX} workers.", "Move some to another service."
+    for name, command in specification.workers.items():
+        if not PROCESS_NAME_PATTERN.fullmatch(name):
+            return f"{name[:80]!r} is not a valid name for a worker.", NAME_HINT
+        is_image = specification.environment == "container"
+        if name in RESERVED_WORKER_NAMES or (is_image and name == SINGLE_CONTAINER_NAME):
+            return f"A worker cannot be named {name}, because colla uses that name.", "Rename it."
+        if not command or any("\0" in word for word in command):
+            return f"The command of the worker {name} is empty or contains NUL.", "Correct it."
+    health = specification.healthcheck
+    if get_main_worker(specification) and (health.path or health.tcp or specification.socket_activation):
+        return (
+            "The service has no web process, so nothing would accept connections or answer its health check.",
+            "Add a line `web: COMMAND` to the Procfile, or use only a health check command.",
+        )
+    return None
+
+
+def _find_job_fault(specification: Specification) -> tuple[str, str] | None:
+    if specification.environment in ("static", "wasm"):
+        message = f"A {specification.environment} service cannot run commands, so it cannot have jobs."
+        return message, "Add the job to a service that runs a program or container."
+    if len(specification.jobs) > JOBS_MAX:
+        return f"A service can have at most {JOBS_MAX} jobs.", "Combine some of them."
+    containers = [one.name for one in specification.containers]
+    for name, job in specification.jobs.items():
+        if not PROCESS_NAME_PATTERN.fullmatch(name):
+            return f"{name[:80]!r} is not a valid name for a job.", NAME_HINT
+        if not job.command or any("\0" in word for word in job.command):
+            return f"The command of the job {name} is empty or contains NUL.", "Correct it."
+        if job.container and job.container not in containers:
+            choices = f"Choose one of: {', '.join(containers)}." if containers else "Name no container."
+            return f"The job {name} needs the container {job.container}, which the service lacks.", choices
+    return None
