@@ -17,7 +17,9 @@ HOME, OUTSIDE = "93.184.216.34", "93.184.216.35"
 PROBE_PROGRAM = """
 import os, socket, sys
 def knock(place):
-    with socket.create_connection(("127.0.0.1", int(os.environ["HTTP_PROXY"].rpartition(":")[2]))) as way:
+    with socket.socket(socket.AF_UNIX) as way:
+        way.connect(os.path.join(os.path.dirname(os.environ["COLLA_GROUP_SOCKET"]), "ways.sock"))
+        way.sendall(f"{os.environ['COLLA_GROUP_TOKEN']} network:internet\\n".encode())
         way.sendall(f"CONNECT {place}:80 HTTP/1.1\\r\\n\\r\\n".encode())
         return way.makefile().readline().split()[1]
 sys.exit("answers: " + " ".join(map(knock, sys.argv[1:])))

@@ -206,6 +206,14 @@ class ContributionOptions:
             "Let services that request it reach the Internet. This computer and its LAN stay unreachable.",
         ),
     ] = None
+    port_25: Annotated[
+        bool | None,
+        _declare_option(
+            "--port-25/--no-port-25",
+            "With --egress, let services connect to port 25. Their mail can put your address on spam "
+            "blocklists. Ports 465 and 587 are always open.",
+        ),
+    ] = None
     exec: Annotated[
         bool | None,
         _declare_option(
@@ -420,6 +428,7 @@ def apply_contribution_options(
             ("denied_labels", _parse_label_list(options.denied_labels, "--deny-label")),
             ("min_isolation", _parse_isolation(options.min_isolation)),
             ("egress", options.egress),
+            ("port_25", options.port_25),
             ("exec", options.exec),
             ("forwarding", options.forwarding),
             ("voting", options.voting),
@@ -690,7 +699,7 @@ def describe_contribution(contribution: Contribution) -> list[tuple[str, str]]:
         ),
         ("denied labels", format_list([f"{key}={value}" for key, value in contribution.denied_labels])),
         ("minimum isolation", contribution.min_isolation or "none"),
-        ("egress", "yes" if contribution.allows_egress else "no"),
+        ("egress", _describe_egress(contribution)),
         ("exec", "yes" if contribution.allows_exec else "no"),
         ("maximum replicas", str(contribution.replicas_max)),
         ("labels", format_list([f"{key}={value}" for key, value in contribution.labels])),
@@ -760,6 +769,12 @@ def _list_entries(contribution: Contribution) -> dict[str, Sequence[str]]:
         "allowed labels": ["=".join(one) for one in contribution.allowed_labels],
         "denied labels": ["=".join(one) for one in contribution.denied_labels],
     }
+
+
+def _describe_egress(contribution: Contribution) -> str:
+    if not contribution.allows_egress:
+        return "no"
+    return "yes, including port 25" if contribution.port_25 is True else "yes, except port 25"
 
 
 def _describe_https(contribution: Contribution) -> str:

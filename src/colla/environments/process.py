@@ -18,6 +18,7 @@ import os
 import re
 import select
 import signal as signals
+import socket
 import subprocess
 import sys
 import tempfile
@@ -38,6 +39,7 @@ from colla.environments.memory_file import create_memory_file
 from colla.environments.packages import VirtualenvCache, WheelBundle
 from colla.environments.protocol import (
     DATA_VARIABLE,
+    DNS_DESTINATION,
     SOCKET_VARIABLE,
     TOKEN_VARIABLE,
     URL_VARIABLE,
@@ -54,6 +56,7 @@ from colla.environments.protocol import (
     ReplicaSpec,
     ReplicaStats,
     StopSignal,
+    WorkloadApiAccess,
 )
 from colla.environments.runtime import (
     LOG_SEGMENT_BYTES_MAX,
@@ -202,7 +205,10 @@ PROXY_VARIABLES: Final = dict.fromkeys(
     "no_proxy": "127.0.0.1,localhost,::1",
     "NODE_USE_ENV_PROXY": "1",
 }
-"""The variables that announce the egress proxy. Node.js uses them only with NODE_USE_ENV_PROXY."""
+"""The variables that announce the egress proxy where direct egress is unavailable.
+
+Node.js uses them only with NODE_USE_ENV_PROXY.
+"""
 
 
 class ShimDescriptors(msgspec.Struct, frozen=True):
@@ -228,6 +234,8 @@ class ShimDescriptors(msgspec.Struct, frozen=True):
     """The capture sidecar's listening socket, the lock on the volume directory, and its size limit file."""
     ports_listener: int | None = None
     """The socket that leads to the program's further ports, if it has declared any."""
+    egress_channel: int | None = None
+    """The socket on which the shim has its network set up for direct egress, if the program needs that."""
 
 
 def build_shim_config(
@@ -271,6 +279,7 @@ def build_shim_config(
         "check_timeout_s": health.timeout_s,
         "rlimits": {"RLIMIT_CORE": 0, "RLIMIT_NOFILE": OPEN_FILES},
         "ways": _build_outbound_ports(spec, containment),
+        "egress": _build_egress_config(spec, containment, inherited.egress_channel),
         "ports_listener": inherited.ports_listener,
         "extra_ports": [[one.number, one.protocol] for one in list_extra_ports(spec.specification)],
     }
@@ -363,19 +372,38 @@ def _build_outbound_ports(
             outbound_ports.append(
                 _make_outbound_port(socket_path, f"{access.token} {name}\n", {variable: LOOPBACK_URL})
             )
-        if spec.specification.needs_egress:
-            outbound_ports.append(
-                _make_outbound_port(socket_path, f"{access.token} {EGRESS_USE}\n", PROXY_VARIABLES)
-            )
     return outbound_ports
+
+
+def _build_egress_config(
+    spec: ReplicaSpec, containment: Bubblewrap | Landlock | None, channel: int | None
+) -> dict[str, Any] | None:
+    """Return what the shim needs for direct egress and for the proxy, or None without egress."""
+    access = spec.workload_api
+    if access is None or not _has_egress(spec):
+        return None
+    path = _sandbox_socket_path(access.egress_socket, isinstance(containment, Bubblewrap))
+    direct = build_direct_egress_config(access, path)
+    proxy = _make_outbound_port(path, direct["tcp"], PROXY_VARIABLES)
+    return {"channel": channel, "direct": direct, "proxy": proxy}
+
+
+def _has_egress(spec: ReplicaSpec) -> bool:
+    return bool(spec.specification.needs_egress and spec.workload_api and spec.workload_api.egress_socket)
+
+
+def build_direct_egress_config(access: WorkloadApiAccess, socket_path: str) -> dict[str, str]:
+    """Return the `config` of a `DirectEgress`, which sees the node's egress socket at `socket_path`."""
+    lines = {"tcp": f"{access.token} {EGRESS_USE}\n", "dns": f"{access.token} {DNS_DESTINATION}\n"}
+    return {"socket": socket_path} | lines
 
 
 def _make_outbound_port(socket_path: str, preamble: str, variables: dict[str, str]) -> dict[str, Any]:
     return {"socket": socket_path, "first": preamble, "variables": variables}
 
 
-def _sandbox_socket_path(socket: str, in_bubblewrap: bool) -> str:
-    return f"{sandbox.WORKLOAD_API_DIR}/{Path(socket).name}" if in_bubblewrap else socket
+def _sandbox_socket_path(path: str, in_bubblewrap: bool) -> str:
+    return f"{sandbox.WORKLOAD_API_DIR}/{Path(path).name}" if in_bubblewrap else path
 
 
 # -- one replica ---------------------------------------------------------------------------------------------
@@ -903,7 +931,7 @@ class ProcessDriver:
                 retryable=True,
             ) from error
         try:
-            child, shim_pid = await asyncio.to_thread(self._spawn, spec, paths, group, packages)
+            child, shim_pid = await asyncio.to_thread(self._spawn_with_network, spec, paths, group, packages)
         except OSError as error:
             await asyncio.to_thread(group.remove)
             raise make_error(
@@ -915,8 +943,26 @@ class ProcessDriver:
         handle = ProcessReplicaHandle(outer=_identity(child.pid), shim=_identity(shim_pid))
         return ProcessReplica(spec, paths, handle, group, self._limits(spec), child, release)
 
-    def _spawn(
+    def _spawn_with_network(
         self, spec: ReplicaSpec, paths: ReplicaPaths, group: ReplicaCgroup, packages: Path | None
+    ) -> tuple[subprocess.Popen[bytes], int]:
+        """Call `_spawn`, and set up direct egress if the program needs it and has a network of its own."""
+        if self._bubblewrap is None or not _has_egress(spec):
+            return self._spawn(spec, paths, group, packages, None)
+        outside, inside = socket.socketpair()
+        with outside:
+            with inside:
+                started = self._spawn(spec, paths, group, packages, inside.fileno())
+            sandbox.set_up_direct_egress(outside)
+        return started
+
+    def _spawn(
+        self,
+        spec: ReplicaSpec,
+        paths: ReplicaPaths,
+        group: ReplicaCgroup,
+        packages: Path | None,
+        egress_channel: int | None,
     ) -> tuple[subprocess.Popen[bytes], int]:
         """Start the launch chain, and return its outer process and the shim's pid. Raises `OSError`."""
         with ExitStack() as stack:
@@ -935,16 +981,17 @@ class ProcessDriver:
                     *directories.open_size_limit(stack),
                 )
             has_ports = self._bubblewrap is not None and list_extra_ports(spec.specification)
-            ports = [stack.enter_context(listen_on(paths.ports)).fileno()] if has_ports else []
+            ports = stack.enter_context(listen_on(paths.ports)).fileno() if has_ports else None
+            optional = (ports, egress_channel)
             passed = ShimDescriptors(
-                listener.fileno(), status, tuple(logs), control.fileno(), freezing, volume_fds, *ports
+                listener.fileno(), status, tuple(logs), control.fileno(), freezing, volume_fds, *optional
             )
             shim_config = build_shim_config(spec, paths, passed, packages, self._bubblewrap or self._landlock)
             shim_config["rlimits"]["RLIMIT_NOFILE"] = self._open_files
             config.write(msgspec.json.encode(shim_config))
             config.seek(0)
             inherited = [listener.fileno(), control.fileno(), status, *logs, config.fileno(), *volume_fds]
-            inherited += ports + [file for file in (freezing or {}).values() if isinstance(file, int)]
+            inherited += [file for file in (*optional, *(freezing or {}).values()) if isinstance(file, int)]
             read, write = (
                 stack.enter_context(os.fdopen(fd, mode))
                 for fd, mode in zip(os.pipe(), ("rb", "wb"), strict=True)
@@ -977,13 +1024,18 @@ class ProcessDriver:
             if self._bubblewrap is None:
                 return child, child.pid
             write.close()
-            try:
-                return child, _read_shim_pid(read.fileno())
-            except OSError:
-                kill_tree(_identity(child.pid))
-                child.wait()
-                reason = (paths.path / LAUNCH_ERRORS).read_text(errors="replace").strip()[-500:]
-                raise OSError(reason or "bubblewrap failed without an error message") from None
+            return child, _wait_for_shim_pid(child, read.fileno(), paths)
+
+
+def _wait_for_shim_pid(child: subprocess.Popen[bytes], info_fd: int, paths: ReplicaPaths) -> int:
+    """Return the pid that bubblewrap reports, or end it and raise `OSError` with its error message."""
+    try:
+        return _read_shim_pid(info_fd)
+    except OSError:
+        kill_tree(_identity(child.pid))
+        child.wait()
+        reason = (paths.path / LAUNCH_ERRORS).read_text(errors="replace").strip()[-500:]
+        raise OSError(reason or "bubblewrap failed without an error message") from None
 
 
 def _enforceable_limits(

@@ -88,6 +88,8 @@ SOCKET_VARIABLE: Final = "COLLA_GROUP_SOCKET"
 URL_VARIABLE: Final = "COLLA_GROUP_URL"
 """The loopback TCP URL of the workload API, for a program that cannot use Unix sockets."""
 TOKEN_VARIABLE: Final = "COLLA_GROUP_TOKEN"
+DNS_DESTINATION: Final = "network:dns"
+"""What a replica names on the egress socket to reach its DNS resolver."""
 USES_VARIABLE: Final = "COLLA_USES_"
 """The prefix of the variables with the URLs of used services. The service's name follows in capitals."""
 DATA_VARIABLE: Final = "COLLA_DATA"
@@ -180,7 +182,8 @@ class WorkloadApiAccess(ProtocolStruct, frozen=True, kw_only=True):
     egress_socket: str = msgspec.field(name="ways", default="")
     """The Unix socket for connections to the destinations in the specification's `uses`.
 
-    Each connection begins with one line: the token, a space, and the destination.
+    Each connection begins with one line: the token, a space, and the destination. `network:internet` leads to
+    an HTTP proxy, and `network:dns` to a resolver that speaks DNS over TCP.
     """
 
 
@@ -220,7 +223,8 @@ class ReplicaSpec(ReplicaScopedStruct, frozen=True, kw_only=True):
     workload_api: WorkloadApiAccess | None = msgspec.field(name="group", default=None)
     """Access to the workload API and to the destinations that the service `uses`.
 
-    Each used service gets a loopback port, announced in `COLLA_USES_NAME`. The egress proxy is announced in
+    Each used service gets a loopback port, announced in `COLLA_USES_NAME`. A program with egress connects as
+    on any computer. Where an environment cannot offer that, it announces the egress proxy in
     `HTTPS_PROXY` and `HTTP_PROXY`.
     """
     volume_dir: str = msgspec.field(name="kept", default="")

@@ -32,17 +32,19 @@ import errno
 import json
 import os
 import shutil
+import socket
 import struct
 import subprocess
 import sys
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from colla.capture import landlock
 from colla.environments.protocol import EXHAUSTION_THREATS, THREATS
 from colla.environments.runtime import make_error, make_private_directory
-from colla.environments.shim import main
+from colla.environments.shim import interception, main
 from colla.model.service import LimitName
 
 APP: Final = "/app"
@@ -63,6 +65,7 @@ INSTALLER: Final = "/run/colla/uv"
 PORT: Final = 8080
 """The default port in the sandbox. Each replica has a private network, so all can use the same one."""
 PROBE_TIMEOUT_S: Final = 10
+EGRESS_SETUP_TIMEOUT_S: Final = 30
 
 SYSTEM_DIRECTORIES: Final = (
     "/bin",
@@ -94,7 +97,7 @@ ETC_GENERATED: Final = {
     "group": "app:x:65534:\n",
     "hosts": "127.0.0.1 localhost\n::1 localhost\n",
     "nsswitch.conf": "passwd: files\ngroup: files\nhosts: files dns\n",
-    "resolv.conf": "",
+    "resolv.conf": f"nameserver {interception.RESOLVER}\n",
 }
 COUNT_FORKS: Final = """
 import os, resource
@@ -206,6 +209,16 @@ def build_shim_command(import_root: Path) -> list[str]:
         import_root: The directory that contains `SHIM_PACKAGES`, as the shim sees it.
     """
     return [str(interpreter()), "-I", "-S", "-B", "-c", SHIM_BOOTSTRAP, str(import_root)]
+
+
+def set_up_direct_egress(channel: socket.socket) -> None:
+    """Set up the network of the sandbox whose shim has the other end of `channel`. This blocks.
+
+    The shim learns the outcome from the channel. If this fails or times out, it sees the channel close.
+    """
+    command = [str(interpreter()), "-I", "-S", "-B", interception.__file__]
+    with channel, suppress(OSError, subprocess.TimeoutExpired):
+        subprocess.run(command, stdin=channel.fileno(), timeout=EGRESS_SETUP_TIMEOUT_S, check=False)
 
 
 def search_path() -> str:
@@ -496,6 +509,7 @@ class SyscallTable(NamedTuple):
 _COMMON: Final = {
     "fsopen": 430, "fsmount": 432, "fsconfig": 431, "move_mount": 429, "open_tree": 428, "fspick": 433,
     "mount_setattr": 442, "io_uring_setup": 425, "io_uring_enter": 426, "io_uring_register": 427,
+    "pidfd_getfd": 438,
 }  # fmt: skip
 ARCHITECTURES: Final = {
     "x86_64": SyscallTable(0xC000003E, _COMMON | {
@@ -520,7 +534,7 @@ LANDLOCK_DENIED: Final = {
         "removexattrat": 466, "utime": 132, "utimes": 235, "futimesat": 261, "shmget": 29, "semget": 64,
         "msgget": 68, "mq_open": 240, "setpriority": 141, "ioprio_set": 251, "sched_setscheduler": 144,
         "sched_setparam": 142, "sched_setattr": 314, "migrate_pages": 256, "move_pages": 279, "kcmp": 312,
-        "process_madvise": 440, "process_mrelease": 448, "pidfd_getfd": 438, "fanotify_init": 300,
+        "process_madvise": 440, "process_mrelease": 448, "fanotify_init": 300,
         "settimeofday": 164, "clock_settime": 227, "adjtimex": 159, "clock_adjtime": 305, "sethostname": 170,
         "setdomainname": 171, "iopl": 172, "ioperm": 173, "chroot": 161, "vhangup": 153,
     },
@@ -529,7 +543,7 @@ LANDLOCK_DENIED: Final = {
         "lremovexattr": 15, "setxattrat": 463, "removexattrat": 466, "shmget": 194, "semget": 190,
         "msgget": 186, "mq_open": 180, "setpriority": 140, "ioprio_set": 30, "sched_setscheduler": 119,
         "sched_setparam": 118, "sched_setattr": 274, "migrate_pages": 238, "move_pages": 239, "kcmp": 272,
-        "process_madvise": 440, "process_mrelease": 448, "pidfd_getfd": 438, "fanotify_init": 262,
+        "process_madvise": 440, "process_mrelease": 448, "fanotify_init": 262,
         "settimeofday": 170, "clock_settime": 112, "adjtimex": 171, "clock_adjtime": 266, "sethostname": 161,
         "setdomainname": 162, "chroot": 51, "vhangup": 58,
     },

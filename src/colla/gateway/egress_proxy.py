@@ -1,7 +1,7 @@
 """The egress proxy, an HTTP forward proxy that gives replicas access to the public Internet only.
 
 Each connection carries one request: either CONNECT (for encrypted traffic) or plain HTTP with an absolute
-URL.
+URL. A replica's ordinary TCP connections also arrive here, as CONNECT requests that its shim makes.
 
 To prevent server-side request forgery, the proxy connects only to an IP address that it has checked, never to
 a name. It rejects this machine, the networks of its site (`local_networks`), and the site's public address,
@@ -17,7 +17,7 @@ import asyncio
 import contextlib
 import ipaddress
 import socket
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from concurrent.futures import Executor
 from functools import partial
 from typing import Final
@@ -35,7 +35,12 @@ CONNECT_S_MAX: Final = 10.0
 ADDRESSES_MAX: Final = 4
 """The most addresses of one host name that are tried, one after another."""
 PORTS_REFUSED: Final = frozenset({25})
-"""SMTP is blocked, because mail sent from a member's home would put its address on spam blocklists."""
+"""SMTP is blocked by default, because mail from a member's home would put its address on spam blocklists."""
+NOT_PUBLIC: Final = "it is not a public Internet address outside this node's networks"
+NOT_REQUESTED: Final = "the service was deployed without Internet access"
+NOT_ALLOWED: Final = "the owner of this node does not allow Internet access"
+PORT_CLOSED: Final = "the owner of this node has not opened port {}"
+"""Why a connection is blocked. The reason reaches the replica's log, where `client.diagnosis` finds it."""
 GLOBAL_UNICAST: Final = ipaddress.ip_network("2000::/3")
 """All public IPv6 addresses. `is_global` also accepts site-local ones and the prefixes of NAT64 and SIIT."""
 INTERNAL_IPV4_NETWORKS: Final = tuple(map(ipaddress.ip_network, ("192.0.0.0/24", "168.63.129.16/32")))
@@ -48,11 +53,17 @@ class EgressRejectedError(Exception):
     Attributes:
         status: The HTTP status to respond with, such as "403 Forbidden".
         reason: The explanation for the response body.
+        headers: Further headers of the response.
     """
 
-    def __init__(self, status: str, reason: str) -> None:
+    def __init__(self, status: str, reason: str, *headers: tuple[str, str]) -> None:
         super().__init__(reason)
-        self.status, self.reason = status, reason
+        self.status, self.reason, self.headers = status, reason, headers
+
+
+def describe_block(destination: str, reason: str) -> str:
+    """Return the sentence that tells a service's owner why a host name or address was blocked."""
+    return f"Blocked a connection to {destination}, because {reason}."
 
 
 class EgressTarget(msgspec.Struct, frozen=True):
@@ -66,6 +77,11 @@ class EgressTarget(msgspec.Struct, frozen=True):
     port: int
     initial_bytes: bytes
 
+    def make_block_error(self, reason: str) -> EgressRejectedError:
+        """Return the error that refuses this destination, for one of the reasons at the top of the module."""
+        host = f"[{self.host_name}]" if ":" in self.host_name else self.host_name
+        return EgressRejectedError("403 Forbidden", describe_block(f"{host}:{self.port}", reason))
+
 
 async def serve_egress(
     reader: asyncio.StreamReader,
@@ -73,6 +89,8 @@ async def serve_egress(
     public_addresses: Sequence[str] = (),
     resolver_threads: Executor | None = None,
     on_bytes: Callable[[int], object] | None = None,
+    ports_refused: Collection[int] = PORTS_REFUSED,
+    block_reason: str = "",
 ) -> None:
     """Serve one proxy connection from a replica until it ends.
 
@@ -84,15 +102,19 @@ async def serve_egress(
             reach.
         resolver_threads: The threads that look up the destination, which a slow DNS server can block.
         on_bytes: Called with the size of each relayed chunk.
+        ports_refused: The destination ports that the node's owner keeps closed.
+        block_reason: Why the replica may not use the Internet at all, or "" if it may.
     Raises:
         ConnectionError: The connection to either side failed.
     """
     client = SocketStream(reader, writer)
     try:
         destination = parse_egress_request(await _receive_head(reader))
+        if block_reason or destination.port in ports_refused:
+            raise destination.make_block_error(block_reason or PORT_CLOSED.format(destination.port))
         upstream = await _connect(destination, public_addresses, resolver_threads)
     except EgressRejectedError as refused:
-        await client.write(encode_text_response(refused.status, refused.reason))
+        await client.write(encode_text_response(refused.status, refused.reason, *refused.headers))
         await client.finish()
         return
     try:
@@ -151,8 +173,6 @@ def parse_egress_request(head: bytes) -> EgressTarget:
 async def _connect(
     destination: EgressTarget, public_addresses: Sequence[str], threads: Executor | None
 ) -> SocketStream:
-    if destination.port in PORTS_REFUSED:
-        raise EgressRejectedError("403 Forbidden", f"The egress proxy blocks port {destination.port}.")
     try:
         async with asyncio.timeout(CONNECT_S_MAX):
             return await _connect_checked(destination, await resolve_to_networks(public_addresses), threads)
@@ -162,7 +182,11 @@ async def _connect(
         ) from None
     except OSError as error:
         reason = f"{destination.host_name} cannot be reached: {error.strerror or error}."
-        raise EgressRejectedError("502 Bad Gateway", reason) from None
+        kind = (
+            "connection_refused" if isinstance(error, ConnectionRefusedError) else "destination_unavailable"
+        )
+        status = ("Proxy-Status", f"colla; error={kind}")  # RFC 9209
+        raise EgressRejectedError("502 Bad Gateway", reason, status) from None
     except UnicodeError:
         raise EgressRejectedError("400 Bad Request", "The host name is invalid.") from None
 
@@ -183,11 +207,7 @@ async def _connect_checked(
     own = public + await asyncio.to_thread(list_local_networks)
     allowed = [address for address in addresses if is_external_address(address, own)]
     if not allowed:
-        raise EgressRejectedError(
-            "403 Forbidden",
-            f"{destination.host_name} is blocked because it is not a public Internet address outside this "
-            "node's networks.",
-        )
+        raise destination.make_block_error(NOT_PUBLIC)
     problem = OSError("the host has no address")
     for address in allowed[:ADDRESSES_MAX]:
         try:
@@ -224,6 +244,11 @@ def is_external_address(text: str, own: Iterable[Network] = ()) -> bool:
         if address not in GLOBAL_UNICAST:
             return False
     return address.is_global and not address.is_multicast
+
+
+async def list_blocked_networks(public_addresses: Iterable[str]) -> list[Network]:
+    """Return this machine's networks and public addresses, for `is_external_address`. Raises `OSError`."""
+    return await resolve_to_networks(public_addresses) + await asyncio.to_thread(list_local_networks)
 
 
 async def resolve_to_networks(public_addresses: Iterable[str]) -> list[Network]:

@@ -139,6 +139,8 @@ class Contribution(msgspec.Struct, frozen=True):
     vpn_addresses: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
     voting: bool | msgspec.UnsetType = msgspec.UNSET
     """Whether the node stores volumes and votes in their elections, also as a witness. Unset means yes."""
+    port_25: bool | msgspec.UnsetType = msgspec.UNSET
+    """Whether services with `egress` may connect to port 25, to deliver mail directly. Unset means no."""
 
     @property
     def share(self) -> Contribution | None:

@@ -1,7 +1,8 @@
 """The two Unix sockets through which workloads reach the group. Sandboxes mount their directory.
 
 `group.sock` serves the workload API: identity, key-value storage, events and service lookup. `ways.sock`
-forwards connections to the services listed in `uses`, to the Internet and to the OpenID Connect provider.
+forwards connections to the services listed in `uses`, to the Internet, to DNS and to the OpenID Connect
+provider.
 
 A token that lives as long as its replica authenticates each caller. A service sees only its own keys, which
 are stored under `.services/ID/` in the group's object namespace. Concurrent requests, connections, reports
@@ -18,6 +19,7 @@ import time
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
@@ -31,6 +33,7 @@ from colla.core.objects.names import NO_OBJECT, SERVICES_DIRECTORY, SNAPSHOTS_DI
 from colla.environments import workload_api as protocol
 from colla.environments.protocol import (
     BODY_BYTES_MAX,
+    DNS_DESTINATION,
     EmptyProtocolResponse,
     ProtocolErrorResponse,
     ProtocolStruct,
@@ -38,7 +41,7 @@ from colla.environments.protocol import (
 )
 from colla.environments.runtime import choose_socket_directory, make_private_directory
 from colla.fair_pool import SERVICES, FairPool, PooledConnection, PoolSlot, fit_to_file_limit
-from colla.gateway.egress_proxy import HEAD_BYTES_MAX, serve_egress
+from colla.gateway.egress_proxy import HEAD_BYTES_MAX, NOT_ALLOWED, NOT_REQUESTED, PORTS_REFUSED, serve_egress
 from colla.gateway.interface import ByteStream, CallerClaim, Resolver, ServiceCaller, TunnelError
 from colla.gateway.tunnels import BUFFER_BYTES, ConnectionLimiter, SocketStream, pump
 from colla.http_server import RedactingAppRunner
@@ -428,7 +431,7 @@ class EgressServer:
     """Forwards the outbound connections of sandboxed services to other services or to the Internet.
 
     A connection arrives on the Unix socket `ways.sock` and starts with one line that holds the replica's
-    token and the destination, followed by raw bytes. The server closes the connection if the service's
+    token and the destination, followed by raw bytes. The server refuses the connection if the service's
     specification or the node's owner does not allow that destination.
     """
 
@@ -488,14 +491,8 @@ class EgressServer:
             return
         slot.move((SERVICES, service.id))
         specification = service.specification
-        if destination == EGRESS_USE:
-            if specification.needs_egress and self._core().contribution.allows_egress:
-                threads = self._resolver_threads.setdefault(
-                    service.id, ThreadPoolExecutor(RESOLVER_THREADS, "colla-egress")
-                )
-                await serve_egress(
-                    workload.reader, workload.writer, self._own_hosts(), threads, slot.record_progress
-                )
+        if destination in (EGRESS_USE, DNS_DESTINATION):
+            await self._serve_internet(service.id, destination, workload, slot)
         elif destination == OIDC_DESTINATION and specification.oidc_redirects:
             await pump(workload, self._open_oidc(service.id), slot.record_progress)
         elif destination in specification.services_used:
@@ -504,3 +501,28 @@ class EgressServer:
                 await self._connect(destination, ServiceCaller(service.id)),
                 slot.record_progress,
             )
+
+    async def _serve_internet(
+        self, service: ServiceId, destination: str, workload: SocketStream, slot: PoolSlot
+    ) -> None:
+        """Serve a connection to the egress proxy or to the DNS resolver."""
+        streams, find_block = (workload.reader, workload.writer), partial(self._find_block_reason, service)
+        threads = self._resolver_threads.setdefault(
+            service, ThreadPoolExecutor(RESOLVER_THREADS, "colla-egress")
+        )
+        if destination == DNS_DESTINATION:
+            from colla.gateway.egress_dns import serve_dns
+
+            await serve_dns(*streams, self._own_hosts, threads, find_block)
+        else:
+            refused = () if self._core().contribution.port_25 is True else PORTS_REFUSED
+            await serve_egress(
+                *streams, self._own_hosts(), threads, slot.record_progress, refused, find_block()
+            )
+
+    def _find_block_reason(self, service: ServiceId) -> str:
+        """Return why a service may not use the Internet on this node, or "" if it may."""
+        core = self._core()
+        if (known := core.catalog.service(service)) is None or not known.specification.needs_egress:
+            return NOT_REQUESTED
+        return "" if core.contribution.allows_egress else NOT_ALLOWED

@@ -25,7 +25,7 @@ PROGRAM = """
     for name in ("COLLA_USES_OUR_API", "COLLA_USES_BACK__ANA", "COLLA_GROUP_URL"):
         if name in os.environ:
             told[name] = urllib.request.urlopen(os.environ[name] + "/x").read().decode()
-    told["proxy"] = urllib.request.urlopen("http://example.org/y").read().decode()
+    told["proxy"] = urllib.request.urlopen("http://192.88.99.1/y").read().decode()
     print(json.dumps(told))
 """
 
@@ -44,6 +44,9 @@ async def workload_api() -> AsyncIterator[WorkloadApiAccess]:
             for line in head.splitlines()[:2]
             if ":" not in line or "://" in line or line.startswith("tok ")
         ]
+        if "\nCONNECT " in head:
+            writer.write(b"HTTP/1.1 200 Connected\r\n\r\n")
+            lines = [*head.splitlines()[:2], (await reader.readuntil(b"\r\n\r\n")).decode().splitlines()[0]]
         body = " | ".join(lines).encode()
         writer.write(b"HTTP/1.0 200 OK\r\nContent-Length: %d\r\n\r\n%s" % (len(body), body))
         writer.close()
@@ -80,7 +83,10 @@ async def test_each_egress_port_reaches_its_target(
         exit = (await bench.exited(spec)).exit
         assert exit.code == 0, exit
         told = json.loads(exit.last_lines[-1])
-        assert told.pop("proxy") == "tok network:internet | GET http://example.org/y HTTP/1.1"
+        # Only a program with a network of its own has direct egress. The others are told to use the proxy.
+        direct = "CONNECT 192.88.99.1:80 HTTP/1.1 | GET /y HTTP/1.1"
+        request = direct if kind == "process-bubblewrap" else "GET http://192.88.99.1/y HTTP/1.1"
+        assert told.pop("proxy") == f"tok network:internet | {request}"
         assert told.pop("COLLA_USES_OUR_API") == "tok our-api | GET /x HTTP/1.1"
         assert told.pop("COLLA_USES_BACK__ANA") == "tok back--ana | GET /x HTTP/1.1"
         # Landlock forbids Unix sockets, so the workload API gets a port too.

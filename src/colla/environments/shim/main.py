@@ -9,6 +9,7 @@ agent. It is started with `python -I -S -c` and reads its configuration from a f
   unreachable from outside the network namespace; a program with socket activation accepts by itself;
 - relays connections and datagrams to the further ports that the program has declared (`extra_ports`);
 - opens a loopback port for each destination that the program may reach (`OutboundPort`);
+- carries the program's TCP connections and DNS queries to the node if it has egress (`direct_egress`);
 - writes the program's output, numbered and timestamped, to two log segments of bounded size;
 - forwards signals to the program's process group, with SIGALRM forwarded as SIGKILL; as PID 1 of a namespace,
   a program without handlers could not be signaled;
@@ -100,6 +101,9 @@ class Shim:
 
             self.workers = WorkerSupervisor(config["workers"], self.spawn_worker, self.note)
         self.outbound_ports = [OutboundPort(self, way) for way in config["ways"]]
+        self.step_egress: Callable[[], float | None] = lambda: None
+        if config.get("egress") and not self.start_direct_egress(config["egress"]):
+            self.outbound_ports.append(OutboundPort(self, config["egress"]["proxy"]))
         if config.get("fence"):
             config["fence"]["ways"] = [way.port for way in self.outbound_ports]
         if config.get("ports_listener") is not None:
@@ -138,6 +142,37 @@ class Shim:
             self.selector.unregister(sock)
         else:
             self.selector.modify(sock, after, relay.on_ready)
+
+    # --- egress ---
+
+    def start_direct_egress(self, egress: dict[str, Any]) -> bool:
+        """Start to carry the program's ordinary connections to the node, or return False if it cannot."""
+        if egress["channel"] is None:  # The program has no network of its own.
+            return False
+        from .direct_egress import DirectEgress, describe_fallback
+        from .interception import request_sockets
+
+        def log(line: str) -> None:
+            self.log.write("e", line.encode())
+
+        try:
+            sockets = request_sockets(egress["channel"])
+        except OSError as error:
+            log(describe_fallback(error))
+            return False
+        self.step_egress = DirectEgress(
+            self.selector, sockets, egress["direct"], self.relay_outbound, log
+        ).step
+        return True
+
+    def relay_outbound(self, client: socket.socket, upstream: socket.socket, preamble: bytes = b"") -> None:
+        """Copy data between a connection of the program and one to the node, unless too many are open."""
+        if len(self.outbound_relays) >= OUTBOUND_CONNECTIONS_MAX:
+            client.close()
+            upstream.close()
+            return
+        relay = SocketRelay(self, client, upstream, preamble)
+        self.outbound_relays[id(relay)] = relay
 
     # --- the program -------------------------------------------------------------------------------------
 
@@ -353,7 +388,7 @@ class Shim:
                     due = time.monotonic() + pause
             waits = [max(0.0, due - time.monotonic())] if pause is not None else []
             steps = (self.health_check.step(), self.enforce_scratch_quota(), self.requests.step())
-            waits += [wait for wait in (*steps, self.step_workers()) if wait is not None]
+            waits += [wait for wait in (*steps, self.step_workers(), self.step_egress()) if wait is not None]
             timeout = min(waits, default=None)
             for key, mask in self.selector.select(timeout):
                 # A callback may have closed the descriptor of a later key in the same batch.
@@ -983,8 +1018,6 @@ class OutboundPort:
             return
         upstream = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         try:
-            if len(self.shim.outbound_relays) >= OUTBOUND_CONNECTIONS_MAX:
-                raise ConnectionRefusedError
             for sock in (client, upstream):
                 sock.setblocking(False)
             client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -994,8 +1027,7 @@ class OutboundPort:
                 with contextlib.suppress(OSError):
                     sock.close()
             return
-        relay = SocketRelay(self.shim, client, upstream, self.preamble)
-        self.shim.outbound_relays[id(relay)] = relay
+        self.shim.relay_outbound(client, upstream, self.preamble)
 
 
 # -- stdout and stderr --

@@ -1,0 +1,185 @@
+"""Unconfigured programs on a real node reach a host outside, and nothing on the node or in its networks."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+from namespaces import nat_program
+from outside import LAN_IPV6, OUTSIDE_IPV6, OUTSIDE_NAME, ROUTER, WITH_EGRESS, HomeNetwork
+from real_nodes import RealNode
+
+pytestmark = [
+    pytest.mark.cluster,
+    pytest.mark.partition,
+    pytest.mark.nightly,
+    pytest.mark.skipif(not all(map(shutil.which, ("bwrap", "node"))), reason="needs bubblewrap and Node.js"),
+]
+
+PORT = 8080
+"""The port of the server on every host. It is also the programs' own, which must not be confused with it."""
+OWN_PUBLIC, METADATA = "93.184.216.34", "169.254.169.254"
+SERVER = """
+import socket, sys, threading
+def serve(client):
+    with client, client.makefile("rb") as lines:
+        if client.getsockname()[1] != 8080:
+            client.sendall(b"220 " + sys.argv[1].encode() + b"\\r\\n")
+            while data := client.recv(1 << 16):
+                client.sendall(data)
+        else:
+            while lines.readline().strip():
+                pass
+            client.sendall(b"HTTP/1.0 200 OK\\r\\n\\r\\nhello from " + sys.argv[1].encode())
+def listen(server):
+    while True:
+        client, peer = server.accept()
+        print("connection from", peer[0], flush=True)
+        threading.Thread(target=serve, args=[client]).start()
+for port in sys.argv[2:]:
+    server = socket.create_server(("::", int(port)), family=socket.AF_INET6, dualstack_ipv6=True)
+    threading.Thread(target=listen, args=[server]).start()
+"""
+KNOCK = """
+import errno, json, socket, sys
+def knock(host, port):
+    try:
+        with socket.create_connection((host, int(port)), 60) as connection:
+            connection.sendall(b"GET / HTTP/1.0\\r\\n\\r\\n" * (port == "8080"))
+            return connection.makefile().readlines()[-1] if port == "8080" else connection.recv(99).decode()
+    except socket.gaierror:
+        return "no such name"
+    except OSError as error:
+        return "blocked" if error.errno in (errno.EHOSTUNREACH, errno.EACCES) else str(error)
+print(json.dumps({one: knock(*one.split()).strip() for one in sys.argv[1:]}))
+"""
+ECHO = """
+import os, socket, sys, threading
+from concurrent.futures import ThreadPoolExecutor
+def echo(size):
+    data = os.urandom(size)
+    with socket.create_connection((sys.argv[1], 587)) as connection:
+        send = lambda: (connection.sendall(data), connection.shutdown(socket.SHUT_WR))
+        threading.Thread(target=send).start()
+        return connection.makefile("rb").read() == b"220 outside\\r\\n" + data
+print(sum(ThreadPoolExecutor(20).map(echo, [8 << 20] + [1000] * 39)))
+"""
+THROUGH_THE_SOCKET = """
+import os, socket, sys
+with socket.socket(socket.AF_UNIX) as node:
+    node.connect("/run/colla-group/ways.sock")
+    head = f"{os.environ['COLLA_GROUP_TOKEN']} network:internet\\nCONNECT {sys.argv[1]} HTTP/1.1\\r\\n\\r\\n"
+    node.sendall(head.encode())
+    print(node.makefile().read())
+"""
+FETCH = f"""
+const dns = require("node:dns/promises");
+(async () => console.log(JSON.stringify([
+  await (await fetch("http://{OUTSIDE_NAME}:{PORT}/")).text(),
+  (await dns.resolveMx("example.org"))[0].exchange,
+  (await dns.resolveTxt("long.example.org")).length,
+  await dns.reverse("10.1.0.2").catch(error => error.code),
+])))();
+"""
+
+
+@pytest.fixture
+def home(tmp_path: Path) -> Iterator[HomeNetwork]:
+    """Yield a network in which every host, including the node's host `attic`, serves on `PORT`."""
+    if not nat_program():
+        pytest.skip("iptables cannot do NAT in a namespace")
+    with HomeNetwork(tmp_path) as made:
+        made.add_lan_host("attic")
+        made.configure("attic", f"ip address add {OWN_PUBLIC}/32 dev home0")
+        made.configure("router", f"ip address add {METADATA}/32 dev lan0")
+        made.set_records(
+            f"nas.example.org. A {made.addresses['neighbor']}",
+            f"nas6.example.org. AAAA {made.ipv6_addresses['neighbor']}",
+            f"mapped.example.org. AAAA ::ffff:{made.addresses['neighbor']}",
+            "loop.example.org. A 127.0.0.1",
+            f"own.example.org. A {OWN_PUBLIC}",
+            f"both.example.org. A {made.addresses['neighbor']}",
+            f"both.example.org. A {made.addresses['outside']}",
+            f"example.org. MX 10 {OUTSIDE_NAME}.",
+            "2.0.1.10.in-addr.arpa. PTR nas.example.org.",
+            *(f"long.example.org. TXT {letter * 200}" for letter in "abcde"),
+        )
+        for host in ("outside", "neighbor", "router", "attic"):
+            ports = ("25", "587", str(PORT)) if host == "outside" else (str(PORT),)
+            made.start_daemon(host, host, sys.executable, "-c", SERVER, host, *ports)
+            made.wait_for_port(host, PORT)
+        yield made
+
+
+def list_forbidden_addresses(home: HomeNetwork) -> list[str]:
+    """Return addresses at which the node's user reaches a server, and a service must not."""
+    neighbor = home.addresses["neighbor"]
+    return [
+        *(neighbor, f"::ffff:{neighbor}", home.ipv6_addresses["neighbor"]),
+        *(home.addresses["attic"], home.ipv6_addresses["attic"], OWN_PUBLIC),
+        *(ROUTER, f"{LAN_IPV6}:1", home.addresses["router"], METADATA),
+    ]
+
+
+async def colla(home: HomeNetwork, node: RealNode, *words: str) -> str:
+    """Run a command of the CLI that must succeed, and return all its output."""
+    done = await home.run(node.name, "env", f"COLLA_HOME={node.home}", sys.executable, "-m", "colla", *words)
+    assert done.returncode == 0, f"{done.stdout}{done.stderr}{node.log_tail()}"
+    return done.stdout + done.stderr
+
+
+async def assert_only_outside_was_reached(home: HomeNetwork) -> None:
+    for host in ("neighbor", "router", "attic"):
+        assert (home.directory / f"{host}.log").read_text() == "", host
+    # The destinations do exist: the same attempts succeed outside the sandbox.
+    targets = [f"{one} {PORT}" for one in list_forbidden_addresses(home)]
+    done = await home.run("attic", sys.executable, "-c", KNOCK, *targets)
+    assert all(text.startswith("hello from") for text in json.loads(done.stdout).values()), done
+
+
+async def test_process_reaches_outside_and_not_the_lan(home: HomeNetwork, tmp_path: Path) -> None:
+    node = (await home.start_group(["attic"], replace(WITH_EGRESS, exec=True)))["attic"]
+    (app := tmp_path / "app").mkdir()
+    for name, text in (("knock.py", KNOCK), ("echo.py", ECHO), ("ask.py", THROUGH_THE_SOCKET)):
+        (app / name).write_text(text)
+    (app / "fetch.js").write_text(FETCH)
+    # The program itself starts only if it reaches the outside. The other attempts are commands beside it.
+    command = "sh -c 'node fetch.js && exec python3 -m http.server $PORT'"
+    await colla(home, node, "deploy", str(app), "--command", command, "--internet", "--replicas", "1")
+
+    async def run(*words: str) -> str:
+        return await colla(home, node, "exec", "app", "--", *words)
+
+    async def check(expected: dict[str, str]) -> None:
+        assert json.loads(await run("python3", "knock.py", *expected)) == expected
+
+    assert "proxy" not in (await run("env")).lower()
+    assert json.loads(await run("node", "fetch.js")) == ["hello from outside", OUTSIDE_NAME, 5, "ENOTFOUND"]
+    assert (await run("python3", "echo.py", OUTSIDE_NAME)).strip() == "40"
+    outside = home.addresses["outside"]
+    names = ("nas", "nas6", "mapped", "loop", "own", "missing")
+    await check(
+        {f"{one} {PORT}": "hello from outside" for one in (outside, OUTSIDE_IPV6, "both.example.org")}
+        | {f"{OUTSIDE_NAME} 587": "220 outside", f"{outside} 25": "blocked"}
+        | {f"{one} 81": "[Errno 111] Connection refused" for one in (outside, OUTSIDE_IPV6)}
+        | {f"{one} {PORT}": "blocked" for one in list_forbidden_addresses(home)}
+        | {f"{name}.example.org {PORT}": "no such name" for name in names}
+    )
+    # The rules do not depend on anything in the sandbox.
+    for target in (f"127.0.0.1:{PORT}", f"nas.example.org:{PORT}", f"[::1]:{PORT}", f"{outside}:25"):
+        assert (await run("python3", "ask.py", target)).startswith("HTTP/1.1 403"), target
+    log = await colla(home, node, "logs", "app")
+    assert f"Blocked a connection to {outside}:25, because the owner of this node has not opened" in log
+    assert "Blocked a connection to nas.example.org, because it is not a public Internet address" in log
+
+    await colla(home, node, "node", "contribute", "--port-25")
+    await check({f"{outside} 25": "220 outside", f"{ROUTER} 25": "blocked"})
+    # A network that the node joins later is closed at once.
+    home.configure("attic", f"ip route add {outside}/32 via {ROUTER}")
+    await check({f"{outside} 587": "blocked", f"{OUTSIDE_IPV6} 587": "220 outside"})
+    await assert_only_outside_was_reached(home)
