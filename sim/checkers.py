@@ -260,6 +260,9 @@ class SafetyChecker(HostObserver):
         if core.catalog.is_removed(effect.service):
             text = f"{host.name} launches {specification.name}, which it knows to be removed"
             self._raise_violation(text, host)
+        known = core.catalog.service(effect.service)
+        if known is not None and known.is_held_back and known.specification.version == specification.version:
+            self._raise_violation(f"{host.name} launches {specification.name} before its release", host)
         owner = core.membership.owner_of(host.node)
         reason = get_refusal_reason(core.contribution, owner, specification, self.group, accepted=True)
         if reason:

@@ -14,7 +14,7 @@ from random import Random
 
 import msgspec
 
-from colla.core.contract.effects import LaunchReplica, StopReplica, SurveyReplicas
+from colla.core.contract.effects import LaunchReplica, RunReleaseCommand, StopReplica, SurveyReplicas
 from colla.core.contract.events import (
     CoreEvent,
     LaunchFailed,
@@ -29,7 +29,9 @@ from colla.core.contract.events import (
     StopFailed,
     SurveyedReplica,
 )
+from colla.core.services.release_phase import ReportReleasePhase
 from colla.model.ids import ReplicaId, ServiceId
+from colla.model.release_phase import ReleaseState
 from colla.model.service import SignedSpecification
 from sim.world import SimWorld
 
@@ -64,6 +66,8 @@ class ReplicaBehavior(msgspec.Struct, frozen=True):
     hang_after_s: float | None = None
     flap_s: tuple[float, float] | None = None
     """The seconds of serving and the seconds of hanging, repeated for as long as the replica runs."""
+    release_s: float = 3.0
+    """How long a release command runs. It fails if it is `false`."""
 
 
 WELL_BEHAVED = ReplicaBehavior()
@@ -110,6 +114,9 @@ class SimEnvironment:
         """Overrides of `behavior`, by service name."""
         self.replicas: dict[ReplicaId, SimReplica] = {}
         self.launches = 0
+        self.release_runs: list[int] = []
+        """The release phase of each release command that has begun here."""
+        self._release_commands: dict[ServiceId, RunReleaseCommand] = {}
         self.attached = True
         """Whether the environment programs are attached.
 
@@ -193,6 +200,25 @@ class SimEnvironment:
         if self.replicas.get(effect.replica) is running:
             del self.replicas[effect.replica]
         done(ReplicaStopped(effect.id, effect.replica))
+
+    def run_release_command(
+        self,
+        effect: RunReleaseCommand,
+        command: tuple[str, ...],
+        submit: Callable[[ReportReleasePhase], object],
+    ) -> None:
+        """Run a stateless service's release command unless it is running, and `submit` its outcome."""
+
+        def finish() -> None:
+            if self._release_commands.get(effect.service) is effect:
+                del self._release_commands[effect.service]
+                state: ReleaseState = "failed" if command == ("false",) else "passed"
+                submit(ReportReleasePhase(effect.service, effect.release_id, state))
+
+        if effect.service not in self._release_commands:
+            self._release_commands[effect.service] = effect
+            self.release_runs.append(effect.release_id)
+            self._world.after(self.behavior.release_s, finish)
 
     def survey(self, effect: SurveyReplicas, done: Callable[[CoreEvent], None]) -> None:
         """Call `done` with the list of replicas on this host, which is empty while the environments are
@@ -301,4 +327,5 @@ class SimEnvironment:
 
     def power_off(self) -> None:
         """Drop all replicas without posting any event, as a power loss would."""
+        self._release_commands.clear()
         self.replicas.clear()

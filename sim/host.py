@@ -31,6 +31,7 @@ from colla.core.contract.effects import (
     Persist,
     RequestRefusal,
     Respond,
+    RunReleaseCommand,
     SendToPeer,
     SetPeerAddresses,
     StopReplica,
@@ -687,6 +688,12 @@ class SimHost:
             case LaunchReplica():
                 has_object = self.objects.read(effect.specification.object)
                 self.environment.launch(effect, has_object, process.post)
+            case RunReleaseCommand():
+                known = process.core.catalog.service(effect.service)
+                if known is not None and not process.core.keyring.missing_secrets(known.id):
+                    self.environment.run_release_command(
+                        effect, known.specification.release_command, self.submit
+                    )
             case StopReplica():
                 self.environment.stop(effect, partial(self.volumes.post_after_final_capture, process.post))
             case SurveyReplicas():

@@ -570,6 +570,12 @@ class DeployRequest(msgspec.Struct, frozen=True):
     """The earlier flags to drop, such as `domain`, `public` or `env.MODE`."""
     secrets: Annotated[dict[str, str], Meta(max_length=SECRETS_MAX)] = {}
     """The secrets to set, as name -> value, before a new service starts. Unchanged values have no effect."""
+    guarded: bool = False
+    """Whether a service with a volume gets a release phase even without a release command.
+
+    The new version then gets no request until it has passed its health check. If it fails that, the earlier
+    version and data are in effect again. See `ServiceChangeResponse.release`.
+    """
 
     def __repr__(self) -> str:
         return f"DeployRequest({self.specification.name})"
@@ -596,6 +602,7 @@ class ServiceChangeResponse(msgspec.Struct, frozen=True):
         warning: A problem that did not prevent the change, such as a failed snapshot. Empty if none occurred.
         changes: For the deploy of an existing service, what it changed.
         kept: For a deploy, the settings that kept their values from earlier flags.
+        release: For a deploy, the ID of the release phase that the version must pass, or 0.
     """
 
     service: str
@@ -605,6 +612,7 @@ class ServiceChangeResponse(msgspec.Struct, frozen=True):
     warning: str = ""
     changes: tuple[SettingChange, ...] = ()
     kept: tuple[str, ...] = ()
+    release: int = 0
 
 
 @public_names(legacy_names.APP_VARIABLE_FIELDS)

@@ -376,18 +376,9 @@ async def _deploy_plan(
         if report.secrets_missing or report.dispatcher_missing:
             wait_s = None
         if wait_s is not None:
-            changed = before is not None and report.version != before.version
-            old_replicas = {item.replica for item in before.locations} if before and changed else set()
-            # Extend the default timeout by the time that the service's first start may take.
-            wait_s += report.specification.start_timeout_s(report.object_bytes) if wait_s == WAIT_S else 0.0
-            try:
-                report = await wait_until_ready(
-                    context, client, report, progress, wait_s, old_replicas, watch_s, plan.path
-                )
-            except CollaError as error:
-                if before is None or not old_replicas or error.code not in ("does_not_start", "no_capacity"):
-                    raise
-                raise await _revert_failed_update(client, before, error) from None
+            report = await _wait_for_rollout(
+                context, client, change, before, report, progress, wait_s, watch_s, plan.path
+            )
     if out.json:
         out.print_json(report)
         return
@@ -396,6 +387,45 @@ async def _deploy_plan(
     _print_deploy_result(context, change, stored, report, elapsed_s)
     _note_oidc_settings(context, report, before)
     await note_fault_tolerance(context, client, report.name)
+
+
+async def _wait_for_rollout(
+    context: CommandContext,
+    client: Client,
+    change: ServiceChangeResponse,
+    before: ServiceInfo | None,
+    report: ServiceInfo,
+    progress: StatusLine,
+    wait_s: float,
+    watch_s: float,
+    directory: Path,
+) -> ServiceInfo:
+    """Wait for a deploy's release phase and then for its replicas, and return the service's status."""
+    changed = before is not None and report.version != before.version
+    old_replicas = {item.replica for item in before.locations} if before and changed else set()
+    # Extend the default timeout by the time that the service's first start may take.
+    wait_s += report.specification.start_timeout_s(report.object_bytes) if wait_s == WAIT_S else 0.0
+    if change.release:
+        from colla.client.release_phase import wait_for_release
+
+        def show_status(text: str) -> None:
+            progress.update(f"{report.name}: {text}")
+
+        await wait_for_release(client, change, wait_s, context.out.note_verbatim, show_status)
+    try:
+        return await wait_until_ready(
+            context, client, report, progress, wait_s, old_replicas, watch_s, directory
+        )
+    except CollaError as error:
+        if before is None or not old_replicas or error.code not in ("does_not_start", "no_capacity"):
+            raise
+        if change.release and report.specification.volume:
+            text = (
+                "It had passed its health check, so nothing was restored. To return to the earlier version "
+                f"and its data, run `colla rollback {report.name} --with-volume`."
+            )
+            raise CollaError(error.code, f"{error.message}\n{text}", error.hint) from None
+        raise await _revert_failed_update(client, before, error) from None
 
 
 def _warn_about_missing_copies(context: CommandContext, stored: ObjectPutResponse) -> None:

@@ -24,6 +24,7 @@ from urllib.parse import quote, urlencode
 import msgspec
 
 from colla.api import types
+from colla.api.release_phase import ReleasePhaseInfo
 from colla.http_head import HEAD_END, HttpResponseHead, encode_head, parse_response_head
 from colla.model.contribution import Contribution
 from colla.model.errors import CollaError
@@ -505,6 +506,15 @@ class Client:
         Store the service's files with `put_object` first, and put the resulting object ID in `request`.
         """
         return await self._call("POST", "services", types.ServiceChangeResponse, request)
+
+    async def get_release_phase(self, name: str, after: int = 0) -> ReleasePhaseInfo:
+        """Return the release phase of a service's latest deploy, with its output after the line `after`."""
+        path = f"services/{_quote_segment(name)}/release"
+        return await self._call("GET", path, ReleasePhaseInfo, query=_build_query(after=after))
+
+    async def cancel_release_phase(self, name: str) -> ReleasePhaseInfo:
+        """Fail a service's pending release phase, so that the version before is in effect again."""
+        return await self._call("POST", f"services/{_quote_segment(name)}/release/cancel", ReleasePhaseInfo)
 
     async def activate(self, name: str) -> types.ServiceChangeResponse:
         """Activate a service, so that the group starts its replicas and keeps them running."""

@@ -524,6 +524,8 @@ class DeployPlan(msgspec.Struct, frozen=True):
     """The options from which the plan was made."""
     defaults: tuple[str, ...] = ()
     """The paths of the settings that were detected or estimated, because the user specified none."""
+    guarded: bool = False
+    """See `DeployRequest.guarded`."""
 
     def with_staged_files(self, staged: StagedDirectory) -> DeployPlan:
         """Return a copy of the plan with what staging found out. Raises like `with_image_volumes`."""
@@ -570,6 +572,7 @@ class DeployPlan(msgspec.Struct, frozen=True):
             + ("max_size_bytes",) * (self.volume_settings.size is None),
             origins=SettingOrigins(FILES, tuple(flags), self.defaults),
             unset=self.options.unset,
+            guarded=self.guarded,
         )
 
 

@@ -90,6 +90,7 @@ from colla.core.services.discovery import UserAgent
 from colla.core.services.dispatcher import Dispatcher
 from colla.core.services.executor import Executor
 from colla.core.services.messages import REQUIRED_SENDER_AGENT
+from colla.core.services.release_phase import ReleasePhaseCoordinator
 from colla.core.services.requests import ServiceRequests
 from colla.core.services.secrets import KeyDistributor, SecretKeyring
 from colla.core.volumes.controller import VolumeSubsystem
@@ -349,6 +350,9 @@ class Core:
             key_distributor.send_to_standby,
         )
         holdings.volume_bytes = self.volumes.disk_bytes
+        self.release_phases = ReleasePhaseCoordinator(
+            context, self.writes, self.keyring, self.dispatcher.rank_release_nodes
+        )
         return (
             ServiceRequests(context, self.catalog, self.writes),
             ServiceReactivator(context, self.catalog, self.writes),
@@ -358,6 +362,7 @@ class Core:
             self.volume_status,
             self.dispatcher,
             key_distributor,
+            self.release_phases,
         )
 
     # State that the runtime and the API read.
@@ -411,6 +416,7 @@ class Core:
         self.executor.start(now)
         self.volumes.start(now)
         self.dispatcher.start(now)
+        self.release_phases.start(now)
         self.repository.schedule_check(now)
         self.group.start(now)
         self.confirmations.review(now)

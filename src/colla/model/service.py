@@ -18,6 +18,7 @@ from colla.model.errors import CollaError
 from colla.model.ids import KEY, MemberId, NodeId, ObjectId, ServiceId
 from colla.model.node_platform import PLATFORMS_MAX, PlatformName
 from colla.model.public_json import public_names
+from colla.model.release_phase import ReleasePhase
 
 KIND_PATTERN = re.compile(r"[a-z0-9]([a-z0-9-]{0,30}[a-z0-9])?")
 """The valid names for a kind of execution environment."""
@@ -546,6 +547,17 @@ class Service(msgspec.Struct, frozen=True):
     origins: SettingOrigins = SettingOrigins()
     lost_domains: tuple[str, ...] = ()
     """The domains that it lists but does not hold, because another service claims them too."""
+    release: ReleasePhase = ReleasePhase()
+    """The release phase of its latest deploy. If that has failed, `specification` is the version before."""
+
+    @property
+    def is_held_back(self) -> bool:
+        """Whether no replica of the version in effect may start, because its release has not passed.
+
+        With a volume, a pending release runs as part of a replica's launch.
+        """
+        is_on_trial = self.release.state == "pending" and self.specification.volume is not None
+        return self.release.is_unresolved and not is_on_trial
 
     @property
     def volume_replicas(self) -> int:
@@ -638,6 +650,14 @@ def unset_secrets_message(service: Service) -> str:
         f"its secret{'' if one else 's'} {names} {'is' if one else 'are'} not set: run "
         f"`colla secret set {service.name} {' '.join(service.unset_secrets)}`"
     )
+
+
+def held_back_message(service: Service) -> str:
+    """Return a clause that says why the release phase keeps the service's replicas from starting."""
+    phase = service.release
+    if phase.state == "failed":
+        return f"version {phase.version} was not released, so it needs a new deploy. {phase.reason}"
+    return f"version {phase.version} waits for its release command"
 
 
 def check_kind(kind: str) -> str:

@@ -20,6 +20,7 @@ from msgspec.structs import asdict, replace
 
 from colla.model.errors import CollaError
 from colla.model.processes import PROCESSES_LABEL
+from colla.model.release_phase import RELEASE_PHASE_LABEL
 from colla.model.service import (
     EGRESS_USE,
     AllowedNodes,
@@ -289,6 +290,7 @@ def list_changes(before: ServiceSettings, after: ServiceSettings) -> list[Settin
         found = {"files": specification.object, "replicas": settings.replicas} | list_settings(specification)
         del found["containers"]
         found.pop(f"labels.{SINGLE_SIGN_ON_LABEL}", None)
+        found.pop(f"labels.{RELEASE_PHASE_LABEL}", None)
         found.pop(f"labels.{PROCESSES_LABEL}", None)
         for container in specification.containers:
             prefix = f"containers.{container.name}"

@@ -74,6 +74,7 @@ from colla.node.operations import ApiOperation, OperationRegistry
 from colla.node.origin_file import load_origin_history
 from colla.node.pruning import UnusedFilePruner
 from colla.node.record_store import DATABASE, RecordStore
+from colla.node.release_phase import ReleasePhaseRunner
 from colla.node.replica_rpc import REPLICA_RPC_STREAM, ReplicaRpc
 from colla.node.replicas import ReplicaManager
 from colla.node.runner import CoreClient, CoreRunner, NodeEffectPerformer, now
@@ -164,6 +165,7 @@ class NodeDaemon:
             node._create_servers(stack)
             node._create_backup_service(stack)
             node._create_https_service(stack)
+            node._create_release_phase_runner(stack)
             node.upgrader = NodeUpgrader(node)
             node._opened = True
             node._stack = stack.pop_all()
@@ -338,6 +340,22 @@ class NodeDaemon:
             self.node_events.publish,
         )
         stack.push_async_callback(self.backups.close)
+
+    def _create_release_phase_runner(self, stack: contextlib.AsyncExitStack) -> None:
+        runner = ReleasePhaseRunner(
+            self.directory / "release-output",
+            lambda: self.core,
+            self.replicas,
+            self.volumes,
+            self.files,
+            self.snapshot_service,
+            self.core_client.submit,
+            self.runner.post,
+        )
+        self.replicas.launch_stateful = runner.launch_stateful
+        self.replicas.run_release_command = runner.run_command
+        self.replica_rpc.read_release_output = runner.outputs.read
+        stack.push_async_callback(runner.close)
 
     def _create_https_service(self, stack: contextlib.AsyncExitStack) -> None:
         self.https = HttpsService(

@@ -32,6 +32,7 @@ from colla.environments.protocol import ReplicaExecRequest, ReplicaLogLine
 from colla.fair_pool import FairPool
 from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.ids import NodeId, ReplicaId, ServiceId
+from colla.model.service import Service
 from colla.model.wheelhouse import WheelTarget
 from colla.node.links import LinkError, Links, LinkStream
 from colla.node.replicas import ReplicaFailureRecord, ReplicaManager
@@ -50,6 +51,7 @@ CONCURRENT_REQUESTS_MAX: Final = {
     "endings": 16,
     "room": 16,
     "readiness": 16,
+    "release": 16,
 }
 """Limit on the concurrent requests from other nodes, per method. Members share it fairly."""
 RESPONSE_TIMEOUT_S: Final = 5.0
@@ -68,14 +70,17 @@ class ReplicaRpcRequest(msgspec.Struct, frozen=True, omit_defaults=True):
     Attributes:
         method: The operation. `endings` lists recent failures, and `room` reports free capacity. These names
             are part of the wire format. `readiness` concerns all services, and ignores `service`.
-        lines: For `logs`, how many past lines to send per replica.
+        lines: For `logs`, how many past lines to send per replica. For `release`, which returns the output of
+            the latest release phase, the number of the last line that the caller has.
         follow: For `logs`, whether to stream new lines too.
         command: For `exec`, the command, which may run for `timeout_s` seconds.
         container: For `exec`, the container to run in, or empty for the main one.
     """
 
     service: ServiceId
-    method: Literal["logs", "stats", "exec", "endings", "room", "readiness"] = msgspec.field(name="what")
+    method: Literal["logs", "stats", "exec", "endings", "room", "readiness", "release"] = msgspec.field(
+        name="what"
+    )
     lines: int = 0
     follow: bool = False
     command: tuple[str, ...] = ()
@@ -118,6 +123,8 @@ class ReplicaRpc:
         submit: Callable[[AuditExec], Awaitable[object]],
     ) -> None:
         self._submit = submit
+        self.read_release_output: Callable[[ServiceId, int], Sequence[ServiceLogLine]] = lambda *_: ()
+        """Returns the stored output of a release phase. The daemon sets it."""
         self._core = core
         self._links = links
         self._replicas = replicas
@@ -154,6 +161,8 @@ class ReplicaRpc:
                     for one in failures
                     for line in _format_failure_lines(self._core().node_name(node), one)
                 ]
+            release_lines = self._follow_release_output(service)
+            backlog += await release_lines()
             for entry in sorted(backlog, key=lambda entry: entry.at_s)[max(0, len(backlog) - lines) :]:
                 yield entry
             while follow:
@@ -163,11 +172,45 @@ class ReplicaRpc:
                         readers.pop(node)
                     elif line.log is not None:
                         yield line.log
+                for entry in await release_lines():
+                    yield entry
                 self._query_new_nodes(msgspec.structs.replace(rpc_request, lines=LINES_MAX), readers, queue)
         finally:
             for reading in readers.values():
                 reading.cancel()
             await asyncio.gather(*readers.values(), return_exceptions=True)
+
+    async def fetch_release_output(self, service: Service, after: int) -> list[ServiceLogLine]:
+        """Return the lines of the service's latest release phase whose number is greater than `after`.
+
+        The result is empty if the phase's node refuses or does not respond within five seconds.
+        """
+        lines, node = list[ServiceLogLine](), service.release.node
+        if self._core().presence.is_present(node):
+            with contextlib.suppress(TimeoutError, CollaError):
+                async with asyncio.timeout(RESPONSE_TIMEOUT_S):
+                    async for frame in self._call(node, ReplicaRpcRequest(service.id, "release", after)):
+                        lines += [frame.log] if frame.log and len(lines) < LINES_MAX else []
+        return lines
+
+    def _follow_release_output(self, service: ServiceId) -> Callable[[], Awaitable[list[ServiceLogLine]]]:
+        """Return a function that returns the release output that it has not returned yet."""
+        seen, after, due_s = None, 0, 0.0
+
+        async def fetch_new() -> list[ServiceLogLine]:
+            nonlocal seen, after, due_s
+            if (found := self._core().catalog.service(service)) is None or not found.release.id:
+                return []
+            phase = found.release
+            if phase == seen and (phase.state != "pending" or now().boot_s < due_s):
+                return []
+            after = after if seen and (seen.id, seen.attempt) == (phase.id, phase.attempt) else 0
+            seen, due_s = phase, now().boot_s + REPLICA_POLL_S / 2
+            lines = await self.fetch_release_output(found, after)
+            after = lines[-1].number if lines else after
+            return lines
+
+        return fetch_new
 
     async def fetch_failures(
         self, service: ServiceId, nodes: Sequence[NodeId]
@@ -473,6 +516,13 @@ class ReplicaRpc:
             return
         if rpc_request.method == "readiness":
             yield ReplicaRpcFrame(readiness=self._report_readiness())
+            return
+        if rpc_request.method == "release":
+            service = core.catalog.service(rpc_request.service)
+            release_id = service.release.id if service else 0
+            for stored in await asyncio.to_thread(self.read_release_output, rpc_request.service, release_id):
+                if stored.number > rpc_request.lines:
+                    yield ReplicaRpcFrame(log=stored)
             return
         if rpc_request.method == "endings":
             for failure in self._replicas.list_failures(rpc_request.service):

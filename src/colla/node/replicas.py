@@ -4,6 +4,9 @@ This module owns the environment clients. Each replica carries labels that ident
 has to survive a restart of the node. An artifact (an object's files on disk) is materialized once per object
 and environment kind, and is shared by replicas. It is removed when no replica uses it, but only after the
 environment has reported what it runs.
+
+A hidden replica belongs to a release phase (`release_phase.py`). It has no endpoint, the core hears nothing
+of it, and a node that restarts kills it.
 """
 
 from __future__ import annotations
@@ -13,7 +16,7 @@ import contextlib
 import hmac
 import logging
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
 from pathlib import Path
 from typing import assert_never
@@ -22,7 +25,7 @@ import msgspec
 from blake3 import blake3
 
 from colla.api.paths import STOPPING_LOG_PREFIX
-from colla.core.contract.effects import LaunchReplica, StopReplica, SurveyReplicas
+from colla.core.contract.effects import LaunchReplica, RunReleaseCommand, StopReplica, SurveyReplicas
 from colla.core.contract.events import (
     CoreEvent,
     EnvironmentsChanged,
@@ -49,6 +52,7 @@ from colla.model.service import SignedSpecification
 from colla.model.single_sign_on import OIDC_SIGNING_KEY
 from colla.node.object_store import ObjectStore
 from colla.node.volumes import VolumeManager
+from colla.node.volumes.trial import VolumeTrial
 from colla.tasks import report_failure, spawn_restarting
 
 log = logging.getLogger(__name__)
@@ -68,6 +72,8 @@ FAILED_SERVICES_MAX, FAILURE_LINES_MAX, FAILURE_LINE_CHARS_MAX = 64, 100, 400
 """Limits on the failure history, which keeps the first and last failure of each service."""
 PROGRESS_EVERY_S = 5.0
 """How often the progress of a slow preparation is logged."""
+HIDDEN_DIRECTORY = "hidden"
+"""Holds an empty file for each hidden replica. A label would not do, because a replica can be revealed."""
 
 
 TOKEN_CONTEXT = "colla 2026-12 token of a replica"
@@ -213,6 +219,10 @@ class ReplicaManager:
         self._kinds_changed = asyncio.Event()
         """Set whenever an environment is attached or detached."""
         self._empty = asyncio.Event()
+        self._hidden: dict[ReplicaId, None] = {}
+        self.launch_stateful: Callable[[LaunchReplica], Awaitable[CoreEvent]] = self.start
+        self.run_release_command: Callable[[RunReleaseCommand], None] = lambda effect: None
+        """The daemon connects these two to the `ReleasePhaseRunner`, which itself needs this manager."""
 
     async def set_kinds(self, kinds: tuple[str, ...]) -> None:
         """Start and stop runtimes, such as `container`, so that exactly those in `kinds` are enabled.
@@ -313,7 +323,7 @@ class ReplicaManager:
         try:
             async with asyncio.timeout(None) as deadline:
                 self._launches[effect.replica] = (deadline, ended)
-                return await self._launch(effect)
+                return await (self.launch_stateful if effect.specification.volume else self.start)(effect)
         except TimeoutError:
             return LaunchFailed(effect.id, effect.replica, "it was stopped while starting")
         finally:
@@ -327,7 +337,14 @@ class ReplicaManager:
                 deadline.reschedule(0.0)
             await ended.wait()
 
-    async def _launch(self, effect: LaunchReplica) -> CoreEvent:
+    async def start(
+        self, effect: LaunchReplica, *, hidden: bool = False, trial: VolumeTrial | None = None
+    ) -> CoreEvent:
+        """Start a replica without regard to a release phase, and return the outcome like `launch`.
+
+        A `hidden` replica must later be passed to `reveal` or `remove_hidden`. Its changes to a volume belong
+        to `trial`.
+        """
         specification, on_progress = (
             effect.specification,
             partial(self._post, ReplicaProgressed(effect.replica)),
@@ -341,6 +358,8 @@ class ReplicaManager:
                 effect.id, effect.replica, f"the environment {specification.environment!r} {reason}"
             )
         try:
+            if effect.specification.volume is not None and any((self.directory / HIDDEN_DIRECTORY).glob("*")):
+                await self._list_and_adopt(specification.environment, client)
             tracked = TrackedReplica(
                 specification.environment,
                 effect.service,
@@ -349,6 +368,10 @@ class ReplicaManager:
                 specification.volume is not None,
             )
             self._tracked[effect.replica] = tracked
+            if hidden:
+                self._hidden[effect.replica] = None
+                (self.directory / HIDDEN_DIRECTORY).mkdir(exist_ok=True)
+                self._hidden_file(effect.replica).touch()
             artifact = await self._materialize_artifact(specification)
             await self._wake(client)
             client.allow_unsandboxed = self._unsandboxed()
@@ -382,11 +405,14 @@ class ReplicaManager:
         except OSError as error:
             await self._forget(effect.replica)
             return LaunchFailed(effect.id, effect.replica, f"{error.strerror or error}")
-        self._attach_volume(effect.replica, tracked)
-        self._endpoints[effect.replica] = _endpoint(started.endpoint)
+        self._attach_volume(effect.replica, tracked, trial)
+        if not hidden:
+            self._endpoints[effect.replica] = _endpoint(started.endpoint)
         return ReplicaLaunched(effect.id, effect.replica)
 
-    def _attach_volume(self, replica: ReplicaId, tracked: TrackedReplica) -> None:
+    def _attach_volume(
+        self, replica: ReplicaId, tracked: TrackedReplica, trial: VolumeTrial | None = None
+    ) -> None:
         """Materialize the replica's volume and start change capture.
 
         This must happen before the replica is reachable, or its responses would bypass the output gate.
@@ -402,7 +428,7 @@ class ReplicaManager:
             return await self._clients[tracked.kind].follow(replica)
 
         if tracked.has_volume and self._volumes and replica in self._tracked:
-            self._volumes.attach(tracked.service, replica, get_capture_socket)
+            self._volumes.attach(tracked.service, replica, get_capture_socket, trial)
 
     async def stop(self, effect: StopReplica) -> CoreEvent:
         """Stop a replica on this node and delete its runtime files, as the node's state machine requested.
@@ -467,7 +493,17 @@ class ReplicaManager:
         self, kind: str, client: EnvironmentClient
     ) -> tuple[protocol.ReplicaStatus, ...]:
         """List an environment's replicas. The first call adopts those from before the node's restart."""
-        listed = await client.list()
+        hidden = set(self._hidden)  # One of them may be revealed or removed while the list is on its way.
+        everything, listed = await client.list(), []
+        for status in everything:
+            if status.replica_id in hidden or status.replica_id in self._hidden:
+                continue
+            if self._hidden_file(status.replica_id).exists():
+                # Its release phase has ended without removing it, and it must not write to a volume.
+                await client.delete(status.replica_id)
+                self._hidden_file(status.replica_id).unlink(missing_ok=True)
+            else:
+                listed.append(status)
         if kind in self._unsurveyed_kinds:
             del self._unsurveyed_kinds[kind]
             for status in listed:
@@ -476,7 +512,59 @@ class ReplicaManager:
                     self._tracked[status.replica_id] = tracked
                     self._attach_volume(status.replica_id, tracked)
                     self._endpoints[status.replica_id] = _endpoint(status.endpoint)
-        return listed
+        return tuple(listed)
+
+    # -- hidden replicas ------------------------------------------------------------------------------------
+
+    def _hidden_file(self, replica: ReplicaId) -> Path:
+        return self.directory / HIDDEN_DIRECTORY / replica.hex()
+
+    def _require_client(self, replica: ReplicaId) -> EnvironmentClient:
+        tracked = self._tracked.get(replica)
+        if tracked is None or tracked.kind not in self._clients:
+            hint = "It restarts automatically. Run `colla node logs` to see why it stopped."
+            raise CollaError("environment_gone", "The replica's environment is not running.", hint)
+        return self._clients[tracked.kind]
+
+    async def wait_for_exit(self, replica: ReplicaId, timeout_s: float) -> protocol.ReplicaStatus:
+        """Return a replica's status once it has exited or `timeout_s` has passed. Raises `CollaError`."""
+        return await self._require_client(replica).wait(replica, timeout_s)
+
+    async def read_log(self, replica: ReplicaId, after: int = 0) -> AsyncIterator[protocol.ReplicaLogLine]:
+        """Yield a replica's log lines whose number is greater than `after`. Raises `CollaError`."""
+        client = self._require_client(replica)
+        if "logs" in client.info.capabilities:
+            async for line in client.logs(replica, after=after):
+                yield line
+
+    async def reveal(self, replica: ReplicaId, endpoint: protocol.Endpoint) -> None:
+        """Make a hidden replica that is ready an ordinary one. Raises `CollaError` if it is out of reach."""
+        self._hidden_file(replica).unlink(missing_ok=True)
+        del self._hidden[replica]
+        self._endpoints[replica] = _endpoint(endpoint)
+        self._post(ReplicaReady(replica))
+        # Its events were ignored until now.
+        status = await self.wait_for_exit(replica, 0.0)
+        if status.exit is not None:
+            await self._on_exited(replica, status.exit)
+        elif status.phase == "unhealthy":
+            self._post(ReplicaUnhealthy(replica, status.unhealthy_reason))
+
+    async def remove_hidden(self, replica: ReplicaId, grace_s: float) -> None:
+        """Stop and delete a replica, unless it has been revealed. If that fails, the next survey does it."""
+        if replica not in self._hidden:
+            return
+        try:
+            if replica in self._tracked:
+                client = self._require_client(replica)
+                await client.stop(replica, grace_s)
+                await client.delete(replica)
+            self._hidden_file(replica).unlink(missing_ok=True)
+        except CollaError as error:
+            log.warning("replica %s of a release cannot be stopped: %s", short_id(replica), error)
+        finally:
+            del self._hidden[replica]
+        await self._forget(replica, keep_artifact=True)
 
     # -- access ---------------------------------------------------------------------------------------------
 
@@ -696,7 +784,7 @@ class ReplicaManager:
     async def _handle_events(self, events: AsyncIterator[protocol.EnvironmentEvent]) -> None:
         async for event in events:
             replica = event.replica_id
-            if replica not in self._tracked:
+            if replica not in self._tracked or replica in self._hidden:
                 continue
             match event:
                 case protocol.ReplicaStartedEvent():
@@ -710,14 +798,17 @@ class ReplicaManager:
                 case protocol.UnpersistedWriteEvent():
                     self._post(ReplicaWroteOutsideVolume(replica, event.directory))
                 case protocol.ReplicaExitedEvent():
-                    self._remove_endpoint(replica)
-                    if event.exit.reason != "stopped":
-                        await self._record_exit(replica, event.exit)
-                    if self._volumes:
-                        await self._volumes.on_replica_ended(replica)
-                    self._post(ReplicaExited(replica, _summarize_exit(event.exit)))
+                    await self._on_exited(replica, event.exit)
                 case _:
                     assert_never(event)
+
+    async def _on_exited(self, replica: ReplicaId, replica_exit: protocol.ReplicaExit) -> None:
+        self._remove_endpoint(replica)
+        if replica_exit.reason != "stopped" and replica in self._tracked:
+            await self._record_exit(replica, replica_exit)
+        if self._volumes:
+            await self._volumes.on_replica_ended(replica)
+        self._post(ReplicaExited(replica, _summarize_exit(replica_exit)))
 
     async def _cancel_supervisor(self, kind: str) -> None:
         supervisor = self._supervisors.pop(kind)
@@ -787,12 +878,12 @@ class ReplicaManager:
                 links=specification.environment == "process",
             )
 
-    async def _forget(self, replica: ReplicaId) -> None:
+    async def _forget(self, replica: ReplicaId, *, keep_artifact: bool = False) -> None:
         tracked = self._tracked.pop(replica, None)
         self._remove_endpoint(replica)
         if self._volumes:
             await self._volumes.on_replica_ended(replica)
-        if tracked is not None:
+        if tracked is not None and not keep_artifact:
             await self._remove_unused_artifacts(tracked.kind)
 
     async def _remove_unused_artifacts(self, kind: str) -> None:

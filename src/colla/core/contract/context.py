@@ -21,6 +21,7 @@ from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId, ObjectId, ServiceId, short_id
 from colla.model.node_platform import UNKNOWN_PLATFORM, NodePlatform
 from colla.model.processes import PROCESSES_LABEL, PROCESSES_VALUE
+from colla.model.release_phase import RELEASE_PHASE_LABEL, RELEASE_PHASE_VALUE
 from colla.model.rendezvous import rank_nodes_across_members
 from colla.model.single_sign_on import SINGLE_SIGN_ON_LABEL, SINGLE_SIGN_ON_VALUE
 
@@ -79,6 +80,8 @@ class LocalNodeState:
             label = (SINGLE_SIGN_ON_LABEL, SINGLE_SIGN_ON_VALUE)
             contribution = replace(contribution, labels=(*contribution.labels, label))
             label = (PROCESSES_LABEL, PROCESSES_VALUE)
+            contribution = replace(contribution, labels=(*contribution.labels, label))
+            label = (RELEASE_PHASE_LABEL, RELEASE_PHASE_VALUE)
             contribution = replace(contribution, labels=(*contribution.labels, label))
         if contribution.root_containers is not True:
             # Masters cannot see the isolation level, and must not count on this node for others' containers.

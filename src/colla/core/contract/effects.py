@@ -109,6 +109,17 @@ class LaunchReplica(Effect, frozen=True):
     secrets: tuple[tuple[str, SecretText], ...] = ()
 
 
+class RunReleaseCommand(Effect, frozen=True):
+    """Asks the runtime to run the release command of a stateless service, which is assigned to this node.
+
+    It is repeated until the runtime has submitted the outcome as a `ReportReleasePhase`, and has no effect
+    while the command is running.
+    """
+
+    service: ServiceId
+    release_id: int
+
+
 class StopReplica(Effect, frozen=True):
     """Asks the runtime to stop a replica (one running instance of a service) and delete its temporary files.
 

@@ -6,6 +6,7 @@
 - `mastership`: each dispatcher tracks the master of each active service.
 - `election`: dispatchers elect a master for a service that has none.
 - `master_protocol`: dispatchers announce mastership to each other and resolve conflicts between two masters.
+- `release_phase`: a new version's release command runs first, and `release_records` merges the reports on it.
 - `supervision`: the master maintains the desired number of replicas, on the nodes that `placement` selects.
 - `connectivity`, `deadlines`: how the master works around missing links and replicas that make no progress.
 - `executor`: a node accepts offers and orders from the service's master.

@@ -5,6 +5,8 @@ changes to different aspects do not conflict:
 
 - `spec`: the specification.
 - `before`: the specification before the last update, for rollback.
+- `fallback`: the specification that is in effect if the latest release phase has failed.
+- `release`: the reports on that phase (see `release_records`).
 - `wanted`: whether the service is active, inactive or in the trash.
 - `replicas`: the desired number of replicas.
 - `adopted`: the current owner, after a transfer.
@@ -55,12 +57,20 @@ from colla.core.services.name_claims import (
     ServiceClaim,
     is_domain,
 )
+from colla.core.services.release_records import (
+    KIND_FALLBACK,
+    KIND_RELEASE,
+    ReleaseId,
+    decode_release_report,
+    merge_release_reports,
+)
 from colla.model.domains import list_valid_domains
 from colla.model.encryption import TAG_BYTES
 from colla.model.errors import CollaError
 from colla.model.ids import KEY, KEY_BYTES, RANDOM_ID_BYTES, MemberId, ServiceId, check_name, digest
 from colla.model.processes import check_processes
 from colla.model.record import TOPIC_CATALOG, Record, RecordKey, Stamp, encode_body
+from colla.model.release_phase import ReleasePhase
 from colla.model.service import (
     EPOCH_MAX,
     REPLICAS_MAX,
@@ -99,11 +109,15 @@ KIND_SECRET = "secret"
 KINDS: tuple[str, ...] = (
     *(KIND_SPEC, KIND_BEFORE, KIND_WANTED, KIND_REPLICAS),
     *(KIND_ADOPTED, KIND_DELEGATES, KIND_RUNS_ON, KIND_ORIGIN, KIND_TOMBSTONE),
+    *(KIND_FALLBACK, KIND_RELEASE),
 )
 DELEGATES_MAX = 64
 ACCEPTED_MAX = 512
 """The most records that a transfer keeps valid."""
-COPIED_KINDS = (KIND_SPEC, KIND_BEFORE, KIND_WANTED, KIND_REPLICAS, KIND_DELEGATES, KIND_ORIGIN)
+COPIED_KINDS = (
+    *(KIND_SPEC, KIND_BEFORE, KIND_WANTED, KIND_REPLICAS, KIND_DELEGATES, KIND_ORIGIN),
+    *(KIND_FALLBACK, KIND_RELEASE),
+)
 """The records that the confirmation of a transfer copies. A secret's id is its record's hash, so it stays."""
 FRONTIERS_MAX = 1024
 REVISION_MAX = 2**31
@@ -127,6 +141,8 @@ class SpecificationBody(msgspec.Struct, frozen=True, array_like=True):
         origins: Where its settings came from.
         replicas: In a `before` record, the number of replicas before the update.
         outcome: In a `before` record, the result of the update, or None if only its program can be restored.
+        release_id: The ID of the release phase that this version must pass, or 0 if it has none.
+        is_released: Whether that phase had passed when the record was written.
     """
 
     nonce: bytes
@@ -135,6 +151,15 @@ class SpecificationBody(msgspec.Struct, frozen=True, array_like=True):
     origins: SettingOrigins = SettingOrigins()
     replicas: Annotated[int, Meta(ge=1, le=REPLICAS_MAX)] = 1
     outcome: UpdateOutcome | None = None
+    release_id: ReleaseId = 0
+    is_released: bool = False
+
+
+class FallbackBody(msgspec.Struct, frozen=True, array_like=True):
+    """The body of a `fallback` record: the version that is in effect if the phase `release_id` fails."""
+
+    release_id: ReleaseId
+    previous: SpecificationBody
 
 
 class ActivationBody(msgspec.Struct, frozen=True, array_like=True):
@@ -230,6 +255,7 @@ class SecretBody(msgspec.Struct, frozen=True, array_like=True):
 _decode_specification = msgspec.msgpack.Decoder(SignedSpecification).decode
 decode_spec = msgspec.msgpack.Decoder(SpecificationBody).decode
 """Like the other decoders below, this raises `ValueError` for a malformed body."""
+decode_fallback = msgspec.msgpack.Decoder(FallbackBody).decode
 decode_activation = msgspec.msgpack.Decoder(ActivationBody).decode
 decode_replicas = msgspec.msgpack.Decoder(ReplicaCountBody).decode
 decode_transfer = msgspec.msgpack.Decoder(TransferBody).decode
@@ -278,6 +304,10 @@ def check_record(record: Record) -> None:
         raise ValueError("the subject is not a valid service ID")
     if kind in (KIND_SPEC, KIND_BEFORE):
         _check_spec(decode_spec(body), ServiceId(subject))
+    elif kind == KIND_FALLBACK:
+        _check_spec(decode_fallback(body).previous, ServiceId(subject))
+    elif kind == KIND_RELEASE:
+        decode_release_report(body)
     elif kind == KIND_WANTED:
         decode_activation(body)
     elif kind == KIND_REPLICAS:
@@ -424,6 +454,21 @@ class _Entry(msgspec.Struct, frozen=True):
     record: Record
     names: tuple[str, ...]
 
+    def make_body(
+        self, specification: SignedSpecification, origins: SettingOrigins, release_id: int | None = None
+    ) -> SpecificationBody:
+        """Return the body of a new `spec` record. Without `release_id`, it keeps the release phase."""
+        claimed = self.claimed if specification.name == self.service.name else None
+        phase = self.service.release
+        return SpecificationBody(
+            self.nonce,
+            claimed,
+            specification,
+            origins,
+            release_id=phase.applied_id if release_id is None else release_id,
+            is_released=release_id is None and phase.applied_id > 0 and not phase.is_unresolved,
+        )
+
 
 class ServiceCatalog:
     """The catalog of the group's services, merged from signed records. It also builds the records that change
@@ -439,7 +484,7 @@ class ServiceCatalog:
     - Only the owner decides which nodes may run a service; delegates and administrators cannot. Until that
       record is known, only the owner's nodes may run it.
     - A service's version is the specification's version plus the revisions of all its secrets, so it grows
-      whenever either changes.
+      whenever either changes. Only a failed release phase takes it back, to the version before.
     """
 
     def __init__(
@@ -576,6 +621,7 @@ class ServiceCatalog:
         replicas: int,
         author: MemberId,
         origins: SettingOrigins = UNKNOWN_ORIGINS,
+        release_id: int = 0,
     ) -> tuple[ServiceId, RecordItems]:
         """Return the id of a new service owned by `author`, and the records that create it.
 
@@ -593,7 +639,7 @@ class ServiceCatalog:
             (RecordKey(KIND_RUNS_ON, service), encode_body(allowed_nodes)),
             (
                 RecordKey(KIND_SPEC, service),
-                encode_body(SpecificationBody(nonce, None, specification, origins)),
+                encode_body(SpecificationBody(nonce, None, specification, origins, release_id=release_id)),
             ),
             (RecordKey(KIND_WANTED, service), encode_body(ActivationBody(active, int(active)))),
             (RecordKey(KIND_REPLICAS, service), encode_body(ReplicaCountBody(replicas, origins.replicas))),
@@ -607,13 +653,15 @@ class ServiceCatalog:
         *,
         remember: bool = True,
         origins: SettingOrigins | None = None,
+        release_id: int | None = None,
     ) -> RecordItems:
         """Return the records that replace the service's specification, keeping its owner and raising its
         version.
 
         A specification without allowed nodes leaves them unchanged; only `set_allowed_nodes` can open a
         service to all nodes. If `remember` is true, the current specification is saved for rollback.
-        `origins` replaces the origins of its settings.
+        `origins` replaces the origins of its settings. `release_id` begins a release phase, or with 0 makes
+        the version need none. Without it, the current phase continues.
 
         Raises:
             CollaError: `not_found`, `not_owner`, `guest`, `bad_name`, `bad_specification`, `name_taken` or
@@ -628,21 +676,40 @@ class ServiceCatalog:
             specification, owner=before.owner, version=version, runs_on=AllowedNodes()
         )
         self._check_change(specification, author, service)
-        claimed = entry.claimed if specification.name == before.name else None
-        body = encode_body(
-            SpecificationBody(entry.nonce, claimed, specification, origins or entry.service.origins)
-        )
+        body = encode_body(entry.make_body(specification, origins or entry.service.origins, release_id))
         former = (RecordKey(KIND_BEFORE, service), encode_body(SpecificationBody(entry.nonce, None, before)))
+        remember = remember and not entry.service.release.is_unresolved
         remembered = [former] if remember and is_update(before, specification) else []
-        return [*allowed_items, *remembered, (RecordKey(KIND_SPEC, service), body)]
+        fallback = self._list_fallback_items(entry, release_id) if release_id else []
+        return [*allowed_items, *remembered, *fallback, (RecordKey(KIND_SPEC, service), body)]
+
+    def _list_fallback_items(self, entry: _Entry, release_id: int) -> RecordItems:
+        """Return the record that names the last version that has passed, if there is one."""
+        service = entry.service
+        if service.release.is_unresolved:
+            previous = self._find_fallback(service.id, service.release.id, entry.authority)
+        else:
+            same = msgspec.structs.replace(
+                service.specification, version=entry.version, runs_on=AllowedNodes()
+            )
+            previous = entry.make_body(same, service.origins)
+        key = RecordKey(KIND_FALLBACK, service.id)
+        return [(key, encode_body(FallbackBody(release_id, previous)))] if previous else []
 
     def update(
-        self, service: ServiceId, wanted: ServiceSettings, author: MemberId, *, remember: bool = True
+        self,
+        service: ServiceId,
+        wanted: ServiceSettings,
+        author: MemberId,
+        *,
+        remember: bool = True,
+        release_id: int | None = None,
     ) -> RecordItems:
         """Return the records that give the service the settings `wanted`, for a deploy or a rollback.
 
         The version grows, which replaces the replicas, only if the specification changes. If `remember` is
-        true and any value changes, the current settings are saved for rollback.
+        true and any value changes, the current settings are saved for rollback, unless they never passed
+        their release phase. `release_id` is as for `modify`.
 
         Raises:
             CollaError: Any error of `modify`, `set_allowed_nodes` or `scale`.
@@ -658,13 +725,16 @@ class ServiceCatalog:
             items.append((RecordKey(KIND_RUNS_ON, service), encode_body(allowed)))
         if (wanted.replicas, origins.replicas) != (existing.replicas, existing.origins.replicas):
             items += self.scale(service, wanted.replicas, author, origins.replicas)
+        remember = remember and not existing.release.is_unresolved
         if remember and (after, wanted.replicas) != (before, existing.replicas):
             outcome = UpdateOutcome(wanted.replicas, after.runs_on, after.volume)
             saved = SpecificationBody(entry.nonce, None, before, existing.origins, existing.replicas, outcome)
             items.append((RecordKey(KIND_BEFORE, service), encode_body(saved)))
         after = replace(after, runs_on=before.runs_on)
-        if after != before:
-            return items + self.modify(service, after, author, remember=False, origins=origins)
+        if after != before or release_id:
+            return items + self.modify(
+                service, after, author, remember=False, origins=origins, release_id=release_id
+            )
         stored = existing.origins
         if (origins.source, origins.flags, origins.defaults) != (
             stored.source,
@@ -672,7 +742,7 @@ class ServiceCatalog:
             stored.defaults,
         ):
             same = replace(before, version=entry.version, runs_on=AllowedNodes())
-            body = SpecificationBody(entry.nonce, entry.claimed, same, origins)
+            body = entry.make_body(same, origins)
             items.append((RecordKey(KIND_SPEC, service), encode_body(body)))
         return items
 
@@ -690,7 +760,7 @@ class ServiceCatalog:
         self._check_change(resized, author, service)
         origins = entry.service.origins
         origins = replace(origins, flags=tuple(sorted({*origins.flags, VOLUME_SIZE})))
-        body = SpecificationBody(entry.nonce, entry.claimed, resized, origins)
+        body = entry.make_body(resized, origins)
         return [(RecordKey(KIND_SPEC, service), encode_body(body))]
 
     def set_allowed_nodes(
@@ -955,14 +1025,14 @@ class ServiceCatalog:
         valid = self._valid(KIND_SPEC, service, authority)
         if not valid:
             return None
-        body = decode_spec(valid[0].body)
         revisions, secrets, by_command = self._merge_secrets(secret_keys, authority)
-        version = body.specification.version
         activations = self._authorized(self._versions(KIND_WANTED, service), authority)
         wanted = undominated(activations)
         replicas = self._valid(KIND_REPLICAS, service, authority)
         owner_records = undominated(self._written_by(owner, self._versions(KIND_RUNS_ON, service)))
         allowed_nodes = _allowed_nodes(owner_records, adopted, owner)
+        body, release = self._merge_release(service, decode_spec(valid[0].body), allowed_nodes, authority)
+        version = body.specification.version
         kinds = (
             (KIND_SPEC, valid),
             (KIND_WANTED, wanted),
@@ -999,10 +1069,52 @@ class ServiceCatalog:
                 runs_on=allowed_nodes.origin,
                 secrets=by_command,
             ),
+            release=msgspec.structs.replace(release, version=release.version + revisions * bool(release.id)),
         )
         names = (merged.name, *list_valid_domains(body.specification.domains))
         claimed = body.claimed or valid[0].stamp
         return _Entry(merged, claimed, body.nonce, version, allowed_nodes, authority, valid[0], names)
+
+    def _merge_release(
+        self, service: ServiceId, body: SpecificationBody, allowed: AllowedNodesBody, authority: _Authority
+    ) -> tuple[SpecificationBody, ReleasePhase]:
+        """Return the specification in effect, which is the fallback after a failure, and the phase."""
+        replace, latest = msgspec.structs.replace, body.specification
+        if not body.release_id:
+            return body, ReleasePhase()
+        records = self._versions(KIND_RELEASE, service)
+        known = Service(
+            service, replace(latest, runs_on=allowed.runs_on), True, 1, adopted_by=authority.owner
+        )
+        by_nodes = [
+            decode_release_report(one.body)
+            for one in records
+            if (writer := self._membership.author_of(one)) is not None
+            and writer.role.has_permission(Permission.OFFER)
+            and known.allows_node(one.log.node, writer.member)
+        ]
+        by_editors = [decode_release_report(one.body) for one in self._authorized(records, authority)]
+        phase = merge_release_reports(
+            body.release_id, latest.version, by_editors, by_nodes, has_volume=latest.volume is not None
+        )
+        if body.is_released:
+            return body, replace(phase, state="passed", reason="", settled=True)
+        previous = self._find_fallback(service, phase.id, authority) if phase.state == "failed" else None
+        if previous is None:
+            return body, phase
+        # As in a rollback, a volume and its directories are never taken away.
+        earlier = previous.specification.volume
+        volume = replace(earlier, paths=latest.volume.paths) if earlier and latest.volume else latest.volume
+        restored = replace(previous.specification, name=latest.name, volume=volume)
+        phase = replace(phase, reverted=True, applied_id=previous.release_id)
+        return replace(previous, claimed=body.claimed, specification=restored), phase
+
+    def _find_fallback(
+        self, service: ServiceId, release_id: int, authority: _Authority
+    ) -> SpecificationBody | None:
+        records = self._authorized(self._versions(KIND_FALLBACK, service), authority)
+        bodies = (decode_fallback(one.body) for one in records)
+        return next((one.previous for one in bodies if one.release_id == release_id), None)
 
     def _merge_secrets(
         self, keys: Sequence[RecordKey], authority: _Authority

@@ -62,6 +62,7 @@ from colla.model.contribution import AgentKind
 from colla.model.ids import NodeId, ServiceId
 from colla.model.location import Ballot, ReplicaLocation
 from colla.model.record import TOPIC_CATALOG
+from colla.model.service import Service
 
 MASTERING = "mastering"
 SECONDARY = "secondary"
@@ -173,6 +174,10 @@ class Dispatcher:
         """
         mastership = self._masterships.mine.get(service)
         return None if mastership is None else self._supervisor.locations(mastership, now)
+
+    def rank_release_nodes(self, service: Service, now: Instant) -> list[NodeId]:
+        """Return the nodes that could run the service's release command, if this node is its master."""
+        return self._supervisor.rank_release_nodes(service, now)
 
     # Changes in the node's state.
 

@@ -82,7 +82,13 @@ from colla.core.services.secrets import LocalSecrets
 from colla.model.contribution import NO_CONTRIBUTION
 from colla.model.ids import MemberId, NodeId, ReplicaId, ServiceId
 from colla.model.location import NO_BALLOT, Ballot, Replica, first_ballot
-from colla.model.service import EncryptedSecret, Service, SignedSpecification, unset_secrets_message
+from colla.model.service import (
+    EncryptedSecret,
+    Service,
+    SignedSpecification,
+    held_back_message,
+    unset_secrets_message,
+)
 
 OBEYED_PREFIX = "obeyed-ballot/"
 WAITING_MAX = 256
@@ -434,6 +440,8 @@ class OrderHandler:
             )
         if service.unset_secrets:
             return AdmissionRefusal("secret_missing", unset_secrets_message(service), SHORT_RETRY_S)
+        if service.is_held_back:
+            return AdmissionRefusal("not_ready", held_back_message(service), SHORT_RETRY_S)
         local = self._lifecycle.table.get(service.id)
         if local is None:
             return self._lifecycle.check_admission(service.id, specification, now)
@@ -843,6 +851,10 @@ class Executor:
                 )
             )
         return ReadinessReport(lifecycle.capacity(), tuple(entries))
+
+    def check_release_command(self, service: Service) -> AdmissionRefusal | None:
+        """Return why this node cannot run the release command of a stateless service, or None if it can."""
+        return self._lifecycle.check_release_command(service, self.capacity_for_update(service.id))
 
     def capacity_for_update(self, service: ServiceId) -> ExecutorCapacity:
         """Return this node's resources and reservations as they would be for a new version of the service.

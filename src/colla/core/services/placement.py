@@ -37,6 +37,7 @@ from colla.model.contribution import HOST_ROOT_ISOLATION, Contribution, check_po
 from colla.model.ids import MemberId, NodeId
 from colla.model.node_platform import UNKNOWN_PLATFORM, NodePlatform
 from colla.model.processes import PROCESSES_LABEL
+from colla.model.release_phase import RELEASE_PHASE_LABEL
 from colla.model.service import SignedSpecification
 from colla.model.single_sign_on import SINGLE_SIGN_ON_LABEL
 
@@ -336,6 +337,8 @@ def unfit_reason(candidate: PlacementCandidate, specification: SignedSpecificati
         return "its version of colla does not support single sign-on"
     if PROCESSES_LABEL in specification.labels and not contribution.label(PROCESSES_LABEL):
         return "its version of colla does not support workers and jobs"
+    if RELEASE_PHASE_LABEL in specification.labels and not contribution.label(RELEASE_PHASE_LABEL):
+        return "its version of colla does not support release commands"
     if labels:
         return f"it lacks the label {labels[0]}"
     is_host_root = specification.environment == "container" and contribution.root_containers is False

@@ -496,10 +496,19 @@ class ReplicaLifecycle:
             contribution = msgspec.structs.replace(owner.contribution, draining=False)
             owner = msgspec.structs.replace(owner, contribution=contribution)
         refusal = check_capacity(owner, specification, name, self.capacity(), holds)
-        return refusal or self._check_member_share(specification)
+        return refusal or self._check_member_share(service, specification)
 
-    def _check_member_share(self, wanted: SignedSpecification) -> AdmissionRefusal | None:
-        running = [local.specification for local in self.table.all()]
+    def check_release_command(self, service: Service, capacity: ExecutorCapacity) -> AdmissionRefusal | None:
+        """Return why the owner's limits rule out a release command, which runs beside the old replica."""
+        if not self.surveyed:
+            return AdmissionRefusal("not_ready", "this node is still recovering its replicas", SHORT_RETRY_S)
+        wanted = service.specification
+        name, holds = self._member_name(wanted), self.holds(wanted.object)
+        refusal = check_capacity(self._owner(), wanted, name, capacity, holds)
+        return refusal or self._check_member_share(service.id, wanted)
+
+    def _check_member_share(self, service: ServiceId, wanted: SignedSpecification) -> AdmissionRefusal | None:
+        running = [local.specification for local in self.table.all() if local.service != service]
         if len(running) in self._over_share([*running, wanted]):
             what = (
                 "memory or replicas"

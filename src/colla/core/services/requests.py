@@ -23,6 +23,7 @@ from colla.core.volumes.requests import ForceFailover
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId, ServiceId
 from colla.model.record import TOPIC_CATALOG, RecordKey, encode_body
+from colla.model.release_phase import RELEASE_ID_MAX, ReleaseAction
 from colla.model.service import (
     EPOCH_MAX,
     AllowedNodes,
@@ -52,6 +53,7 @@ class CreateService(WriteRequest, frozen=True):
     replicas: int
     active: bool
     origins: SettingOrigins = SettingOrigins()
+    release: ReleaseAction = "skip"
 
 
 class ModifyService(WriteRequest, frozen=True):
@@ -79,6 +81,7 @@ class UpdateService(WriteRequest, frozen=True):
     secrets: tuple[tuple[str, SecretText], ...] = ()
     """The secrets that a command sets in the same write, so that the replicas restart only once."""
     removed_secrets: tuple[str, ...] = ()
+    release: ReleaseAction = "keep"
 
 
 class SetActive(WriteRequest, frozen=True):
@@ -201,8 +204,9 @@ class ServiceRequests:
         origin = None
         if specification.volume is not None:
             specification, origin = self._apply_volume_defaults(specification, None)
+        release_id = self._choose_release_id(request.release) or 0
         service, items = self._catalog.create(
-            rng, specification, request.active, request.replicas, me, request.origins
+            rng, specification, request.active, request.replicas, me, request.origins, release_id
         )
         self._write(request_id, service, _origin_items(service, origin) + items, now)
 
@@ -229,7 +233,10 @@ class ServiceRequests:
                     settings.specification, self._catalog.require_changeable(service, me)
                 )
                 settings = msgspec.structs.replace(settings, specification=specification)
-                items = self._catalog.update(service, settings, me, remember=not failed)
+                release_id = self._choose_release_id(request.release)
+                items = self._catalog.update(
+                    service, settings, me, remember=not failed, release_id=release_id
+                )
                 items += self._secrets.remove(service, request.removed_secrets, me)
                 if request.secrets:
                     items = self._secrets.set(service, request.secrets, me, by_command=True) + items
@@ -258,6 +265,11 @@ class ServiceRequests:
                 return self._catalog.set_allowed_nodes(service, runs_on, me)
             case _:
                 assert_never(request)
+
+    def _choose_release_id(self, action: ReleaseAction) -> int | None:
+        if action == "run":
+            return self._context.rng.randint(1, RELEASE_ID_MAX)
+        return 0 if action == "skip" else None
 
     def _apply_volume_defaults(
         self, specification: SignedSpecification, before: Service | None

@@ -74,11 +74,12 @@ from colla.core.services.placement import (
     choose_executor,
     plan_replicas,
     rank_candidates,
+    unfit_reason,
 )
 from colla.model.contribution import AgentKind
 from colla.model.ids import NodeId, ServiceId
 from colla.model.location import Ballot, Replica, ReplicaLocation, ReplicaPhase
-from colla.model.service import Service, unset_secrets_message
+from colla.model.service import Service, held_back_message, unset_secrets_message
 
 UNREADY = (ReplicaPhase.PREPARING, ReplicaPhase.STARTING)
 REPEATS_MAX = 3
@@ -306,6 +307,11 @@ class ReplicaSupervisor:
             if text not in mastership.history:
                 self._add_history(mastership, text)
                 self._context.outbox.notify("missing_secrets", text, service=mastership.service)
+            return
+        if service.is_held_back:
+            # The earlier version keeps running until the new one has passed its release phase.
+            if (text := held_back_message(service)) not in mastership.history[-1:]:
+                self._add_history(mastership, text)
             return
         mastership.vacated_node = self._choose_vacated_node(mastership, service, now)
         decision = self._decide(mastership, service, now)
@@ -990,7 +996,10 @@ class ReplicaSupervisor:
         """
         mastership = self._mine.get(query.service)
         service = self._context.catalog.service(query.service)
-        if mastership is None or service is None or peer not in mastership.occupied_nodes():
+        if mastership is None or service is None:
+            return
+        runs_release = service.is_held_back and service.release.state == "pending"
+        if peer not in (*mastership.occupied_nodes(), *[service.release.node] * runs_release):
             return
         possible_holders = [key.node for secret in service.secrets for key in secret.keys]
         possible_holders += [
@@ -1005,6 +1014,28 @@ class ReplicaSupervisor:
         order = KeyDeliveryOrder(query.service, query.secrets, peer)
         for place in range(first, first + count):
             self._send(holders[place % len(holders)], order)
+
+    def rank_release_nodes(self, service: Service, now: Instant) -> list[NodeId]:
+        """Return the nodes that could run a stateless service's release command, best first.
+
+        Nodes with free capacity come first, and then those that would have it without their replica of the
+        service. The list is empty unless this node is the service's master and has taken inventory.
+        """
+        mastership = self._mine.get(service.id)
+        if mastership is None or mastership.phase is MastershipPhase.INVENTORY:
+            return []
+        owner, verdicts = (
+            self._context.membership.member(service.owner),
+            self._verdicts(mastership, service, now),
+        )
+        ranked = [one.node for one in verdicts if one.fit]
+        for node in (*mastership.replicas, service.release.node):
+            if node not in ranked and node in self._context.executors_for(service.id):
+                candidate = self._candidate(mastership, node, service, {}, now)
+                candidate = msgspec.structs.replace(candidate, capacity=None)
+                if not unfit_reason(candidate, service.specification, owner.name if owner else ""):
+                    ranked.append(node)
+        return ranked
 
     # Queries for user agents.
 

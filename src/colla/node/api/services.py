@@ -37,6 +37,7 @@ from colla.model import legacy_names
 from colla.model.domains import canonicalize_domain, check_domains
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId, ObjectId, ServiceId
+from colla.model.release_phase import ReleaseAction
 from colla.model.service import (
     NAMED_MAX,
     REPLICAS_MAX,
@@ -68,6 +69,7 @@ from colla.node.api.deploy_settings import (
     merge_request,
 )
 from colla.node.api.fault_tolerance import assess_fault_tolerance
+from colla.node.api.release_phase import plan_release_phase
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, NodeComponents, RouteTable, parse_object_id
 from colla.node.api.volume_size import list_contributed_disks
 from colla.node.api.volumes import fetch_capture_report, snapshot_before_change
@@ -395,6 +397,7 @@ async def _get_stats(call: ApiCall[None]) -> tuple[types.ReplicaStatsInfo, ...]:
     "bad_domain",
     "domain_taken",
     "in_trash",
+    "not_supported",
     "canceled",
     *_SERVICE_WRITE_ERRORS,
 )
@@ -439,18 +442,26 @@ async def deploy(call: ApiCall[types.DeployRequest]) -> types.ServiceChangeRespo
     current = ServiceSettings.from_service(existing) if existing else None
     settings, kept = merge_request(body, specification, current)
     settings, values = await _prepare_single_sign_on(call, settings, existing)
+    settings, release = plan_release_phase(call, settings, existing)
     if existing is not None:
-        return await _update_service(call, existing, settings, values, tuple(map(format_setting, kept)))
+        return await _update_service(call, existing, settings, values, kept, release)
     activate = body.activate and not values
     written = await call.submit(
-        CreateService(settings.specification, settings.replicas, activate, settings.origins)
+        CreateService(settings.specification, settings.replicas, activate, settings.origins, release)
     )
     if values:
         written = await call.submit(SetSecrets(written.service, _to_secret_texts(values)))
     if body.activate and not activate:
         written = await call.submit(SetActive(written.service, True))
     response = _build_change_response(call, written, created=True)
-    return msgspec.structs.replace(response, warning=" ".join(list_name_conflicts(core, written.service)))
+    warning = " ".join(list_name_conflicts(core, written.service))
+    return msgspec.structs.replace(response, warning=warning, release=_get_release_id(call, written, release))
+
+
+def _get_release_id(call: ApiCall[Any], written: ServiceWritten, release: ReleaseAction) -> int:
+    """Return the ID of the release phase for which the caller of a deploy should wait, or 0."""
+    service = call.core.catalog.service(written.service)
+    return service.release.id if service and (release == "run" or service.release.state == "pending") else 0
 
 
 async def _prepare_single_sign_on(
@@ -470,10 +481,11 @@ async def _update_service(
     existing: Service,
     settings: ServiceSettings,
     secrets: dict[str, str],
-    kept: tuple[str, ...],
+    kept_paths: list[str],
+    release: ReleaseAction,
 ) -> types.ServiceChangeResponse:
     """Write those settings and secrets of a deploy that differ from the service's, and report them."""
-    core, body, name = call.core, call.body, existing.name
+    core, body, name, kept = call.core, call.body, existing.name, tuple(map(format_setting, kept_paths))
     if existing.trashed_ms:
         hint = (
             f"Restore it first with `colla trash restore {name}`, or delete it permanently with `colla rm "
@@ -482,11 +494,12 @@ async def _update_service(
         raise CollaError("in_trash", f"{name} and its volume are in the trash.", hint)
     core.catalog.require_changeable(existing.id, core.context.require_member())
     written, warnings = ServiceWritten(existing.id, 1), []
-    if settings != ServiceSettings.from_service(existing):
-        is_new_version = settings.specification != existing.specification
+    if settings != ServiceSettings.from_service(existing) or release == "run":
+        # In a release phase, the primary takes the snapshot once the old version has stopped.
+        is_new_version = settings.specification != existing.specification and release != "run"
         if existing.specification.volume and is_new_version and not body.after_failure:
             warnings.append((await snapshot_before_change(call, existing, "update"))[1])
-        written = await call.submit(UpdateService(existing.id, settings, body.after_failure))
+        written = await call.submit(UpdateService(existing.id, settings, body.after_failure, release=release))
     changes = describe_changes(call, existing)
     stored = {key: value.text for key, value in core.keyring.decrypt_all(existing.id)}
     unset = [one.name for one in existing.secrets if SECRET_PREFIX + one.name in body.unset]
@@ -507,6 +520,7 @@ async def _update_service(
         warning=" ".join(filter(None, warnings)),
         changes=tuple(changes),
         kept=kept,
+        release=_get_release_id(call, written, release),
     )
 
 

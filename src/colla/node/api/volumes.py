@@ -534,7 +534,7 @@ async def _rollback(call: ApiCall[types.RollbackRequest]) -> types.RollbackRespo
     # Roll back the program first. The newer version must never see the older data, which it would migrate
     # again.
     if settings := core.catalog.rollback_settings(call.resolve_service().id):
-        await call.submit(UpdateService(service.id, settings))
+        await call.submit(UpdateService(service.id, settings, release="skip"))
     changes = tuple(describe_changes(call, service))
     if snapshot is None:
         return types.RollbackResponse(name, before.version, warning=warning, changes=changes)

@@ -6,6 +6,7 @@ The core (`colla.core.volumes`) decides which node may write. This package perfo
 | --- | --- |
 | `manager.py` | `VolumeManager`: the interface for the rest of the node, effects, stream authorization |
 | `ingest.py` | the session with a capture sidecar: materializing, change batches, flush barriers |
+| `trial.py` | the trial of a new version as a transaction, and the marker of the last one that passed |
 | `replication.py`, `wire.py` | replication between nodes: messages, deltas, the upload rate limit |
 | `chunk_transfer.py` | bulk content outside the log: fetching by hash, pre-copy, cascading between standbys |
 | `request_bodies.py` | large request bodies: spooling, pre-copy, relaxed reads and the 507 response |

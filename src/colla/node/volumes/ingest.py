@@ -7,6 +7,7 @@ Invariants:
 - Changes are accepted only while this node is primary, and never again once the volume has reached a state
   that this replica did not write.
 - A batch gets the next segment number when it is complete. A batch that changes nothing gets none.
+- During a trial (`trial.py`), nothing is stored until it is committed.
 - Everything that the sidecar sends is untrusted input.
 """
 
@@ -41,6 +42,7 @@ from colla.node.volumes.import_channel import ImportChannel
 from colla.node.volumes.progress_meter import ProgressMeter
 from colla.node.volumes.size_limit import send_size_limits
 from colla.node.volumes.store import CorruptPageError, VolumeVersion, diff_inventories
+from colla.node.volumes.trial import ReleaseMarker, VolumeTrial, read_marker
 from colla.node.volumes.volume_replica import SESSION_ERRORS, VolumeReplica, run_until_first_completes
 
 log = logging.getLogger(__name__)
@@ -111,6 +113,7 @@ class ChangeIngest:
         transfer: ChunkTransfer,
         get_socket_path: Callable[[], Awaitable[str]],
         replica: ReplicaId,
+        trial: VolumeTrial | None = None,
     ) -> None:
         """Create the ingest. Nothing is captured until `resume` is called.
 
@@ -119,7 +122,11 @@ class ChangeIngest:
             get_socket_path: Returns the socket path of the process that reports file changes, or raises
                 `CollaError`.
             replica: The replica, for the events that report the progress of materializing its volume.
+            trial: The trial to which the replica belongs, until it has been committed.
         """
+        self.trial = trial
+        self._is_discarding = trial is not None
+        """Whether the changes of the current connection are discarded."""
         self.volume_replica = volume_replica = transfer.volume_replica
         self._transfer = transfer
         self._precopy_request: bytes | None = None
@@ -205,6 +212,25 @@ class ChangeIngest:
             volume_replica.on_session_failed(error)
         self.finished = True
         volume_replica.notify_waiters()
+
+    async def commit_trial(self, marker: ReleaseMarker) -> None:
+        """Store all changes of the trial together with `marker`, and wait until a quorum has them.
+
+        Raises:
+            CollaError: `volume_unavailable`, like `wait_replicated`. The changes may then have been stored.
+        """
+        assert self.trial is not None
+        self.trial.marker = marker
+        self.volume_replica.notify_waiters()
+        await wait_at_gate(
+            self.volume_replica,
+            self._generation,
+            lambda: not self._is_discarding or self._ended or self.finished,
+        )
+        await self.wait_replicated()
+        if await read_marker(self.volume_replica) != marker:
+            raise CollaError("volume_unavailable", "the service exited before its writes were stored")
+        self.trial = None
 
     # -- output gate ----------------------------------------------------------------------------------------
 
@@ -391,6 +417,7 @@ class ChangeIngest:
 
     async def _connect(self, ballot: VolumeBallot) -> None:
         volume_replica = self.volume_replica
+        self._is_discarding = self.trial is not None and self.trial.marker is None
         self._path = self._path or await self._get_socket_path()
         connection = SidecarSocket()
         self._connected = True
@@ -430,6 +457,8 @@ class ChangeIngest:
                     volume_replica, lambda: self.sidecar_bytes_max, connection.send_unless_closed
                 ),
                 new_corruption,
+                # The sidecar believes that the node has what it discarded, until a new connection compares.
+                volume_replica.wait_until(lambda: self._is_discarding and self.trial and self.trial.marker),
             )
         finally:
             connection.socket.close()
@@ -462,6 +491,11 @@ class ChangeIngest:
             if existing.receive(message):
                 break
             self._meter.advance()
+        if self.trial is not None and self.trial.has_files:
+            if self.trial.is_broken:
+                raise MalformedMessageError("the files of the release command are no longer current")
+            await connection.send(encode(protocol.StartWorkload()))
+            return
         if from_warm_cache:
             await self._send(connection, protocol.vouch_for_unread_files(existing, wanted))
         if head.position.number:
@@ -475,6 +509,8 @@ class ChangeIngest:
         while not self._ended:
             message = await connection.receive()
             if isinstance(message, CapturedChange | protocol.ConsistencyPoint):
+                if self._is_discarding:
+                    continue
                 batch = [message]
                 while (
                     connection.pending
@@ -509,7 +545,10 @@ class ChangeIngest:
         if self.volume_replica.ballot != ballot:
             return head  # Fenced: the start of this batch may have been discarded.
         with store.transaction():
-            store.write([one for one in batch if isinstance(one, CapturedChange)], capacity_bytes)
+            changes = [one for one in batch if isinstance(one, CapturedChange)]
+            if (trial := self.trial) is not None and trial.marker is not None:
+                changes.append(trial.marker.to_entry())
+            store.write(changes, capacity_bytes)
             tally = store.open_version.totals
             # A correct sidecar stops at the limit, but within a batch a new file may arrive before the file
             # that it replaces is deleted.

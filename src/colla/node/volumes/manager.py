@@ -53,6 +53,7 @@ from colla.node.volumes.ingest import ChangeIngest, wait_at_gate
 from colla.node.volumes.retained_snapshots import RetainedSnapshots, prune_for_space
 from colla.node.volumes.size_limit import write_size_limit
 from colla.node.volumes.store import VolumeStore, VolumeVersion, diff_inventories
+from colla.node.volumes.trial import MARKER_PATH, VolumeTrial
 from colla.node.volumes.volume_replica import CORRUPT_STORE_FILE, SESSION_ERRORS, VolumeContext, VolumeReplica
 from colla.node.volumes.warm_cache import (
     LIVE_DIRECTORY,
@@ -106,7 +107,8 @@ class ReadView:
             self._version, self._store.plan_changes(0, self._version.number), self._store
         ):
             for change in batch:
-                yield change
+                if change.path != MARKER_PATH:
+                    yield change
 
 
 class VolumeManager:
@@ -459,7 +461,11 @@ class VolumeManager:
         return volume_replica.directory / LIVE_DIRECTORY
 
     def attach(
-        self, service: ServiceId, replica: ReplicaId, get_socket_path: Callable[[], Awaitable[str]]
+        self,
+        service: ServiceId,
+        replica: ReplicaId,
+        get_socket_path: Callable[[], Awaitable[str]],
+        trial: VolumeTrial | None = None,
     ) -> None:
         """Start storing the file changes of a running service instance (`replica`) in the service's volume.
 
@@ -470,6 +476,7 @@ class VolumeManager:
         Args:
             get_socket_path: Returns the socket path of the helper process that reports the instance's file
                 changes.
+            trial: The trial to which the instance belongs. Its changes are stored only if that is committed.
         """
         if replica not in self._ingests:
             for old in [one for one, ingest in self._ingests.items() if ingest.finished][
@@ -480,6 +487,7 @@ class VolumeManager:
                 self.get_chunk_transfer(service),
                 get_socket_path,
                 replica,
+                trial,
             )
             ingest.resume()
 
@@ -554,7 +562,7 @@ class VolumeManager:
     def get_running_ingest(self, service: ServiceId) -> ChangeIngest | None:
         """Return the object that stores the changes of the service's replica, if one is running here."""
         ingest = self._latest_ingest.get(service)
-        return ingest if ingest and not ingest.finished else None
+        return ingest if ingest and not ingest.finished and ingest.trial is None else None
 
     def capture_status(self, service: ServiceId) -> CaptureStatus | None:
         """Return the latest report, with any error, on how the service's file writes are being detected.

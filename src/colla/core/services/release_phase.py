@@ -1,0 +1,170 @@
+"""Chooses the node that runs a stateless service's release command, and records the outcomes of releases.
+
+The master assigns the command with a `release` record, and assigns it again if that node is lost. Meanwhile
+it neither starts nor stops replicas (`Service.is_held_back`). A service with a volume needs no assignment,
+because its primary runs the phase as part of a launch (`colla.node.release_phase`).
+
+Invariants:
+- A new master keeps an assignment, so the command runs twice only if its node fails or is partitioned.
+- The nodes of a service's editors repeat each outcome, so it outlasts the permission of the reporting node.
+- No timer runs while no phase is pending.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from colla.core.contract.codec import Timer
+from colla.core.contract.context import Context
+from colla.core.contract.dispatch import handles
+from colla.core.contract.effects import Respond, RunReleaseCommand
+from colla.core.contract.events import CatalogChanged, WriteRequest
+from colla.core.contract.outbox import DeadlineTimer
+from colla.core.contract.time import Instant
+from colla.core.records.gossip import RecordWriter
+from colla.core.services.catalog import may_change
+from colla.core.services.messages import KeysQuery
+from colla.core.services.release_records import KIND_RELEASE, RANKS, ReleaseReportBody
+from colla.core.services.secrets import LocalSecrets
+from colla.model.errors import CollaError
+from colla.model.ids import NodeId, ServiceId
+from colla.model.record import TOPIC_CATALOG, RecordKey, encode_body
+from colla.model.release_phase import ReleaseState
+from colla.model.service import Service
+from colla.model.volume import COUNT_MAX, REASON_CHARS_MAX
+
+REVIEW_INTERVAL_S = 0.5
+
+
+class ReportReleasePhase(WriteRequest, frozen=True):
+    """A request to record that this node has begun or ended a release phase, or that a user has canceled it.
+
+    A report that the catalog has overtaken is dropped. Response: the number of nodes that store the report,
+    which is 0 if it was dropped.
+    """
+
+    service: ServiceId
+    release_id: int
+    state: ReleaseState
+    reason: str = ""
+
+
+class ReleaseReviewDue(Timer, frozen=True):
+    """A timer for looking at the pending release phases. All but the latest `epoch` are ignored."""
+
+    epoch: int
+
+
+class ReleasePhaseCoordinator:
+    """Does this node's part in release phases: as a master, as the assigned node, and as an editor's node.
+
+    Args:
+        rank_nodes: Returns the nodes that could run a service's release command, best first. The list is
+            empty unless this node is the master.
+    """
+
+    def __init__(
+        self,
+        context: Context,
+        writes: RecordWriter,
+        secrets: LocalSecrets,
+        rank_nodes: Callable[[Service, Instant], list[NodeId]],
+    ) -> None:
+        self._context, self._writes, self._secrets, self._rank_nodes = context, writes, secrets, rank_nodes
+        self._timer = DeadlineTimer(context.outbox, ReleaseReviewDue)
+        self._key_requests = 0
+
+    def start(self, now: Instant) -> None:
+        """Continue with the phases that were unfinished when the node stopped."""
+        self.on_catalog_changed([one.id for one in self._context.catalog.services()], now)
+
+    @handles(CatalogChanged)
+    def on_catalog_changed(self, services: Sequence[ServiceId], now: Instant) -> None:
+        """Schedule a review if one of the services has a phase that needs this node."""
+        found = filter(None, map(self._context.catalog.service, services))
+        if any(_awaits_command(one) or self._should_settle(one) for one in found):
+            self._timer.set(now.boot_s, now)
+
+    @handles(ReleaseReviewDue)
+    def on_review_due(self, timer: ReleaseReviewDue, late_s: float, now: Instant) -> None:
+        """Assign, start and settle release phases, and repeat that for as long as any needs it."""
+        if not self._timer.consume(timer.epoch):
+            return
+        for service in self._context.catalog.services():
+            phase = service.release
+            if self._should_settle(service):
+                body = ReleaseReportBody(phase.id, phase.state, phase.attempt, phase.node, phase.reason)
+                self._try_write(service, body, now)
+            elif _awaits_command(service):
+                ranked = self._rank_nodes(service, now)
+                if ranked and phase.node not in ranked:
+                    attempt = min(phase.attempt + 1, COUNT_MAX)
+                    self._try_write(service, ReleaseReportBody(phase.id, "pending", attempt, ranked[0]), now)
+                elif phase.node == self._context.me:
+                    self._run_here(service)
+            else:
+                continue
+            self._timer.set(now.boot_s + REVIEW_INTERVAL_S, now)
+
+    @handles(ReportReleasePhase)
+    def on_report(self, request_id: int, request: ReportReleasePhase, now: Instant) -> None:
+        """Write a report, unless the phase is over or has been replaced.
+
+        Raises:
+            CollaError: `not_owner` if this node may neither run nor change the service.
+        """
+        context = self._context
+        service = context.catalog.service(request.service)
+        if service is None or service.release.id != request.release_id:
+            context.outbox.put(Respond(request_id, 0))
+            return
+        if not (self._is_editor(service) or context.is_allowed_node(service.id, context.me)):
+            message = f"The service {service.name!r} belongs to another member."
+            raise CollaError("not_owner", message, "Ask its owner or an administrator.")
+        phase = service.release
+        if phase.state != "pending" and RANKS[request.state] <= RANKS[phase.state]:
+            context.outbox.put(Respond(request_id, 0))
+            return
+        attempt = min(phase.attempt + (request.state == "pending"), COUNT_MAX)
+        # A user cancels on any node, and the output is still on the one that ran the command.
+        node = phase.node if request.state == "failed" and phase.node else context.me
+        body = ReleaseReportBody(phase.id, request.state, attempt, node, request.reason[:REASON_CHARS_MAX])
+        items = [(RecordKey(KIND_RELEASE, service.id), encode_body(body))]
+        self._writes.submit_for_request(request_id, TOPIC_CATALOG, items, int, now)
+
+    def _run_here(self, service: Service) -> None:
+        if missing := self._secrets.missing_secrets(service.id):
+            self._key_requests += 1
+            query = KeysQuery(service.id, tuple(one.id for one in missing), self._key_requests)
+            # This node may have no replica, and so not know the master. The other dispatchers ignore this.
+            for node in self._context.dispatchers_for(service.id):
+                self._context.outbox.send(node, query)
+        self._context.outbox.put(RunReleaseCommand(service.id, service.release.id))
+
+    def _is_editor(self, service: Service) -> bool:
+        membership = self._context.membership
+        member = membership.owner_of(self._context.me)
+        return member is not None and may_change(membership, member, service.owner, *service.delegates)
+
+    def _should_settle(self, service: Service) -> bool:
+        return service.release.state != "pending" and not service.release.settled and self._is_editor(service)
+
+    def _try_write(self, service: Service, body: ReleaseReportBody, now: Instant) -> None:
+        if self._context.outbox.disk_full:
+            return
+        try:
+            self._writes.submit(
+                TOPIC_CATALOG, [(RecordKey(KIND_RELEASE, service.id), encode_body(body))], now
+            )
+        except CollaError as error:
+            # A node may not write until it has synchronized after a start. The next review tries again.
+            if error.code not in ("not_ready", "busy"):
+                text = f"{service.name}: the state of its release could not be recorded. {error}"
+                self._context.outbox.notify("release_not_recorded", text, service=service.id)
+
+
+def _awaits_command(service: Service) -> bool:
+    is_stateless = service.specification.volume is None
+    return (
+        service.release.state == "pending" and is_stateless and service.active and not service.unset_secrets
+    )

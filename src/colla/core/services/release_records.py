@@ -1,0 +1,74 @@
+"""The `release` records of the catalog, in which nodes report on a release phase, and how they are merged.
+
+Any node that may run a service can write one, because the outcome must not depend on the deploying node.
+
+Invariants:
+- Only reports that name the phase's ID count, so a late report never affects a later deploy.
+- For a service with a volume, `passed` outranks `failed`: it is reported only after a quorum has stored the
+  migrated data, which the earlier version must not get.
+- Otherwise the outcome that one of the service's editors has recorded is final.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta
+
+from colla.model.ids import KEY_BYTES, NodeId
+from colla.model.release_phase import RELEASE_ID_MAX, ReleasePhase, ReleaseState
+from colla.model.volume import Count, ReasonText
+
+KIND_RELEASE = "release"
+KIND_FALLBACK = "fallback"
+RANKS: dict[ReleaseState, int] = {"pending": 0, "failed": 1, "passed": 2}
+
+ReleaseId = Annotated[int, Meta(ge=0, le=RELEASE_ID_MAX)]
+
+
+class ReleaseReportBody(msgspec.Struct, frozen=True, array_like=True):
+    """The body of a `release` record. With the state `pending`, it assigns the phase to `node`."""
+
+    id: ReleaseId
+    state: ReleaseState
+    attempt: Count
+    node: Annotated[NodeId, Meta(max_length=KEY_BYTES)]
+    reason: ReasonText = ""
+
+
+decode_release_report = msgspec.msgpack.Decoder(ReleaseReportBody).decode
+
+
+def merge_release_reports(
+    release_id: int,
+    version: int,
+    by_editors: Sequence[ReleaseReportBody],
+    by_nodes: Sequence[ReleaseReportBody],
+    *,
+    has_volume: bool,
+) -> ReleasePhase:
+    """Return the state of a release phase, without regard to a fallback.
+
+    Args:
+        by_editors: The reports of those who may change the service.
+        by_nodes: The reports of the nodes that may run it.
+    """
+    settled = [one for one in by_editors if one.id == release_id and one.state != "pending"]
+    reports = [one for one in (*by_editors, *by_nodes) if one.id == release_id]
+    best = max(
+        settled if settled and not has_volume else reports,
+        key=lambda one: (RANKS[one.state], one.attempt, one.node, one.reason),
+        default=ReleaseReportBody(release_id, "pending", 0, NodeId(b"")),
+    )
+    return ReleasePhase(
+        release_id,
+        best.state,
+        version,
+        best.node,
+        best.attempt,
+        best.reason,
+        applied_id=release_id,
+        settled=any(one.state == best.state for one in settled),
+    )

@@ -1,0 +1,120 @@
+"""API routes for the release phase of a deploy, and the rule that says which deploys have one."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from msgspec.structs import replace
+
+from colla.api.release_phase import ReleasePhaseInfo, ReleasePhaseQuery
+from colla.api.types import DeployRequest
+from colla.core.services.catalog import is_update
+from colla.core.services.release_phase import ReportReleasePhase
+from colla.model.errors import CollaError
+from colla.model.ids import ServiceId
+from colla.model.release_phase import RELEASE_PHASE_LABEL, RELEASE_PHASE_VALUE, ReleaseAction
+from colla.model.service import Service
+from colla.model.service_settings import ServiceSettings
+from colla.node.api.routes import WRITE_ERRORS, ApiCall, RouteTable
+
+routes = RouteTable()
+
+
+def plan_release_phase(
+    call: ApiCall[DeployRequest], settings: ServiceSettings, existing: Service | None
+) -> tuple[ServiceSettings, ReleaseAction]:
+    """Decide whether a deploy has a release phase, and return its settings with the label that this needs.
+
+    It has one if it changes the program of a service that has a release command, or if the request is
+    `guarded` and the service has a volume.
+
+    Raises:
+        CollaError: `not_supported` if the service cannot run a release command or an online node is too old,
+            or `busy` while an earlier phase is running.
+    """
+    specification, body = settings.specification, call.body
+    is_unsupported = specification.containers or specification.environment in ("static", "wasm")
+    if specification.release_command and is_unsupported:
+        raise CollaError(
+            "not_supported",
+            "Only a program or a single image can have a release command.",
+            "In a Compose file, make it a service on which the others depend until it has completed.",
+        )
+    labeled = replace(specification, labels=specification.labels | {RELEASE_PHASE_LABEL: RELEASE_PHASE_VALUE})
+    if existing is not None:
+        # The label stays, because an older node would ignore the marker of a volume.
+        specification = labeled if RELEASE_PHASE_LABEL in existing.specification.labels else specification
+        has_failed = existing.release.is_unresolved and existing.release.state == "failed"
+        if not has_failed and not is_update(existing.specification, specification):
+            return replace(settings, specification=specification), "keep"
+        _refuse_while_running(call, existing)
+    if body.after_failure or not (specification.release_command or (body.guarded and specification.volume)):
+        return replace(settings, specification=specification), "skip"
+    _refuse_older_nodes(call, existing.id if existing else ServiceId(b""))
+    return replace(settings, specification=labeled), "run"
+
+
+def _refuse_while_running(call: ApiCall[Any], service: Service) -> None:
+    phase = service.release
+    if phase.state == "pending" and service.active and call.core.presence.is_present(phase.node):
+        raise CollaError(
+            "busy",
+            f"The release of version {phase.version} of {service.name} is still running on "
+            f"{call.core.node_name(phase.node)}.",
+            f"Wait until it ends, or abandon it with `colla rollback {service.name}`.",
+        )
+
+
+def _refuse_older_nodes(call: ApiCall[Any], service: ServiceId) -> None:
+    """Refuse if a node that could be the master or run a replica would not notice that a release failed."""
+    context = call.core.context
+    entries = map(
+        context.presence.entry, {*context.dispatchers_for(service), *context.executors_for(service)}
+    )
+    older = sorted(
+        call.core.node_name(one.announcement.node)
+        for one in entries
+        if one is not None and not one.announcement.contribution.label(RELEASE_PHASE_LABEL)
+    )
+    if older:
+        raise CollaError(
+            "not_supported",
+            f"This deploy needs a release phase, which the colla on {', '.join(older)} does not support.",
+            "Upgrade colla there, and deploy again.",
+        )
+
+
+async def _describe_phase(call: ApiCall[Any], after: int) -> ReleasePhaseInfo:
+    service = call.resolve_service()
+    # The state is read first, so that a finished phase comes with all of its output.
+    phase, lines = service.release, await call.node.replica_rpc.fetch_release_output(service, after)
+    return ReleasePhaseInfo(
+        phase.id,
+        phase.state,
+        phase.version,
+        call.core.node_name(phase.node) if phase.node else "",
+        phase.attempt,
+        phase.reason,
+        service.specification.version if phase.reverted else 0,
+        tuple(lines),
+    )
+
+
+@routes.get("services/{name}/release", "not_found")
+async def _get_release_phase(call: ApiCall[ReleasePhaseQuery]) -> ReleasePhaseInfo:
+    """Get the state and the output of the release phase of a service's latest deploy."""
+    return await _describe_phase(call, call.body.after)
+
+
+@routes.post("services/{name}/release/cancel", "not_found", "not_owner", *WRITE_ERRORS)
+async def _cancel_release_phase(call: ApiCall[None]) -> ReleasePhaseInfo:
+    """Fail a pending release phase, so that the service returns to the version before.
+
+    A phase that has ended, or that is just passing on a volume, keeps its outcome.
+    """
+    member = call.core.context.require_member()
+    service = call.core.catalog.require_changeable(call.resolve_service().id, member)
+    if service.release.state == "pending":
+        reason = f"{call.core.member_name(member)} canceled the release."
+        await call.submit(ReportReleasePhase(service.id, service.release.id, "failed", reason))
+    return await _describe_phase(call, 0)

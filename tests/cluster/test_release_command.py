@@ -1,0 +1,250 @@
+"""The release command and the trial of a new version on real nodes, with failures at each step."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import json
+import shutil
+import sys
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import aiohttp
+import pytest
+from msgspec.structs import replace
+from real_nodes import RealNode, fetch_front_page, get_replica_locations, make_group
+from waiting import eventually
+
+from colla.api.types import DeployRequest
+from colla.client.release_phase import wait_for_release
+from colla.model.errors import CollaError
+
+pytestmark = [
+    pytest.mark.nightly,
+    pytest.mark.cluster,
+    pytest.mark.timeout(900),
+    pytest.mark.skipif(shutil.which("bwrap") is None, reason="bubblewrap is not installed"),
+]
+COMMON = """import json, os, sqlite3, sys, time
+db = sqlite3.connect(os.environ.get("COLLA_DATA", "/tmp") + "/notes.db", isolation_level=None)
+db.execute("PRAGMA journal_mode = WAL")
+db.execute("CREATE TABLE IF NOT EXISTS notes (text)")
+db.execute("CREATE TABLE IF NOT EXISTS steps (text)")
+CODE, FAULT = os.environ["CODE"], os.environ["FAULT"]
+def step(name):
+    db.execute("INSERT INTO steps VALUES (?)", (f"{name} {CODE}",))
+"""
+MIGRATE = """from common import *
+step("begin")
+print("migrating to", CODE, "with", os.environ.get("PASSWORD"), flush=True)
+if FAULT == "command":
+    db.execute("DELETE FROM notes")
+    sys.exit("no such column")
+while FAULT == "wait" and not os.path.exists("/data/go"):
+    time.sleep(0.05)
+step("end")
+"""
+WEB = """from common import *
+import wsgiref.simple_server
+if FAULT == "start":
+    db.execute("DELETE FROM notes")
+    sys.exit("cannot start")
+def answer(environ, begin):
+    if environ["REQUEST_METHOD"] == "POST":
+        db.execute("INSERT INTO notes VALUES (?)", (environ["QUERY_STRING"],))
+    found = {name: [row[0] for row in db.execute(f"SELECT * FROM {name}")] for name in ("notes", "steps")}
+    begin("200 OK", [])
+    return [json.dumps(found | {"code": CODE}).encode()]
+wsgiref.simple_server.make_server("", int(os.environ["PORT"]), answer).serve_forever()
+"""
+
+
+@pytest.fixture
+async def nodes(tmp_path: Path) -> AsyncIterator[list[RealNode]]:
+    group = await make_group(tmp_path, "hashing", 3, ("process",))
+    yield group
+    for node in group:
+        print(node.log_tail(60))
+        node.cut_power()
+
+
+async def colla(node: RealNode, *words: object, text: str = "") -> tuple[int, str]:
+    process = await asyncio.create_subprocess_exec(
+        *(sys.executable, "-m", "colla", *map(str, words), "--home", str(node.home)),
+        stdin=asyncio.subprocess.PIPE,
+        stdout=asyncio.subprocess.PIPE,
+        stderr=asyncio.subprocess.STDOUT,
+    )
+    output = (await process.communicate(text.encode()))[0].decode()
+    print(f"$ colla {words}\n{output}")
+    return await process.wait(), " ".join(output.split())
+
+
+async def deploy(node: RealNode, name: str, code: str, fault: str, *words: str) -> tuple[int, str]:
+    directory = node.home.parent / name
+    directory.mkdir(exist_ok=True)
+    files = {
+        "Procfile": "release: python3 migrate.py\nweb: python3 web.py\n",
+        "colla.toml": f'healthcheck.start_period_s = 120\n[env]\nCODE = "{code}"\nFAULT = "{fault}"\n',
+        "common.py": COMMON,
+        "migrate.py": MIGRATE,
+        "web.py": WEB,
+    }
+    for file, text in files.items():
+        (directory / file).write_text(text)
+    return await colla(node, "deploy", directory, *words)
+
+
+async def read_page(node: RealNode, name: str, code: str) -> dict[str, Any]:
+    async def probe() -> dict[str, Any] | None:
+        page = json.loads(await fetch_front_page(node, name) or "{}")
+        return page if page.get("code") == code else None
+
+    return await eventually(probe, f"the code {code} serves", 120)
+
+
+class NoteWriter:
+    """Writes notes without pause, and remembers each response."""
+
+    def __init__(self, gateway: str) -> None:
+        self.gateway, self.acknowledged, self.pages = gateway, list[str](), list[dict[str, Any]]()
+
+    async def run(self) -> None:
+        async with aiohttp.ClientSession(headers={"Host": "notes.localhost"}) as session:
+            for number in itertools.count():
+                try:
+                    async with session.post(f"http://{self.gateway}/?{number}") as response:
+                        if response.status == 200:
+                            self.pages.append(json.loads(await response.read()))
+                            self.acknowledged.append(str(number))
+                except aiohttp.ClientError as error:
+                    print(f"note {number} was not acknowledged: {error!r}")
+                await asyncio.sleep(0.1)
+
+    async def check(self, node: RealNode, code: str, migrations: str) -> None:
+        """Check that `code` serves, that exactly these migrations have run, and that no note is lost."""
+        await read_page(node, "notes", code)
+        count = len(self.pages)
+        await eventually(lambda: len(self.pages) > count, "another note is written", 120)
+        acknowledged, page = set(self.acknowledged), await read_page(node, "notes", code)
+        assert page["steps"] == [f"{step} {one}" for one in migrations for step in ("begin", "end")]
+        assert acknowledged <= set(page["notes"])
+        assert all(one["steps"][-1] == f"end {one['code']}" for one in self.pages), "code and data agree"
+
+
+async def wait_for_migration(asked: RealNode, nodes: list[RealNode], attempt: int) -> RealNode:
+    """Return the node on which the given attempt of the release has done half of its migration."""
+
+    async def probe() -> RealNode | None:
+        phase = await asked.ask(lambda client: client.get_release_phase("notes"))
+        is_waiting = phase.state == "pending" and phase.attempt >= attempt
+        running = [one for one in nodes if one.name == phase.node and is_waiting]
+        commands = [one.cmdline() for node in running for one in node.find_processes() if one.is_running()]
+        has_begun = ["python3", "migrate.py"] in commands and list_live_databases(running[0])
+        return running[0] if has_begun and (phase.lines or asked is not nodes[0]) else None
+
+    return await eventually(probe, f"attempt {attempt} of the release runs", 180)
+
+
+def list_live_databases(node: RealNode) -> list[Path]:
+    return list(node.directory.glob("*/*/live/data/notes.db"))
+
+
+async def test_failed_release_restores_version_and_data_together(nodes: list[RealNode]) -> None:
+    owner = nodes[0]
+    code, output = await deploy(owner, "notes", "a", "command", "--volume", "/data")
+    assert code and "has no earlier version" in output
+    await colla(owner, "secret", "set", "notes", "PASSWORD", text="hunter2")
+    code, output = await deploy(owner, "notes", "a", "")
+    assert code == 0 and "[release] migrating to a with hunter2" in output
+    assert "[release] migrating to a" in (await colla(owner, "logs", "notes"))[1]
+    writer = NoteWriter((await owner.ask(lambda client: client.get_node())).gateway)
+    writing = asyncio.create_task(writer.run())
+    try:
+        assert (await colla(owner, "restart", "notes"))[0] == 0
+        await writer.check(owner, "a", "a")
+
+        code, output = await deploy(owner, "notes", "b", "command")
+        assert code and "[release] no such column" in output and "exited with code 1" in output
+        await writer.check(owner, "a", "a")
+        code, output = await deploy(owner, "notes", "c", "start")
+        assert code and "did not pass its health check" in output and "cannot start" in output
+        await writer.check(owner, "a", "a")
+
+        # As `colla app upgrade` does, ask for the same rule without a release command.
+        async with owner.client() as client:
+            old = await client.get_service("notes")
+            wanted = replace(old.specification, release_command=(), env={"CODE": "d", "FAULT": "start"})
+            change = await client.deploy(DeployRequest(wanted, old.object, old.object_bytes, guarded=True))
+            with pytest.raises(CollaError, match="did not pass its health check"):
+                await wait_for_release(client, change)
+        await writer.check(owner, "a", "a")
+
+        assert (await deploy(owner, "notes", "e", ""))[0] == 0
+        await writer.check(owner, "e", "ae")
+    finally:
+        writing.cancel()
+    old_notes = [one for one in writer.pages if one["code"] == "a"][-1]["notes"]
+    assert (await colla(owner, "rollback", "notes", "--with-volume", "--yes"))[0] == 0
+    page = await read_page(owner, "notes", "a")
+    assert page["steps"] == ["begin a", "end a"] and set(old_notes) <= set(page["notes"])
+
+    # Without a volume, the old replicas keep serving.
+    assert (await deploy(owner, "site", "a", "", "--replicas", "3"))[0] == 0
+    replicas = await get_replica_locations(owner, "site")
+    code, output = await deploy(owner, "site", "b", "command")
+    assert code and "[release] no such column" in output and "Version 1 stays in effect" in output
+    await read_page(owner, "site", "a")
+    assert await get_replica_locations(owner, "site") == replicas
+    code, output = await deploy(owner, "site", "c", "")
+    assert code == 0 and output.count("migrating to c") == 1
+    await read_page(owner, "site", "c")
+
+
+async def test_release_survives_the_loss_of_its_daemon_and_of_its_node(nodes: list[RealNode]) -> None:
+    owner = nodes[0]
+    assert (await deploy(owner, "notes", "a", "", "--volume", "/data", "--consistency", "consistent"))[0] == 0
+    (name,) = await get_replica_locations(owner, "notes")
+    other = next(one for one in nodes[1:] if one.name != name)
+
+    async def is_replicated() -> bool:
+        volume = await owner.ask(lambda client: client.get_volume("notes"))
+        return sum(one.role == "voter" and one.has_data for one in volume.replicas) == 3
+
+    await eventually(is_replicated, "three nodes store the volume", 180)
+    writer = NoteWriter((await other.ask(lambda client: client.get_node())).gateway)
+    writing = asyncio.create_task(writer.run())
+    try:
+        await writer.check(other, "a", "a")
+        assert (await deploy(owner, "notes", "b", "wait", "--no-wait"))[0] == 0
+        primary = await wait_for_migration(owner, nodes, 1)
+        responses = len(writer.pages)
+        code, output = await deploy(owner, "notes", "c", "")
+        assert code and "is still running on" in output
+
+        # Only the daemon dies, so the release command outlives it.
+        assert primary.process is not None
+        primary.process.kill()
+        primary.process.wait()
+        await primary.up()
+        primary = await wait_for_migration(owner, nodes, 2)
+
+        primary.cut_power()
+        survivors = [one for one in nodes if one is not primary]
+        writer.gateway = (await survivors[0].ask(lambda client: client.get_node())).gateway
+        successor = await wait_for_migration(survivors[0], survivors, 3)
+        assert len(writer.pages) == responses, "no request reaches the service during its release"
+        (list_live_databases(successor)[0].parent / "go").touch()
+        await writer.check(survivors[0], "b", "ab")
+
+        # The node with the half-migrated files returns and takes over, and the command does not run again.
+        await primary.up()
+        await eventually(is_replicated, "three nodes store the volume again", 180)
+        writer.gateway = (await primary.ask(lambda client: client.get_node())).gateway
+        await writer.check(primary, "b", "ab")
+        successor.cut_power()
+        await writer.check(primary, "b", "ab")
+    finally:
+        writing.cancel()

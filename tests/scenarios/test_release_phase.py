@@ -1,0 +1,150 @@
+"""A stateless service's release command runs once, before the new version, whichever node fails."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from colla.core.contract.effects import RequestRefusal
+from colla.core.contract.views import ElectionKind
+from colla.core.objects.requests import PlaceObject
+from colla.core.services.release_phase import ReportReleasePhase
+from colla.core.services.release_records import KIND_RELEASE, ReleaseReportBody
+from colla.core.services.requests import (
+    ModifyService,
+    ServiceWritten,
+    SetAllowedNodes,
+    SetSecrets,
+    UpdateService,
+)
+from colla.model.ids import ObjectId, digest
+from colla.model.record import TOPIC_CATALOG, RecordKey, encode_body
+from colla.model.service import AllowedNodes, SecretText, VolumeSpec
+from colla.model.service_settings import ServiceSettings
+from sim.group import OBJECT_BYTES, SimGroup
+
+
+def start_shop(election=ElectionKind.HASHING, nodes=4, volume=None):
+    """Return a group and a running service whose owner, the first node, runs nothing itself."""
+    group = SimGroup(3, election, replay_command="pytest tests/scenarios/test_release_phase.py")
+    group.grow(nodes)
+    group.run(2.0)
+    group[0].contribute(replace(group[0].settings.contribution, paused=True))
+    service = group.deploy("shop", 1 if volume else 2, volume=volume)
+    group.run_until(lambda: group.count_serving(service) == (1 if volume else 2), 30.0, "it runs")
+    return group, service
+
+
+def deploy(group, service, command):
+    """Deploy new files with a release command, and return the service as the owner's node then sees it."""
+    owner = group[0]
+    before = owner.core.catalog.service(service)
+    files = ObjectId(digest(before.specification.object))
+    owner.put_object(files, OBJECT_BYTES)
+    group.call(owner, PlaceObject(files, OBJECT_BYTES))
+    wanted = replace(before.specification, object=files, release_command=(command,))
+    settings = replace(ServiceSettings.from_service(before), specification=wanted)
+    assert isinstance(group.call(owner, UpdateService(service, settings, release="run")), ServiceWritten)
+    return owner.core.catalog.service(service)
+
+
+def list_versions(group, service):
+    hosts = group.get_serving_hosts(service)
+    return [one.specification.version for host in hosts for one in host.environment.get_replicas(service)]
+
+
+def list_runners(group):
+    return [host for host in group.hosts for _ in host.environment.release_runs]
+
+
+def forge(group, host, service, body):
+    """Write a report as a modified node would, without the checks of `ReportReleasePhase`."""
+    item = (RecordKey(KIND_RELEASE, service), encode_body(body))
+    host.core.writes.submit(TOPIC_CATALOG, [item], host.now())
+    group.run(3.0)
+
+
+@pytest.mark.parametrize("election", list(ElectionKind))
+def test_command_runs_once_although_the_deploying_node_and_the_master_fail(election):
+    group, service = start_shop(election, nodes=6)
+    for host in group.hosts:
+        host.environment.behavior = replace(host.environment.behavior, release_s=25.0)
+    deploy(group, service, "true")
+    group.crash(group[0])
+    group.run_until(lambda: bool(list_runners(group)), 20.0, "the command runs")
+    (runner,) = list_runners(group)
+    group.crash(*(one for one in group.get_masters(service) if one is not runner))
+    group.run(15.0)
+    assert set(list_versions(group, service)) == {1}
+
+    group.run_until(lambda: list_versions(group, service) == [2, 2], 60.0, "the new version serves")
+    group.crash(group.get_serving_hosts(service)[0])
+    group.run_until(lambda: list_versions(group, service) == [2, 2], 30.0, "the replica is replaced")
+    assert list_runners(group) == [runner]
+
+
+def test_another_node_runs_the_command_with_the_secrets_if_the_first_one_fails():
+    group, service = start_shop(nodes=5)
+    group.call(group[0], SetSecrets(service, (("PASSWORD", SecretText("x")),)))
+    group.run_until(lambda: list_versions(group, service) == [2, 2], 30.0, "it has its secret")
+    deploy(group, service, "true")
+    group.run_until(lambda: bool(list_runners(group)), 20.0, "the command runs")
+    group.crash(*list_runners(group))
+    group.run_until(lambda: list_versions(group, service) == [3, 3], 60.0, "the new version serves")
+    assert len(list_runners(group)) == 2
+
+    group.call(group[0], ModifyService(service, group[0].core.catalog.service(service).specification))
+    group.run_until(lambda: list_versions(group, service) == [4, 4], 60.0, "it has restarted")
+    assert len(list_runners(group)) == 2
+
+
+def test_failed_command_leaves_the_old_replicas_alone_and_lost_ones_are_replaced():
+    group, service = start_shop()
+    old, launches = (
+        group[0].core.catalog.service(service),
+        sum(one.environment.launches for one in group.hosts),
+    )
+    deploy(group, service, "false")
+    group.crash(group[0])
+    group.run(25.0)
+    assert [one.core.catalog.service(service).specification for one in group.hosts[1:]] == [
+        old.specification
+    ] * 3
+    assert sum(one.environment.launches for one in group.hosts) == launches
+    group.crash(group.get_serving_hosts(service)[0])
+    group.run_until(lambda: list_versions(group, service) == [1, 1], 30.0, "the old version is repaired")
+
+    group.restart(group[0])
+    group.run(10.0)
+    assert deploy(group, service, "true").specification.version == 3, "the failed number is not reused"
+    group.run_until(lambda: list_versions(group, service) == [3, 3], 60.0, "the corrected version serves")
+
+
+def test_outcome_is_final_and_only_allowed_nodes_report():
+    group, service = start_shop()
+    phase = deploy(group, service, "true").release
+    group.run_until(lambda: list_versions(group, service) == [2, 2], 60.0, "the new version serves")
+    (runner,) = list_runners(group)
+    forge(group, runner, service, ReleaseReportBody(phase.id, "failed", 9, runner.node))
+    assert group[0].core.catalog.service(service).release.state == "passed", "the owner has repeated it"
+
+    group.call(group[0], SetAllowedNodes(service, AllowedNodes(nodes=("0" * 64,))))
+    assert group[0].core.catalog.service(service).release.state == "passed"
+    phase = deploy(group, service, "true").release
+    group.run(2.0)
+    assert isinstance(group.call(runner, ReportReleasePhase(service, phase.id, "passed")), RequestRefusal)
+    forge(group, runner, service, ReleaseReportBody(phase.id, "passed", 1, runner.node))
+    assert group[0].core.catalog.service(service).release.state == "pending"
+
+
+def test_with_a_volume_a_pass_outranks_a_concurrent_cancellation():
+    group, service = start_shop(volume=VolumeSpec())
+    phase = deploy(group, service, "true").release
+    group.run(2.0)
+    group.partition([group[0]], group.hosts[1:])
+    group.call(group[0], ReportReleasePhase(service, phase.id, "failed", "canceled"))
+    assert group[0].core.catalog.service(service).specification.version == 1
+    group.call(group[1], ReportReleasePhase(service, phase.id, "passed"))
+    group.heal()
+    group.run_until(lambda: len(set(group.get_catalog_fingerprints())) == 1, 90.0, "the catalogs agree")
+    assert {one.core.catalog.service(service).specification.version for one in group.hosts} == {2}
