@@ -311,6 +311,8 @@ HEALTHCHECK = {
 NODE_EVENTS = {
     "audit_entry_corrupt": "An entry of this node's audit log is corrupt on disk.",
     "address_cache_corrupt": "The cached address of a node is corrupt on disk.",
+    "job_failed": "A run of a scheduled job failed on this node, or was lost with another node.",
+    "job_skipped": "A scheduled time of a job passed without a run. It says why.",
     "node_joined": "A node joined the group.",
     "restore_continued": "A restore finished after its command was interrupted. It says how to undo it.",
     "agents_restarted": "This node's agents restarted from disk after an internal error or a failed write.",

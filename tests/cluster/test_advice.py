@@ -417,7 +417,7 @@ def test_contribute_counts_only_replicas_that_must_leave(user: AdviceUser) -> No
 
 READ_ONLY = (
     "app ls", "backup ls", "dashboard", "doctor", "environment check", "environment ls", "events",
-    "invite ls",
+    "invite ls", "job history", "job ls", "service logs --container",
     "member ls", "message ls", "node logs", "node ls", "object get", "object inspect", "object ls",
     "secret ls", "secret show", "service inspect", "service logs", "service ls", "service open",
     "service port-forward", "service ps", "service why", "snapshot ls", "status", "token ls", "trash ls",
@@ -453,6 +453,9 @@ WITHOUT_CASE = {
     "The problem needs systemd. `test_machine.py` runs this command.": ("node autostart",),
     "The problem needs restic and a schedule. `test_backups.py` runs these commands.": (
         "backup disable", "backup enable --to", "backup run",
+    ),
+    "The problem needs a scheduled job. `test_jobs.py` runs these commands.": (
+        "job add", "job failover --force",
     ),
     "The problem needs a release. `test_upgrades.py` runs these commands.": (
         "upgrade", "upgrade --accept", "upgrade --policy",

@@ -43,6 +43,7 @@ COMMAND_GROUPS = {
     "trash": "List and restore removed services whose volumes are still stored.",
     "env": "Manage the environment variables of a service.",
     "secret": "Manage the secrets of a service.",
+    "job": "Manage the scheduled jobs of a service.",
     "app": "Browse and install apps from app catalogs.",
     "app catalog": "Manage the app catalogs on this computer.",
     "group": "Create, join, leave and inspect groups.",
@@ -64,6 +65,7 @@ COMMANDS = {
     "service inspect": "services.inspect_service",
     "service logs": "services.show_logs",
     "service exec": "service_access.execute",
+    "service run": "jobs.run_once",
     "service stats": "services.show_stats",
     "service scale": "services.scale",
     "service activate": "services.activate",
@@ -106,6 +108,12 @@ COMMANDS = {
     "secret ls": "secret.list_secrets",
     "secret show": "secret.show_secrets",
     "secret rm": "secret.remove_secret",
+    "job ls": "jobs.list_jobs",
+    "job add": "jobs.add_job",
+    "job rm": "jobs.remove_job",
+    "job run": "jobs.run_job",
+    "job history": "jobs.show_history",
+    "job failover": "jobs.force_failover",
     "app ls": "apps.list_apps",
     "app inspect": "apps.inspect_app",
     "app install": "apps.install",
@@ -177,7 +185,7 @@ COMMANDS = {
 """Maps each command to the module in `colla.cli` and the function that implement it, in help order."""
 SERVICE_SHORTCUTS = (
     "deploy", "ls", "ps", "inspect", "logs", "exec", "stats", "scale", "activate", "deactivate", "restart",
-    "rollback", "rm", "why", "open", "port-forward",
+    "rollback", "rm", "why", "open", "port-forward", "run",
 )  # fmt: skip
 ALIASES = {
     **{verb: f"service {verb}" for verb in SERVICE_SHORTCUTS},

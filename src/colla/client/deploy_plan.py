@@ -57,7 +57,7 @@ from colla.model.errors import CollaError
 from colla.model.ids import check_name
 from colla.model.manifest import EMPTY_DIRECTORY_MARKER, EXCLUDED_NAMES
 from colla.model.node_platform import NodePlatform, format_platforms
-from colla.model.processes import check_processes, get_main_worker, with_processes_label
+from colla.model.processes import check_processes, get_main_worker, split_command, with_processes_label
 from colla.model.public_json import from_public
 from colla.model.service import (
     EGRESS_USE,
@@ -337,7 +337,6 @@ COMPILE_COMMANDS = {
     "Cargo.toml": "cargo install --path . --root out",
 }
 BUILD_OUTPUT_DIRECTORIES = ("dist", "public", "_site", "site", "build", "out", "html", "www")
-NEEDS_SHELL = re.compile(r"[$&|;<>()*?~`\\]|^\w+=")
 NAME_CHARACTERS_MAX = 63
 SITE_RECIPE = RunRecipe("", "", memory_bytes=16 * MIB)
 """The recipe for a static site. Its memory limit is the most that the environment caches for one site."""
@@ -937,22 +936,7 @@ def _read_secret_names(settings: CollaTomlSettings, environment: str) -> tuple[s
 
 
 def _read_command(command: str | tuple[str, ...]) -> tuple[str, ...]:
-    return _split_command(command) if isinstance(command, str) else command
-
-
-def _split_command(line: str) -> tuple[str, ...]:
-    """Split a command line into arguments, or wrap it in `/bin/sh -c` if it uses shell syntax."""
-    line = line.strip()
-    if NEEDS_SHELL.search(line):
-        # For a single command, `exec` makes the program receive signals instead of the shell.
-        single = not re.search(r"[&|;`()]|^\w+=", re.sub(r"'[\w.:]+\(\)'", "", line))
-        return ("/bin/sh", "-c", f"exec {line}" if single else line)
-    try:
-        return tuple(shlex.split(line))
-    except ValueError as error:
-        raise CollaError(
-            "bad_command", f"The command {line!r} is invalid: {error}.", "Close the quotes."
-        ) from None
+    return split_command(command) if isinstance(command, str) else command
 
 
 def _adapt_command(
@@ -974,7 +958,7 @@ def _adapt_command(
         # A detected recipe has a router that also knows the first page.
         extra_files = render_router() | dict(recipe.extra_files)
         line, recipe = f"{server} {ROUTER_NAME}", msgspec.structs.replace(recipe, extra_files=extra_files)
-    return command if line == original else _split_command(line), recipe
+    return command if line == original else split_command(line), recipe
 
 
 def _detect_project(
@@ -1041,7 +1025,7 @@ def _detect_directory(
             f"a web site ({recipe.source})",
             msgspec.structs.replace(SITE_RECIPE, build=recipe.build),
         )
-    return PROCESS, _split_command(recipe.command_line), f"a program ({recipe.source})", recipe
+    return PROCESS, split_command(recipe.command_line), f"a program ({recipe.source})", recipe
 
 
 def _detect_without_reading(

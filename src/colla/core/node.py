@@ -89,6 +89,7 @@ from colla.core.services.confirmations import ConfirmationWriter
 from colla.core.services.discovery import UserAgent
 from colla.core.services.dispatcher import Dispatcher
 from colla.core.services.executor import Executor
+from colla.core.services.job_consensus import JobLedgers
 from colla.core.services.messages import REQUIRED_SENDER_AGENT
 from colla.core.services.release_phase import ReleasePhaseCoordinator
 from colla.core.services.requests import ServiceRequests
@@ -349,6 +350,7 @@ class Core:
             lambda: sum(holdings.contributed_objects().values()),
             key_distributor.send_to_standby,
         )
+        self.jobs = JobLedgers(context)
         holdings.volume_bytes = self.volumes.disk_bytes
         self.release_phases = ReleasePhaseCoordinator(
             context, self.writes, self.keyring, self.dispatcher.rank_release_nodes
@@ -363,6 +365,7 @@ class Core:
             self.dispatcher,
             key_distributor,
             self.release_phases,
+            self.jobs,
         )
 
     # State that the runtime and the API read.
@@ -417,6 +420,7 @@ class Core:
         self.volumes.start(now)
         self.dispatcher.start(now)
         self.release_phases.start(now)
+        self.jobs.start(now)
         self.repository.schedule_check(now)
         self.group.start(now)
         self.confirmations.review(now)

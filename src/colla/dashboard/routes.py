@@ -22,6 +22,7 @@ READ_ONLY_ROUTES: Final = frozenset(
         "GET trash",
         "GET services/{name}/why",
         "GET services/{name}/volume",
+        "GET services/{name}/jobs",
     }
 )
 """The routes that a read-only dashboard may call too."""
@@ -36,6 +37,11 @@ ALLOWED_ROUTES: Final = READ_ONLY_ROUTES | {
     "POST services/{name}/secrets",
     "POST services/{name}/owner",
     "DELETE services/{name}",
+    # Jobs
+    "POST services/{name}/jobs/{job}",
+    "DELETE services/{name}/jobs/{job}",
+    "POST services/{name}/jobs/{job}/runs",
+    "POST services/{name}/job-failover",
     # Volumes
     "POST services/{name}/volume/restore",
     "POST services/{name}/volume/clone",

@@ -6,6 +6,8 @@ older node would run the web process alone, and nobody would notice.
 
 from __future__ import annotations
 
+import re
+import shlex
 from typing import Final
 
 from msgspec.structs import replace
@@ -21,7 +23,27 @@ RUN_LOG_LABEL: Final = "run"
 JOB_LOG_PREFIX: Final = "job."
 """Precedes a job's name in the label of its log lines."""
 RESERVED_WORKER_NAMES: Final = (WEB, "release", RUN_LOG_LABEL)
+NEEDS_SHELL = re.compile(r"[$&|;<>()*?~`\\]|^\w+=")
 NAME_HINT: Final = "Use up to 32 letters, digits, hyphens and underscores, starting with a letter or digit."
+
+
+def split_command(line: str) -> tuple[str, ...]:
+    """Split a command line into arguments, or wrap it in `/bin/sh -c` if it uses shell syntax.
+
+    Raises:
+        CollaError: `bad_command` if a quote is not closed.
+    """
+    line = line.strip()
+    if NEEDS_SHELL.search(line):
+        # For a single command, `exec` makes the program receive signals instead of the shell.
+        single = not re.search(r"[&|;`()]|^\w+=", re.sub(r"'[\w.:]+\(\)'", "", line))
+        return ("/bin/sh", "-c", f"exec {line}" if single else line)
+    try:
+        return tuple(shlex.split(line))
+    except ValueError as error:
+        raise CollaError(
+            "bad_command", f"The command {line!r} is invalid: {error}.", "Close the quotes."
+        ) from None
 
 
 def with_processes_label(specification: SpecificationT) -> SpecificationT:
@@ -56,7 +78,7 @@ def check_processes(specification: Specification) -> None:
 def _find_worker_fault(specification: Specification) -> tuple[str, str] | None:
     if specification.containers:
         return "A Compose app cannot have workers.", "Add each worker as a service of its Compose file."
-    if specification.environment not in ("process", "container"):
+    if specification.environment in ("static", "wasm"):
         message = f"A service of the environment {specification.environment} cannot have workers."
         return message, "Remove them, or run the service as a program or container."
     if len(specification.workers) > WORKERS_MAX:

@@ -322,6 +322,7 @@ JOBS_MAX = 16
 PROCESS_NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,31}")
 """The valid names of workers and jobs."""
 JOB_TIMEOUT_S = 3600.0
+_JobName = Annotated[str, Meta(pattern=rf"^{PROCESS_NAME_PATTERN.pattern}$(?!\n)")]
 
 
 class JobSpec(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -426,7 +427,7 @@ class Specification(msgspec.Struct, frozen=True):
 
     A program without `command` consists of its workers alone.
     """
-    jobs: dict[str, JobSpec] = {}
+    jobs: Annotated[dict[_JobName, JobSpec], Meta(max_length=JOBS_MAX)] = {}
     """The scheduled jobs, by name."""
 
     def start_timeout_s(self, object_bytes: int) -> float:
@@ -549,6 +550,8 @@ class Service(msgspec.Struct, frozen=True):
     """The domains that it lists but does not hold, because another service claims them too."""
     release: ReleasePhase = ReleasePhase()
     """The release phase of its latest deploy. If that has failed, `specification` is the version before."""
+    job_origin: VolumeOrigin = VolumeOrigin()
+    """The epoch and the first voter of its job ledger. The epoch is 0 if it has never had a job."""
 
     @property
     def is_held_back(self) -> bool:

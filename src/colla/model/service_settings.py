@@ -19,7 +19,7 @@ import msgspec
 from msgspec.structs import asdict, replace
 
 from colla.model.errors import CollaError
-from colla.model.processes import PROCESSES_LABEL
+from colla.model.processes import PROCESSES_LABEL, with_processes_label
 from colla.model.release_phase import RELEASE_PHASE_LABEL
 from colla.model.service import (
     EGRESS_USE,
@@ -250,7 +250,7 @@ def revert_update(
     """Return the settings that undo the update from `before`, which resulted in `outcome`.
 
     The name and the volume's directories stay. So does a later change by another command to the replicas, the
-    allowed nodes or the volume, as `kubectl rollout undo` keeps the replicas.
+    allowed nodes or the volume, as `kubectl rollout undo` keeps the replicas, and the jobs of `colla job`.
     """
     now, origins = current.specification, before.origins
     replicas, runs_on, volume = before.replicas, before.specification.runs_on, now.volume
@@ -268,12 +268,18 @@ def revert_update(
         volume = replace(volume, **reverted)
 
     def is_reverted(path: str) -> bool:
+        if path.startswith(JOB_PREFIX):
+            return False
         return not path.startswith("volume.") or path.removeprefix("volume.") in reverted
 
     flags = [one for one in origins.flags if is_reverted(one)]
     flags += [one for one in current.origins.flags if not is_reverted(one)]
+    earlier_jobs, earlier_flags = before.specification.jobs, before.origins.flags
+    jobs = {name: job for name, job in earlier_jobs.items() if JOB_PREFIX + name not in earlier_flags}
+    jobs |= {name: job for name, job in now.jobs.items() if JOB_PREFIX + name in flags}
+    restored = with_processes_label(replace(before.specification, jobs=jobs))
     return ServiceSettings(
-        replace(before.specification, name=now.name, version=now.version, runs_on=runs_on, volume=volume),
+        replace(restored, name=now.name, version=now.version, runs_on=runs_on, volume=volume),
         1 if volume else replicas,
         replace(origins, flags=tuple(sorted(flags))),
     )

@@ -37,6 +37,7 @@ from colla.core.contract.events import (
 )
 from colla.core.contract.views import NodeIdentity
 from colla.core.node import ContributionApplied, Core, SetContribution
+from colla.core.services.job_consensus import HandOverJobVotes
 from colla.core.volumes.requests import HandOverVolumes
 from colla.dashboard.server import DashboardServer
 from colla.gateway.port_forward import PortForwardManager
@@ -57,6 +58,7 @@ from colla.node.domains.service import HttpsService
 from colla.node.durable_files import has_free_space, ignore_disk_full
 from colla.node.group_directory import GroupJoiner, reconcile_founding_records
 from colla.node.installer_server import BUNDLE_STREAM, InstallerServer
+from colla.node.jobs.service import JobService
 from colla.node.links import LinkStream
 from colla.node.links.addresses import host_names
 from colla.node.links.discovery import LanDiscovery
@@ -121,6 +123,7 @@ NAMES_WAIT_S = 60.0
 """The time after which a started node can be expected to know all members."""
 KEY_SHARING_INTERVAL_S = 30.0
 ENVIRONMENTS_WAIT_S = 5.0
+JOB_HANDOVER_S = 1.0
 
 
 class NodeDaemon:
@@ -284,7 +287,10 @@ class NodeDaemon:
             create_public_traffic(self.settings.current.public_gateway, self.directory),
         )
         self.relaying = RelayManager(core, links, self.settings)
-        self.replica_rpc = ReplicaRpc(core, links, replicas, core_client.submit)
+        self.jobs = JobService(self)
+        self.replica_rpc = ReplicaRpc(
+            core, links, replicas, core_client.submit, self.jobs.start_now, self.volumes.wait_replicated
+        )
         self.workload_api = WorkloadApiServer(
             core, replicas, core_client, self.node_events, self.files, resolver, self.volumes
         )
@@ -458,6 +464,7 @@ class NodeDaemon:
             spawn(self._discover)
             spawn(self.snapshot_service.run)
             spawn(self.backups.run)
+            spawn(self.jobs.run)
             spawn(self._watch_disk_space)
             spawn(partial(hand_over_on_sleep, lambda: bool(self.core.volumes.controllers), self._hand_over))
             spawn(partial(self.corruption.verify_periodically, self.replicas))
@@ -479,12 +486,8 @@ class NodeDaemon:
             (runner_task if runner_task.done() else stopping).result()
             timer = ShutdownTimer()
             log.info("the node is stopping")
-            if self.core.volumes.controllers and not self.keep_replicas:
-                await timer.wait_for(
-                    "the volume handover",
-                    self.core_client.submit(HandOverVolumes()),
-                    self.core.config.volumes.hand_over_s,
-                )
+            if not self.keep_replicas:
+                await self._hand_over_before_stop(timer)
             await timer.wait_for("in-flight requests", self._close_listeners(), shutdown.LISTENERS_BY_S)
             await timer.wait_for(
                 "the shutdown announcement and pending disk writes",
@@ -493,6 +496,18 @@ class NodeDaemon:
             )
         finally:
             await self._close(timer or ShutdownTimer())
+
+    async def _hand_over_before_stop(self, timer: ShutdownTimer) -> None:
+        if self.core.jobs.replicas:
+            await timer.wait_for(
+                "the job handover", self.core_client.submit(HandOverJobVotes()), JOB_HANDOVER_S
+            )
+        if self.core.volumes.controllers:
+            await timer.wait_for(
+                "the volume handover",
+                self.core_client.submit(HandOverVolumes()),
+                self.core.config.volumes.hand_over_s,
+            )
 
     async def _wait_for_stop(self) -> None:
         if is_start_check():

@@ -28,10 +28,12 @@ from colla.core.node import Core
 from colla.core.services.catalog import may_change
 from colla.core.services.messages import ExecutorCapacity
 from colla.core.services.readiness import INDIRECT_LINKS_MAX, ReadinessReport
-from colla.environments.protocol import ReplicaExecRequest, ReplicaLogLine
+from colla.environments.client import EnvironmentClient
+from colla.environments.protocol import ReplicaExecOutput, ReplicaExecRequest, ReplicaLogLine
 from colla.fair_pool import FairPool
 from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.ids import NodeId, ReplicaId, ServiceId
+from colla.model.processes import RUN_LOG_LABEL
 from colla.model.service import Service
 from colla.model.wheelhouse import WheelTarget
 from colla.node.links import LinkError, Links, LinkStream
@@ -48,6 +50,7 @@ CONCURRENT_REQUESTS_MAX: Final = {
     "logs": 16,
     "stats": 16,
     "exec": 8,
+    "job": 8,
     "endings": 16,
     "room": 16,
     "readiness": 16,
@@ -58,6 +61,7 @@ RESPONSE_TIMEOUT_S: Final = 5.0
 """How long a node may take to start responding and to send its past log lines."""
 QUICK_TIMEOUT_S: Final = 2.0
 """The timeout for requests that a node can answer from memory."""
+JOB_START_TIMEOUT_S: Final = 20.0
 QUEUE_LINES: Final = 256
 """How many lines are buffered for a reader before backpressure applies."""
 REPLICA_POLL_S: Final = 2.0
@@ -75,17 +79,21 @@ class ReplicaRpcRequest(msgspec.Struct, frozen=True, omit_defaults=True):
         follow: For `logs`, whether to stream new lines too.
         command: For `exec`, the command, which may run for `timeout_s` seconds.
         container: For `exec`, the container to run in, or empty for the main one.
+        one_off: For `exec`, whether to log the output and wait until the command's writes are replicated.
+        job: For `job`, the name of the scheduled job to start.
     """
 
     service: ServiceId
-    method: Literal["logs", "stats", "exec", "endings", "room", "readiness", "release"] = msgspec.field(
-        name="what"
+    method: Literal["logs", "stats", "exec", "endings", "room", "readiness", "release", "job"] = (
+        msgspec.field(name="what")
     )
     lines: int = 0
     follow: bool = False
     command: tuple[str, ...] = ()
     timeout_s: float = 0.0
     container: str = ""
+    one_off: bool = False
+    job: str = ""
 
 
 class ReplicaRpcFrame(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -99,6 +107,7 @@ class ReplicaRpcFrame(msgspec.Struct, frozen=True, omit_defaults=True):
         capacity: The node's free resources for a new version of the service.
         readiness: Which services the node could take over.
         error_code: The `CollaError.code` of `error`. Older nodes omit it.
+        job_run: The token of the run that `job` has started.
     """
 
     log: ServiceLogLine | None = None
@@ -110,6 +119,7 @@ class ReplicaRpcFrame(msgspec.Struct, frozen=True, omit_defaults=True):
     capacity: ExecutorCapacity | None = msgspec.field(name="room", default=None)
     readiness: ReadinessReport | None = None
     error_code: str = ""
+    job_run: int | None = None
 
 
 class ReplicaRpc:
@@ -121,8 +131,10 @@ class ReplicaRpc:
         links: Links,
         replicas: ReplicaManager,
         submit: Callable[[AuditExec], Awaitable[object]],
+        start_job: Callable[[ServiceId, str], Awaitable[int]],
+        wait_replicated: Callable[[ServiceId, ReplicaId], Awaitable[None]],
     ) -> None:
-        self._submit = submit
+        self._submit, self._start_job, self._wait_replicated = submit, start_job, wait_replicated
         self.read_release_output: Callable[[ServiceId, int], Sequence[ServiceLogLine]] = lambda *_: ()
         """Returns the stored output of a release phase. The daemon sets it."""
         self._core = core
@@ -298,17 +310,20 @@ class ReplicaRpc:
         timeout_s: float,
         node_name: str,
         container: str = "",
+        *,
+        one_off: bool = False,
     ) -> AsyncIterator[ServiceExecOutput]:
         """Run a command in a replica and yield its output, followed by its exit code or an error.
 
         Args:
             node_name: The node to run on, or "" for any node that has a replica.
+            one_off: See `ReplicaRpcRequest`.
         Raises:
             CollaError: `not_running` if there is no such replica, or `bad_command` if the command is empty or
                 too long.
         """
         rpc_request = ReplicaRpcRequest(
-            service, "exec", command=command, timeout_s=timeout_s, container=container
+            service, "exec", command=command, timeout_s=timeout_s, container=container, one_off=one_off
         )
         if not command or len(msgspec.json.encode(rpc_request)) >= REQUEST_BYTES_MAX:
             raise CollaError(
@@ -330,9 +345,30 @@ class ReplicaRpc:
         except CollaError as error:
             yield ServiceExecOutput(self._core().node_name(node), error=str(error))
 
+    async def start_job(self, service: ServiceId, job: str) -> tuple[NodeId, int]:
+        """Have a node with a replica start a scheduled job now, and return that node and the run's token.
+
+        Raises:
+            CollaError: `not_running`, `unreachable`, or the reason why the node refused.
+        """
+        node, token = self._choose_node(service, ""), None
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(JOB_START_TIMEOUT_S):
+                async for line in self._call(node, ReplicaRpcRequest(service, "job", job=job)):
+                    token = line.job_run
+        if token is None:
+            hint = "The job may have started. Run `colla job history SERVICE` to find out."
+            raise CollaError("unreachable", "The node stopped responding.", hint)
+        return node, token
+
+    def _allows_exec(self, node: NodeId) -> bool:
+        entry = self._core().presence.entry(node)
+        is_local = node == self._core().identity.node
+        return is_local or (entry is not None and entry.announcement.contribution.allows_exec)
+
     def _choose_node(self, service: ServiceId, node_name: str) -> NodeId:
-        """Return the named node, or any node with a replica, preferring this node."""
-        for node in self._list_replica_nodes(service):
+        """Return the named node, or any node with a replica, preferring one that would run a command."""
+        for node in sorted(self._list_replica_nodes(service), key=lambda one: not self._allows_exec(one)):
             if node_name in ("", self._core().node_name(node)):
                 return node
         what = f"on {node_name}" if node_name else "anywhere"
@@ -483,12 +519,19 @@ class ReplicaRpc:
         owns = (
             service is not None and member is not None and may_change(core.membership, member, service.owner)
         )
+        if rpc_request.method == "job":
+            # A job's command is part of the specification, so starting it needs no consent to exec.
+            is_delegate = service and member and may_change(core.membership, member, *service.delegates)
+            return "" if owns or is_delegate else "Only those who may change the service may start its jobs."
         if not owns and (rpc_request.method not in ("room", "readiness") or member is None):
             if is_exec:
                 return "Only the service's owner and administrators may run commands in its replicas."
             return "Only the service's owner and administrators may read its logs and stats from other nodes."
         if is_exec and not core.contribution.allows_exec:
-            return "The owner of this node does not allow others to run commands in replicas."
+            return (
+                "The owner of this node does not allow others to run commands in replicas. To allow it, run "
+                f"`colla node contribute --exec` on {core.node_name(core.identity.node)}."
+            )
         return ""
 
     @contextlib.contextmanager
@@ -504,6 +547,27 @@ class ReplicaRpc:
             yield
         finally:
             slot.release()
+
+    async def _exec(
+        self, replica: ReplicaId, client: EnvironmentClient, rpc_request: ReplicaRpcRequest
+    ) -> AsyncIterator[ReplicaExecOutput]:
+        request = ReplicaExecRequest(
+            command=rpc_request.command,
+            timeout_s=rpc_request.timeout_s,
+            container=rpc_request.container,
+            log_label=RUN_LOG_LABEL if rpc_request.one_off else "",
+        )
+        async for output in client.exec(replica, request):
+            if rpc_request.one_off and output.exit_code is not None:
+                try:
+                    await self._wait_replicated(rpc_request.service, replica)
+                except CollaError as error:
+                    raise CollaError(
+                        error.code,
+                        f"Its exit code is {output.exit_code}, but its writes may be lost: {error.message}.",
+                        "Check its effects before you repeat it.",
+                    ) from None
+            yield output
 
     async def _handle_locally(
         self, caller: NodeId, rpc_request: ReplicaRpcRequest
@@ -528,6 +592,9 @@ class ReplicaRpc:
             for failure in self._replicas.list_failures(rpc_request.service):
                 yield ReplicaRpcFrame(failure=failure)
             return
+        if rpc_request.method == "job":
+            yield ReplicaRpcFrame(job_run=await self._start_job(rpc_request.service, rpc_request.job))
+            return
         found = self._replicas.list_for_service(rpc_request.service)
         capable = [
             (replica, client) for replica, client in found if rpc_request.method in client.info.capabilities
@@ -548,12 +615,7 @@ class ReplicaRpc:
             match rpc_request.method:
                 case "exec":
                     await self._submit(AuditExec(caller, rpc_request.service, rpc_request.command))
-                    request = ReplicaExecRequest(
-                        command=rpc_request.command,
-                        timeout_s=rpc_request.timeout_s,
-                        container=rpc_request.container,
-                    )
-                    async for output in client.exec(replica, request):
+                    async for output in self._exec(replica, client, rpc_request):
                         yield ReplicaRpcFrame(output=ServiceExecOutput(name, output.text, output.exit_code))
                 case "stats":
                     used = await client.stats(replica)

@@ -9,8 +9,10 @@ import pytest
 from colla.client.deploy_plan import DeployOptions, plan_deploy
 from colla.client.diagnosis import diagnose_failure
 from colla.model.errors import CollaError
+from colla.model.ids import MemberId, ObjectId
 from colla.model.processes import PROCESSES_LABEL, get_main_worker
-from colla.model.service import JobSpec, Specification
+from colla.model.service import AllowedNodes, JobSpec, SettingOrigins, SignedSpecification, Specification
+from colla.model.service_settings import ServiceSettings, UpdateOutcome, revert_update
 
 
 def plan(directory: Path, procfile: str | None, toml: str = "", command: str | None = None) -> Specification:
@@ -86,3 +88,20 @@ def test_a_workers_error_is_not_blamed_for_the_exit_of_the_program() -> None:
     specification = Specification("it", "process", workers={"bot": ("x",), "mail": ("y",)})
     lines = [f"{name} | ModuleNotFoundError: No module named '{name}lib'" for name in ("bot", "mail")]
     assert "botlib" in diagnose_failure("It exited with code 1.", lines, specification).text
+
+
+def test_a_rollback_restores_the_jobs_of_files_and_leaves_those_of_commands() -> None:
+    old, new = JobSpec("@daily", ("old",)), JobSpec("@daily", ("new",))
+
+    def make(jobs: dict[str, JobSpec], flag: str) -> ServiceSettings:
+        specification = SignedSpecification(
+            "it", "process", jobs=jobs, owner=MemberId(b""), version=1, object=ObjectId(b""), object_bytes=0
+        )
+        return ServiceSettings(specification, 1, SettingOrigins("files", (f"jobs.{flag}",)))
+
+    before, current = (
+        make({"file": old, "removed": old}, "removed"),
+        make({"file": new, "added": new}, "added"),
+    )
+    found = revert_update(current, before, UpdateOutcome(1, AllowedNodes(), None))
+    assert found.specification.jobs == {"file": old, "added": new} and found.origins.flags == ("jobs.added",)

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
@@ -84,6 +85,7 @@ class FakeCluster:
             identity=SimpleNamespace(node=me),
             node_name=lambda node: node.decode(),
             contribution=gives,
+            presence=SimpleNamespace(entry=lambda node: None),
             catalog=SimpleNamespace(
                 service=lambda service: SimpleNamespace(owner=ANNA) if service == SERVICE else None
             ),
@@ -98,7 +100,7 @@ class FakeCluster:
         replicas: Any = SimpleNamespace(
             list_for_service=lambda service: [(REPLICA, self.programs[me])] if me in self.programs else []
         )
-        self.asking[name] = ReplicaRpc(lambda: core, links, replicas, self.trace)
+        self.asking[name] = ReplicaRpc(lambda: core, links, replicas, self.trace, AsyncMock(), AsyncMock())
 
     async def trace(self, request: Any) -> None:
         if "untraced" in request.command:

@@ -32,6 +32,8 @@ WRITES_NO_RECORD = (
     "subscribers/",
     "transfers/",
     "/exec",
+    "{job}/runs",
+    "{name}/run",
 )
 """Path fragments of the routes that change only this node or, like leaving, work without any peer."""
 

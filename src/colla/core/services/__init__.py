@@ -12,6 +12,7 @@
 - `executor`: a node accepts offers and orders from the service's master.
 - `replicas`: the life cycle of each local replica, within the limits of the node's owner.
 - `discovery`: user agents find out where replicas run, and why.
+- `job_consensus`: nodes agree on which of them runs a scheduled job.
 
 `dispatcher` composes the master's side. `messages` defines the wire messages, and `ballots` fences old
 masters. Volumes are in `colla.core.volumes`.

@@ -13,6 +13,7 @@ changes to different aspects do not conflict:
 - `delegates`: the other members who may change the service.
 - `runs_on`: the nodes that may run it.
 - `origin`: the node on which its volume is bootstrapped.
+- `job_origin`: the node on which the ledger of its scheduled jobs is bootstrapped.
 - `gone`: the tombstone, which has no body.
 - `secret`: one key per secret, with the secret's name appended to the id.
 
@@ -68,7 +69,7 @@ from colla.model.domains import list_valid_domains
 from colla.model.encryption import TAG_BYTES
 from colla.model.errors import CollaError
 from colla.model.ids import KEY, KEY_BYTES, RANDOM_ID_BYTES, MemberId, ServiceId, check_name, digest
-from colla.model.processes import check_processes
+from colla.model.processes import check_processes, with_processes_label
 from colla.model.record import TOPIC_CATALOG, Record, RecordKey, Stamp, encode_body
 from colla.model.release_phase import ReleasePhase
 from colla.model.service import (
@@ -77,6 +78,7 @@ from colla.model.service import (
     SECRETS_MAX,
     AllowedNodes,
     EncryptedSecret,
+    JobSpec,
     Service,
     SettingOrigins,
     SignedSpecification,
@@ -88,6 +90,7 @@ from colla.model.service import (
 from colla.model.service_ports import check_ports
 from colla.model.service_settings import (
     FLAG,
+    JOB_PREFIX,
     VOLUME_SIZE,
     ServiceSettings,
     UpdateOutcome,
@@ -105,18 +108,19 @@ KIND_ADOPTED = "adopted"
 KIND_DELEGATES = "delegates"
 KIND_RUNS_ON = "runs_on"
 KIND_ORIGIN = "origin"
+KIND_JOB_ORIGIN = "job_origin"
 KIND_SECRET = "secret"
 KINDS: tuple[str, ...] = (
     *(KIND_SPEC, KIND_BEFORE, KIND_WANTED, KIND_REPLICAS),
     *(KIND_ADOPTED, KIND_DELEGATES, KIND_RUNS_ON, KIND_ORIGIN, KIND_TOMBSTONE),
-    *(KIND_FALLBACK, KIND_RELEASE),
+    *(KIND_FALLBACK, KIND_RELEASE, KIND_JOB_ORIGIN),
 )
 DELEGATES_MAX = 64
 ACCEPTED_MAX = 512
 """The most records that a transfer keeps valid."""
 COPIED_KINDS = (
     *(KIND_SPEC, KIND_BEFORE, KIND_WANTED, KIND_REPLICAS, KIND_DELEGATES, KIND_ORIGIN),
-    *(KIND_FALLBACK, KIND_RELEASE),
+    *(KIND_FALLBACK, KIND_RELEASE, KIND_JOB_ORIGIN),
 )
 """The records that the confirmation of a transfer copies. A secret's id is its record's hash, so it stays."""
 FRONTIERS_MAX = 1024
@@ -319,6 +323,9 @@ def check_record(record: Record) -> None:
         decode_delegates(body)
     elif kind == KIND_RUNS_ON:
         decode_allowed_nodes(body)
+    elif kind == KIND_JOB_ORIGIN:
+        if len(decode_origin(body).bootstrap_node) != KEY_BYTES:
+            raise ValueError("the first voter is not a node")
     elif kind == KIND_ORIGIN:
         decode_origin(body)
     elif body:
@@ -763,6 +770,28 @@ class ServiceCatalog:
         body = entry.make_body(resized, origins)
         return [(RecordKey(KIND_SPEC, service), encode_body(body))]
 
+    def set_job(
+        self, service: ServiceId, name: str, job: JobSpec | None, author: MemberId, *, restart: bool
+    ) -> RecordItems:
+        """Return the records that set a job as a flag that deploys keep, or remove it if `job` is None.
+
+        Unless `restart` is set, the version stays the same, so the replicas are not replaced.
+
+        Raises:
+            CollaError: `bad_job`, or any error of `modify`.
+        """
+        entry, replace = self._require_changeable_entry(service, author), msgspec.structs.replace
+        before, origins = entry.service.specification, entry.service.origins
+        jobs = {key: one for key, one in (before.jobs | {name: job}).items() if one is not None}
+        after = with_processes_label(replace(before, jobs=jobs, runs_on=AllowedNodes()))
+        flags = [one for one in origins.flags if one != JOB_PREFIX + name] + [JOB_PREFIX + name] * bool(job)
+        origins = replace(origins, flags=tuple(sorted(flags)))
+        if restart:
+            return self.modify(service, after, author, remember=False, origins=origins)
+        self._check_change(after, author, service)
+        body = entry.make_body(replace(after, version=entry.version), origins)
+        return [(RecordKey(KIND_SPEC, service), encode_body(body))]
+
     def set_allowed_nodes(
         self, service: ServiceId, runs_on: AllowedNodes, author: MemberId, origin: str = FLAG
     ) -> RecordItems:
@@ -964,7 +993,7 @@ class ServiceCatalog:
                 records = [authority.transfer] if authority.transfer else []
             elif key.kind == KIND_RUNS_ON:
                 records = self._written_by(authority.owner, records)
-            elif key.kind == KIND_ORIGIN:
+            elif key.kind in (KIND_ORIGIN, KIND_JOB_ORIGIN):
                 records = sorted(records, key=lambda one: decode_origin(one.body))[-1:]
             if [one.body for one in undominated(records)[:1]] != [body]:
                 return False
@@ -1039,7 +1068,6 @@ class ServiceCatalog:
             (KIND_REPLICAS, replicas),
             (KIND_RUNS_ON, owner_records),
         )
-        origins = self._authorized(self._versions(KIND_ORIGIN, service), authority)
         merged = Service(
             id=service,
             specification=msgspec.structs.replace(
@@ -1062,7 +1090,8 @@ class ServiceCatalog:
             trashed_ms=decode_activation(wanted[0].body).trashed_ms if wanted else 0,
             frontiers=allowed_nodes.frontiers
             + (adopted.allowed_nodes.frontiers if adopted and owner_records else ()),
-            origin=max((decode_origin(record.body) for record in origins), default=VolumeOrigin()),
+            origin=self._merge_origin(KIND_ORIGIN, service, authority),
+            job_origin=self._merge_origin(KIND_JOB_ORIGIN, service, authority),
             origins=msgspec.structs.replace(
                 body.origins,
                 replicas=decode_replicas(replicas[0].body).origin if replicas else "",
@@ -1115,6 +1144,10 @@ class ServiceCatalog:
         records = self._authorized(self._versions(KIND_FALLBACK, service), authority)
         bodies = (decode_fallback(one.body) for one in records)
         return next((one.previous for one in bodies if one.release_id == release_id), None)
+
+    def _merge_origin(self, kind: str, service: ServiceId, authority: _Authority) -> VolumeOrigin:
+        records = self._authorized(self._versions(kind, service), authority)
+        return max((decode_origin(record.body) for record in records), default=VolumeOrigin())
 
     def _merge_secrets(
         self, keys: Sequence[RecordKey], authority: _Authority
@@ -1259,9 +1292,9 @@ class ServiceCatalog:
                 "You cannot create a service for another member.",
                 "Deploy it yourself, then run `colla service transfer SERVICE --to MEMBER`.",
             )
+        check_processes(specification)
         check_specification(specification)
         check_ports(specification)
-        check_processes(specification)
         if (fault := find_single_sign_on_fault(specification)) is not None:
             raise fault
         claimed = self._entries[service].names if service is not None else ()

@@ -16,7 +16,14 @@ from colla.core.contract.effects import RequestRefusal
 from colla.core.contract.events import WriteRequest
 from colla.core.contract.time import Instant
 from colla.core.records.gossip import RecordWriter
-from colla.core.services.catalog import KIND_ORIGIN, RecordItems, ServiceCatalog
+from colla.core.services.catalog import (
+    KIND_JOB_ORIGIN,
+    KIND_ORIGIN,
+    KIND_SPEC,
+    RecordItems,
+    ServiceCatalog,
+    decode_spec,
+)
 from colla.core.services.secrets import SecretWriter
 from colla.core.volumes import placement, quorum
 from colla.core.volumes.requests import ForceFailover
@@ -27,6 +34,7 @@ from colla.model.release_phase import RELEASE_ID_MAX, ReleaseAction
 from colla.model.service import (
     EPOCH_MAX,
     AllowedNodes,
+    JobSpec,
     SecretText,
     Service,
     SettingOrigins,
@@ -109,6 +117,24 @@ class ResizeVolume(WriteRequest, frozen=True):
     size_bytes: int
 
 
+class SetJob(WriteRequest, frozen=True):
+    """A request to set a scheduled job, or to remove it if `job` is None. Response: `ServiceWritten`.
+
+    `restart` says whether the service's replicas must be replaced.
+    """
+
+    service: ServiceId
+    name: str
+    job: JobSpec | None
+    restart: bool = False
+
+
+class ForceJobFailover(WriteRequest, frozen=True):
+    """A request to begin a new epoch of a service's job ledger on this node. Response: `ServiceWritten`."""
+
+    service: ServiceId
+
+
 class SetSecrets(WriteRequest, frozen=True):
     """A request to set secrets of a service, given as (name, value) pairs. Response: `ServiceWritten`."""
 
@@ -172,6 +198,8 @@ ServiceChangeRequest = (
     | SetDelegates
     | SetAllowedNodes
     | ForceFailover
+    | SetJob
+    | ForceJobFailover
 )
 
 
@@ -208,6 +236,8 @@ class ServiceRequests:
         service, items = self._catalog.create(
             rng, specification, request.active, request.replicas, me, request.origins, release_id
         )
+        if specification.jobs:
+            items = self._job_origin_items(service, now) + items
         self._write(request_id, service, _origin_items(service, origin) + items, now)
 
     @handles(*get_args(ServiceChangeRequest))
@@ -217,7 +247,17 @@ class ServiceRequests:
         The request is answered with `ServiceWritten` once the records are durable. A `CollaError` is raised
         if the change is invalid or this node's member may not make it.
         """
-        self._write(request_id, request.service, self._items(request, now), now)
+        items, known = list(self._items(request, now)), self._catalog.service(request.service)
+        specifications = (decode_spec(body).specification for key, body in items if key.kind == KIND_SPEC)
+        if known and not known.job_origin.epoch and any(one.jobs for one in specifications):
+            items = self._job_origin_items(known.id, now) + items
+        self._write(request_id, request.service, items, now)
+
+    def _job_origin_items(self, service: ServiceId, now: Instant) -> RecordItems:
+        """Return the record that makes this node the only voter of a new epoch of the job ledger."""
+        known = self._catalog.service(service)
+        epoch = min(max(known.job_origin.epoch + 1 if known else 1, now.wall_ms), EPOCH_MAX)
+        return [(RecordKey(KIND_JOB_ORIGIN, service), encode_body(VolumeOrigin(epoch, self._context.me)))]
 
     def _items(self, request: ServiceChangeRequest, now: Instant) -> Sequence[tuple[RecordKey, bytes]]:
         me, service = self._context.require_member(), request.service
@@ -251,6 +291,10 @@ class ServiceRequests:
                 return self._catalog.scale(service, replicas, me)
             case ResizeVolume(size_bytes=size_bytes):
                 return self._catalog.resize_volume(service, size_bytes, me)
+            case SetJob(name=name, job=job):
+                return self._catalog.set_job(service, name, job, me, restart=request.restart)
+            case ForceJobFailover():
+                return self._job_origin_items(self._catalog.require_changeable(service, me).id, now)
             case SetSecrets(values=values):
                 return self._secrets.set(service, values, me, request.by_command)
             case RemoveSecrets(names=names):

@@ -12,11 +12,13 @@
 // 4. Test it with `open_dashboard` of `tests/support/dashboard_browser.py`.
 
 export const runsProgram = service => service.specification.environment !== 'static'
+export const runsCommands = service => !['static', 'wasm'].includes(service.specification.environment)
 export const hasVolume = service => !!service.specification.volume
 
 export const SERVICE_TABS = [
   { id: '', label: 'Status', file: './service-status.js', readable: true },
 
+  { id: 'jobs', label: 'Jobs', file: './jobs.js', when: runsCommands, readable: true },
   { id: 'versions', label: 'Versions', file: './versions.js', readable: true },
 ]
 

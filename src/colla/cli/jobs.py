@@ -1,0 +1,275 @@
+"""`colla job` and `colla run`: scheduled jobs and one-off commands."""
+
+from __future__ import annotations
+
+import asyncio
+import shlex
+from typing import Annotated, Final
+
+import typer
+
+from colla.api.jobs import JobInfo, JobListResponse, JobRunInfo, OneOffRequest, SetJobRequest
+from colla.cli.command import CommandContext, ServiceArgument, WaitOption, parse_option
+from colla.cli.completion import complete_nodes
+from colla.cli.output import format_duration, format_time, parse_duration
+from colla.client import jobs
+from colla.client.client import Client
+from colla.model.errors import CollaError
+from colla.model.processes import JOB_LOG_PREFIX
+from colla.model.service import SECONDS_MAX
+
+RESULT_POLL_S: Final = 1.0
+RESULT_SLACK_S: Final = 720.0
+"""How long after its time limit the result of a run may still arrive, because its writes are replicated."""
+
+JobArgument = Annotated[str, typer.Argument(metavar="JOB", help="The job's name.")]
+CommandArgument = Annotated[
+    list[str],
+    typer.Argument(metavar="COMMAND", help="The command: in quotes for the shell, or its words after `--`."),
+]
+TimeLimitOption = Annotated[
+    str, typer.Option("--timeout", metavar="DURATION", help="Kill the command after this time, at most 24h.")
+]
+ContainerOption = Annotated[str, typer.Option("--container", help="Run in this container of a Compose app.")]
+
+
+def _read_command(words: list[str]) -> str | tuple[str, ...]:
+    return words[0] if len(words) == 1 else tuple(words)
+
+
+def _parse_time_limit(text: str) -> float:
+    if not 1 <= (seconds := parse_duration(text)) <= SECONDS_MAX:
+        raise ValueError("the time limit must be between 1s and 24h")
+    return seconds
+
+
+def _find_job(found: JobListResponse, name: str) -> JobInfo:
+    for job in found.jobs:
+        if job.name == name:
+            return job
+    hint = f"Run `colla job ls {found.service}` to list its jobs."
+    raise CollaError("not_found", f"{found.service} has no job {name!r}.", hint)
+
+
+def _format_result(run: JobRunInfo) -> str:
+    return f"{run.state}: {run.detail}" if run.detail else run.state
+
+
+def _print_problems(context: CommandContext, found: JobListResponse) -> None:
+    for text in found.problems:
+        context.out.warn(text)
+
+
+async def list_jobs(context: CommandContext, service: ServiceArgument) -> None:
+    """List the scheduled jobs of a service, with their next and last runs.
+
+    Times are shown in this computer's time zone.
+
+    Examples:
+        colla job ls shop
+    """
+    async with context.open_client() as client:
+        found = await jobs.list_jobs(client, service)
+    if context.out.json:
+        context.out.print_json(found)
+        return
+    context.out.print_rows(
+        found.jobs,
+        ("JOB", "SCHEDULE", "TIME ZONE", "NEXT RUN", "LAST RUN", "COMMAND"),
+        lambda one: (
+            one.name,
+            one.job.schedule,
+            one.job.time_zone,
+            format_time(one.next_s) if one.next_s else "–",
+            one.runs[0].state if one.runs else "–",
+            shlex.join(one.job.command),
+        ),
+    )
+    if not found.jobs:
+        context.out.note(f"Add a job with `colla job add {found.service} JOB SCHEDULE COMMAND`.")
+    _print_problems(context, found)
+
+
+async def add_job(
+    context: CommandContext,
+    service: ServiceArgument,
+    name: JobArgument,
+    schedule: Annotated[
+        str, typer.Argument(metavar="SCHEDULE", help="A cron expression in quotes, or an alias like @daily.")
+    ],
+    words: CommandArgument,
+    time_zone: Annotated[
+        str,
+        typer.Option("--time-zone", metavar="ZONE", help="The schedule's time zone, such as Europe/Rome."),
+    ] = "UTC",
+    timeout: TimeLimitOption = "1h",
+    container: ContainerOption = "",
+) -> None:
+    """Add a scheduled job to a service, or replace one.
+
+    The command runs in one replica, with the service's variables, secrets and volume, at most once per
+    scheduled time. Later deploys keep the job, and it overrides a job of the same name in colla.toml.
+
+    Examples:
+        colla job add shop cleanup '30 3 * * *' 'python3 manage.py clearsessions' --time-zone Europe/Berlin
+        colla job add shop report @hourly --timeout 10m -- python3 report.py --short
+    """
+    timeout_s = parse_option(_parse_time_limit, timeout, "--timeout")
+    request = SetJobRequest(schedule, _read_command(words), time_zone, timeout_s, container)
+    async with context.open_client() as client:
+        await jobs.set_job(client, service, name, request)
+        found = await jobs.list_jobs(client, service)
+    job = _find_job(found, name)
+    when = f"next at {format_time(job.next_s)} local time" if job.next_s else "once the service is active"
+    context.out.print_result(job, f"The job {name} of {found.service} runs {when}.")
+    _print_problems(context, found)
+
+
+async def remove_job(context: CommandContext, service: ServiceArgument, name: JobArgument) -> None:
+    """Remove a scheduled job. A run that is in progress continues.
+
+    Examples:
+        colla job rm shop cleanup
+    """
+    async with context.open_client() as client:
+        job = _find_job(await jobs.list_jobs(client, service), name)
+        change = await jobs.remove_job(client, service, name)
+    context.out.print_result(change, f"Removed the job {name} of {change.name}.")
+    if job.source == "files":
+        context.out.note("Remove it from colla.toml too, or the next deploy adds it again.")
+
+
+async def show_history(
+    context: CommandContext,
+    service: ServiceArgument,
+    name: Annotated[str, typer.Argument(metavar="JOB", help="The job. Default: all jobs.")] = "",
+) -> None:
+    """Show the last 20 runs of each job, and the times that were skipped.
+
+    Examples:
+        colla job history shop
+        colla job history shop cleanup
+    """
+    async with context.open_client() as client:
+        found = await jobs.list_jobs(client, service)
+    chosen = (_find_job(found, name),) if name else found.jobs
+    if context.out.json:
+        context.out.print_json(chosen)
+        return
+    runs = [(job.name, run) for job in chosen for run in job.runs]
+    context.out.print_table(
+        ("JOB", "SCHEDULED", "NODE", "DURATION", "RESULT"),
+        [
+            (
+                job,
+                format_time(run.scheduled_s)
+                if run.scheduled_s
+                else f"{format_time(run.started_s)} (by hand)",
+                run.node or "–",
+                format_duration(max(0.0, run.finished_s - run.started_s)) if run.finished_s else "–",
+                _format_result(run),
+            )
+            for job, run in sorted(runs, key=lambda one: one[1].started_s or one[1].scheduled_s)
+        ],
+    )
+    _print_problems(context, found)
+
+
+async def run_job(
+    context: CommandContext, service: ServiceArgument, name: JobArgument, wait: WaitOption = True
+) -> None:
+    """Run a job now, outside its schedule, and wait for its result.
+
+    The run appears in the history and in the logs. Ctrl-C ends the wait, but not the run.
+
+    Examples:
+        colla job run shop cleanup
+    """
+    async with context.open_client() as client:
+        started = await jobs.start_job(client, service, name)
+        if not wait:
+            context.out.print_result(started, f"Started the job {name} on {started.node}.")
+            return
+        with context.out.show_progress(f"{name} is running on {started.node}"):
+            run = await _wait_for_result(client, service, name, started.id)
+    hint = f"Run `colla logs {service} --container {JOB_LOG_PREFIX}{name}` for its output."
+    if run.state != "succeeded":
+        raise CollaError("job_failed", f"The job {name} did not succeed on {run.node}: {run.detail}.", hint)
+    took = format_duration(max(0.0, run.finished_s - run.started_s))
+    context.out.print_result(run, f"The job {name} succeeded on {run.node} after {took}. {hint}")
+
+
+async def _wait_for_result(client: Client, service: str, name: str, run_id: str) -> JobRunInfo:
+    waited_s = 0.0
+    while True:
+        job = _find_job(await jobs.list_jobs(client, service), name)
+        run = next((one for one in job.runs if one.id == run_id), None)
+        if run is not None and run.state != "running":
+            return run
+        if (waited_s := waited_s + RESULT_POLL_S) > job.job.timeout_s + RESULT_SLACK_S:
+            hint = f"Run `colla job history {service}` later."
+            raise CollaError("timeout", f"The result of the job {name} has not arrived.", hint)
+        await asyncio.sleep(RESULT_POLL_S)
+
+
+async def force_failover(
+    context: CommandContext,
+    service: ServiceArgument,
+    force: Annotated[bool, typer.Option("--force", help="Accept that a job can run twice.")] = False,
+) -> None:
+    """Resume a service's jobs after the nodes that vote on their runs were permanently lost.
+
+    If those nodes are only unreachable, they keep running the jobs too, until they are connected again.
+
+    Examples:
+        colla job failover shop --force
+    """
+    if not force:
+        raise CollaError(
+            "not_confirmed",
+            "If the missing nodes still run the service, its jobs will run twice.",
+            f"If they are permanently lost, run `colla job failover {service} --force`.",
+        )
+    async with context.open_client() as client:
+        change = await jobs.force_job_failover(client, service)
+    context.out.print_result(change, f"The nodes that are online now vote on the jobs of {change.name}.")
+
+
+async def run_once(
+    context: CommandContext,
+    service: ServiceArgument,
+    words: CommandArgument,
+    node_name: Annotated[
+        str,
+        typer.Option("--node", help="Use the replica on this node.", autocompletion=complete_nodes),
+    ] = "",
+    timeout: TimeLimitOption = "1h",
+    container: ContainerOption = "",
+) -> None:
+    """Run a one-off command with a service's variables, secrets and volume.
+
+    The command runs in a replica and gets no input. Its output is streamed and also written to the logs.
+    colla exits with its exit code, once its writes to the volume are replicated. Ctrl-C stops it. If the
+    replica is on another node, that node's owner must allow this with `colla node contribute --exec`.
+
+    Examples:
+        colla run shop python3 manage.py clearsessions
+        colla run shop -- python3 manage.py migrate --noinput
+        colla run shop 'du -sh $COLLA_DATA'
+    """
+    timeout_s = parse_option(_parse_time_limit, timeout, "--timeout")
+    request, code = OneOffRequest(_read_command(words), node_name, timeout_s, container), None
+    async with context.open_client() as client:
+        async for output in jobs.run_once(client, service, request):
+            if context.out.json:
+                context.out.print_json(output)
+            else:
+                context.out.write_raw(output.text)
+            if output.error:
+                raise CollaError("not_run", f"The command failed on {output.node}: {output.error}")
+            code = output.exit_code
+    if code is None:
+        hint = "The command may have run in part. Check its effects before you repeat it."
+        raise CollaError("unreachable", "The connection was lost before the command finished.", hint)
+    if code:
+        raise typer.Exit(code if code > 0 else 128 - code)

@@ -1,0 +1,125 @@
+"""API routes for scheduled jobs (`colla job`) and one-off commands (`colla run`)."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import AsyncIterator
+from typing import Any
+
+from colla.api.jobs import JobListResponse, JobStartedResponse, OneOffRequest, SetJobRequest
+from colla.api.types import ServiceChangeResponse, ServiceExecOutput
+from colla.core.services.discovery import LocateService
+from colla.core.services.job_consensus import FetchJobLedger
+from colla.core.services.requests import ForceJobFailover, ServiceWritten, SetJob
+from colla.model.errors import CollaError
+from colla.model.processes import PROCESSES_LABEL, split_command
+from colla.model.service import JobSpec, Service
+from colla.node.api.routes import WRITE_ERRORS, ApiCall, RouteTable
+
+routes = RouteTable()
+_JOB_WRITE_ERRORS = ("not_found", "not_owner", "guest", "no_effect", *WRITE_ERRORS)
+
+
+@routes.get("services/{name}/jobs", "not_found", "busy")
+async def _list_jobs(call: ApiCall[None]) -> JobListResponse:
+    """List the scheduled jobs of a service, with their latest runs."""
+    from colla.node.jobs.report import describe_jobs
+
+    if (service := call.resolve_service()).id in call.core.jobs.replicas:
+        await call.submit(FetchJobLedger(service.id))
+    return describe_jobs(call.core, call.resolve_service())
+
+
+@routes.post("services/{name}/jobs/{job}", "bad_job", "bad_command", "too_large", *_JOB_WRITE_ERRORS)
+async def _set_job(call: ApiCall[SetJobRequest]) -> ServiceChangeResponse:
+    """Add or replace a scheduled job. Later deploys keep it.
+
+    The replicas restart only if one of them is on a node that is too old for jobs.
+    """
+    from colla.cron import check_schedule
+
+    body, service = call.body, call.resolve_service()
+    job = JobSpec(body.schedule, _read_command(body.command), body.time_zone, body.timeout_s, body.container)
+    check_schedule(job, time.time())
+    await _locate(call, service)
+    entries = (call.core.presence.entry(one.node) for one in call.core.user.locations(service.id))
+    restart = any(one and not one.announcement.contribution.label(PROCESSES_LABEL) for one in entries)
+    return _respond(call, service, await call.submit(SetJob(service.id, call.path["job"], job, restart)))
+
+
+@routes.delete("services/{name}/jobs/{job}", *_JOB_WRITE_ERRORS)
+async def _remove_job(call: ApiCall[None]) -> ServiceChangeResponse:
+    """Remove a scheduled job. A run that is in progress continues."""
+    service = _require_job(call)
+    return _respond(call, service, await call.submit(SetJob(service.id, call.path["job"], None)))
+
+
+@routes.post(
+    "services/{name}/jobs/{job}/runs",
+    *(
+        "not_found",
+        "not_owner",
+        "guest",
+        "not_allowed",
+        "not_running",
+        "job_running",
+        "no_quorum",
+        "unreachable",
+    ),
+)
+async def _start_job(call: ApiCall[None]) -> JobStartedResponse:
+    """Start a job now, outside its schedule. The response does not wait for the run to end."""
+    service = _require_job(call)
+    call.core.catalog.require_changeable(service.id, call.core.context.require_member())
+    await _locate(call, service)
+    node, token = await call.node.replica_rpc.start_job(service.id, call.path["job"])
+    return JobStartedResponse(f"{token:013x}", call.core.node_name(node))
+
+
+@routes.post("services/{name}/job-failover", "not_allowed", *_JOB_WRITE_ERRORS)
+async def _force_job_failover(call: ApiCall[None]) -> ServiceChangeResponse:
+    """Let the jobs continue without the voters that are offline. If those still run, jobs can run twice."""
+    service = call.resolve_service()
+    if replica := call.core.jobs.replicas.get(service.id):
+        await call.submit(FetchJobLedger(service.id))
+    if not service.specification.jobs or (replica and replica.has_quorum and replica.may_vote):
+        text = f"{service.name} has no jobs that wait for a quorum, so there is nothing to force."
+        raise CollaError("not_allowed", text, f"Run `colla job ls {service.name}` to see their state.")
+    return _respond(call, service, await call.submit(ForceJobFailover(service.id)))
+
+
+@routes.post("services/{name}/run", "not_found", "not_running", "bad_command")
+async def _run_once(call: ApiCall[OneOffRequest]) -> AsyncIterator[ServiceExecOutput]:
+    """Run a one-off command in a replica, and stream its output, which is also written to the log.
+
+    The exit code is sent only when the command's writes to the volume are replicated.
+    """
+    service, body = call.resolve_service(), call.body
+    await _locate(call, service)
+    async for output in call.node.replica_rpc.exec_command(
+        service.id, _read_command(body.command), body.timeout_s, body.node, body.container, one_off=True
+    ):
+        yield output
+
+
+def _read_command(command: str | tuple[str, ...]) -> tuple[str, ...]:
+    return split_command(command) if isinstance(command, str) else command
+
+
+def _require_job(call: ApiCall[Any]) -> Service:
+    service = call.resolve_service()
+    if call.path["job"] not in service.specification.jobs:
+        hint = f"Run `colla job ls {service.name}` to list its jobs."
+        raise CollaError("not_found", f"{service.name} has no job {call.path['job']!r}.", hint)
+    return service
+
+
+async def _locate(call: ApiCall[Any], service: Service) -> None:
+    if service.active:
+        with contextlib.suppress(CollaError):  # The cached locations remain.
+            await call.submit(LocateService(service.id))
+
+
+def _respond(call: ApiCall[Any], service: Service, written: ServiceWritten) -> ServiceChangeResponse:
+    return ServiceChangeResponse(service.id.hex(), call.core.display_name(service), written.copies)

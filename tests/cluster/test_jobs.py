@@ -1,0 +1,160 @@
+"""Workers, scheduled jobs and `colla run` on real nodes, through the command line and the dashboard."""
+
+from __future__ import annotations
+
+import asyncio
+import subprocess
+import sys
+from collections import Counter
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+from dashboard_browser import needs_browser, open_dashboard
+from real_nodes import RealNode, everything, fetch_front_page
+from waiting import eventually
+from wiki_cluster import wiki_cluster
+
+from colla.api.jobs import JobRunInfo
+from colla.api.types import InviteRequest
+from colla.client import jobs
+
+pytestmark = [pytest.mark.cluster, pytest.mark.nightly]
+
+PROCFILE = """\
+web: python3 -m http.server --bind $HOST --directory $COLLA_DATA $PORT
+worker: echo "$COLLA_REPLICA $COLOR $KEY" >> $COLLA_DATA/worker; echo working; sleep 1000
+flaky: sh -c 'echo broken; exit 7'
+"""
+SETTINGS = """\
+env.COLOR = "blue"
+volume.paths = ["/data"]
+
+[jobs.tick]
+schedule = "* * * * *"
+time_zone = "Asia/Kolkata"
+command = "echo $COLLA_SCHEDULED_AT $KEY | tee -a $COLLA_DATA/ticks"
+"""
+
+
+async def colla(node: RealNode, *words: object, code: int = 0) -> str:
+    """Run a command on the node, check its exit code, and return its stdout and stderr."""
+    command = [
+        *node.prefix,
+        "env",
+        f"COLLA_HOME={node.home}",
+        sys.executable,
+        "-m",
+        "colla",
+        *map(str, words),
+    ]
+    done = await asyncio.to_thread(
+        subprocess.run, command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False
+    )
+    assert done.returncode == code, done.stdout
+    return done.stdout
+
+
+def write_project(directory: Path, procfile: str, settings: str = "") -> Path:
+    directory.mkdir()
+    (directory / "Procfile").write_text(procfile)
+    (directory / "colla.toml").write_text(settings)
+    return directory
+
+
+async def wait_for_run(node: RealNode, service: str, job: str, state: str, *skipped_nodes: str) -> JobRunInfo:
+    async def find() -> JobRunInfo | None:
+        await asyncio.sleep(0.5)
+        found = await node.ask(lambda client: jobs.list_jobs(client, service))
+        runs = next(one.runs for one in found.jobs if one.name == job)
+        return next((one for one in runs if one.state == state and one.node not in skipped_nodes), None)
+
+    return await eventually(find, f"a run of {job} is {state}", 180.0)
+
+
+async def test_workers_and_jobs_continue_after_their_node_is_killed(tmp_path: Path) -> None:
+    project = write_project(tmp_path / "shop", PROCFILE, SETTINGS)
+    (tmp_path / "secrets").write_text("KEY=hush\n")
+    async with wiki_cluster(tmp_path, 3) as cluster:
+        printed = await colla(cluster.nodes[0], "deploy", project, "--secrets", tmp_path / "secrets")
+        assert "The worker flaky has exited" in printed and "worker worker" not in printed
+        primary = await cluster.wait_for_primary(3, "shop")
+        other = cluster.running_except(primary)[0]
+        first = await wait_for_run(other, "shop", "tick", "succeeded")
+        logs = await colla(other, "logs", "shop")
+        for line in ("worker | working", "flaky | [colla] The worker exited with code 7", "+00:00 hush"):
+            assert line in logs
+        assert (
+            logs.count("flaky | broken") > 1 and "job.tick | [colla] The command exited with code 0" in logs
+        )
+
+        # A one-off command needs the consent of the node's owner, but a job of the specification does not.
+        assert "colla node contribute --exec" in await colla(other, "run", "shop", "true", code=1)
+        await colla(primary, "node", "contribute", "--exec")
+        assert await colla(other, "run", "shop", "echo $KEY; exit 3", code=3) == "hush\n"
+        replica = (await other.ask(lambda client: client.get_service("shop"))).locations[0].replica
+        await colla(other, "job", "add", "shop", "slow", "@yearly", "sleep 600", "--timeout", "2s")
+        assert "time limit of 2 s" in await colla(other, "job", "run", "shop", "slow", code=1)
+        await colla(other, "job", "add", "shop", "slow", "@yearly", "--", "sleep", "600")
+        await colla(other, "job", "run", "shop", "slow", "--no-wait")
+        assert "already running" in await colla(other, "job", "run", "shop", "slow", code=1)
+        assert (
+            await colla(other, "run", "shop", "echo $COLLA_REPLICA | tee $COLLA_DATA/once") == f"{replica}\n"
+        )
+
+        primary.cut_power()
+        second = await wait_for_run(other, "shop", "tick", "succeeded", primary.name)
+        assert second.scheduled_s > first.scheduled_s
+        assert (await cluster.get_until_ok(other, "/once", "shop")).text == f"{replica}\n"
+        starts = (await cluster.get_until_ok(other, "/worker", "shop")).text.splitlines()
+        assert len(starts) == 2 and starts[0] == f"{replica} blue hush" != starts[1]
+        ticks = Counter((await cluster.get_until_ok(other, "/ticks", "shop")).text.splitlines())
+        assert len(ticks) >= 2 and set(ticks.values()) == {1}
+        assert (await wait_for_run(other, "shop", "slow", "lost")).node == primary.name
+        assert "lost: its node went offline" in await colla(other, "job", "history", "shop")
+
+        # A deploy keeps the job that a command added, and restores the one of colla.toml.
+        await colla(other, "job", "rm", "shop", "tick")
+        await colla(other, "deploy", project)
+        listed = await colla(other, "job", "ls", "shop")
+        assert [line.split("\t")[0] for line in listed.splitlines()] == ["slow", "tick"]
+
+
+@needs_browser
+async def test_a_worker_alone_is_an_app_and_the_dashboard_manages_its_jobs(tmp_path: Path) -> None:
+    project = write_project(tmp_path / "bot", "bot: echo listening; sleep 1000\n")
+    attic, shed = RealNode(tmp_path, "attic"), RealNode(tmp_path, "shed")
+    with ExitStack() as stack:
+        for node in (attic, shed):
+            stack.callback(node.cut_power)
+        attic.create_group("circle", "hashing", everything(("process",)))
+        await attic.up()
+        assert "There is no web process" in await colla(attic, "deploy", project)
+        assert "bot | listening" in await colla(attic, "logs", "bot")
+        assert await fetch_front_page(attic, "bot") is None
+        invite = await attic.ask(lambda client: client.create_invite(InviteRequest(own_node=True)))
+        shed.prepare_to_join(invite.join_token, everything(("process",)), "anna")
+        await shed.up()
+        async with open_dashboard(shed, "service/bot") as browser:
+            await colla(attic, "job", "add", "bot", "greet", "@yearly", "echo hello")
+            await browser.tab.get_by_role("link", name="Jobs").click()
+            await browser.fill({"Name": "fail", "Schedule": "0 0 31 2 *", "Command": "exit 4;"})
+            await browser.button("Add job").click()
+            await browser.wait_for_text("is not a valid schedule")
+            await browser.fill({"Schedule": "30 3 1 1 *"})
+            await browser.button("Add job").click()
+            for job, result in (("greet", "Succeeded"), ("fail", "Failed: exit code 4")):
+                await browser.button(f"Run now: {job}").click()
+                await browser.wait_for_text(result)
+
+            # Of two nodes, only the one that ran the jobs has a quorum.
+            attic.cut_power()
+            await browser.wait_for_text("Jobs are skipped here")
+            await browser.check_accessibility("jobs")
+            await browser.confirm("Resume without them")
+            await browser.tab.get_by_text("Jobs are skipped here").wait_for(state="detached")
+            await browser.confirm("Remove fail")
+            await browser.tab.get_by_text("Failed: exit code 4").wait_for(state="detached")
+        assert "nothing to force" in await colla(shed, "job", "failover", "bot", "--force", code=1)
+        await eventually(lambda: shed.ask(lambda client: jobs.start_job(client, "bot", "greet")))
+        await wait_for_run(shed, "bot", "greet", "succeeded", "attic")

@@ -1,0 +1,152 @@
+"""The job runner against a ledger in memory, in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from virtual_time import VirtualTimeLoop, now_s
+
+from colla.core.contract.time import Instant
+from colla.core.services.job_consensus import RecordJobRun
+from colla.environments.protocol import ReplicaExecOutput, ReplicaExecRequest
+from colla.model.errors import CollaError
+from colla.model.ids import NodeId
+from colla.model.job_ledger import RUN_LEASE_S, RUN_RENEW_S, JobLedger, record_run
+from colla.model.location import ReplicaPhase
+from colla.model.service import JobSpec
+from colla.node.jobs import runner
+
+ME, SERVICE, MIDNIGHT_S = NodeId(bytes(32)), b"service", 20_000 * 86400
+
+
+class FakeJobHost:
+    """A node with one replica, whose command takes `duration_s`. `events` holds (what, when)."""
+
+    def __init__(self) -> None:
+        self.ledger, self.is_first_voter, self.has_quorum = JobLedger(1, 0, (ME,)), True, True
+        self.loses_responses = False
+        self.duration_s, self.phase, self.replicates = 1.0, ReplicaPhase.READY, True
+        self.events: list[tuple[str, int]] = []
+        self.failures: list[str] = []
+        specification = SimpleNamespace(jobs={"tick": JobSpec("* * * * *", ("x",))})
+        service = SimpleNamespace(id=SERVICE, name="it", active=True, replicas=1, specification=specification)
+        self.core = SimpleNamespace(
+            identity=SimpleNamespace(node=ME),
+            catalog=SimpleNamespace(services=lambda: [service], service=lambda _: service),
+            jobs=SimpleNamespace(replicas={SERVICE: self}),
+            executor=SimpleNamespace(replicas=lambda: [SimpleNamespace(id=b"r", phase=self.phase)]),
+        )
+        self.core_client = self.volumes = self
+        self.replicas = SimpleNamespace(list_for_service=lambda _: [(b"r", self)])
+        self.runner = SimpleNamespace(post=lambda event: self.failures.append(event.failure))
+        self.node_events = SimpleNamespace(publish=lambda event: None)
+        host: Any = self
+        self.jobs = runner.JobRunner(host)
+
+    async def submit(self, request: RecordJobRun, timeout_s: float) -> JobLedger:
+        if self.has_quorum:
+            self.ledger = record_run(self.ledger, request.job, request.run)
+        if self.loses_responses or not self.has_quorum:
+            await asyncio.sleep(min(timeout_s, 8.0))
+            raise CollaError("no_quorum", "No quorum.")
+        return self.ledger
+
+    def gate_closed_reason(self, *_: object) -> str:
+        return ""
+
+    async def wait_replicated(self, *_: object) -> None:
+        if not self.replicates:
+            raise CollaError("volume_unavailable", "no lease")
+
+    async def exec(self, _: object, request: ReplicaExecRequest) -> AsyncIterator[ReplicaExecOutput]:
+        self.events.append(("start", round(now_s())))
+        try:
+            await asyncio.sleep(self.duration_s)
+            yield ReplicaExecOutput(exit_code=0)
+        finally:
+            self.events.append(("end", round(now_s())))
+
+    async def tick(self, then_s: float) -> None:
+        self.jobs.start_due_jobs(0.0, MIDNIGHT_S + now_s())
+        await asyncio.sleep(then_s)
+
+    @property
+    def states(self) -> list[str]:
+        return [one.state for one in self.ledger.get_history("tick").runs]
+
+
+async def a_time_runs_once_even_if_the_node_looks_again(host: FakeJobHost) -> None:
+    for _ in range(3):
+        await host.tick(5)
+    assert host.events == [("start", 0), ("end", 1)] and (host.states, host.failures) == (["succeeded"], [""])
+
+
+async def a_run_starts_late_after_a_failover_and_is_skipped_at_the_next_time(host: FakeJobHost) -> None:
+    host.phase = ReplicaPhase.STARTING
+    await host.tick(60)
+    await host.tick(19.5)
+    host.phase = ReplicaPhase.READY
+    await asyncio.sleep(5)
+    assert host.events == [("start", 80), ("end", 81)] and host.states == ["skipped", "succeeded"]
+    assert host.failures == ["skipped: no replica was ready", ""]
+
+
+async def runs_do_not_overlap(host: FakeJobHost) -> None:
+    host.duration_s = 130.2
+    for _ in range(3):
+        await host.tick(60)
+    assert host.events == [("start", 0), ("end", 130), ("start", 131)]
+    assert (host.states, host.failures) == (["succeeded", "skipped", "running"], [""])
+
+
+async def a_run_is_killed_when_its_lease_ends(host: FakeJobHost) -> None:
+    host.duration_s = 1000
+    await host.tick(RUN_RENEW_S + 5)
+    host.has_quorum = False
+    await asyncio.sleep(60)
+    assert host.events == [("start", 0), ("end", RUN_RENEW_S + RUN_LEASE_S)]
+    host.has_quorum = True
+    await asyncio.sleep(10)
+    assert host.states == ["failed"] and "it was stopped" in host.failures[0]
+
+
+async def a_claim_whose_response_was_lost_runs_once(host: FakeJobHost) -> None:
+    host.loses_responses = True
+    await host.tick(32)
+    host.loses_responses = False
+    await asyncio.sleep(20)
+    assert host.events == [("start", 36), ("end", 37)] and host.states == ["succeeded"]
+
+
+async def nothing_runs_without_a_quorum(host: FakeJobHost) -> None:
+    host.has_quorum = False
+    await host.tick(80)
+    assert not host.events and host.failures == [f"skipped: {runner.NO_QUORUM_DETAIL}"]
+
+
+async def unreplicated_writes_are_a_failure(host: FakeJobHost) -> None:
+    host.replicates = False
+    await host.tick(5)
+    assert host.states == ["failed"] and "may not have been replicated" in host.failures[0]
+
+
+@pytest.mark.parametrize(
+    "case",
+    [
+        a_time_runs_once_even_if_the_node_looks_again,
+        a_run_starts_late_after_a_failover_and_is_skipped_at_the_next_time,
+        runs_do_not_overlap,
+        a_run_is_killed_when_its_lease_ends,
+        a_claim_whose_response_was_lost_runs_once,
+        nothing_runs_without_a_quorum,
+        unreplicated_writes_are_a_failure,
+    ],
+)
+def test_job_runner(case: Callable[[FakeJobHost], Awaitable[None]], monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(runner, "now", lambda: Instant(now_s(), MIDNIGHT_S + now_s()))
+    with asyncio.Runner(loop_factory=VirtualTimeLoop) as loop:
+        loop.run(case(FakeJobHost()))
