@@ -19,6 +19,7 @@ from colla.core.contract.config import CoreConfig
 from colla.core.contract.effects import (
     AcceptPeer,
     CloseLink,
+    DeliverAlert,
     DialPeer,
     DurableState,
     Effect,
@@ -36,6 +37,7 @@ from colla.core.contract.effects import (
     SetPeerAddresses,
     StopReplica,
     SurveyReplicas,
+    SurveyServices,
     VolumeEffect,
 )
 from colla.core.contract.events import (
@@ -64,6 +66,7 @@ from colla.core.volumes.requests import HandOverVolumes
 from colla.model.contribution import Contribution
 from colla.model.ids import NodeId, ObjectId, ServiceId
 from colla.model.node_platform import UNKNOWN_PLATFORM, NodePlatform
+from sim.alerts import SimAlertService
 from sim.disk import PersistOutcome, SimDisk
 from sim.environment import SimEnvironment
 from sim.network import (
@@ -313,6 +316,7 @@ class SimHost:
         self.environment = SimEnvironment(world, world.random(f"environment/{name}"), post_event)
         self.objects = SimObjectStore(world, network, self.disk, self, find_host, self.post)
         self.reachability = SimReachability(self)
+        self.alerts = SimAlertService(self, find_host)
         self.observers = observers
         self._pending_requests: dict[int, SimRequest] = {}
         self._last_request_id = 0
@@ -698,6 +702,8 @@ class SimHost:
                 self.environment.stop(effect, partial(self.volumes.post_after_final_capture, process.post))
             case SurveyReplicas():
                 self.environment.survey(effect, process.post)
+            case DeliverAlert() | SurveyServices():
+                self.alerts.perform(effect, process)
             case FetchObject():
                 self.objects.fetch(effect, process.post)
             case ForgetObject(id=request, object=object_id):

@@ -15,6 +15,7 @@ import msgspec
 
 from colla.client.app_catalog import AppCatalog
 from colla.client.recovery_file import RecoveryFile
+from colla.core.alerts import notification_log, problems, subscriptions
 from colla.core.contract.config import CoreConfig
 from colla.core.contract.effects import DurableState
 from colla.core.contract.views import NodeAnnouncement, NodeIdentity
@@ -67,6 +68,11 @@ _TYPES: dict[str, Any] = {
     "record/domain-settings": DomainSettings,
     "record/gateway": GatewayBody,
     "record/certificate": CertificateBody,
+    "record/alert-subscription": subscriptions.SubscriptionBody,
+    "record/alert-keys": subscriptions.SubscriptionKeysBody,
+    "record/alert-status": subscriptions.SenderStatusBody,
+    "record/alert-log": notification_log.NotificationLogBody,
+    "record/alert-problem": problems.ProblemBody,
     "record/release": ReleaseBody,
     "record/specification": catalog.SpecificationBody,
     "record/activation": catalog.ActivationBody,

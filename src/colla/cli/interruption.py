@@ -66,6 +66,9 @@ CHANGES: Final = {
         "`colla backup ls` shows the result. Enabling backups again prints the recovery key.",
     ),
     f"POST {_SERVICE}/backups": ChangeTexts("backup of {name}", "`colla backup ls` shows when it is done."),
+    "(POST|DELETE) alerts(/[^/]+)?": ChangeTexts(
+        "change to your alerts", "`colla alert ls` shows the result."
+    ),
     "POST backups/restore": ChangeTexts(
         "restore of the backup",
         "The service starts when it is complete. To undo it, run `colla rm SERVICE --purge`.",
@@ -120,7 +123,7 @@ CHANGES: Final = {
 OTHER_CHANGE: Final = ChangeTexts("change", "Check it with `colla status` or `colla events`.")
 HARMLESS: Final = re.compile(
     r"\w+ (placement-check|qr|connect|connect-back|objects/check|messages/read|(forwards|transfers|operations"
-    r"|subscribers)(/.*)?|backups/list|.*/(login-link|secret-values))"
+    r"|subscribers)(/.*)?|backups/list|.*/(login-link|secret-values)|alerts/.*/test)"
 )
 """Requests that leave nothing behind that the user would want to undo."""
 

@@ -18,7 +18,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from types import TracebackType
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 from urllib.parse import quote, urlencode
 
 import msgspec
@@ -30,6 +30,9 @@ from colla.model.contribution import Contribution
 from colla.model.errors import CollaError
 from colla.model.public_json import decode_public, encode_public
 from colla.platforms.local_sockets import open_local_connection
+
+if TYPE_CHECKING:
+    from colla.client.alerts import AlertClient
 
 T = TypeVar("T")
 
@@ -98,6 +101,13 @@ class Client:
         for connection in list(self._connections):
             connection.close()
         self._socket = ""
+
+    @property
+    def alerts(self) -> AlertClient:
+        """The calls about the local member's subscriptions to alerts."""
+        from colla.client.alerts import AlertClient
+
+        return AlertClient(self._call)
 
     async def _call(
         self,

@@ -23,6 +23,10 @@ from typing import Any
 import msgspec
 from msgspec.structs import astuple, replace
 
+from colla.core.alerts.conditions import ConditionEvaluator
+from colla.core.alerts.notifier import AlertNotifier
+from colla.core.alerts.problems import ProblemRegistry
+from colla.core.alerts.subscriptions import SubscriptionRegistry, register_alerts
 from colla.core.contract.codec import NO_PROOF, LivenessProof, MessageCodec, PeerMessage, Timer
 from colla.core.contract.config import CoreConfig
 from colla.core.contract.context import Context, LocalNodeState
@@ -331,8 +335,17 @@ class Core:
             self.objects,
             self.mailbox,
             self.group_events,
+            *self._build_alert_subsystems(),
             self,
         )
+
+    def _build_alert_subsystems(self) -> tuple[object, ...]:
+        """Build the subsystems that send alerts, and return them in dispatch order."""
+        self.subscriptions = SubscriptionRegistry(self.context, self.writes)
+        self.problems = ProblemRegistry(self.context, self.writes)
+        conditions = ConditionEvaluator(self.context, self.user, self.problems)
+        self.alerts = AlertNotifier(self.context, self.subscriptions, conditions, self.writes)
+        return self.subscriptions, self.problems, conditions, self.alerts
 
     def _build_service_subsystems(self, holdings: LocalObjects, shares: DiskShares) -> tuple[object, ...]:
         """Build the subsystems that manage services, and return them in dispatch order."""
@@ -426,6 +439,7 @@ class Core:
         self.confirmations.review(now)
         self.mailbox.start(now)
         self.group_events.start(now)
+        self.alerts.start(now)
         return self._finish(now)
 
     def step(self, event: CoreEvent, now: Instant) -> list[Effect]:
@@ -663,4 +677,5 @@ def register_topics(record_set: RecordSet, config: CoreConfig) -> RecordSet:
     register_messages(record_set, config.messaging, quotas)
     register_events(record_set, config.group_events, quotas)
     register_releases(record_set)
+    register_alerts(record_set)
     return record_set

@@ -27,6 +27,7 @@ TOPIC_PROGRAMS = "programs"
 TOPIC_ACCESS_TOKENS = "passes"
 TOPIC_RELEASES = "releases"
 TOPIC_DOMAINS = "domains"
+TOPIC_ALERTS = "alerts"
 
 
 @total_ordering

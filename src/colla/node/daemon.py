@@ -45,6 +45,7 @@ from colla.model.contribution import Contribution, check_contribution
 from colla.model.errors import CollaError
 from colla.model.ids import GroupId, NodeId, ServiceId
 from colla.node import shutdown
+from colla.node.alerts.service import AlertService
 from colla.node.api import ROUTES
 from colla.node.api.routes import LocalApiServer
 from colla.node.background import BackgroundTasks
@@ -142,6 +143,7 @@ class NodeDaemon:
         self.task_failures = TaskFailureLog()
         self.runner = IdleCoreRunner() if is_start_check() else CoreRunner()
         self.core_client = CoreClient(self.runner)
+        self.alerts = AlertService(self)
         self.started_s = time.time()
         self.stop_requested = asyncio.Event()
         self.keep_replicas = False
@@ -233,6 +235,7 @@ class NodeDaemon:
             self.node_events,
             lambda node: self.core.node_name(node),
             self.volumes.perform,
+            self.alerts.execute,
         )
         stack.push_async_callback(self.performer.close)
 
@@ -344,6 +347,7 @@ class NodeDaemon:
             self.files,
             self.core_client,
             self.node_events.publish,
+            self.runner.post,
         )
         stack.push_async_callback(self.backups.close)
 
@@ -448,6 +452,7 @@ class NodeDaemon:
                 self.scrubber.run,
                 self._share_keys_periodically,
                 self.upgrader.run,
+                self.alerts.inspect_periodically,
             ):
                 spawn(work)
             runner_task = spawn_awaited(

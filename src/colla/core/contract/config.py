@@ -783,6 +783,37 @@ class ConfirmationConfig(msgspec.Struct, frozen=True):
     """For this many seconds after a node starts or joins, the order in which claims arrive proves nothing."""
 
 
+class AlertConfig(msgspec.Struct, frozen=True):
+    """The timing of alerts. A cause must lead to a message within two minutes, even if a sender dies."""
+
+    check_interval_s: float = 5.0
+    """How often, in seconds, a sender compares the state of the group with what it has reported."""
+    survey_interval_s: float = 10.0
+    """The pause, in seconds, between a sender's assessments of fault tolerance."""
+    hold_s: float = 30.0
+    """A service must be down or at risk for this many seconds, so that a failover alerts nobody."""
+    start_hold_s: float = 90.0
+    """The same time, in seconds, for a service that was just started and has not been ready yet."""
+    unverified_hold_s: float = 300.0
+    """The same time, in seconds, if fault tolerance is merely unconfirmed, as during a slow deploy."""
+    resolve_hold_s: float = 15.0
+    """A cause must be absent for this many seconds before its alert is resolved."""
+    settle_s: float = 15.0
+    """A node sends nothing for this many seconds after it starts or wakes."""
+    watchers: int = 3
+    """How many of a subscription's senders watch the group at a time."""
+    stagger_s: float = 10.0
+    """A sender waits this many seconds longer for each sender that ranks before it."""
+    claim_timeout_s: float = 15.0
+    """How long, in seconds, a sender waits for the permission of the other online senders."""
+    message_pause_s: float = 10.0
+    """The shortest time, in seconds, between two messages from one node to one URL."""
+    heartbeat_interval_s: float = 55.0
+    """The pause, in seconds, after a heartbeat. With the wait for the next check, it is a minute."""
+    test_timeout_s: float = 60.0
+    """How long, in seconds, a test waits for the sender's reply."""
+
+
 class UpgradeConfig(msgspec.Struct, frozen=True):
     """The timing of the lock with which nodes upgrade one at a time."""
 
@@ -919,6 +950,7 @@ class CoreConfig(msgspec.Struct, frozen=True):
     confirmations: ConfirmationConfig = ConfirmationConfig()
     volumes: VolumeConfig = VolumeConfig()
     upgrades: UpgradeConfig = UpgradeConfig()
+    alerts: AlertConfig = AlertConfig()
     frame_bytes_max: int = 256 * 1024
     """The largest message between nodes, in bytes."""
     trace_entries_max: int = 256

@@ -7,7 +7,7 @@ Effects are plain values. Every effect that has an `id` ends in exactly one even
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any, assert_never
+from typing import Any, Literal, assert_never
 
 import msgspec
 
@@ -353,6 +353,30 @@ class RequestRefusal(msgspec.Struct, frozen=True, tag=True):
     code: str
     message: str
     hint: str = ""
+
+
+AlertSeverity = Literal["failure", "warning", "success", "info", "heartbeat"]
+"""Apprise's types of message, and `heartbeat` for a GET request without a message."""
+
+
+class DeliverAlert(Effect, frozen=True):
+    """Asks the runtime to send a message to a subscriber's URL. It ends in `AlertDeliveryEnded`.
+
+    Unless `is_own` says that the subscriber owns this node, the node's egress rules apply.
+    """
+
+    id: int
+    url: SecretText
+    is_own: bool
+    severity: AlertSeverity
+    title: str
+    text: str
+
+
+class SurveyServices(Effect, frozen=True):
+    """Asks the runtime to assess the fault tolerance of active services. It ends in `ServicesSurveyed`."""
+
+    id: int
 
 
 class LocalEvent(msgspec.Struct, frozen=True):

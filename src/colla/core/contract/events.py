@@ -87,6 +87,26 @@ class JobOutcomeReported(CoreEvent, frozen=True):
     failure: str = ""
 
 
+class BackupOutcomeReported(CoreEvent, frozen=True):
+    """A backup of a service has ended on this node, or was disabled.
+
+    `failure` has sentences that all members may read, or is "" if nothing is wrong.
+    """
+
+    service: ServiceId
+    failure: str = ""
+
+
+class NodeInspected(CoreEvent, frozen=True):
+    """The runtime has looked for problems of this node itself. Earlier ones that it omits are resolved.
+
+    Each problem is (cause, name, text): `disk`, `certificate` or `upgrade`, the host name or version that it
+    concerns, and sentences that all members may read.
+    """
+
+    problems: tuple[tuple[str, str, str], ...]
+
+
 class LinkOpened(CoreEvent, frozen=True):
     """A link to `peer` is open at `addresses`. The peer's key is verified, but its membership is not yet."""
 
@@ -392,6 +412,35 @@ class WriteAcknowledged(CoreEvent, frozen=True):
 
     service: ServiceId
     answers: int = 1
+
+
+class AlertDeliveryEnded(EffectOutcome, frozen=True):
+    """The server has accepted the message, unless `error` says why not, without quoting the URL."""
+
+    error: str = ""
+
+
+class ServiceRisk(msgspec.Struct, frozen=True):
+    """What a survey found out about one active service.
+
+    Attributes:
+        tolerance: The result of `classify_tolerance`, or "" if the service could not be assessed.
+        summary: The same as a sentence.
+        volume_trouble: Why its volume is not writable, or "".
+        volume_warning: A sentence that says that its volume is nearly full, or "".
+    """
+
+    service: ServiceId
+    tolerance: str = ""
+    summary: str = ""
+    volume_trouble: str = ""
+    volume_warning: str = ""
+
+
+class ServicesSurveyed(EffectOutcome, frozen=True):
+    """A survey of the active services has ended. `risks` is empty if it failed."""
+
+    risks: tuple[ServiceRisk, ...] = ()
 
 
 class Dialed(EffectOutcome, frozen=True):

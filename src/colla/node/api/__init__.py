@@ -6,6 +6,7 @@ The `routes` module defines what a route is and serves the table.
 from typing import Any, Final
 
 from colla.node.api import (
+    alerts,
     audit,
     backups,
     dashboard,
@@ -43,6 +44,7 @@ ROUTES: Final[tuple[ApiRoute[Any, Any], ...]] = (
     *fault_tolerance.routes,
     *volumes.routes,
     *backups.routes,
+    *alerts.routes,
     *volume_size.routes,
     *volume_files.routes,
     *objects.routes,

@@ -66,7 +66,14 @@ async def _get_fault_tolerance(call: ApiCall[None]) -> tuple[types.FaultToleranc
 
 async def assess_fault_tolerance(call: ApiCall[Any]) -> tuple[types.FaultToleranceInfo, ...]:
     """Ask the online nodes, and return the fault tolerance of each running service, sorted by name."""
-    core, observed = call.core, await _observe_group(call)
+    return await describe_fault_tolerance(call, await observe_group(call))
+
+
+async def describe_fault_tolerance(
+    call: ApiCall[Any], observed: GroupObservation
+) -> tuple[types.FaultToleranceInfo, ...]:
+    """Return the fault tolerance of each service that is running in `observed`, sorted by name."""
+    core = call.core
     by_service: dict[bytes, dict[NodeId, ServiceForecast]] = {}
     for node in sorted(core.presence.present(), key=core.node_name):
         for forecast in forecast_failure(core.context, observed, node):
@@ -89,7 +96,8 @@ async def _forecast_node_failure(call: ApiCall[None]) -> tuple[types.FailureFore
     return tuple(one.forecasts[name] for one in await assess_fault_tolerance(call) if name in one.forecasts)
 
 
-async def _observe_group(call: ApiCall[Any]) -> GroupObservation:
+async def observe_group(call: ApiCall[Any]) -> GroupObservation:
+    """Ask the online nodes for the facts from which fault tolerance is computed."""
     core = call.core
     active = [one for one in core.catalog.services() if one.active]
 

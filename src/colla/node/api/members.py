@@ -36,6 +36,7 @@ from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId
 from colla.model.keys import SecretKey
 from colla.model.text import escape_controls
+from colla.node.api.alerts import list_alert_warnings
 from colla.node.api.audit import secret_rotation_warnings
 from colla.node.api.local_node import get_local_node, warn_about_missing_links
 from colla.node.api.nat_traversal import add_reachability, connectivity_warning, prepare_invite
@@ -105,7 +106,7 @@ async def _get_group_status(call: ApiCall[None]) -> types.GroupStatusResponse:
     warnings += _list_service_warnings(services, alone=len(core.membership.nodes()) == 1)
     warnings.extend(warn_about_missing_links(call.core))
     upgrade = describe_upgrade(node)
-    warnings += list_upgrade_warnings(core, upgrade)
+    warnings += list_upgrade_warnings(core, upgrade) + list_alert_warnings(core)
     recovery_warning = "".join(f"{line.text} {line.hint}" for line in check_administrators(core))
     return types.GroupStatusResponse(
         await get_local_node(call),

@@ -24,6 +24,7 @@ from msgspec.structs import replace
 
 from colla.api import types
 from colla.core.contract.effects import LocalEvent
+from colla.core.contract.events import BackupOutcomeReported
 from colla.core.node import Core
 from colla.model.encryption import CONTENT_KEY_BYTES
 from colla.model.errors import CollaError
@@ -76,10 +77,12 @@ class BackupService:
         files: ObjectService,
         requests: CoreClient,
         notify: Callable[[LocalEvent], None],
+        report: Callable[[BackupOutcomeReported], None],
     ) -> None:
         """`directory` holds restic's cache, and the plan and the plain files of each service."""
         self.reader, self._directory, self._core = reader, directory.absolute(), core
         self._objects, self._files, self._notify = objects, files, notify
+        self._report = report
         self._store = BackupPlanStore(self._directory, core, files, requests)
         self._background = BackgroundTasks()
         self._running: dict[ServiceId, tuple[BackupPlan, asyncio.Task[RunOutcome]]] = {}
@@ -153,6 +156,7 @@ class BackupService:
         """Stop the service's backups, and forget the credentials. The repository and the key are kept."""
         target = replace((await self.load_plan(service)).target, credentials={})
         await self._set_plan(service.id, plan := self._make_plan(service.id, target, 0.0))
+        self._report(BackupOutcomeReported(service.id))
         return plan
 
     def _make_plan(self, service: ServiceId, target: BackupTarget, interval_s: float) -> BackupPlan:
@@ -299,6 +303,9 @@ class BackupService:
                 f"The backup of {service.name} {'failed' if outcome else 'has a problem'}. {status.problem}"
             )
             self._notify(LocalEvent("backup_failed", text, service.id))
+        # The problem itself may name the repository, which only the owner may know.
+        hint = "The service's owner can see why with `colla backup ls`."
+        self._report(BackupOutcomeReported(service.id, hint if status.problem else ""))
         await self._synchronize(service.id)
         return outcome or types.BackupRunResponse(
             self._core().display_name(service),

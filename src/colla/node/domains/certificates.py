@@ -147,6 +147,19 @@ class CertificateManager:
         schedules |= {name: self._load(domain, name).schedule for name in names}
         return {name: find_order_time(name, schedules, history, self._clock()) for name in names}
 
+    def find_failure(self, name: str) -> str:
+        """Return why the latest attempt to obtain a certificate for `name` failed, or "".
+
+        A failed trial counts only for a renewal, because it is normal while a new domain is being set up.
+        """
+        stored = self.store.certificates.get(name)
+        if stored is None:
+            return ""
+        if stored.chain and name in self.obstacles:
+            return self.obstacles[name].reason
+        # An attempt is counted as failed from its start.
+        return stored.error if stored.schedule.failures > (name == self.ordering) else ""
+
     def retry_trials(self) -> None:
         """Repeat the trials that failed a while ago, because someone may have fixed DNS or a router."""
         for name, one in list(self.obstacles.items()):

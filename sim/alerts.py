@@ -1,0 +1,89 @@
+"""Performs a simulated node's effects about alerts, like `node/alerts/service.py`.
+
+A message reaches its server some time before the sender learns of that, so a node can die in between.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, NamedTuple
+
+from colla.core.alerts.conditions import classify_tolerance
+from colla.core.contract.effects import DeliverAlert, SurveyServices
+from colla.core.contract.events import AlertDeliveryEnded, ServiceRisk, ServicesSurveyed
+from colla.core.services.fault_tolerance import GroupObservation, forecast_failure
+from colla.core.volumes.requests import DescribeVolume
+from colla.model.ids import NodeId
+from colla.model.volume import VolumeStatus
+from sim.node_process import SimProcess
+
+if TYPE_CHECKING:
+    from sim.host import SimHost, SimRequest
+
+DELIVERY_STEP_S = (0.2, 4.0)
+"""The range of the time until a server has a message, and again until the sender knows that."""
+SURVEY_S = 2.0
+"""How long a survey waits for other nodes, as in the daemon."""
+
+
+class SimDelivery(NamedTuple):
+    """A message that reached its server at the virtual time `at_s`."""
+
+    at_s: float
+    sender: str
+    effect: DeliverAlert
+
+
+class SimAlertService:
+    """The deliveries and surveys of one host. While `error` is set, deliveries fail with that text."""
+
+    def __init__(self, host: SimHost, find_host: Callable[[NodeId], SimHost | None]) -> None:
+        self.delivered: list[SimDelivery] = []
+        self.error = ""
+        self._host = host
+        self._find_host = find_host
+        self._rng = host.world.random(f"alerts/{host.name}")
+
+    def perform(self, effect: DeliverAlert | SurveyServices, process: SimProcess) -> None:
+        """Start an effect, whose outcome is posted to `process` later."""
+        host = self._host
+        if isinstance(effect, DeliverAlert):
+            host.world.after(self._rng.uniform(*DELIVERY_STEP_S), self._deliver, effect, process)
+            return
+        stateful = [one for one in host.core.catalog.services() if one.active and one.volume_replicas]
+        requests = [host.submit(DescribeVolume(one.id)) for one in stateful]
+        host.world.after(SURVEY_S, self._finish_survey, effect, process, requests)
+
+    def _deliver(self, effect: DeliverAlert, process: SimProcess) -> None:
+        host = self._host
+        if host.process is process:
+            error = self.error if host.is_awake else "the computer fell asleep"
+            if not error:
+                self.delivered.append(SimDelivery(host.world.now_s, host.name, effect))
+            outcome = AlertDeliveryEnded(effect.id, error)
+            host.world.after(self._rng.uniform(*DELIVERY_STEP_S), process.post, outcome)
+
+    def _finish_survey(self, effect: SurveyServices, process: SimProcess, requests: list[SimRequest]) -> None:
+        if self._host.process is not process:
+            return
+        core = self._host.core
+        peers = [self._find_host(node) for node in core.presence.present() if core.context.can_reach(node)]
+        active = [one.id for one in core.catalog.services() if one.active]
+        observed = GroupObservation(
+            {
+                one.node: one.core.executor.report_readiness(one.clock.now())
+                for one in peers
+                if one and one.is_up
+            },
+            {one.result.service: one.result for one in requests if isinstance(one.result, VolumeStatus)},
+            {service: tuple(at.node for at in core.user.locations(service)) for service in active},
+        )
+        forecasts = [
+            one for node in core.presence.present() for one in forecast_failure(core.context, observed, node)
+        ]
+        risks = []
+        for service in active:
+            own = [(one.outcome, one.blocked_by) for one in forecasts if one.service == service]
+            trouble = observed.volumes[service].trouble if service in observed.volumes else ""
+            risks.append(ServiceRisk(service, classify_tolerance(own) if own else "", "", trouble))
+        process.post(ServicesSurveyed(effect.id, tuple(risks)))

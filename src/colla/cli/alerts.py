@@ -1,0 +1,143 @@
+"""`colla alert`: subscriptions to messages about problems in the group."""
+
+from __future__ import annotations
+
+import sys
+from typing import Annotated
+
+import typer
+
+from colla.api.alerts import AlertAddRequest, AlertSubscriptionInfo
+from colla.cli.command import CommandContext
+from colla.cli.output import format_time
+from colla.model.errors import CollaError
+
+NAME_HELP = "The name of the subscription, as `colla alert ls` shows it."
+
+
+async def add_subscription(
+    context: CommandContext,
+    url: Annotated[str, typer.Argument(metavar="URL", help="An Apprise URL or a webhook, or - for stdin.")],
+    name: Annotated[str, typer.Option("--name", help="A name for it. Default: the kind of URL.")] = "",
+    via: Annotated[
+        list[str] | None,
+        typer.Option("--via", metavar="NODE|MEMBER", help="Also let this node or member send. Repeatable."),
+    ] = None,
+    any_node: Annotated[bool, typer.Option("--any-node", help="Let the nodes of all members send.")] = False,
+    mine: Annotated[bool, typer.Option("--mine", help="Report only on your services and nodes.")] = False,
+    heartbeat: Annotated[
+        bool, typer.Option("--heartbeat", help="Request the URL every minute instead of sending alerts.")
+    ] = False,
+) -> None:
+    """Get a message when something is wrong, and another when it is resolved.
+
+    The causes are a service that is down or no longer tolerates a failure, a disk that is filling up, a
+    failed backup, job or certificate renewal, and an available upgrade. The URL is a secret: only your own
+    nodes can read it, and those that you allow with --via or --any-node. Repeat the command with the same
+    URL to change the options. A heartbeat lets an outside monitor notice the loss of the whole group.
+
+    Examples:
+        colla alert add ntfys://ntfy.sh/our-secret-topic --any-node
+        colla alert add mailtos://anna:PASSWORD@example.org --via ben
+        colla alert add --heartbeat https://hc-ping.com/UUID --any-node
+    """
+    text = sys.stdin.readline() if url == "-" else url
+    async with context.open_client() as client:
+        with context.out.show_progress("Checking the URL"):
+            added = await client.alerts.add(
+                AlertAddRequest(text, name, tuple(via or ()), any_node, mine, heartbeat)
+            )
+    ready = ", ".join(one.node for one in added.senders if one.state == "ready") or "none yet"
+    context.out.print_result(
+        added, f"Subscribed {added.name}. Senders: {ready}. Try it with `colla alert test {added.name}`."
+    )
+    _print_warnings(context, added)
+
+
+def _print_warnings(context: CommandContext, subscription: AlertSubscriptionInfo) -> None:
+    if context.out.json:
+        return
+    for one in subscription.senders:
+        if one.reason:
+            verb = "failed to send" if one.state == "failing" else "does not send"
+            context.out.warn(f"{one.node} {verb} to {subscription.name}: {one.reason}.")
+    if subscription.warning:
+        context.out.warn(subscription.warning)
+
+
+def _format_state(subscription: AlertSubscriptionInfo) -> str:
+    if not any(one.state == "ready" for one in subscription.senders):
+        return "failing" if any(one.state == "failing" for one in subscription.senders) else "no sender"
+    firing = sum(one.is_firing for one in subscription.alerts)
+    return f"{firing} firing" if firing else "ok"
+
+
+async def list_subscriptions(context: CommandContext) -> None:
+    """List your subscriptions, the nodes that send to them, and the alerts that are firing.
+
+    Examples:
+        colla alert ls
+    """
+    async with context.open_client() as client:
+        subscriptions = await client.alerts.list_all()
+    if not subscriptions:
+        context.out.note("You get no alerts. Subscribe with `colla alert add URL`.")
+    context.out.print_rows(
+        subscriptions,
+        ("NAME", "KIND", "ABOUT", "SENDERS", "STATUS"),
+        lambda one: (
+            one.name,
+            one.kind,
+            "-" if one.heartbeat else "yours" if one.mine else "the group",
+            ", ".join(s.node if s.state == "ready" else f"{s.node} ({s.state})" for s in one.senders),
+            _format_state(one),
+        ),
+    )
+    firing = {alert.title: alert for one in subscriptions for alert in one.alerts if alert.is_firing}
+    for alert in () if context.out.json else firing.values():
+        context.out.warn(f"{alert.title} (reported {format_time(alert.sent_s)}).")
+    for one in subscriptions:
+        _print_warnings(context, one)
+
+
+async def remove_subscription(
+    context: CommandContext, name: Annotated[str, typer.Argument(metavar="NAME", help=NAME_HELP)]
+) -> None:
+    """Stop sending alerts or heartbeats to a URL.
+
+    Examples:
+        colla alert rm ntfy
+    """
+    async with context.open_client() as client:
+        removed = await client.alerts.remove(name)
+    context.out.print_result(removed, f"Removed {removed.name}.")
+
+
+async def send_test(
+    context: CommandContext,
+    name: Annotated[str, typer.Argument(metavar="[NAME]", help=f"{NAME_HELP} Default: all.")] = "",
+    via: Annotated[str, typer.Option("--via", metavar="NODE", help="Send it from this node.")] = "",
+) -> None:
+    """Send a test message in the same way as an alert.
+
+    Examples:
+        colla alert test
+        colla alert test ntfy --via attic
+    """
+    async with context.open_client() as client:
+        names = [name] if name else [one.name for one in await client.alerts.list_all()]
+        if not names:
+            raise CollaError("not_found", "You have no subscriptions.", "Add one with `colla alert add URL`.")
+        with context.out.show_progress("Sending"):
+            results = [await client.alerts.test(one, via) for one in names]
+    for result in results:
+        for attempt in result.attempts:
+            if attempt.error:
+                context.out.warn(f"{attempt.node} failed to send to {result.name}: {attempt.error}.")
+    failed = [one.name for one in results if not one.delivered]
+    sent = [f"{one.attempts[-1].node} sent a test to {one.name}." for one in results if one.delivered]
+    if sent or context.out.json:
+        context.out.print_result(results, " ".join(sent))
+    if failed:
+        hint = "Check the server and the URL. To replace a URL, remove it with `colla alert rm NAME`."
+        raise CollaError("delivery_failed", f"No test reached {', '.join(failed)}.", hint)

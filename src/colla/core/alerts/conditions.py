@@ -1,0 +1,171 @@
+"""Evaluates the causes of alerts, as this node sees them now. It decides nothing about messages.
+
+A condition is failing, fine, or unknown. Missing information is always unknown, which neither starts nor
+resolves an alert. A node that is offline is not a cause in itself, so a sleeping laptop matters only through
+the services that depend on it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Literal
+
+import msgspec
+
+from colla.core.alerts.problems import NODE_CAUSES, ProblemBody, ProblemRegistry, make_alert_key
+from colla.core.contract.context import Context
+from colla.core.contract.dispatch import handles
+from colla.core.contract.effects import SurveyServices
+from colla.core.contract.events import EffectOutcome, PresenceChanged, ServiceRisk, ServicesSurveyed
+from colla.core.contract.time import NEVER, Instant
+from colla.core.contract.views import PresenceChange
+from colla.core.services.discovery import UserAgent
+from colla.model.ids import MemberId, NodeId, ServiceId
+from colla.model.service import Service, unset_secrets_message
+
+NODES_NAMED_MAX = 4
+
+
+def classify_tolerance(
+    forecasts: Iterable[tuple[str, str]],
+) -> Literal["tolerant", "intolerant", "unverified"]:
+    """Return whether a service tolerates any one failure, from each `ServiceForecast`'s outcome and blocker.
+
+    The result is `unverified` if the only doubt is a missing confirmation, as during a failover or a deploy.
+    """
+    doubts = [(outcome, blocker) for outcome, blocker in forecasts if outcome != "survives"]
+    if any(outcome == "stops" or blocker != "unverified" for outcome, blocker in doubts):
+        return "intolerant"
+    return "unverified" if doubts else "tolerant"
+
+
+class AlertCondition(msgspec.Struct, frozen=True):
+    """The state of one possible cause of an alert.
+
+    Attributes:
+        label: What it concerns, for the title of a message.
+        members: The members whose service or node it concerns.
+        is_failing: None if that is unknown.
+        hold_s: For how long it must fail before a message is sent.
+        text: Sentences that explain the failure and say what to do.
+    """
+
+    key: bytes
+    cause: str
+    service: ServiceId
+    label: str
+    members: tuple[MemberId, ...]
+    is_failing: bool | None
+    hold_s: float = 0.0
+    text: str = ""
+
+
+class ConditionEvaluator:
+    """Follows the active services while `evaluate` is called regularly, and is idle otherwise."""
+
+    def __init__(self, context: Context, user: UserAgent, problems: ProblemRegistry) -> None:
+        self._context = context
+        self._config = context.config.alerts
+        self._user = user
+        self._problems = problems
+        self._risks: dict[ServiceId, ServiceRisk] = {}
+        self._surveyed_s = self._evaluated_s = self._departed_s = NEVER
+        self._is_surveying = False
+        self._first_seen_s: dict[ServiceId, float] = {}
+        self._starting: dict[ServiceId, None] = {}
+        """The services that were started while this node was watching, and have not been ready yet."""
+
+    @handles(PresenceChanged)
+    def on_presence_changed(self, changes: Sequence[PresenceChange], now: Instant) -> None:
+        if not all(self._context.presence.is_present(one.node) for one in changes):
+            self._departed_s = now.boot_s
+
+    def may_have_been_tolerant(self, service: ServiceId, now: Instant) -> bool:
+        """Return whether a node has just gone offline, possibly before the service was first assessed."""
+        first_seen_s = self._first_seen_s.get(service, now.boot_s) - self._config.check_interval_s
+        return self._departed_s >= max(first_seen_s, now.boot_s - self._config.start_hold_s)
+
+    def evaluate(self, now: Instant) -> list[AlertCondition]:
+        """Return the conditions of all active services and all nodes, and the open problems."""
+        context, config = self._context, self._config
+        active = [one for one in context.catalog.services() if one.active and one.replicas]
+        was_watching = now.boot_s - self._evaluated_s <= 2 * config.check_interval_s
+        self._starting = {
+            one.id: None
+            for one in active
+            if (one.id in self._starting or (was_watching and one.id not in self._first_seen_s))
+            and not self._user.locations(one.id)
+        }
+        self._first_seen_s = {one.id: self._first_seen_s.get(one.id, now.boot_s) for one in active}
+        self._evaluated_s = now.boot_s
+        if now.boot_s - self._surveyed_s > 3 * config.survey_interval_s:
+            self._risks = {}
+        if active and not self._is_surveying and now.boot_s - self._surveyed_s >= config.survey_interval_s:
+            self._is_surveying = True
+            context.outbox.put(SurveyServices(context.outbox.new_id(self._on_surveyed)))
+        conditions = [one for service in active for one in self._evaluate_service(service, now)]
+        conditions += self._evaluate_disks()
+        conditions += filter(None, map(self._evaluate_problem, self._problems.list_open()))
+        return list({one.key: one for one in conditions}.values())
+
+    def _on_surveyed(self, outcome: EffectOutcome, now: Instant) -> None:
+        assert isinstance(outcome, ServicesSurveyed)
+        self._is_surveying, self._surveyed_s = False, now.boot_s
+        self._risks = {one.service: one for one in outcome.risks}
+
+    def _label(self, service: Service) -> str:
+        owner = self._context.membership.member(service.owner)
+        return service.name if service.has_short_name or owner is None else f"{service.name}--{owner.name}"
+
+    def _evaluate_service(self, service: Service, now: Instant) -> Iterator[AlertCondition]:
+        config, name = self._config, self._label(service)
+        risk = self._risks.get(service.id, ServiceRisk(service.id))
+
+        def make(cause: str, is_failing: bool | None, hold_s: float, text: str) -> AlertCondition:
+            key, members = make_alert_key(cause, service.id), (service.owner, *service.delegates)
+            return AlertCondition(key, cause, service.id, name, members, is_failing, hold_s, text)
+
+        self._user.watch(service.id, now)
+        is_down = not self._user.locations(service.id) or bool(risk.volume_trouble)
+        reason = unset_secrets_message(service) if service.unset_secrets else risk.volume_trouble
+        advice = f"{self._describe_offline_nodes(service)}Run `colla why {name}` for details."
+        hold_s = config.start_hold_s if service.id in self._starting else config.hold_s
+        yield make("down", is_down, hold_s, f"It cannot serve: {reason or 'no replica is ready'}. {advice}")
+        is_assessed = bool(risk.tolerance) and not is_down
+        hold_s = config.unverified_hold_s if risk.tolerance == "unverified" else config.hold_s
+        is_intolerant = risk.tolerance != "tolerant" if is_assessed else None
+        yield make("tolerance", is_intolerant, hold_s, f"{risk.summary} {advice}")
+        if service.volume_replicas:
+            is_full = bool(risk.volume_warning) if is_assessed else None
+            yield make("volume", is_full, config.hold_s, risk.volume_warning)
+
+    def _describe_offline_nodes(self, service: Service) -> str:
+        names = [
+            one.name
+            for one in sorted(self._context.membership.nodes(), key=lambda one: one.name)
+            if not self._context.presence.is_present(one.id) and service.allows_node(one.id, one.member)
+        ]
+        more = f" and {len(names) - NODES_NAMED_MAX} more" * (len(names) > NODES_NAMED_MAX)
+        return f"Offline nodes: {', '.join(names[:NODES_NAMED_MAX])}{more}. " if names else ""
+
+    def _evaluate_disks(self) -> Iterator[AlertCondition]:
+        """Yield a condition for each node's disk. A full disk cannot hold the record that would report it."""
+        text = "It is full, so the node starts no replicas. Free some disk space there."
+        for node in self._context.membership.nodes():
+            is_full = self._context.disk_full(node.id) if self._context.presence.is_present(node.id) else None
+            key = make_alert_key("disk", node.id)
+            yield AlertCondition(key, "disk", ServiceId(b""), node.name, (node.member,), is_full, 0.0, text)
+
+    def _evaluate_problem(self, problem: ProblemBody) -> AlertCondition | None:
+        key, cause, text = problem.key, problem.cause, problem.text
+        if cause in NODE_CAUSES and (node := self._context.membership.node(NodeId(problem.subject))):
+            label = f"{problem.name} on {node.name}" if problem.name else node.name
+            return AlertCondition(key, cause, ServiceId(b""), label, (node.member,), True, 0.0, text)
+        service = self._context.catalog.service(ServiceId(problem.subject))
+        if service is None or service.trashed_ms or (cause == "job" and not service.active):
+            return None
+        label, members = self._label(service), (service.owner, *service.delegates)
+        if cause == "job":
+            text = f"Its last run failed: {text}. Run `colla logs {label}` to see its output."
+            label = f"{problem.name} of {label}"
+        return AlertCondition(key, cause, service.id, label, members, True, 0.0, text)

@@ -1,0 +1,126 @@
+"""The notification log, which records what a subscriber was last told about each alert, and the wording.
+
+The log is a last-writer-wins map, as in Prometheus Alertmanager. Each sender writes the whole map in one
+record, and concurrent records are merged entry by entry. After a partition, the log therefore holds the
+latest message that the subscriber received, and a sender corrects it if it is no longer true.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from typing import Annotated, Literal, NamedTuple
+
+import msgspec
+from msgspec import Meta
+
+from colla.core.alerts.problems import ALERT_KEY_BYTES
+from colla.core.records.topic import WALL_MS_MAX
+from colla.model.ids import KEY_BYTES, RANDOM_ID_BYTES, NodeId, ServiceId
+from colla.model.text import escape_controls
+
+KIND_LOG = "log"
+ENTRIES_MAX = 240
+"""This many entries of the largest size fit in one record."""
+FIRING_MAX = 200
+"""While this many alerts are firing, a subscriber is not told about further ones."""
+LABEL_CHARS_MAX = 80
+EXEMPT_MS, TOLERANT_MS = 1, 2
+"""The times of entries for which no message was sent. They lose against the entry of any message."""
+
+TITLES = {
+    "down": ("{} is down", "{} is up again"),
+    "tolerance": ("{} no longer tolerates a node failure", "{} tolerates a node failure again"),
+    "volume": ("The volume of {} is filling up", "The volume of {} has enough space again"),
+    "disk": ("The disk of {} is filling up", "The disk of {} has enough space again"),
+    "backup": ("The backup of {} failed", "The backup of {} no longer fails"),
+    "job": ("The job {} failed", "The job {} no longer fails"),
+    "certificate": ("The certificate for {} was not renewed", "The certificate for {} no longer fails"),
+    "upgrade": ("An upgrade to {} is available", "The upgrade to {} is no longer pending"),
+}
+"""Cause -> the titles of the firing and the resolved alert. Entries with other causes are left alone."""
+
+AlertKey = Annotated[bytes, Meta(min_length=ALERT_KEY_BYTES, max_length=ALERT_KEY_BYTES)]
+
+
+class NotificationEntry(msgspec.Struct, frozen=True, array_like=True):
+    """What a subscriber was last told about one alert.
+
+    Attributes:
+        service: The service that it concerns, or empty.
+        state: `ended` is like `ok`, but the service was stopped or removed instead of repaired. `exempt`
+            marks a service that has never tolerated a failure, and so cannot cease to.
+        at_ms: When the message was sent, as Unix time in milliseconds, and later than the previous entry.
+        node: The sender.
+    """
+
+    key: AlertKey
+    cause: Annotated[str, Meta(pattern=r"\A[a-z0-9]{1,12}\Z")]
+    service: Annotated[ServiceId, Meta(max_length=RANDOM_ID_BYTES)]
+    label: Annotated[str, Meta(pattern=r"\A[ -~]{0,80}\Z")]
+    state: Literal["firing", "ok", "ended", "exempt"]
+    at_ms: Annotated[int, Meta(ge=0, le=WALL_MS_MAX)]
+    node: Annotated[NodeId, Meta(max_length=KEY_BYTES)]
+
+    @property
+    def is_firing(self) -> bool:
+        return self.state == "firing"
+
+    @property
+    def title(self) -> str:
+        """The state as a sentence without a period."""
+        firing, resolved = TITLES.get(self.cause, ("{} has a problem", "{} no longer has a problem"))
+        if self.state == "ended":
+            return f'"{firing.format(self.label)}" no longer applies, because the service was stopped'
+        return (firing if self.is_firing else resolved).format(self.label)
+
+
+NotificationEntries = Annotated[tuple[NotificationEntry, ...], Meta(max_length=ENTRIES_MAX)]
+
+
+class NotificationLogBody(msgspec.Struct, frozen=True):
+    """The body of a `log` record."""
+
+    entries: NotificationEntries
+
+
+class AlertChange(NamedTuple):
+    """One item of a message: the entry to log once it is delivered, and sentences that explain it."""
+
+    entry: NotificationEntry
+    text: str
+
+
+def clip_label(label: str) -> str:
+    """Return `label` in the printable ASCII and the length that an entry allows."""
+    return "".join(one if " " <= one <= "~" else "?" for one in label[:LABEL_CHARS_MAX])
+
+
+def merge_entries(entries: Iterable[NotificationEntry]) -> dict[bytes, NotificationEntry]:
+    """Return the latest entry of each alert, by key."""
+    return {one.key: one for one in sorted(entries, key=lambda one: (one.at_ms, one.node, one.state))}
+
+
+def trim_entries(
+    entries: Iterable[NotificationEntry], is_removed: Callable[[ServiceId], bool]
+) -> tuple[NotificationEntry, ...]:
+    """Return the `ENTRIES_MAX` entries that matter most, because later decisions depend on them."""
+
+    def rank(one: NotificationEntry) -> tuple[bool, bool, int, bytes]:
+        return one.is_firing, one.cause == "tolerance" and not is_removed(one.service), one.at_ms, one.key
+
+    return tuple(sorted(entries, key=rank, reverse=True)[:ENTRIES_MAX])
+
+
+def format_message(group: str, sender: str, changes: Sequence[AlertChange]) -> tuple[str, str]:
+    """Return the title and the plain text of one message about all `changes`, of which there is at least one.
+
+    Each change is one paragraph that starts with `Alert:` or `Resolved:`.
+    """
+    changes = sorted(changes, key=lambda one: not one.entry.is_firing)
+    first, more = changes[0].entry, f" (and {len(changes) - 1} more)" * (len(changes) > 1)
+    lines = [
+        escape_controls(f"{'Alert' if entry.is_firing else 'Resolved'}: {entry.title}. {text}".rstrip())
+        for entry, text in changes
+    ]
+    title = f"[{group}] {'' if first.is_firing else 'Resolved: '}{first.title}{more}"
+    return title, "\n\n".join([*lines, f"Sent by {sender}."])

@@ -1,0 +1,570 @@
+"""Decides when this node sends a message to a subscriber, without a leader and without a quorum.
+
+The online senders of a subscription are ranked, and the first few watch the group. Each compares what it sees
+with the notification log. When a difference has lasted long enough, and a little longer for each sender
+before it, the node sends a claim to all other senders. They reply with their log entries, and say whether
+they are sending themselves. The node then delivers what is still missing, and logs it.
+
+Invariants:
+- A message is logged only after it was delivered, so the death of a sender can repeat one but not lose it.
+- Two senders that exchange messages never deliver to one subscriber at once, and the later one knows what the
+  earlier one sent. A sender that does not reply in time counts as dead or partitioned.
+- While the sender of an alert keeps watching, no other node resolves it, so two nodes that see the group
+  differently do not take turns.
+
+Source: the staggered delivery and the notification log of Prometheus Alertmanager; mutual exclusion by
+permission (Ricart and Agrawala, 1981).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta
+from msgspec.structs import replace
+
+from colla.core.alerts import notification_log as logs
+from colla.core.alerts.conditions import AlertCondition, ConditionEvaluator
+from colla.core.alerts.notification_log import AlertChange, NotificationEntry
+from colla.core.alerts.subscriptions import (
+    KIND_KEYS,
+    KIND_STATUS,
+    KIND_SUBSCRIPTION,
+    REASON_CHARS_MAX,
+    AlertReason,
+    AlertSubscription,
+    SenderStatusBody,
+    SubscriptionRegistry,
+    decode_bodies,
+)
+from colla.core.contract.codec import PeerMessage, Timer
+from colla.core.contract.context import Context
+from colla.core.contract.dispatch import handles
+from colla.core.contract.effects import AlertSeverity, DeliverAlert, Respond
+from colla.core.contract.events import (
+    AlertDeliveryEnded,
+    CoreRequest,
+    EffectOutcome,
+    MembershipChanged,
+    NodeResumed,
+    RecordsChanged,
+)
+from colla.core.contract.outbox import DeadlineTimer, OutcomeCallback
+from colla.core.contract.time import NEVER, Instant
+from colla.core.contract.views import RecordChange
+from colla.core.records.gossip import RecordWriter
+from colla.core.records.topic import WALL_MS_MAX, undominated
+from colla.model.errors import CollaError
+from colla.model.ids import NodeId
+from colla.model.record import TOPIC_ALERTS, RecordKey, encode_body
+
+CHANGES_PER_MESSAGE_MAX = 20
+RETRY_DELAYS_S = (15, 15, 30, 30, 60, 60, 60, 60, 120, 300)
+"""The pauses after consecutive failed deliveries."""
+
+
+class AlertClaim(PeerMessage, frozen=True):
+    """Asks another sender for permission to send a message about the alerts with these keys."""
+
+    subscription: bytes
+    nonce: int
+    keys: Annotated[tuple[logs.AlertKey, ...], Meta(max_length=CHANGES_PER_MESSAGE_MAX)]
+
+
+class AlertClaimReply(PeerMessage, frozen=True):
+    """The reply to `AlertClaim`, with the replier's log entries for its keys. `is_busy` denies the claim."""
+
+    subscription: bytes
+    nonce: int
+    is_busy: bool
+    entries: logs.NotificationEntries
+
+
+class AlertTestOrder(PeerMessage, frozen=True):
+    """Asks a sender to deliver a test message. Only the subscriber's nodes may ask."""
+
+    subscription: bytes
+    nonce: int
+
+
+class AlertTestReply(PeerMessage, frozen=True):
+    """The reply to `AlertTestOrder`: why the delivery failed, or ""."""
+
+    nonce: int
+    error: AlertReason
+
+
+class SendTestAlert(CoreRequest, frozen=True):
+    """Request to have `node` deliver a test message. The response says why that failed, or is ""."""
+
+    subscription: bytes
+    node: NodeId
+
+
+class AlertCheckDue(Timer, frozen=True):
+    """Timer to compare the conditions with the notification logs."""
+
+    epoch: int
+
+
+class AlertTestTimeout(Timer, frozen=True):
+    """Timer that ends the wait for the reply to the `SendTestAlert` request with this id."""
+
+    request: int
+
+
+class _OpenClaim(msgspec.Struct):
+    """A claim that waits for the replies of `waiting` until `until_s` (boot clock)."""
+
+    nonce: int
+    changes: list[AlertChange]
+    waiting: list[NodeId]
+    until_s: float
+    known_ms: dict[bytes, int]
+    """For each change, the time of the log entry on which it was based."""
+
+
+@dataclass
+class _SenderState:
+    """What this node keeps in memory as a sender of one subscription.
+
+    Attributes:
+        error: Why its latest delivery failed, or "".
+        next_s: No delivery starts before this time (boot clock).
+        unwritten: The log entries that it knows but has not found in a record.
+        progress: For each alert that differs from the log: the time of its entry, the part of its hold time
+            that has passed, and when that was complete (boot clock).
+    """
+
+    error: str
+    failures: int = 0
+    next_s: float = NEVER
+    claim: _OpenClaim | None = None
+    is_delivering: bool = False
+    is_testing: bool = False
+    unwritten: dict[bytes, NotificationEntry] = field(default_factory=dict)
+    progress: dict[bytes, tuple[int, float, float | None]] = field(default_factory=dict)
+
+
+class AlertNotifier:
+    """Sends alerts and heartbeats for the subscriptions that allow this node. Without any, it is idle."""
+
+    def __init__(
+        self,
+        context: Context,
+        subscriptions: SubscriptionRegistry,
+        conditions: ConditionEvaluator,
+        writes: RecordWriter,
+    ) -> None:
+        self._context = context
+        self._config = context.config.alerts
+        self._subscriptions = subscriptions
+        self._conditions = conditions
+        self._writes = writes
+        self._timer = DeadlineTimer(context.outbox, AlertCheckDue)
+        self._states: dict[bytes, _SenderState] = {}
+        self._tests: dict[int, NodeId] = {}
+        self._checked_s = self._settled_s = NEVER
+
+    # Queries.
+
+    def rank_senders(self, subscription: AlertSubscription) -> list[NodeId]:
+        """Return the online nodes that can use the URL, in the order in which they would send."""
+        context = self._context
+
+        def rank(node: NodeId) -> tuple[bool, bool, bool, NodeId]:
+            entry = context.presence.entry(node)
+            is_impaired = bool(self.get_statuses(subscription)[node].error) or context.disk_full(node)
+            is_foreign = context.membership.owner_of(node) != subscription.member
+            return is_impaired, is_foreign, entry is not None and not entry.announcement.stable, node
+
+        willing = [node for node, status in self.get_statuses(subscription).items() if not status.refusal]
+        return sorted(filter(context.presence.is_present, willing), key=rank)
+
+    def get_statuses(self, subscription: AlertSubscription) -> dict[NodeId, SenderStatusBody]:
+        """Return the statuses of the allowed nodes. This node's own may not be published yet."""
+        if (state := self._states.get(subscription.id)) is None:
+            return subscription.statuses
+        own = SenderStatusBody(self._find_refusal(subscription), state.error)
+        return {**subscription.statuses, self._context.me: own}
+
+    def read_log(self, subscription: AlertSubscription) -> dict[bytes, NotificationEntry]:
+        """Return what the subscriber was last told about each alert, by key."""
+        state = self._states.get(subscription.id)
+        unwritten = state.unwritten.values() if state else ()
+        return logs.merge_entries([*self._read_stored_log(subscription).values(), *unwritten])
+
+    def _read_stored_log(self, subscription: AlertSubscription) -> dict[bytes, NotificationEntry]:
+        records = undominated(self._subscriptions.list_sender_records(subscription, logs.KIND_LOG))
+        bodies = decode_bodies(records, logs.NotificationLogBody)
+        return logs.merge_entries(one for body in bodies for one in body.entries)
+
+    def _find_refusal(self, subscription: AlertSubscription) -> str:
+        """Return why this node does not use the URL, or "". The rules are those for a member's services."""
+        context = self._context
+        if self._subscriptions.decrypt_url(subscription) is None:
+            return "it has not received the URL yet"
+        member = context.membership.member(subscription.member)
+        if member is None or member.id == context.membership.owner_of(context.me):
+            return ""
+        offer, member_id = context.own.contribution, member.id.hex()
+        is_denied = member_id in offer.denied_members or member.name in offer.denied_members
+        if offer.own_only or is_denied or (offer.allowed_members and member_id not in offer.allowed_members):
+            return "its owner does not let it work for you"
+        if offer.paused:
+            return "it is paused"
+        return "" if offer.allows_egress else "its owner does not allow egress"
+
+    # The periodic check.
+
+    def start(self, now: Instant) -> None:
+        """Begin to check, if this node is a sender. It first leaves time to find the other nodes."""
+        self._settled_s = now.boot_s + self._config.settle_s
+        self._check_soon(now)
+
+    @handles(NodeResumed)
+    def on_resumed(self, gap_s: float, now: Instant) -> None:
+        """Distrust what this node saw before it slept, and what it sees until it has found the others."""
+        if gap_s >= self._config.settle_s:
+            self._settled_s = now.boot_s + self._config.settle_s
+            for state in self._states.values():
+                state.claim, state.progress = None, {}
+
+    @handles(RecordsChanged)
+    def on_records_changed(self, changes: Sequence[RecordChange], now: Instant) -> None:
+        if any(
+            one.topic == TOPIC_ALERTS and one.key.kind in (KIND_SUBSCRIPTION, KIND_KEYS) for one in changes
+        ):
+            self._check_soon(now)
+
+    @handles(MembershipChanged)
+    def _check_soon(self, now: Instant) -> None:
+        if any(self._context.me in one.allowed for one in self._subscriptions.list_all()):
+            self._timer.set(max(now.boot_s, self._checked_s + 1.0), now)
+
+    @handles(AlertCheckDue)
+    def on_check_due(self, timer: AlertCheckDue, late_s: float, now: Instant) -> None:
+        """Publish this node's status, and send what is due."""
+        if not self._timer.consume(timer.epoch):
+            return
+        me, config = self._context.me, self._config
+        passed_s, self._checked_s = min(now.boot_s - self._checked_s, 2 * config.check_interval_s), now.boot_s
+        allowing = [one for one in self._subscriptions.list_all() if me in one.allowed]
+        self._states = {
+            one.id: self._states.get(one.id) or _SenderState(one.statuses.get(me, SenderStatusBody()).error)
+            for one in allowing
+        }
+        conditions: list[AlertCondition] | None = None
+        for subscription in allowing:
+            state, watchers = self._states[subscription.id], self.rank_senders(subscription)
+            watchers = watchers[: config.watchers]
+            if me not in watchers:
+                state.claim, state.progress = None, {}
+            elif subscription.options.is_heartbeat:
+                if (watchers[0] == me or state.error) and self._is_idle(state, now):
+                    self._deliver(subscription, [], now)
+            else:
+                conditions = self._conditions.evaluate(now) if conditions is None else conditions
+                self._watch(subscription, conditions, watchers, passed_s, now)
+            self._publish(subscription, now)
+        if allowing:
+            self._timer.set(now.boot_s + config.check_interval_s, now)
+
+    def _is_idle(self, state: _SenderState, now: Instant) -> bool:
+        return not (state.claim or state.is_delivering) and now.boot_s >= max(state.next_s, self._settled_s)
+
+    def _watch(
+        self,
+        subscription: AlertSubscription,
+        conditions: Sequence[AlertCondition],
+        watchers: Sequence[NodeId],
+        passed_s: float,
+        now: Instant,
+    ) -> None:
+        state, context = self._states[subscription.id], self._context
+        if state.claim is not None:
+            self._finish_claim_if_ready(subscription, now)
+        relevant = {
+            one.key: one
+            for one in conditions
+            # Only a node's owner can accept an upgrade.
+            if subscription.member in one.members
+            or not (subscription.options.is_own_only or one.cause == "upgrade")
+        }
+        self._note_tolerance(subscription, list(relevant.values()), now)
+        log, before, state.progress = self.read_log(subscription), state.progress, {}
+        stagger_s = watchers.index(context.me) * self._config.stagger_s
+        statuses, due = self.get_statuses(subscription), []
+        working = [node for node in watchers if node != context.me and not statuses[node].error]
+        free = logs.FIRING_MAX - sum(one.is_firing for one in log.values())
+        for key in dict.fromkeys((*relevant, *log)):
+            entry, condition = log.get(key), relevant.get(key)
+            at_ms, differs = entry.at_ms if entry else 0, self._differs(entry, condition)
+            known_ms, part, complete_s = before.get(key, (-1, 0.0, None))
+            is_firing = entry is not None and entry.is_firing
+            hold_s = self._config.resolve_hold_s if is_firing or condition is None else condition.hold_s
+            if known_ms != at_ms:
+                part, complete_s = 0.0 if hold_s else 1.0, None
+            elif differs:
+                part = min(1.0, part + passed_s / hold_s) if hold_s else 1.0
+            elif differs is not None:
+                # A failure fades slowly, so that a service that keeps crashing is reported too.
+                part = 0.0 if is_firing or not hold_s else part - passed_s / hold_s / 2
+            if not differs:
+                if known_ms == at_ms and part > 0:
+                    state.progress[key] = (at_ms, part, None)
+                continue
+            complete_s = None if part < 1 else now.boot_s if complete_s is None else complete_s
+            state.progress[key] = (at_ms, part, complete_s)
+            is_mine = entry.node not in working if entry and is_firing else free > 0
+            if complete_s is not None and now.boot_s >= complete_s + stagger_s and is_mine:
+                due.append(self._make_change(entry, condition, now))
+                free -= not is_firing
+        if due and self._is_idle(state, now):
+            self._claim(subscription, due[:CHANGES_PER_MESSAGE_MAX], log, now)
+
+    def _differs(self, entry: NotificationEntry | None, condition: AlertCondition | None) -> bool | None:
+        """Return whether the subscriber's knowledge of one alert is outdated, or None if that is unknown."""
+        is_firing = entry is not None and entry.is_firing
+        if condition is None:
+            if entry is None or entry.cause not in logs.TITLES:
+                return False
+            catalog = self._context.catalog
+            is_known = (
+                not entry.service or catalog.service(entry.service) or catalog.is_removed(entry.service)
+            )
+            return is_firing if is_known else None
+        if condition.cause == "tolerance" and (entry is None or entry.state == "exempt"):
+            return False
+        return None if condition.is_failing is None else condition.is_failing != is_firing
+
+    def _note_tolerance(
+        self, subscription: AlertSubscription, conditions: Sequence[AlertCondition], now: Instant
+    ) -> None:
+        """Log which services have tolerated a failure, because only those can cause that alert."""
+        log = self.read_log(subscription)
+        for one in conditions:
+            if one.cause != "tolerance" or one.is_failing is None:
+                continue
+            entry = log.get(one.key)
+            is_tolerant = not one.is_failing or (
+                entry is None and self._conditions.may_have_been_tolerant(one.service, now)
+            )
+            at_ms = logs.TOLERANT_MS if is_tolerant else logs.EXEMPT_MS
+            if entry is None or entry.at_ms < at_ms:
+                label, node = logs.clip_label(one.label), NodeId(b"")
+                self._states[subscription.id].unwritten[one.key] = NotificationEntry(
+                    one.key, one.cause, one.service, label, "ok" if is_tolerant else "exempt", at_ms, node
+                )
+
+    def _make_change(
+        self, entry: NotificationEntry | None, condition: AlertCondition | None, now: Instant
+    ) -> AlertChange:
+        me = self._context.me
+        at_ms = min(max(now.wall_ms, (entry.at_ms if entry else logs.TOLERANT_MS) + 1), WALL_MS_MAX)
+        if entry is not None and entry.is_firing:
+            service = self._context.catalog.service(entry.service)
+            is_stopped = entry.service and condition is None and not (service and service.active)
+            has_ended = is_stopped and (entry.cause != "backup" or not service or service.trashed_ms)
+            return AlertChange(replace(entry, state="ended" if has_ended else "ok", at_ms=at_ms, node=me), "")
+        assert condition is not None
+        label = logs.clip_label(condition.label)
+        firing = NotificationEntry(
+            condition.key, condition.cause, condition.service, label, "firing", at_ms, me
+        )
+        return AlertChange(firing, condition.text)
+
+    def _publish(self, subscription: AlertSubscription, now: Instant) -> None:
+        """Write this node's status, its new log entries and missing keys. The next check retries."""
+        state, me, items = self._states[subscription.id], self._context.me, []
+        if (status := self.get_statuses(subscription)[me]) != subscription.statuses.get(me):
+            items.append((RecordKey(KIND_STATUS, subscription.id), encode_body(status)))
+        if state.unwritten:
+            is_removed = self._context.catalog.is_removed
+            entries = logs.trim_entries(self.read_log(subscription).values(), is_removed)
+            if entries != logs.trim_entries(self._read_stored_log(subscription).values(), is_removed):
+                body = encode_body(logs.NotificationLogBody(entries))
+                items.append((RecordKey(logs.KIND_LOG, subscription.id), body))
+        items += self._subscriptions.build_key_records(subscription)
+        try:
+            self._writes.submit(TOPIC_ALERTS, items, now)
+        except CollaError:  # The node has just started, is busy or has a full disk.
+            kept = logs.trim_entries(state.unwritten.values(), self._context.catalog.is_removed)
+            state.unwritten = {one.key: one for one in kept}
+        else:
+            state.unwritten = {}
+
+    # Claims.
+
+    def _claim(
+        self,
+        subscription: AlertSubscription,
+        changes: list[AlertChange],
+        log: dict[bytes, NotificationEntry],
+        now: Instant,
+    ) -> None:
+        context = self._context
+        others = [node for node in subscription.statuses if node != context.me and context.can_reach(node)]
+        keys = tuple(one.entry.key for one in changes)
+        known_ms = {key: log[key].at_ms if key in log else 0 for key in keys}
+        until_s = now.boot_s + self._config.claim_timeout_s
+        claim = _OpenClaim(context.outbox.new_id(), changes, others, until_s, known_ms)
+        self._states[subscription.id].claim = claim
+        self._finish_claim_if_ready(subscription, now)
+
+    def _finish_claim_if_ready(self, subscription: AlertSubscription, now: Instant, ask: bool = True) -> None:
+        state = self._states[subscription.id]
+        claim = state.claim
+        assert claim is not None
+        claim.waiting = list(filter(self._context.can_reach, claim.waiting))
+        if claim.waiting and now.boot_s < claim.until_s:
+            message = AlertClaim(subscription.id, claim.nonce, tuple(claim.known_ms))
+            for node in claim.waiting if ask else ():
+                self._context.outbox.send(node, message, unbarriered=True)
+            return
+        state.claim, log = None, self.read_log(subscription)
+        changes = [
+            one
+            for one in claim.changes
+            if one.entry.key not in log or log[one.entry.key].at_ms <= claim.known_ms[one.entry.key]
+        ]
+        if changes:
+            self._deliver(subscription, changes, now)
+
+    def _find_shared(self, subscription_id: bytes, peer: NodeId) -> AlertSubscription | None:
+        """Return the subscription if it allows both this node and `peer`."""
+        found = self._subscriptions.get(subscription_id) if subscription_id in self._states else None
+        return found if found is not None and peer in found.allowed else None
+
+    @handles(AlertClaim)
+    def on_claim(self, peer: NodeId, claim: AlertClaim, now: Instant) -> None:
+        """Grant a claim unless this node is sending. Of two open claims, that of the lower node id wins."""
+        if (subscription := self._find_shared(claim.subscription, peer)) is None:
+            return
+        state, log = self._states[subscription.id], self.read_log(subscription)
+        if peer < self._context.me:
+            state.claim = None
+        entries = tuple(log[key] for key in claim.keys if key in log)
+        reply = AlertClaimReply(
+            subscription.id, claim.nonce, bool(state.claim or state.is_delivering), entries
+        )
+        self._context.outbox.send(peer, reply, unbarriered=True)
+
+    @handles(AlertClaimReply)
+    def on_claim_reply(self, peer: NodeId, reply: AlertClaimReply, now: Instant) -> None:
+        if (subscription := self._find_shared(reply.subscription, peer)) is None:
+            return
+        state = self._states[subscription.id]
+        if state.claim is None or state.claim.nonce != reply.nonce or peer not in state.claim.waiting:
+            return
+        asked = [one for one in reply.entries if one.key in state.claim.known_ms]
+        state.unwritten = logs.merge_entries([*state.unwritten.values(), *asked])
+        state.claim.waiting.remove(peer)
+        if reply.is_busy:
+            state.claim = None
+        else:
+            self._finish_claim_if_ready(subscription, now, ask=False)
+
+    # Deliveries.
+
+    def _emit(
+        self,
+        subscription: AlertSubscription,
+        title: str,
+        text: str,
+        kind: AlertSeverity,
+        then: OutcomeCallback,
+    ) -> None:
+        context, url = self._context, self._subscriptions.decrypt_url(subscription)
+        assert url is not None
+        is_own = context.membership.owner_of(context.me) == subscription.member
+        severity = "heartbeat" if subscription.options.is_heartbeat else kind
+        context.outbox.put(DeliverAlert(context.outbox.new_id(then), url, is_own, severity, title, text))
+
+    def _deliver(self, subscription: AlertSubscription, changes: list[AlertChange], now: Instant) -> None:
+        """Deliver a message about `changes`, or a heartbeat if there are none."""
+        context, state = self._context, self._states[subscription.id]
+        if self._find_refusal(subscription):
+            return  # The rules have changed since the claim.
+        state.is_delivering = True
+        group, name = context.membership.group_name, context.node_name(context.me)
+        title, text = logs.format_message(group, name, changes) if changes else ("", "")
+        firing = [one.entry.cause for one in changes if one.entry.is_firing]
+        kind: AlertSeverity = "failure" if "down" in firing else "warning" if firing else "success"
+        self._emit(
+            subscription, title, text, kind, partial(self._on_delivered, subscription.id, state, changes)
+        )
+
+    def _on_delivered(
+        self,
+        subscription_id: bytes,
+        state: _SenderState,
+        changes: list[AlertChange],
+        outcome: EffectOutcome,
+        now: Instant,
+    ) -> None:
+        assert isinstance(outcome, AlertDeliveryEnded)
+        state.is_delivering = False
+        pause_s = self._config.message_pause_s if changes else self._config.heartbeat_interval_s
+        if outcome.error:
+            pause_s = RETRY_DELAYS_S[min(state.failures, len(RETRY_DELAYS_S) - 1)]
+        else:
+            state.unwritten |= {one.entry.key: one.entry for one in changes}
+            for one in changes:
+                self._context.outbox.notify("alert_sent", f"Sent an alert: {one.entry.title}.")
+        state.failures, state.next_s = state.failures + 1 if outcome.error else 0, now.boot_s + pause_s
+        self._set_error(subscription_id, state, outcome.error, now)
+
+    def _set_error(self, subscription_id: bytes, state: _SenderState, error: str, now: Instant) -> None:
+        before, state.error = state.error, error[:REASON_CHARS_MAX]
+        subscription = self._subscriptions.get(subscription_id)
+        if subscription is not None and self._states.get(subscription_id) is state:
+            if state.error and state.error != before:
+                text = f"A delivery to the alert subscription {subscription.options.name} failed: {error}."
+                self._context.outbox.notify("alert_failed", text)
+            self._publish(subscription, now)
+
+    # Tests.
+
+    @handles(SendTestAlert)
+    def on_test_request(self, request_id: int, request: SendTestAlert, now: Instant) -> None:
+        self._tests[request_id] = request.node
+        self._context.outbox.send(request.node, AlertTestOrder(request.subscription, request_id))
+        self._context.outbox.wake_in(self._config.test_timeout_s, AlertTestTimeout(request_id), now)
+
+    @handles(AlertTestOrder)
+    def on_test_order(self, peer: NodeId, order: AlertTestOrder, now: Instant) -> None:
+        """Deliver a test message for the subscriber, under the same rules as an alert."""
+        context, subscription = self._context, self._find_shared(order.subscription, peer)
+        if subscription is None or context.membership.owner_of(peer) != subscription.member:
+            context.outbox.send(peer, AlertTestReply(order.nonce, "it does not know the subscription yet"))
+            return
+        state = self._states[subscription.id]
+        if refusal := "another test is running" if state.is_testing else self._find_refusal(subscription):
+            context.outbox.send(peer, AlertTestReply(order.nonce, refusal))
+            return
+
+        def on_delivered(outcome: EffectOutcome, now: Instant) -> None:
+            assert isinstance(outcome, AlertDeliveryEnded)
+            state.is_testing = False
+            self._set_error(subscription.id, state, outcome.error, now)
+            context.outbox.send(peer, AlertTestReply(order.nonce, state.error))
+
+        state.is_testing = True
+        text = f"This is a test. Alerts will arrive here.\n\nSent by {context.node_name(context.me)}."
+        self._emit(subscription, f"[{context.membership.group_name}] Test", text, "info", on_delivered)
+
+    @handles(AlertTestReply)
+    def on_test_reply(self, peer: NodeId, reply: AlertTestReply, now: Instant) -> None:
+        if self._tests.get(reply.nonce) == peer:
+            del self._tests[reply.nonce]
+            self._context.outbox.put(Respond(reply.nonce, reply.error))
+
+    @handles(AlertTestTimeout)
+    def on_test_timeout(self, timer: AlertTestTimeout, late_s: float, now: Instant) -> None:
+        if self._tests.pop(timer.request, None) is not None:
+            self._context.outbox.put(Respond(timer.request, "it did not respond in time"))

@@ -1,0 +1,176 @@
+"""The problems that only one node can see, such as its disk or a failed job, as replicated records.
+
+They are records so that any sender can report them, even after the node that saw them has died. A problem has
+one record per reporting node. The latest one holds, so a job that failed on one node is resolved by a success
+on another.
+
+Invariants:
+- Only a change between failure and success is written.
+- A problem of a node counts only from that node, a backup only from the service's owner, and a job only from
+  a node that may run the service.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta
+
+from colla.core.alerts.subscriptions import REASON_CHARS_MAX, AlertReason, decode_bodies
+from colla.core.contract.codec import Timer
+from colla.core.contract.context import Context
+from colla.core.contract.dispatch import handles
+from colla.core.contract.events import (
+    BackupOutcomeReported,
+    JobOutcomeReported,
+    NodeInspected,
+    RecordsChanged,
+)
+from colla.core.contract.outbox import DeadlineTimer
+from colla.core.contract.roles import Permission
+from colla.core.contract.time import Instant
+from colla.core.contract.views import RecordChange
+from colla.core.records.gossip import RecordWriter
+from colla.core.records.topic import undominated
+from colla.model.errors import CollaError
+from colla.model.ids import KEY_BYTES, NodeId, ServiceId, digest
+from colla.model.record import TOPIC_ALERTS, Record, RecordKey, encode_body
+
+KIND_PROBLEM = "problem"
+NODE_CAUSES = ("disk", "certificate", "upgrade")
+SERVICE_CAUSES = ("job", "backup")
+ALERT_KEY_BYTES = 16
+NAME_CHARS_MAX = 253
+PROBLEMS_PER_NODE_MAX = 32
+"""The most open problems of one author that count, so that no member can crowd out other alerts."""
+UNWRITTEN_MAX = 256
+
+
+def make_alert_key(cause: str, subject: bytes, name: str = "") -> bytes:
+    """Return the id of one alert. `subject` is a service or node, and `name` a job, host name or version."""
+    return digest(encode_body((cause, subject, name)))[:ALERT_KEY_BYTES]
+
+
+class ProblemBody(msgspec.Struct, frozen=True):
+    """The body of a `problem` record. `text` describes the problem to all members, or is "" once it is over.
+
+    The other fields are the arguments of `make_alert_key`.
+    """
+
+    cause: Annotated[str, Meta(max_length=12)]
+    subject: Annotated[bytes, Meta(max_length=KEY_BYTES)]
+    name: Annotated[str, Meta(max_length=NAME_CHARS_MAX)] = ""
+    text: AlertReason = ""
+
+    @property
+    def key(self) -> bytes:
+        return make_alert_key(self.cause, self.subject, self.name)
+
+
+class ProblemWriteDue(Timer, frozen=True):
+    """Timer to retry the problems that could not be written."""
+
+    epoch: int
+
+
+class ProblemRegistry:
+    """Publishes the problems that this node sees, and lists those of all nodes."""
+
+    def __init__(self, context: Context, writes: RecordWriter) -> None:
+        self._context = context
+        self._writes = writes
+        self._unwritten: dict[bytes, ProblemBody] = {}
+        self._retry = DeadlineTimer(context.outbox, ProblemWriteDue)
+        self._cached_failures: list[bytes] | None = None
+
+    def list_open(self) -> list[ProblemBody]:
+        """Return the problems of current nodes and services that are not resolved."""
+        found, counts = [], dict[NodeId, int]()
+        for key in self._list_failure_keys():
+            body, author = self._read(key)
+            if body is not None and body.text and counts.get(author, 0) < PROBLEMS_PER_NODE_MAX:
+                counts[author] = counts.get(author, 0) + 1
+                found.append(body)
+        return found
+
+    def _list_failure_keys(self) -> list[bytes]:
+        """Return the keys under which any node reports a failure, which are few among all that ever did."""
+        if self._cached_failures is None:
+            records = self._context.records
+            self._cached_failures = [
+                key.subject
+                for key in records.keys(TOPIC_ALERTS, KIND_PROBLEM)
+                if any(one.text for one in decode_bodies(records.versions(TOPIC_ALERTS, key), ProblemBody))
+            ]
+        return self._cached_failures
+
+    def _read(self, key: bytes) -> tuple[ProblemBody | None, NodeId]:
+        valid = [
+            record
+            for record in self._context.records.versions(TOPIC_ALERTS, RecordKey(KIND_PROBLEM, key))
+            for body in decode_bodies([record], ProblemBody)
+            if body.key == key and self._is_authorized(record, body)
+        ]
+        current = undominated(valid)[:1]
+        return (decode_bodies(current, ProblemBody)[0], current[0].log.node) if valid else (None, NodeId(b""))
+
+    def _is_authorized(self, record: Record, body: ProblemBody) -> bool:
+        author, node = self._context.membership.author_of(record), record.log.node
+        if author is None:
+            return False
+        if body.cause in NODE_CAUSES:
+            return body.subject == node and self._context.membership.node(node) is not None
+        service = self._context.catalog.service(ServiceId(body.subject))
+        if service is None or body.cause not in SERVICE_CAUSES:
+            return False
+        if body.cause == "backup":
+            return author.member == service.owner
+        return author.role.has_permission(Permission.OFFER) and service.allows_node(node, author.member)
+
+    @handles(RecordsChanged)
+    def on_records_changed(self, changes: Sequence[RecordChange], now: Instant) -> None:
+        if any(one.topic == TOPIC_ALERTS and one.key.kind == KIND_PROBLEM for one in changes):
+            self._cached_failures = None
+
+    @handles(JobOutcomeReported)
+    def on_job_outcome(self, service: ServiceId, job: str, failure: str, now: Instant) -> None:
+        self._publish([ProblemBody("job", service, job, failure)], now)
+
+    @handles(BackupOutcomeReported)
+    def on_backup_outcome(self, service: ServiceId, failure: str, now: Instant) -> None:
+        self._publish([ProblemBody("backup", service, "", failure)], now)
+
+    @handles(NodeInspected)
+    def on_node_inspected(self, problems: Sequence[tuple[str, str, str]], now: Instant) -> None:
+        """Publish the problems of this node, and resolve its earlier ones that are not among them."""
+        me = self._context.me
+        earlier = [one for one in (*self.list_open(), *self._unwritten.values()) if one.subject == me]
+        resolved = [ProblemBody(one.cause, me, one.name) for one in earlier]
+        current = [ProblemBody(cause, me, name, text) for cause, name, text in problems]
+        self._publish([*resolved, *current[:PROBLEMS_PER_NODE_MAX]], now)
+
+    @handles(ProblemWriteDue)
+    def on_write_due(self, timer: ProblemWriteDue, late_s: float, now: Instant) -> None:
+        if self._retry.consume(timer.epoch):
+            self._publish([], now)
+
+    def _publish(self, problems: Sequence[ProblemBody], now: Instant) -> None:
+        for one in problems:
+            body = ProblemBody(one.cause, one.subject, one.name[:NAME_CHARS_MAX], one.text[:REASON_CHARS_MAX])
+            if body.key in self._unwritten or len(self._unwritten) < UNWRITTEN_MAX:
+                self._unwritten[body.key] = body
+        stored = {key: self._read(key)[0] for key in self._unwritten}
+        self._unwritten = {
+            key: body
+            for key, body in self._unwritten.items()
+            if bool(body.text) != bool((before := stored[key]) and before.text)
+        }
+        items = [(RecordKey(KIND_PROBLEM, key), encode_body(body)) for key, body in self._unwritten.items()]
+        try:
+            self._writes.submit(TOPIC_ALERTS, items, now)
+        except CollaError:  # The node has just started, is busy or has a full disk.
+            self._retry.set(now.boot_s + self._context.config.alerts.check_interval_s, now)
+        else:
+            self._unwritten = {}

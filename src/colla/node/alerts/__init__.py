@@ -1,0 +1,6 @@
+"""The input and output of alerts. `core/alerts` makes all decisions.
+
+- `service`: performs the core's effects, and inspects this node for problems.
+- `delivery`: runs one delivery in a child process.
+- `worker`: that process, which loads Apprise and confines it.
+"""

@@ -1,0 +1,128 @@
+"""Performs the core's effects about alerts, and finds the problems of this node.
+
+Invariants:
+- Each effect ends in exactly one event, even if it fails.
+- Nothing is inspected, and no child process runs, while the group has no subscription.
+- The URLs of other members never delay those of this node's owner.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import shutil
+from collections.abc import Iterator
+from typing import Final
+
+from colla.core.alerts.conditions import classify_tolerance
+from colla.core.contract.effects import DeliverAlert, SurveyServices
+from colla.core.contract.events import AlertDeliveryEnded, NodeInspected, ServiceRisk, ServicesSurveyed
+from colla.gateway.egress_proxy import PORTS_REFUSED
+from colla.model.errors import CollaError
+from colla.model.ids import ServiceId
+from colla.node.api.fault_tolerance import describe_fault_tolerance, observe_group
+from colla.node.api.routes import ApiCall, NodeComponents
+from colla.node.api.upgrades import describe_upgrade
+from colla.node.links.addresses import host_names
+from colla.version import build_version
+
+log = logging.getLogger(__name__)
+
+INSPECTION_INTERVAL_S: Final = 15.0
+DELIVERIES_MAX: Final = 2
+"""The most child processes for the owner's URLs, and again for those of all other members."""
+FILLING_SHARE, RECOVERED_SHARE = 0.90, 0.85
+"""A disk is filling up from the first share of use, until it falls below the second."""
+AMPLE_BYTES: Final = 100 << 30
+"""A disk with this much free space is not filling up, however large it is."""
+
+
+def is_filling(total_bytes: int, free_bytes: int, was_filling: bool) -> bool:
+    """Return whether a disk is nearly full. The threshold is lower if it was, so that alerts do not flap."""
+    share = RECOVERED_SHARE if was_filling else FILLING_SHARE
+    ample_bytes = AMPLE_BYTES * (1 - share) / (1 - FILLING_SHARE)
+    return total_bytes > 0 and free_bytes <= total_bytes * (1 - share) and free_bytes < ample_bytes
+
+
+class AlertService:
+    """The part of a node that delivers alerts and collects the facts that the core cannot see."""
+
+    def __init__(self, node: NodeComponents) -> None:
+        self._node = node
+        self._slots = {is_own: asyncio.Semaphore(DELIVERIES_MAX) for is_own in (False, True)}
+
+    async def execute(self, effect: DeliverAlert | SurveyServices) -> AlertDeliveryEnded | ServicesSurveyed:
+        """Perform an effect and return its outcome."""
+        if isinstance(effect, SurveyServices):
+            return ServicesSurveyed(effect.id, await self._survey())
+        from colla.node.alerts.delivery import DeliveryJob, run_delivery
+
+        job = DeliveryJob(
+            effect.url,
+            effect.severity,
+            effect.title,
+            effect.text,
+            is_own=effect.is_own,
+            own_hosts=tuple(host_names(self._node.links.my_addresses())),
+            closed_ports=tuple(sorted(PORTS_REFUSED)),
+        )
+        async with self._slots[effect.is_own]:
+            return AlertDeliveryEnded(effect.id, (await run_delivery(job)).error)
+
+    async def _survey(self) -> tuple[ServiceRisk, ...]:
+        call = ApiCall(self._node, None, {})
+        observed = await observe_group(call)
+        reports = {one.service: one for one in await describe_fault_tolerance(call, observed)}
+        risks = []
+        for service in (one for one in call.core.catalog.services() if one.active):
+            report, volume = reports.get(call.core.display_name(service)), observed.volumes.get(service.id)
+            trouble = volume.trouble if volume else ""
+            if report is None or (service.volume_replicas and volume is None):
+                risks.append(ServiceRisk(service.id, volume_trouble=trouble))
+                continue
+            tolerance = classify_tolerance((one.outcome, one.blocked_by) for one in report.forecasts.values())
+            risks.append(ServiceRisk(service.id, tolerance, report.summary, trouble, report.volume_warning))
+        return tuple(risks)
+
+    async def inspect_periodically(self) -> None:
+        """Tell the core about this node's disk, certificates and upgrade. Runs until canceled."""
+        while True:
+            await asyncio.sleep(INSPECTION_INTERVAL_S)
+            if self._node.core.subscriptions.list_all():
+                try:
+                    self._node.runner.post(NodeInspected(await self.inspect()))
+                except (OSError, CollaError) as error:
+                    log.warning("inspecting this node for alerts failed: %s", error)
+
+    async def inspect(self) -> tuple[tuple[str, str, str], ...]:
+        """Return this node's problems as in `NodeInspected`."""
+        usage = await asyncio.to_thread(shutil.disk_usage, self._node.directory)
+        # Blocks that are reserved for root are neither used nor free.
+        disk = self._inspect_disk(usage.used + usage.free, usage.free)
+        return (*disk, *self._inspect_upgrade(), *self._inspect_certificates())
+
+    def _inspect_disk(self, total_bytes: int, free_bytes: int) -> Iterator[tuple[str, str, str]]:
+        core = self._node.core
+        was = any(one.cause == "disk" and one.subject == core.context.me for one in core.problems.list_open())
+        offered_bytes = core.contribution.disk_bytes
+        unused_bytes = core.executor.capacity_for_update(ServiceId(b"")).disk_free_bytes
+        if is_filling(total_bytes, free_bytes, was):
+            used = f"It is {1 - free_bytes / total_bytes:.0%} full, with {free_bytes / 2**30:.1f} GiB free."
+            yield "disk", "", f"{used} Run `colla df` there to see what colla stores."
+        elif is_filling(offered_bytes, unused_bytes, was):
+            used = f"The space that it contributes is {1 - unused_bytes / offered_bytes:.0%} full."
+            yield "disk", "", f"{used} Run `colla node contribute --disk SIZE` there to add more."
+
+    def _inspect_upgrade(self) -> Iterator[tuple[str, str, str]]:
+        status = describe_upgrade(self._node)
+        is_pending = status.phase in ("offered", "failed") or status.is_stalled
+        if is_pending and status.offered_version != build_version():
+            yield "upgrade", f"colla {status.offered_version}", f"{status.text} Run `colla upgrade` there."
+
+    def _inspect_certificates(self) -> Iterator[tuple[str, str, str]]:
+        manager = self._node.https.certificates
+        for domain in self._node.core.domains.list_served_here():
+            for name in manager.list_names(domain):
+                if reason := manager.find_failure(name):
+                    text = f"Run `colla domain check {domain.name}`. The last attempt failed: {reason}."
+                    yield "certificate", name, text

@@ -1,0 +1,228 @@
+"""The child process that delivers one alert with Apprise. `delivery.py` describes its input and output.
+
+A subscriber chooses the URL, but another member's computer may open it. An audit hook (PEP 578) therefore
+checks what Apprise actually does, which covers all of its plugins, redirects and DNS rebinding. The hook
+confines trusted code that has untrusted input. It is not a sandbox for untrusted code.
+
+Invariants:
+- For another member, the process connects only to the addresses that the egress rules allow a service.
+- It starts no program, writes no file, and reads only Python's own files and public system tables.
+- The result quotes no part of the URL and nothing that the server sent, because all members can read it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import mimetypes
+import os
+import smtplib
+import socket
+import ssl
+import sys
+import zoneinfo
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any, Final
+from urllib.parse import parse_qsl
+
+import msgspec
+import requests
+
+from colla.gateway.egress_proxy import is_external_address, resolve_to_networks
+from colla.gateway.local_networks import Network, list_local_networks
+from colla.node.alerts.delivery import DeliveryJob, DeliveryResult
+
+HTTP_TIMEOUT_S: Final = 10.0
+MEMORY_BYTES_MAX: Final = 1 << 30
+"""A server can respond without end, and Apprise reads the whole response."""
+LOCAL_PLUGINS: Final = ("blink1", "cups", "dbus", "deltachat", "glib", "gnome", "macosx", "syslog", "windows")
+"""The modules of Apprise that act on the computer itself, partly through libraries that no hook sees."""
+FILE_PARAMETERS: Final = ("keyfile", "subfile", "pgpkey", "pgppub", "pgpprv")
+"""URL parameters that always name a file. The hook stops the others, such as `template`."""
+REFUSED_EVENTS: Final = (
+    *("subprocess.", "os.exec", "os.fork", "os.posix_spawn", "os.spawn", "os.startfile", "os.system"),
+    *("os.remove", "os.rename", "os.mkdir", "syslog."),
+)
+WRITE_FLAGS: Final = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
+ERROR_TEXTS: Final[tuple[tuple[type[BaseException], str], ...]] = (
+    (socket.gaierror, "the server's name could not be resolved"),
+    (ConnectionRefusedError, "the server refused the connection"),
+    (ssl.SSLCertVerificationError, "the server's certificate is not trusted"),
+    (ssl.SSLError, "the TLS handshake failed"),
+    (TimeoutError, "the server did not respond in time"),
+    (smtplib.SMTPAuthenticationError, "the mail server rejected the user name or password"),
+    (smtplib.SMTPException, "the mail server rejected the message"),
+    (OSError, "the connection to the server failed"),
+)
+"""The first that matches any exception of a failed delivery describes it."""
+
+
+class DeliveryGuard(logging.Handler):
+    """Confines this process, and collects what explains a failure.
+
+    Apprise reports a failure only in its log, whose text may quote the URL. As a log handler, this class
+    ignores the text and keeps the exception that is being handled.
+    """
+
+    def __init__(self, job: DeliveryJob, own_networks: Sequence[Network]) -> None:
+        super().__init__()
+        self.refusal = ""
+        self._job = job
+        self._own_networks = own_networks
+        self._errors: list[BaseException] = []
+        self._status = 0
+        code = [*filter(None, sys.path), str(Path(__file__).parents[2])]
+        self._readable = [Path(one).resolve() for one in (*code, *zoneinfo.TZPATH, "/etc/localtime")]
+
+    def install(self) -> None:
+        """Start confining the process. This cannot be undone."""
+        send = requests.Session.send
+
+        def send_and_note(session: requests.Session, request: Any, **options: Any) -> requests.Response:
+            response = send(session, request, **options)
+            self._status = response.status_code
+            return response
+
+        requests.Session.send = send_and_note  # type: ignore[method-assign, assignment]
+        os.environ["NETRC"] = str(Path(__file__) / "none")  # The owner's passwords are not the subscriber's.
+        sys.dont_write_bytecode = True
+        mimetypes.init()
+        logging.getLogger("apprise").addHandler(self)
+        logging.getLogger("apprise").setLevel(logging.DEBUG)
+        sys.addaudithook(self._audit)
+
+    def emit(self, record: logging.LogRecord) -> None:
+        self.note_error(sys.exception())
+
+    def note_error(self, error: BaseException | None) -> None:
+        """Remember an exception and its causes."""
+        while error is not None and error not in self._errors:
+            self._errors.append(error)
+            error = error.__cause__ or error.__context__
+
+    def explain_failure(self) -> str:
+        """Return why the delivery failed, as a clause."""
+        if self.refusal:
+            return self.refusal
+        if self._status >= 300:
+            return f"the server responded with HTTP status {self._status}"
+        texts = (text for kind, text in ERROR_TEXTS if any(isinstance(one, kind) for one in self._errors))
+        return next(texts, "the service did not accept the message")
+
+    def _audit(self, event: str, arguments: tuple[Any, ...]) -> None:
+        refusal = ""
+        if event in ("socket.connect", "socket.sendto", "socket.sendmsg") and arguments[1] is not None:
+            refusal = self._check_address(arguments[1])
+        elif event == "open" and not isinstance(arguments[0], int):
+            path = Path(os.fsdecode(arguments[0])).resolve()
+            if arguments[2] & WRITE_FLAGS or not any(map(path.is_relative_to, self._readable)):
+                refusal = "the URL refers to a file, which alerts must not use"
+        elif event.startswith(REFUSED_EVENTS):
+            refusal = "the URL would act on the sending computer"
+        if refusal:
+            self.refusal = refusal
+            raise PermissionError(refusal)
+
+    def _check_address(self, address: object) -> str:
+        if not isinstance(address, tuple):
+            return "the URL would act on the sending computer"
+        if self._job.is_dry_run:
+            return "the URL refers to a file on a server, which alerts must not use"
+        if self._job.is_own:
+            return ""
+        # A host name is refused too, because the address that it resolves to could not be checked.
+        if not is_external_address(str(address[0]), self._own_networks):
+            return "the address is not on the public Internet, so only your own nodes may use it"
+        return f"its egress rules block port {address[1]}" if address[1] in self._job.closed_ports else ""
+
+
+def _request(job: DeliveryJob, kind: str) -> tuple[str, Callable[[], bool]]:
+    """Prepare a heartbeat, or a webhook with the same body as Apprise's `json://`."""
+    body = {"version": "1.0", "title": job.title, "message": job.text, "type": job.severity}
+    method, body_or_none = ("GET", None) if job.severity == "heartbeat" else ("POST", body)
+    try:
+        requests.Request(method, job.url.text).prepare()
+    except (requests.RequestException, ValueError):
+        raise DeliveryUrlError("it is not a valid http:// or https:// address") from None
+
+    def send() -> bool:
+        # A redirect would turn the POST into a GET, which succeeds without delivering anything.
+        with requests.request(
+            method,
+            job.url.text,
+            json=body_or_none,
+            timeout=HTTP_TIMEOUT_S,
+            stream=True,
+            allow_redirects=method == "GET",
+        ) as response:
+            return response.status_code < 300
+
+    return kind, send
+
+
+class DeliveryUrlError(Exception):
+    """The URL cannot be used. The message is a clause that does not quote it."""
+
+
+def _prepare(job: DeliveryJob) -> tuple[str, Callable[[], bool]]:
+    """Return the kind of destination, and a function that delivers the message and says whether it did."""
+    url = job.url.text
+    is_http = url.lower().startswith(("http://", "https://"))
+    if job.severity == "heartbeat":
+        if not is_http:
+            raise DeliveryUrlError("a heartbeat needs an http:// or https:// address")
+        return _request(job, "heartbeat")
+    import apprise
+
+    parameters = [name.lower() for name, _ in parse_qsl(url.partition("?")[2].replace(";", "&"))]
+    if not is_http and any(name in FILE_PARAMETERS for name in parameters):
+        raise DeliveryUrlError("it refers to a file, which alerts must not use")
+    asset = apprise.AppriseAsset(app_id="colla", app_desc="colla", async_mode=False, allow_templates=False)
+    plugin = apprise.Apprise.instantiate(url, asset=asset)
+    if plugin is None and is_http:
+        return _request(job, "webhook")
+    if plugin is None:
+        raise DeliveryUrlError("Apprise does not know its scheme or its format, or cannot use it here")
+    if type(plugin).__module__.split(".")[2] in LOCAL_PLUGINS:
+        raise DeliveryUrlError("it would act on the sending computer instead of sending a message")
+    sender = apprise.Apprise(asset=asset)
+    sender.add(plugin)
+    return str(plugin.service_name), lambda: bool(sender.notify(job.text, job.title, job.severity, "text"))
+
+
+def run(job: DeliveryJob) -> DeliveryResult:
+    """Confine this process for good, and perform the job."""
+    networks = []
+    if not job.is_own:
+        networks = [*asyncio.run(resolve_to_networks(job.own_hosts)), *list_local_networks()]
+    guard = DeliveryGuard(job, networks)
+    guard.install()
+    try:
+        kind, send = _prepare(job)
+        if guard.refusal:
+            return DeliveryResult(guard.refusal)
+        return DeliveryResult("" if job.is_dry_run or send() else guard.explain_failure(), kind)
+    except DeliveryUrlError as error:
+        return DeliveryResult(guard.refusal or str(error))
+    except (OSError, ValueError) as error:
+        guard.note_error(error)
+        return DeliveryResult(guard.explain_failure())
+
+
+def main() -> None:
+    """Read one job from standard input, and write its result to standard output."""
+    if sys.platform == "linux":
+        import resource
+
+        with contextlib.suppress(ValueError):  # A lower limit is in force already.
+            resource.setrlimit(resource.RLIMIT_DATA, (MEMORY_BYTES_MAX, MEMORY_BYTES_MAX))
+    job = msgspec.json.decode(sys.stdin.buffer.read(), type=DeliveryJob)
+    with contextlib.redirect_stdout(sys.stderr):
+        result = run(job)
+    sys.stdout.buffer.write(msgspec.json.encode(result))
+
+
+if __name__ == "__main__":
+    main()

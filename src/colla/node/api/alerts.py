@@ -1,0 +1,206 @@
+"""API routes for the local member's subscriptions to alerts (decision 0093)."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import re
+from typing import Any, Final
+
+from colla.api import alerts as types
+from colla.core.alerts.notification_log import TOLERANT_MS
+from colla.core.alerts.notifier import SendTestAlert
+from colla.core.alerts.subscriptions import (
+    AddSubscription,
+    AlertSubscription,
+    RemoveSubscription,
+    SubscriptionOptions,
+)
+from colla.core.node import Core
+from colla.model.errors import CollaError
+from colla.model.ids import MemberId, NodeId
+from colla.model.service import AllowedNodes, SecretText
+from colla.model.text import escape_controls
+from colla.node.api.routes import WRITE_ERRORS, ApiCall, RouteTable
+
+CONFIRM_WAIT_S: Final = 5.0
+CONFIRM_POLL_S: Final = 0.1
+TEST_ATTEMPTS_MAX: Final = 3
+RESOLVED_LISTED_MAX: Final = 10
+URL_HINT: Final = (
+    "Use a URL such as ntfys://ntfy.sh/TOPIC, mailtos://USER:PASSWORD@example.org or "
+    "https://example.org/hook. https://appriseit.com/services/ lists all formats."
+)
+
+routes = RouteTable()
+
+
+@routes.get("alerts")
+async def _list_subscriptions(call: ApiCall[None]) -> tuple[types.AlertSubscriptionInfo, ...]:
+    """List the caller's subscriptions to alerts, with their senders and their latest alerts."""
+    return tuple(_describe(call.core, one) for one in call.core.subscriptions.list_own())
+
+
+@routes.post(
+    "alerts", "bad_alert_url", "bad_name", "name_taken", "not_found", "too_many_subscriptions", *WRITE_ERRORS
+)
+async def _add_subscription(call: ApiCall[types.AlertAddRequest]) -> types.AlertSubscriptionInfo:
+    """Subscribe a URL to alerts, or change the options of a URL that is subscribed already."""
+    from colla.node.alerts.delivery import DeliveryJob, run_delivery
+
+    body, senders = call.body, _resolve_senders(call)
+    url = SecretText(body.url.strip())
+    severity = "heartbeat" if body.heartbeat else "info"
+    checked = await run_delivery(DeliveryJob(url, severity, is_dry_run=True, is_own=True))
+    if checked.error:
+        raise CollaError("bad_alert_url", f"This URL cannot be used: {checked.error}.", URL_HINT)
+    kind = checked.kind[:60]
+    options = SubscriptionOptions(body.name, kind, body.heartbeat, senders, body.any_node, body.mine)
+    default_name = "-".join(re.findall("[a-z0-9]+", kind.lower().replace("e-mail", "email"))) or "alerts"
+    subscription_id: bytes = await call.submit(AddSubscription(url, options, default_name))
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(CONFIRM_WAIT_S):
+            while any(one.state == "unconfirmed" for one in _describe_id(call, subscription_id).senders):  # noqa: ASYNC110 (the core has no event for it)
+                await asyncio.sleep(CONFIRM_POLL_S)
+    return _describe_id(call, subscription_id)
+
+
+@routes.delete("alerts/{name}", "not_found", *WRITE_ERRORS)
+async def _remove_subscription(call: ApiCall[None]) -> types.AlertSubscriptionInfo:
+    """Remove one of the caller's subscriptions."""
+    removed = _describe(call.core, call.core.subscriptions.require_own(call.path["name"]))
+    await call.submit(RemoveSubscription(removed.name))
+    return removed
+
+
+@routes.post("alerts/{name}/test", "not_found", "no_sender", *WRITE_ERRORS)
+async def _test_subscription(call: ApiCall[types.AlertTestRequest]) -> types.AlertTestResponse:
+    """Send one test message, from the node that would send an alert now or from a given node."""
+    core = call.core
+    subscription = core.subscriptions.require_own(call.path["name"])
+    nodes = core.alerts.rank_senders(subscription)[:TEST_ATTEMPTS_MAX]
+    if call.body.via:
+        nodes = [call.resolve_node(call.body.via)]
+        if nodes[0] not in subscription.allowed or not core.presence.is_present(nodes[0]):
+            nodes = []
+    if not nodes:
+        message = (
+            f"{call.body.via} is offline or is not allowed to use this URL."
+            if call.body.via
+            else "No online node can use this URL."
+        )
+        raise CollaError("no_sender", message, "Run `colla alert ls` to see the allowed nodes.")
+    attempts, timeout_s = [], core.config.alerts.test_timeout_s + CONFIRM_WAIT_S
+    for node in nodes:
+        error: str = await call.node.core_client.submit(SendTestAlert(subscription.id, node), timeout_s)
+        attempts.append(types.AlertTestAttempt(core.node_name(node), escape_controls(error)))
+        if not error:
+            break
+    return types.AlertTestResponse(subscription.options.name, not attempts[-1].error, tuple(attempts))
+
+
+def _resolve_senders(call: ApiCall[types.AlertAddRequest]) -> AllowedNodes:
+    membership, members, nodes = call.core.membership, set(), set()
+    for name in call.body.via:
+        node = [one.id.hex() for one in membership.nodes() if name in (one.name, one.id.hex())]
+        member = [one.id.hex() for one in membership.members() if name in (one.name, one.id.hex())]
+        if not node and not member:
+            hint = "Run `colla node ls` to list the nodes and their owners."
+            raise CollaError("not_found", f"There is no node or member named {name!r}.", hint)
+        # If a name is ambiguous, the node is the narrower permission.
+        nodes.update(node)
+        members.update([] if node else member)
+    return AllowedNodes(tuple(sorted(members)), tuple(sorted(nodes)))
+
+
+def _describe_id(call: ApiCall[Any], subscription_id: bytes) -> types.AlertSubscriptionInfo:
+    if (subscription := call.core.subscriptions.get(subscription_id)) is None:
+        raise CollaError("not_found", "The subscription was removed meanwhile.", "Add it again.")
+    return _describe(call.core, subscription)
+
+
+def _describe_sender(core: Core, subscription: AlertSubscription, node: NodeId) -> types.AlertSenderInfo:
+    name, status = core.node_name(node), core.alerts.get_statuses(subscription).get(node)
+    if status is not None and status.refusal:
+        return types.AlertSenderInfo(name, "refusing", escape_controls(status.refusal))
+    if status is not None and status.error:
+        return types.AlertSenderInfo(name, "failing", escape_controls(status.error))
+    if not core.presence.is_present(node):
+        return types.AlertSenderInfo(name, "offline")
+    return types.AlertSenderInfo(name, "unconfirmed" if status is None else "ready")
+
+
+def _describe(core: Core, subscription: AlertSubscription) -> types.AlertSubscriptionInfo:
+    options = subscription.options
+    senders = sorted(
+        (_describe_sender(core, subscription, n) for n in subscription.allowed), key=lambda s: s.node
+    )
+    entries = [one for one in core.alerts.read_log(subscription).values() if one.at_ms > TOLERANT_MS]
+    entries.sort(key=lambda one: (one.is_firing, one.at_ms), reverse=True)
+    alerts = [
+        types.SentAlertInfo(
+            one.cause,
+            one.title,
+            one.is_firing,
+            core.display_name(service) if (service := core.catalog.service(one.service)) else "",
+            one.at_ms / 1000,
+            core.node_name(one.node),
+        )
+        for one in entries[: sum(one.is_firing for one in entries) + RESOLVED_LISTED_MAX]
+    ]
+    via = (
+        *(core.member_name(MemberId(bytes.fromhex(one))) for one in options.senders.members),
+        *(core.node_name(NodeId(bytes.fromhex(one))) for one in options.senders.nodes),
+    )
+    return types.AlertSubscriptionInfo(
+        options.name,
+        options.kind,
+        options.is_heartbeat,
+        options.is_own_only,
+        options.allows_any_node,
+        via,
+        tuple(senders),
+        tuple(alerts),
+        _describe_failure(options.name, senders) or _describe_single_sender(core, options, senders),
+    )
+
+
+def _describe_failure(name: str, senders: list[types.AlertSenderInfo]) -> str:
+    failing = [one for one in senders if one.state == "failing"]
+    if not failing or any(one.state == "ready" for one in senders):
+        return ""
+    return (
+        f"Alerts to {name} do not arrive. On {failing[0].node}, {failing[0].reason}. Run `colla alert test "
+        f"{name}` to try again."
+    )
+
+
+def _describe_single_sender(
+    core: Core, options: SubscriptionOptions, senders: list[types.AlertSenderInfo]
+) -> str:
+    ready = [one.node for one in senders if one.state == "ready"]
+    if len(ready) > 1 or (len(core.membership.nodes()) == 1 and options.is_heartbeat):
+        return ""
+    if len(core.membership.nodes()) == 1:
+        return "Nobody reports it if this node fails. To cover that, run `colla alert add --heartbeat URL`."
+    who = f"Only {ready[0]} can" if ready else "No node can"
+    effect = (
+        "its failure looks like the loss of the group"
+        if options.is_heartbeat
+        else "nobody reports its failure"
+    )
+    advice = (
+        "Another member's node also needs `colla node contribute --egress`."
+        if options.allows_any_node or any(one.state == "refusing" for one in senders)
+        else "To allow more nodes, run `colla alert add URL --via NODE`."
+    )
+    return f"{who} send to {options.name} now{f', so {effect}' * bool(ready)}. {advice}"
+
+
+def list_alert_warnings(core: Core) -> list[str]:
+    """Return the warnings of `colla status` about the local member's subscriptions that cannot be reached."""
+    warnings = [
+        _describe_failure(one.options.name, [_describe_sender(core, one, node) for node in one.allowed])
+        for one in core.subscriptions.list_own()
+    ]
+    return list(filter(None, warnings))

@@ -1,0 +1,399 @@
+"""Each cause of an alert gives one message within two minutes, and one more when it is resolved."""
+
+from __future__ import annotations
+
+from random import Random
+from typing import Any, NamedTuple
+
+import pytest
+from msgspec.structs import replace
+from sim_groups import EffectRecorder, inject_message, start_sim_group
+
+from colla.core.alerts import notification_log as logs
+from colla.core.alerts.notifier import AlertTestOrder, SendTestAlert
+from colla.core.alerts.problems import KIND_PROBLEM, ProblemBody
+from colla.core.alerts.subscriptions import (
+    KIND_REMOVAL,
+    KIND_SUBSCRIPTION,
+    AddSubscription,
+    RemoveSubscription,
+    SubscriptionOptions,
+)
+from colla.core.contract.config import RecordConfig
+from colla.core.contract.effects import DeliverAlert, SurveyServices
+from colla.core.contract.events import BackupOutcomeReported, JobOutcomeReported, NodeInspected
+from colla.core.contract.views import ElectionKind
+from colla.core.objects.requests import PlaceObject
+from colla.core.records.topic import WALL_MS_MAX
+from colla.core.services.requests import CreateService
+from colla.model.ids import ServiceId
+from colla.model.record import TOPIC_ALERTS, RecordKey, encode_body
+from colla.model.service import AllowedNodes, SecretText, VolumeSpec
+from sim.group import DEFAULT_CONTRIBUTION, SimGroup
+from sim.host import SimHost
+
+URL = "ntfys://ntfy.example.org/a-secret-topic"
+WITH_EGRESS = replace(DEFAULT_CONTRIBUTION, egress=True)
+BOUND_S = 120.0
+DOWN, UP = "Alert: {} is down", "Resolved: {} is up again"
+AT_RISK, SAFE = "Alert: {} no longer tolerates a node failure", "Resolved: {} tolerates a node failure again"
+
+
+class ReceivedItem(NamedTuple):
+    at_s: float
+    sender: str
+    title: str
+
+
+def start_group(count: int, seed: int = 1) -> SimGroup:
+    return start_sim_group(count, seed, list(ElectionKind)[seed % 2], contribution=WITH_EGRESS)
+
+
+def subscribe(group: SimGroup, host: SimHost, url: str = URL, **options: Any) -> bytes:
+    wanted = SubscriptionOptions("", "ntfy", **{"allows_any_node": True} | options)
+    subscription = group.call(host, AddSubscription(SecretText(url), wanted))
+    assert isinstance(subscription, bytes), subscription
+    group.run(3.0)
+    return subscription
+
+
+def deploy_on(group: SimGroup, name: str, owner: SimHost, *others: SimHost) -> ServiceId:
+    """Deploy a service that only the given hosts may run."""
+    runs_on = AllowedNodes(nodes=tuple(one.node.hex() for one in (owner, *others)))
+    specification = replace(group.make_specification(name, owner), runs_on=runs_on)
+    owner.put_object(specification.object, specification.object_bytes)
+    group.call(owner, PlaceObject(specification.object, specification.object_bytes))
+    return group.call(owner, CreateService(specification, 1 + len(others), True)).service
+
+
+def list_items(group: SimGroup, url: str = URL) -> list[ReceivedItem]:
+    """Return each alert and resolution that the server has received, in order."""
+    return sorted(
+        ReceivedItem(one.at_s, one.sender, paragraph.partition(". ")[0].rstrip("."))
+        for host in group.hosts
+        for one in host.alerts.delivered
+        for paragraph in one.effect.text.split("\n\n")[:-1]
+        if one.effect.url.text == url
+    )
+
+
+def list_titles(group: SimGroup, url: str = URL) -> list[str]:
+    return [one.title for one in list_items(group, url)]
+
+
+def expect(group: SimGroup, *titles: str) -> None:
+    """Run until the server has received these further items, and check that it has received no others."""
+    count = len(list_titles(group))
+    for _ in range(int(BOUND_S)):
+        group.run(1.0)
+        if len(list_titles(group)) >= count + len(titles):
+            break
+    assert sorted(list_titles(group)[count:]) == sorted(titles)
+
+
+def expect_silence(group: SimGroup, seconds: float = BOUND_S) -> None:
+    before = list_titles(group)
+    group.run(seconds)
+    assert list_titles(group) == before
+
+
+def find_sender(group: SimGroup, subscription: bytes) -> SimHost:
+    core = group.get_first_up_host().core
+    return group.get_host(core.alerts.rank_senders(core.subscriptions.get(subscription))[0])
+
+
+def check_kill(seed: int) -> None:
+    """Kill a node on which two services depend, and often the sender too, at a random moment.
+
+    The second victim dies at any time up to the message, or right after the server has received it.
+    """
+    rng = Random(f"alerts/{seed}")
+    group = start_group(rng.choice((3, 3, 4, 5)), seed)
+    subscriber = rng.choice(group.hosts)
+    victim = subscriber if rng.random() < 0.5 else rng.choice(group.hosts)
+    partner = rng.choice([one for one in group.hosts if one is not victim])
+    deploy_on(group, "pinned", victim)
+    deploy_on(group, "pair", victim, partner)
+    group.run(5.0)
+    subscription = subscribe(group, subscriber)
+    group.run(rng.uniform(8.0, 20.0))
+    deaths: list[tuple[float, str]] = []
+
+    def kill(host: SimHost) -> None:
+        host.power_off()
+        deaths.append((group.world.now_s, host.name))
+
+    def run_phase(wanted: list[str], may_die: list[SimHost]) -> None:
+        since_s, count, moment = (
+            group.world.now_s,
+            len(list_items(group)),
+            rng.choice(("", "early", "sending")),
+        )
+        if moment == "early":
+            group.run(rng.uniform(1.0, 45.0))
+        while (
+            moment == "sending" and len(list_items(group)) == count and group.world.now_s < since_s + BOUND_S
+        ):
+            group.run(0.1)
+        sender = find_sender(group, subscription)
+        if moment == "sending":
+            sender = next(one for one in group.hosts if one.name == list_items(group)[-1].sender)
+        if moment and sender in may_die and sender.is_up and len(group.get_up_hosts()) > 1:
+            kill(sender)
+        group.run(since_s + BOUND_S - group.world.now_s)
+        items = list_items(group)[count:]
+        assert sorted({one.title for one in items}) == sorted(wanted), (seed, items, deaths)
+        for title in wanted:
+            for repeated in [one for one in items if one.title == title][:-1]:
+                died = [at_s - repeated.at_s for at_s, name in deaths if name == repeated.sender]
+                assert any(0 <= after_s < 10 for after_s in died), (seed, "duplicate", items, deaths)
+
+    bystanders = [one for one in group.hosts if one not in (victim, partner)]
+    kill(victim)
+    run_phase([DOWN.format("pinned"), AT_RISK.format("pair")], bystanders)
+    group.restart(*group.hosts)
+    run_phase([UP.format("pinned"), SAFE.format("pair")], bystanders)
+
+
+@pytest.mark.parametrize(
+    "seed",
+    [
+        pytest.param(n, marks=() if n < 1 else pytest.mark.extended if n < 10 else pytest.mark.nightly)
+        for n in range(200)
+    ],
+)
+def test_node_kill_misses_no_alert(seed: int) -> None:
+    check_kill(seed)
+
+
+def test_reported_problems_are_sent_once_and_resolved_from_any_node() -> None:
+    group = start_group(3)
+    web = group.deploy("web", at=group[1])
+    subscribe(group, group[0])
+    group[1].post(JobOutcomeReported(web, "cleanup", "exit code 1"))
+    group[1].post(BackupOutcomeReported(web, "See the log."))
+    group[0].post(NodeInspected((("upgrade", "colla 9", "Accept it."), ("certificate", "a.org", "No."))))
+    group[2].post(NodeInspected((("upgrade", "colla 9", "Accept it."), ("disk", "", "It is 95% full."))))
+    expect(
+        group,
+        "Alert: The job cleanup of web failed",
+        "Alert: The backup of web failed",
+        "Alert: An upgrade to colla 9 on n0 is available",
+        "Alert: The certificate for a.org on n0 was not renewed",
+        "Alert: The disk of n2 is filling up",
+    )
+    group[2].post(JobOutcomeReported(web, "cleanup", "exit code 2"))
+    group[2].post(BackupOutcomeReported(web))  # Only the service's owner makes backups.
+    expect_silence(group, 30.0)
+    group[2].post(JobOutcomeReported(web, "cleanup"))
+    group[1].post(BackupOutcomeReported(web))
+    for host in group.hosts:
+        host.post(NodeInspected(()))
+    expect(
+        group,
+        "Resolved: The job cleanup of web no longer fails",
+        "Resolved: The backup of web no longer fails",
+        "Resolved: The upgrade to colla 9 on n0 is no longer pending",
+        "Resolved: The certificate for a.org on n0 no longer fails",
+        "Resolved: The disk of n2 has enough space again",
+    )
+
+
+def test_only_allowed_nodes_can_read_and_use_the_url() -> None:
+    group = start_group(4)
+    group[2].contribute(DEFAULT_CONTRIBUTION)
+    senders = AllowedNodes(nodes=(group[1].node.hex(), group[2].node.hex()))
+    subscription = subscribe(group, group[0], allows_any_node=False, senders=senders)
+    group.run(6.0)
+    known = group[3].core.subscriptions.get(subscription)
+    assert {one.node for one in known.body.keys} == {one.node for one in group.hosts[:3]}
+    assert group[3].core.subscriptions.decrypt_url(known) is None
+    assert all(b"secret-topic" not in one.payload for one in group[0].disk.snapshot().records.values())
+    answers = [group.call(group[0], SendTestAlert(subscription, one.node)) for one in group.hosts]
+    assert answers == ["", "", "its owner does not allow egress", "it does not know the subscription yet"]
+    inject_message(group[1], group[2].node, AlertTestOrder(subscription, 1))
+    group.run(5.0)
+    assert [[one.effect.is_own for one in host.alerts.delivered] for host in group.hosts] == [
+        [True],
+        [False],
+        [],
+        [],
+    ]
+
+
+def test_group_without_a_subscription_does_nothing() -> None:
+    group = start_group(2)
+    web = group.deploy("web")
+    subscribe(group, group[0])
+    group.call(group[0], RemoveSubscription("alerts"))
+    group.run(6.0)
+    recorder = EffectRecorder(group)
+    group[0].post(JobOutcomeReported(web, "cleanup", "exit code 1"))
+    group.run(30.0)
+    assert not recorder.get_host(DeliverAlert) + recorder.get_host(SurveyServices)
+
+
+def test_largest_log_fits_in_a_record() -> None:
+    label = logs.clip_label("\U0001f600" * 500)
+    entry = logs.NotificationEntry(bytes(16), "c" * 12, bytes(16), label, "firing", WALL_MS_MAX, bytes(32))
+    assert (
+        len(encode_body(logs.NotificationLogBody((entry,) * logs.ENTRIES_MAX)))
+        <= RecordConfig().body_bytes_max
+    )
+
+
+@pytest.mark.extended
+def test_sleeping_laptop_alerts_only_if_a_service_is_at_risk() -> None:
+    group = start_group(4)
+    laptop = group[3]
+    group.deploy("web", 2)
+    group.deploy("wiki", 1, volume=VolumeSpec(consistency="consistent"))
+    deploy_on(group, "pinned", group[0])  # It has never tolerated a failure.
+    group.run(20.0)
+    subscribe(group, laptop)
+    group.run(20.0)
+    laptop.suspend()
+    expect_silence(group, 600.0)
+    laptop.resume()
+    expect_silence(group)
+    group.crash(group[2])
+    expect_silence(group)
+    laptop.suspend()
+    expect(group, AT_RISK.format("wiki"))
+    laptop.resume()
+    expect(group, SAFE.format("wiki"))
+    expect_silence(group)
+
+
+@pytest.mark.extended
+def test_lost_quorum_is_reported_as_down() -> None:
+    group = start_group(3)
+    group.deploy("wiki", 1, volume=VolumeSpec(consistency="consistent"))
+    group.run(20.0)
+    subscribe(group, group[0])
+    group.crash(group[0], group[1])
+    expect(group, DOWN.format("wiki"))
+
+
+@pytest.mark.extended
+def test_crash_loop_is_reported_and_stopping_the_service_ends_the_alert() -> None:
+    group = start_group(1)
+    web = group.deploy("web", 1)
+    subscribe(group, group[0])
+    for _ in range(int(BOUND_S)):
+        group[0].environment.crash(web)
+        group.run(1.0)
+    assert list_titles(group) == [DOWN.format("web")]
+    group.set_active(web, False)
+    expect(group, 'Resolved: "web is down" no longer applies, because the service was stopped')
+
+
+@pytest.mark.extended
+def test_another_node_sends_if_the_first_cannot_and_failures_are_retried() -> None:
+    group = start_group(5)
+    web = group.deploy("web")
+    subscribe(group, group[0])
+    for host in group.hosts:
+        host.alerts.error = "the server refused the connection"
+    group[0].post(JobOutcomeReported(web, "a", "exit code 1"))
+    expect_silence(group)
+    for host in group.hosts[1:]:
+        host.alerts.error = ""
+    expect(group, "Alert: The job a of web failed")
+    expect_silence(group)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("seed", range(4))
+def test_senders_that_are_due_at_once_send_one_message(seed: int) -> None:
+    group = start_group(3, seed)
+    for host in group.hosts:
+        host.config = replace(host.config, alerts=replace(host.config.alerts, stagger_s=0.0))
+        host.kill()
+    group.restart(*group.hosts)
+    web = group.deploy("web")
+    subscribe(group, group[0])
+    group[1].post(JobOutcomeReported(web, "a", "exit code 1"))
+    expect(group, "Alert: The job a of web failed")
+    expect_silence(group, 30.0)
+
+
+@pytest.mark.extended
+def test_last_message_is_true_after_a_partition_and_a_restart_repeats_nothing() -> None:
+    group = start_group(3)
+    deploy_on(group, "pinned", group[0])
+    subscribe(group, group[0])
+    group.partition([group[0]], group.hosts[1:])
+    expect(group, DOWN.format("pinned"))
+    group.heal()
+    expect(group, UP.format("pinned"))
+    group.crash(group[0])
+    expect(group, DOWN.format("pinned"))
+    group.run(10.0)
+    group.crash(*group.hosts)
+    group.restart(*group.hosts[1:])
+    expect_silence(group)
+
+
+@pytest.mark.extended
+def test_node_that_joins_later_takes_over_and_a_full_disk_is_reported() -> None:
+    group = SimGroup(1, contribution=WITH_EGRESS)
+    deploy_on(group, "pinned", group[0])
+    subscribe(group, group[0])
+    late = group.join()
+    group.run(10.0)
+    group[0].disk.free_bytes = 0
+    expect(group, "Alert: The disk of n0 is filling up")
+    assert list_items(group)[-1].sender == late.name
+    group.crash(group[0])
+    expect(group, DOWN.format("pinned"))
+
+
+@pytest.mark.extended
+def test_heartbeat_continues_until_the_last_node_dies() -> None:
+    group = start_group(3)
+    subscription = subscribe(group, group[0], "https://example.org/ping", is_heartbeat=True)
+    for _ in group.hosts:
+        group.run(150.0)
+        group.crash(find_sender(group, subscription))
+    beats = sorted(one.at_s for host in group.hosts for one in host.alerts.delivered)
+    gaps = [after - before for before, after in zip(beats, [*beats[1:], group.world.now_s], strict=True)]
+    assert max(gaps) < 90
+    assert len(beats) <= 10
+
+
+@pytest.mark.extended
+def test_member_cannot_change_copy_or_silence_the_subscription_of_another() -> None:
+    group = start_group(3)
+    deploy_on(group, "pinned", group[2])
+    subscription, attacker = subscribe(group, group[0], allows_any_node=False), group[1]
+    body = attacker.core.subscriptions.get(subscription).body
+    opened = encode_body(replace(body, options=replace(body.options, allows_any_node=True)))
+    problem = ProblemBody("disk", group[0].node, "", "It is full.")
+    key = ProblemBody("down", attacker.core.catalog.by_name("pinned").id).key
+    sent = logs.NotificationEntry(key, "down", b"", "pinned", "firing", WALL_MS_MAX, attacker.node)
+    forged = [
+        (RecordKey(KIND_SUBSCRIPTION, subscription), opened),
+        (RecordKey(KIND_SUBSCRIPTION, group.get_owner(attacker).id + bytes(16)), opened),
+        (RecordKey(KIND_SUBSCRIPTION, group.get_owner(attacker).id), b"\xc1"),
+        (RecordKey(KIND_REMOVAL, subscription), b""),
+        (RecordKey(logs.KIND_LOG, subscription), encode_body(logs.NotificationLogBody((sent,)))),
+        (RecordKey(KIND_PROBLEM, problem.key), encode_body(problem)),
+    ]
+    attacker.core.writes.submit(TOPIC_ALERTS, forged, attacker.clock.now())
+    group.run(5.0)
+    registry = group[0].core.subscriptions
+    assert [registry.decrypt_url(one) for one in registry.list_all() if one.id != subscription] == [None]
+    group.crash(group[2])
+    expect(group, DOWN.format("pinned"))
+
+
+@pytest.mark.extended
+def test_subscription_can_leave_out_the_services_of_others() -> None:
+    group = start_group(2)
+    mine, theirs = group.deploy("mine", 1, at=group[0]), group.deploy("theirs", 1, at=group[1])
+    subscribe(group, group[0], is_own_only=True)
+    for service in (mine, theirs):
+        group[1].post(JobOutcomeReported(service, "a", "exit code 1"))
+    expect(group, "Alert: The job a of mine failed")
+    expect_silence(group, 30.0)

@@ -1,0 +1,112 @@
+"""The child process delivers with the real Apprise, and does nothing else that a URL asks for."""
+
+from __future__ import annotations
+
+import ipaddress
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from alert_servers import AlertServers, serve_alerts
+
+from colla.model.service import SecretText
+from colla.node.alerts.delivery import DeliveryJob, DeliveryResult, run_delivery
+from colla.node.alerts.service import is_filling
+from colla.node.alerts.worker import DeliveryGuard
+
+GIB = 2**30
+NOT_PUBLIC = "the address is not on the public Internet, so only your own nodes may use it"
+
+
+@pytest.fixture
+async def servers() -> AsyncIterator[AlertServers]:
+    async with serve_alerts() as running:
+        yield running
+
+
+async def deliver(url: str, severity: str = "warning", **options: Any) -> DeliveryResult:
+    return await run_delivery(
+        DeliveryJob(SecretText(url), severity, "Title", "Text", **{"is_own": True} | options)
+    )
+
+
+@pytest.mark.extended
+async def test_owner_reaches_servers_on_the_local_network(servers: AlertServers) -> None:
+    assert await deliver(servers.mail_url) == DeliveryResult("", "E-Mail")
+    assert await deliver(servers.make_http_url()) == DeliveryResult("", "webhook")
+    assert await deliver(servers.make_http_url("topic", "ntfy")) == DeliveryResult("", "ntfy")
+    assert await deliver(servers.make_http_url(), "heartbeat") == DeliveryResult("", "heartbeat")
+    assert [(title, text.strip()) for title, text in servers.mails + servers.hooks] == [("Title", "Text")] * 3
+    assert [one.method for one in servers.requests] == ["POST", "POST", "GET"]
+
+
+@pytest.mark.extended
+async def test_another_member_reaches_neither_the_local_network_nor_a_proxy(servers, monkeypatch) -> None:
+    monkeypatch.setenv("http_proxy", servers.make_http_url(""))
+    by_name = servers.make_http_url(scheme="json").replace("127.0.0.1", "localhost")
+    for url in (servers.mail_url, by_name, "rsyslog://127.0.0.1"):
+        assert (await deliver(url, is_own=False)).error == NOT_PUBLIC
+    assert (await deliver(servers.make_http_url(), "heartbeat", is_own=False)).error == NOT_PUBLIC
+    assert not servers.mails + servers.requests
+
+
+@pytest.mark.parametrize(
+    ("address", "is_allowed"),
+    [
+        (("93.184.216.34", 443), True),
+        (("93.184.216.34", 25), False),
+        (("198.41.0.4", 443), False),
+        (("169.254.169.254", 80), False),
+        (("::ffff:192.168.1.1", 80, 0, 0), False),
+        (("example.org", 443), False),
+        ("/run/docker.sock", False),
+    ],
+)
+def test_egress_rules_apply_to_each_connection(address: object, is_allowed: bool) -> None:
+    job = DeliveryJob(SecretText(""), "info", closed_ports=(25,))
+    guard = DeliveryGuard(job, [ipaddress.ip_network("198.41.0.0/24")])
+    assert (guard._check_address(address) == "") == is_allowed
+
+
+@pytest.mark.extended
+async def test_url_can_use_no_local_plugin_and_no_file(
+    servers: AlertServers, tmp_path: Path, monkeypatch
+) -> None:
+    (secret := tmp_path / "node.json").write_text('{"type": "secret"}')
+    (tmp_path / ".netrc").write_text("default login anna password secret\n")
+    monkeypatch.setenv("HOME", str(tmp_path))
+    assert "act on the sending computer" in (await deliver("syslog://")).error
+    assert "refers to a file" in (await deliver(f"{servers.mail_url}&pgpkey={secret}")).error
+    workflow = f"{servers.make_http_url('flow/signature', 'workflow')}?template={secret}"
+    assert "refers to a file" in (await deliver(workflow)).error
+    assert not (await deliver(servers.make_http_url())).error
+    assert ["Authorization" in one.headers for one in servers.requests] == [False]
+
+
+@pytest.mark.extended
+async def test_errors_are_specific_and_quote_nothing(servers: AlertServers) -> None:
+    for url, error in {
+        servers.make_http_url("status/401/token", "json"): "the server responded with HTTP status 401",
+        servers.make_http_url("redirect"): "the server responded with HTTP status 302",
+        servers.mail_url.replace(f":{servers.smtp_port}", ":1"): "the server refused the connection",
+        "nonsense://token": "Apprise does not know its scheme or its format, or cannot use it here",
+    }.items():
+        assert (await deliver(url)).error == error
+
+
+@pytest.mark.parametrize(
+    ("total_gib", "free_gib", "was_filling", "expected"),
+    [
+        (100, 11, False, False),
+        (100, 9, False, True),
+        (100, 14, True, True),
+        (100, 16, True, False),
+        (8000, 500, False, False),
+        (0, 0, False, False),
+    ],
+)
+def test_disk_threshold_has_hysteresis(
+    total_gib: int, free_gib: int, was_filling: bool, expected: bool
+) -> None:
+    assert is_filling(total_gib * GIB, free_gib * GIB, was_filling) == expected
