@@ -416,6 +416,7 @@ def test_contribute_counts_only_replicas_that_must_leave(user: AdviceUser) -> No
 
 
 READ_ONLY = (
+    "alert ls", "alert test",
     "app ls", "backup ls", "dashboard", "doctor", "environment check", "environment ls", "events",
     "invite ls", "job history", "job ls", "service logs --container",
     "member ls", "message ls", "node logs", "node ls", "object get", "object inspect", "object ls",
@@ -470,6 +471,9 @@ WITHOUT_CASE = {
     ),
     "The problem needs a provider or a zone. `test_dns_failover.py` sets both up with these options.": (
         "domain add --dns", "node contribute --name-server",
+    ),
+    "The problem needs a server that receives alerts. `test_alerts.py` runs these commands.": (
+        "alert add", "alert add --heartbeat", "alert add --via", "alert rm",
     ),
     "The problem needs bundles for several platforms.": ("invite create --platform",),
     "The problem is a user header on a public service, and the option only removes `public`.": (

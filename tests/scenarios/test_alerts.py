@@ -28,7 +28,7 @@ from colla.core.records.topic import WALL_MS_MAX
 from colla.core.services.requests import CreateService
 from colla.model.ids import ServiceId
 from colla.model.record import TOPIC_ALERTS, RecordKey, encode_body
-from colla.model.service import AllowedNodes, SecretText, VolumeSpec
+from colla.model.service import AllowedNodes, JobSpec, SecretText, VolumeSpec
 from sim.group import DEFAULT_CONTRIBUTION, SimGroup
 from sim.host import SimHost
 
@@ -64,6 +64,14 @@ def deploy_on(group: SimGroup, name: str, owner: SimHost, *others: SimHost) -> S
     owner.put_object(specification.object, specification.object_bytes)
     group.call(owner, PlaceObject(specification.object, specification.object_bytes))
     return group.call(owner, CreateService(specification, 1 + len(others), True)).service
+
+
+def deploy_with_job(group: SimGroup, name: str, owner: SimHost) -> ServiceId:
+    """Deploy a service that has the job `cleanup`. The simulator never runs it."""
+    jobs = {"cleanup": JobSpec(schedule="0 0 1 1 *", command=("true",))}
+    specification = replace(group.make_specification(name, owner), jobs=jobs)
+    owner.put_object(specification.object, specification.object_bytes)
+    return group.call(owner, CreateService(specification, 1, True)).service
 
 
 def list_items(group: SimGroup, url: str = URL) -> list[ReceivedItem]:
@@ -168,7 +176,7 @@ def test_node_kill_misses_no_alert(seed: int) -> None:
 
 def test_reported_problems_are_sent_once_and_resolved_from_any_node() -> None:
     group = start_group(3)
-    web = group.deploy("web", at=group[1])
+    web = deploy_with_job(group, "web", group[1])
     subscribe(group, group[0])
     group[1].post(JobOutcomeReported(web, "cleanup", "exit code 1"))
     group[1].post(BackupOutcomeReported(web, "See the log."))
@@ -223,7 +231,7 @@ def test_only_allowed_nodes_can_read_and_use_the_url() -> None:
 
 def test_group_without_a_subscription_does_nothing() -> None:
     group = start_group(2)
-    web = group.deploy("web")
+    web = deploy_with_job(group, "web", group[0])
     subscribe(group, group[0])
     group.call(group[0], RemoveSubscription("alerts"))
     group.run(6.0)
@@ -291,15 +299,15 @@ def test_crash_loop_is_reported_and_stopping_the_service_ends_the_alert() -> Non
 @pytest.mark.extended
 def test_another_node_sends_if_the_first_cannot_and_failures_are_retried() -> None:
     group = start_group(5)
-    web = group.deploy("web")
+    web = deploy_with_job(group, "web", group[0])
     subscribe(group, group[0])
     for host in group.hosts:
         host.alerts.error = "the server refused the connection"
-    group[0].post(JobOutcomeReported(web, "a", "exit code 1"))
+    group[0].post(JobOutcomeReported(web, "cleanup", "exit code 1"))
     expect_silence(group)
     for host in group.hosts[1:]:
         host.alerts.error = ""
-    expect(group, "Alert: The job a of web failed")
+    expect(group, "Alert: The job cleanup of web failed")
     expect_silence(group)
 
 
@@ -311,10 +319,10 @@ def test_senders_that_are_due_at_once_send_one_message(seed: int) -> None:
         host.config = replace(host.config, alerts=replace(host.config.alerts, stagger_s=0.0))
         host.kill()
     group.restart(*group.hosts)
-    web = group.deploy("web")
+    web = deploy_with_job(group, "web", group[0])
     subscribe(group, group[0])
-    group[1].post(JobOutcomeReported(web, "a", "exit code 1"))
-    expect(group, "Alert: The job a of web failed")
+    group[1].post(JobOutcomeReported(web, "cleanup", "exit code 1"))
+    expect(group, "Alert: The job cleanup of web failed")
     expect_silence(group, 30.0)
 
 
@@ -391,9 +399,9 @@ def test_member_cannot_change_copy_or_silence_the_subscription_of_another() -> N
 @pytest.mark.extended
 def test_subscription_can_leave_out_the_services_of_others() -> None:
     group = start_group(2)
-    mine, theirs = group.deploy("mine", 1, at=group[0]), group.deploy("theirs", 1, at=group[1])
+    mine, theirs = deploy_with_job(group, "mine", group[0]), deploy_with_job(group, "theirs", group[1])
     subscribe(group, group[0], is_own_only=True)
     for service in (mine, theirs):
-        group[1].post(JobOutcomeReported(service, "a", "exit code 1"))
-    expect(group, "Alert: The job a of mine failed")
+        group[1].post(JobOutcomeReported(service, "cleanup", "exit code 1"))
+    expect(group, "Alert: The job cleanup of mine failed")
     expect_silence(group, 30.0)

@@ -283,6 +283,19 @@ async def test_an_interrupted_order_is_completed_and_an_early_suggestion_is_foll
     assert len(authority.issued) == 2
 
 
+async def test_a_failed_renewal_is_a_cause_for_an_alert_until_one_succeeds(tmp_path: Path) -> None:
+    gateways = SimGateways(tmp_path, 1, 1)
+    manager, authority, name = gateways.managers["n0"], gateways.authority, gateways.domain.login_host
+    await gateways.step()
+    assert manager.find_failure(name) == ""
+    authority.now_s += LIFETIME_S * 0.8
+    authority.down_until_s = authority.now_s + 1
+    await gateways.step()
+    assert manager.find_failure(name) == "the authority cannot be reached"
+    await gateways.run(HOUR_S)
+    assert manager.find_failure(name) == ""
+
+
 async def test_the_others_revoke_the_certificates_of_a_gateway_that_was_removed_while_offline(
     tmp_path: Path,
 ) -> None:

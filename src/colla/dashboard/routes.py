@@ -56,6 +56,11 @@ ALLOWED_ROUTES: Final = READ_ONLY_ROUTES | {
     "GET tokens",
     "POST tokens",
     "DELETE tokens/{id}",
+    # Alerts
+    "GET alerts",
+    "POST alerts",
+    "POST alerts/{name}/test",
+    "DELETE alerts/{name}",
     # This node
     "GET environments",
     "POST contribute",

@@ -85,6 +85,10 @@ class ConditionEvaluator:
         first_seen_s = self._first_seen_s.get(service, now.boot_s) - self._config.check_interval_s
         return self._departed_s >= max(first_seen_s, now.boot_s - self._config.start_hold_s)
 
+    def has_new_services(self, now: Instant) -> bool:
+        """Return whether a service was first seen just now, and should be assessed before any node fails."""
+        return any(now.boot_s - at_s < self._config.check_interval_s for at_s in self._first_seen_s.values())
+
     def evaluate(self, now: Instant) -> list[AlertCondition]:
         """Return the conditions of all active services and all nodes, and the open problems."""
         context, config = self._context, self._config
@@ -100,7 +104,8 @@ class ConditionEvaluator:
         self._evaluated_s = now.boot_s
         if now.boot_s - self._surveyed_s > 3 * config.survey_interval_s:
             self._risks = {}
-        if active and not self._is_surveying and now.boot_s - self._surveyed_s >= config.survey_interval_s:
+        is_due = now.boot_s - self._surveyed_s >= config.survey_interval_s or self.has_new_services(now)
+        if active and is_due and not self._is_surveying:
             self._is_surveying = True
             context.outbox.put(SurveyServices(context.outbox.new_id(self._on_surveyed)))
         conditions = [one for service in active for one in self._evaluate_service(service, now)]
@@ -162,7 +167,9 @@ class ConditionEvaluator:
             label = f"{problem.name} on {node.name}" if problem.name else node.name
             return AlertCondition(key, cause, ServiceId(b""), label, (node.member,), True, 0.0, text)
         service = self._context.catalog.service(ServiceId(problem.subject))
-        if service is None or service.trashed_ms or (cause == "job" and not service.active):
+        if service is None or service.trashed_ms:
+            return None
+        if cause == "job" and not (service.active and problem.name in service.specification.jobs):
             return None
         label, members = self._label(service), (service.owner, *service.delegates)
         if cause == "job":

@@ -63,6 +63,7 @@ from colla.model.ids import NodeId
 from colla.model.record import TOPIC_ALERTS, RecordKey, encode_body
 
 CHANGES_PER_MESSAGE_MAX = 20
+CHECK_PAUSE_S_MIN = 1.0
 RETRY_DELAYS_S = (15, 15, 30, 30, 60, 60, 60, 60, 120, 300)
 """The pauses after consecutive failed deliveries."""
 
@@ -244,7 +245,7 @@ class AlertNotifier:
     @handles(MembershipChanged)
     def _check_soon(self, now: Instant) -> None:
         if any(self._context.me in one.allowed for one in self._subscriptions.list_all()):
-            self._timer.set(max(now.boot_s, self._checked_s + 1.0), now)
+            self._timer.set(max(now.boot_s, self._checked_s + CHECK_PAUSE_S_MIN), now)
 
     @handles(AlertCheckDue)
     def on_check_due(self, timer: AlertCheckDue, late_s: float, now: Instant) -> None:
@@ -272,7 +273,8 @@ class AlertNotifier:
                 self._watch(subscription, conditions, watchers, passed_s, now)
             self._publish(subscription, now)
         if allowing:
-            self._timer.set(now.boot_s + config.check_interval_s, now)
+            pause_s = CHECK_PAUSE_S_MIN if self._conditions.has_new_services(now) else config.check_interval_s
+            self._timer.set(now.boot_s + pause_s, now)
 
     def _is_idle(self, state: _SenderState, now: Instant) -> bool:
         return not (state.claim or state.is_delivering) and now.boot_s >= max(state.next_s, self._settled_s)

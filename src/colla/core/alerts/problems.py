@@ -50,7 +50,7 @@ UNWRITTEN_MAX = 256
 
 def make_alert_key(cause: str, subject: bytes, name: str = "") -> bytes:
     """Return the id of one alert. `subject` is a service or node, and `name` a job, host name or version."""
-    return digest(encode_body((cause, subject, name)))[:ALERT_KEY_BYTES]
+    return digest(msgspec.msgpack.encode((cause, subject, name)))[:ALERT_KEY_BYTES]
 
 
 class ProblemBody(msgspec.Struct, frozen=True):

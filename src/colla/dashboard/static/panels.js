@@ -24,4 +24,5 @@ export const SERVICE_TABS = [
 
 export const SETTINGS_TABS = [
   { id: '', label: 'This node', file: './this-node.js' },
+  { id: 'alerts', label: 'Alerts', file: './alerts.js' },
 ]

@@ -64,7 +64,7 @@ class AlertService:
             effect.text,
             is_own=effect.is_own,
             own_hosts=tuple(host_names(self._node.links.my_addresses())),
-            closed_ports=tuple(sorted(PORTS_REFUSED)),
+            closed_ports=() if self._node.core.contribution.port_25 is True else tuple(PORTS_REFUSED),
         )
         async with self._slots[effect.is_own]:
             return AlertDeliveryEnded(effect.id, (await run_delivery(job)).error)

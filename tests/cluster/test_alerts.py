@@ -1,0 +1,223 @@
+"""Alerts from real nodes reach a real SMTP server and a webhook receiver.
+
+The servers listen on loopback, so only the nodes of the subscriber, Anna, may reach them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import shutil
+import sys
+import time
+from collections.abc import AsyncIterator
+from pathlib import Path
+from subprocess import PIPE, STDOUT
+
+import pytest
+from alert_servers import AlertServers, serve_alerts
+from dashboard_browser import needs_browser, open_dashboard
+from dashboard_group import make_site
+from msgspec.structs import replace
+from real_nodes import RealNode, deploy, everything, get_replica_locations, sees_nodes
+from release_bundles import write_failing_bundle
+from waiting import eventually
+
+from colla.api import types
+from colla.model.contribution import NO_CONTRIBUTION, Contribution
+
+pytestmark = [pytest.mark.cluster, pytest.mark.nightly]
+JOB_PROJECT = """
+command = ["python3", "-m", "http.server", "8000"]
+[volume]
+paths = "/data"
+size = "1M"
+[jobs.check]
+schedule = "0 0 1 1 *"
+command = ["test", "-e", "/data/ok"]
+"""
+
+
+async def colla(node: RealNode, *words: object, code: int = 0) -> str:
+    command = (sys.executable, "-m", "colla", *map(str, words[:2]), "--home", node.home, *map(str, words[2:]))
+    process = await asyncio.create_subprocess_exec(*command, stdout=PIPE, stderr=STDOUT)
+    output = (await process.communicate())[0].decode()
+    print("$ colla", *words, f"\n{output}")
+    assert process.returncode == code, output
+    return output
+
+
+def list_items(messages: list[tuple[str, str]]) -> list[str]:
+    """Return the first sentence of each alert and resolution in the messages."""
+    paragraphs = [one for _, text in messages for one in text.split("\n\n")]
+    return [one.partition(". ")[0].rstrip(".") for one in paragraphs if one.startswith(("Alert", "Resolved"))]
+
+
+class AlertCluster:
+    """Real nodes and the servers that receive their alerts."""
+
+    def __init__(self, base: Path, stack: contextlib.AsyncExitStack, servers: AlertServers) -> None:
+        self.base, self.stack, self.servers = base, stack, servers
+        self.nodes: list[RealNode] = []
+        self.expected: list[str] = []
+
+    async def add(self, name: str, contribution: Contribution, member: str = "anna") -> RealNode:
+        node = RealNode(self.base, name)
+        self.stack.callback(lambda: print(node.log_tail(25)))
+        self.stack.callback(node.cut_power)
+        if self.nodes:
+            request = types.InviteRequest(own_node=member == "anna")
+            invite = await self.nodes[0].ask(lambda client: client.create_invite(request))
+            node.prepare_to_join(invite.join_token, contribution, member)
+        else:
+            node.create_group("circle", "hashing", contribution)
+        await node.up()
+        self.nodes.append(node)
+        for one in self.nodes:
+            await eventually(lambda one=one: sees_nodes(one, len(self.nodes)))
+        return node
+
+    async def expect(self, inboxes: list[list[tuple[str, str]]], *items: str) -> None:
+        """Wait until each inbox has these further items, and check that it has each once and no others."""
+        self.expected += items
+        began_s, count = time.monotonic(), len(self.expected)
+        await eventually(lambda: all(len(list_items(one)) >= count for one in inboxes), str(items), 180)
+        print(f"after {time.monotonic() - began_s:.0f} s: {items}")
+        for inbox in inboxes:
+            assert sorted(list_items(inbox)) == sorted(self.expected)
+
+
+@pytest.fixture
+async def cluster(tmp_path: Path) -> AsyncIterator[AlertCluster]:
+    async with serve_alerts() as servers, contextlib.AsyncExitStack() as stack:
+        yield AlertCluster(tmp_path, stack, servers)
+        print(*servers.hooks, sep="\n")
+
+
+async def list_firing(node: RealNode) -> list[int]:
+    subscriptions = await node.ask(lambda client: client.alerts.list_all())
+    return [sum(alert.is_firing for alert in one.alerts) for one in subscriptions if not one.heartbeat]
+
+
+@pytest.mark.timeout(1500)
+async def test_five_node_kills_miss_no_alert(cluster: AlertCluster) -> None:
+    """Each node alone can run one service, and attic and cellar together run `pair`."""
+    servers, inboxes = cluster.servers, [cluster.servers.mails, cluster.servers.hooks]
+    for name, pair in (("attic", "yes"), ("cellar", "yes"), ("loft", "no")):
+        await cluster.add(name, replace(everything(), labels=(("host", name), ("pair", pair))))
+    attic, site = cluster.nodes[0], make_site(cluster.base, "site")
+    for node in cluster.nodes:
+        await deploy(attic, site, f"on-{node.name}", 1, labels={"host": node.name})
+        await eventually(lambda node=node: get_replica_locations(attic, f"on-{node.name}"))
+    await deploy(attic, site, "pair", 2, labels={"pair": "yes"})
+
+    async def is_pair_tolerant() -> bool:
+        reports = await attic.ask(lambda client: client.get_fault_tolerance())
+        return any((one.service, one.outcome) == ("pair", "survives") for one in reports)
+
+    await eventually(is_pair_tolerant)
+    assert "Senders: attic, cellar, loft" in await colla(attic, "alert", "add", servers.mail_url)
+    await colla(attic, "alert", "add", servers.make_http_url("secret-path"))
+    await colla(attic, "alert", "add", "--heartbeat", servers.make_http_url("beat"))
+    tested = json.loads(await colla(attic, "alert", "test", "--json"))
+    (sender,) = {one["attempts"][0]["node"] for one in tested}
+    assert [title for title, _ in servers.mails + servers.hooks] == ["[circle] Test"] * 2
+    first = next(one for one in cluster.nodes if one.name == sender)
+    others = [one for one in cluster.nodes if one is not first]
+    for victim in (first, others[0], first, others[1], first):
+        survivor, is_paired = next(one for one in cluster.nodes if one is not victim), victim.name != "loft"
+
+        async def has_logged(count: int, node: RealNode = survivor) -> bool:
+            return await list_firing(node) == [count, count]
+
+        await eventually(lambda: has_logged(0))  # A sender that dies before that may repeat its message.
+        victim.cut_power()
+        beats = sum(one.path == "/beat" for one in servers.requests)
+        at_risk = ["Alert: pair no longer tolerates a node failure"] * is_paired
+        await cluster.expect(inboxes, f"Alert: on-{victim.name} is down", *at_risk)
+        await eventually(lambda count=1 + is_paired: has_logged(count))
+        assert f"on-{victim.name} is down" in await colla(survivor, "alert", "ls")
+        await eventually(lambda beats=beats: sum(one.path == "/beat" for one in servers.requests) > beats)
+        await victim.up()
+        safe = ["Resolved: pair tolerates a node failure again"] * is_paired
+        await cluster.expect(inboxes, f"Resolved: on-{victim.name} is up again", *safe)
+    files = [path for node in cluster.nodes for path in node.home.rglob("*") if path.is_file()]
+    assert not [path for path in files if b"secret-path" in path.read_bytes()]
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.skipif(not shutil.which("restic"), reason="restic is not installed")
+async def test_jobs_backups_disks_and_upgrades_are_reported(cluster: AlertCluster) -> None:
+    servers, inboxes = cluster.servers, [cluster.servers.hooks]
+    attic = await cluster.add("attic", replace(everything(("static", "process")), exec=True))
+    cellar = await cluster.add("cellar", NO_CONTRIBUTION, "ben")
+    (project := cluster.base / "wiki").mkdir()
+    (project / "colla.toml").write_text(JOB_PROJECT)
+    await colla(attic, "deploy", project, "--timeout", 300)
+    added = await colla(attic, "alert", "add", servers.make_http_url(), "--via", "ben")
+    assert "cellar does not send to webhook: its owner does not allow egress" in added
+    await cellar.ask(lambda client: client.contribute(replace(NO_CONTRIBUTION, egress=True)))
+    refused = await colla(attic, "alert", "test", "webhook", "--via", "cellar", code=1)
+    assert "not on the public Internet" in refused and not servers.requests
+    assert "You get no alerts" in await colla(cellar, "alert", "ls")
+    assert "cannot be used" in await colla(attic, "alert", "add", "syslog://", code=1)
+
+    repository = cluster.base / "repository"
+    await colla(attic, "backup", "enable", "wiki", "--to", repository)
+    await colla(attic, "backup", "run", "wiki")
+    repository.rename(unmounted := cluster.base / "unmounted")
+    await colla(attic, "backup", "run", "wiki", code=1)
+    await colla(attic, "job", "run", "wiki", "check", code=1)
+    await colla(attic, "exec", "wiki", "--", "sh", "-c", "head -c 900000 /dev/urandom > /data/large")
+    await colla(attic, "member", "role", "ben", "administrator")
+    await cellar.ask(lambda client: client.set_upgrade_policy("never"))
+    bundle = write_failing_bundle(cluster.base / "colla.sh", "99.0.0")
+    await eventually(lambda: cellar.ask(lambda client: client.publish_release([bundle])))
+    await cluster.expect(
+        inboxes,
+        "Alert: The backup of wiki failed",
+        "Alert: The job check of wiki failed",
+        "Alert: The volume of wiki is filling up",
+        "Alert: An upgrade to colla 99.0.0 on attic is available",
+    )
+    unmounted.rename(repository)
+    await colla(attic, "backup", "run", "wiki")
+    await colla(attic, "exec", "wiki", "--", "sh", "-c", "rm /data/large; touch /data/ok")
+    await colla(attic, "job", "run", "wiki", "check")
+    await attic.ask(lambda client: client.set_upgrade_policy("never"))
+    await cluster.expect(
+        inboxes,
+        "Resolved: The backup of wiki no longer fails",
+        "Resolved: The job check of wiki no longer fails",
+        "Resolved: The volume of wiki has enough space again",
+        "Resolved: The upgrade to colla 99.0.0 on attic is no longer pending",
+    )
+    await colla(attic, "alert", "rm", "webhook")
+    assert "You get no alerts" in await colla(attic, "alert", "ls")
+
+
+@needs_browser
+async def test_dashboard_adds_tests_and_removes_a_subscription(cluster: AlertCluster) -> None:
+    attic, servers = await cluster.add("attic", everything()), cluster.servers
+    await deploy(attic, make_site(cluster.base, "site"), "blog", 1)
+    await eventually(lambda: get_replica_locations(attic, "blog"))
+    async with open_dashboard(attic, "settings/alerts") as browser:
+        for url, outcome in (
+            ("nonsense://", "cannot be used"),
+            (servers.make_http_url(), "Subscribed webhook"),
+        ):
+            await browser.fill({"URL": url})
+            await browser.button("Subscribe").click()
+            await browser.wait_for_text(outcome)
+        await browser.button("Send a test: webhook").click()
+        await browser.wait_for_text("attic sent a test")
+        assert [title for title, _ in servers.hooks] == ["[circle] Test"]
+        await browser.button("Add or change a URL").click()
+        await browser.tab.locator("input[name=url]:focus").wait_for()
+        await attic.ask(lambda client: client.contribute(replace(everything(), paused=True)))
+        await browser.wait_for_text("blog is down")
+        await browser.check_accessibility("alerts")
+        await browser.confirm("Remove: webhook")
+        await browser.button("Send a test: webhook").wait_for(state="detached")
+    assert await attic.ask(lambda client: client.alerts.list_all()) == ()
