@@ -358,6 +358,8 @@ NODE_EVENTS = {
     "certificate_issued": "This node, a gateway of a domain, has obtained a certificate.",
     "certificate_failed": "A first certificate could not be obtained, or renewals have failed for a day.",
     "certificate_revoked": "A certificate of a former gateway has been revoked.",
+    "alert_sent": "This node delivered an alert, or its resolution, to a subscriber.",
+    "alert_failed": "This node could not deliver an alert, a heartbeat or a test. It says why.",
     "backup_failed": "A backup failed, lacks secrets, or its repository did not pass a check.",
     "snapshot_pruned": "This node deleted its copy of a snapshot early, because it needed the disk space.",
     "snapshot_failed": "A snapshot of a volume could not be created. It is retried in the next hour.",

@@ -2,7 +2,7 @@
 
 import { encode, request } from './api.js'
 import { ActionButton, Card, Field, Form, Item, Loaded, serviceHref, usePoll, Warning } from './components.js'
-import { formatDate, formatTime } from './texts.js'
+import { formatDateTime } from './texts.js'
 import { html } from './vendor/preact-htm.js'
 
 const OWN_NODES = '', ANY_NODE = '*'
@@ -34,8 +34,7 @@ const labels = {
   senderList: 'Senders',
   alertList: 'Latest alerts',
   noAlerts: 'Nothing has been reported.',
-  sent: one => `${one.is_firing ? 'Firing' : 'Resolved'}, sent by ${one.sender} on ${formatDate(one.sent_s)} `
-    + `at ${formatTime(one.sent_s)}`,
+  sent: one => `${one.is_firing ? 'Firing' : 'Resolved'}, sent by ${one.sender} on ${formatDateTime(one.sent_s)}`,
   open: name => `Open ${name}`,
   change: 'Add or change a URL',
   test: 'Send a test',

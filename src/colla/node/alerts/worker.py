@@ -17,6 +17,7 @@ import contextlib
 import logging
 import mimetypes
 import os
+import signal
 import smtplib
 import socket
 import ssl
@@ -32,7 +33,7 @@ import requests
 
 from colla.gateway.egress_proxy import is_external_address, resolve_to_networks
 from colla.gateway.local_networks import Network, list_local_networks
-from colla.node.alerts.delivery import DeliveryJob, DeliveryResult
+from colla.node.alerts.delivery import DELIVERY_TIMEOUT_S, DeliveryJob, DeliveryResult
 
 HTTP_TIMEOUT_S: Final = 10.0
 MEMORY_BYTES_MAX: Final = 1 << 30
@@ -213,6 +214,8 @@ def run(job: DeliveryJob) -> DeliveryResult:
 
 def main() -> None:
     """Read one job from standard input, and write its result to standard output."""
+    if sys.platform != "win32":
+        signal.alarm(int(DELIVERY_TIMEOUT_S) + 1)  # The node that would end this process may have died.
     if sys.platform == "linux":
         import resource
 
