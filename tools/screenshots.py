@@ -21,7 +21,16 @@ from pathlib import Path
 from typing import Any
 
 import aiohttp
-from dashboard_group import CHROMIUM, PAGES, SCREENS, DashboardGroup, dashboard_group
+from dashboard_group import (
+    CHROMIUM,
+    GUESTBOOK,
+    PAGES,
+    DashboardGroup,
+    dashboard_group,
+    deploy_guestbook,
+    sign_guestbook,
+)
+from msgspec.structs import replace
 from PIL import Image, ImageDraw, ImageFont
 from real_nodes import deploy, everything, fetch_front_page
 from waiting import eventually
@@ -42,25 +51,12 @@ SENTENCES = (
 )
 """Each sentence, with the second at which it is sent."""
 LIGHT, GREEN, AMBER = "#efece6", "#5ecb96", "#f0b35a"
-PAINTED = (
-    "async () => { scrollTo(0, 0); for (let i = 0; i < 5; i++) await new Promise(requestAnimationFrame) }"
-)
 
 
 async def save_screenshot(club: DashboardGroup, name: str) -> None:
     """Save the current view as `NAME.webp`, with its light, dark and narrow layouts side by side."""
-    await club.set_screen(*SCREENS[0], 400)
-    height = await club.tab.evaluate("document.documentElement.scrollHeight")
-    shots = []
-    for theme, width in SCREENS:
-        await club.set_screen(theme, width, height)
-        await club.tab.evaluate(PAINTED)
-        shots.append(Image.open(io.BytesIO(await club.tab.screenshot(animations="disabled"))))
-    sheet = Image.new("RGBA", (sum(one.width + MARGIN for one in shots) - MARGIN, shots[-1].height))
-    for number, one in enumerate(shots):
-        sheet.paste(one, (number * (shots[0].width + MARGIN), 0))
-    sheet.thumbnail((1600, 1600))
-    await asyncio.to_thread(sheet.save, DIRECTORY / f"{name}.webp", quality=60)
+    await club.tab.get_by_text("Loading…").first.wait_for(state="detached")
+    await club.save_screenshot(DIRECTORY / f"{name}.webp")
 
 
 async def take_screenshots(club: DashboardGroup, victim: str) -> None:
@@ -74,6 +70,40 @@ async def take_screenshots(club: DashboardGroup, victim: str) -> None:
             await club.tab.get_by_role("button", name="Create invite").click()
             await club.tab.get_by_text("Open invites").wait_for()
         await save_screenshot(club, name)
+
+
+async def take_program_screenshots(club: DashboardGroup, base: Path) -> None:
+    """Save the tabs of a program that runs on another member's node, and remove it again."""
+    tab, attic = club.tab, club.nodes["attic"]
+    allows_exec = replace(everything(("static", "process")), exec=True)
+    await club.nodes["cellar"].ask(lambda client: client.contribute(allows_exec))
+    for edition in ("first", "second"):
+        await deploy_guestbook(club, base / edition, edition)
+    await club.visit("")
+    await tab.get_by_text("would stop if cellar failed").wait_for()
+    await save_screenshot(club, "warnings")
+    await club.visit(f"service/{GUESTBOOK}/versions")
+    await club.wait_for_text("A rollback runs")
+    await save_screenshot(club, "versions")
+    await club.visit(f"service/{GUESTBOOK}/logs")
+    for _, sentence in SENTENCES:
+        await sign_guestbook(club, sentence)
+    await club.wait_for_text(SENTENCES[-1][1])
+    await tab.get_by_label("Search").fill("signed")
+    await save_screenshot(club, "logs")
+    await club.visit(f"service/{GUESTBOOK}/terminal")
+    await club.button("Open terminal").click()
+    await club.wait_for_text("Connected to cellar.")
+    for line, output in (("ls", "guestbook.py"), ("echo $GREETING", "hello")):
+        await tab.keyboard.type(f"{line}\n")
+        await tab.frame_locator("iframe").locator(".xterm-rows").get_by_text(output).first.wait_for()
+    await save_screenshot(club, "terminal")
+    await club.visit(f"service/{GUESTBOOK}/variables")
+    await club.fill({"Secret name": "SMTP_PASSWORD", "Secret value": "sesame"})
+    await club.button("Set secret").click()
+    await club.button("Show SMTP_PASSWORD").wait_for()
+    await save_screenshot(club, "variables")
+    await attic.ask(lambda client: client.remove_service(GUESTBOOK))
 
 
 async def take_volume_screenshot(club: DashboardGroup) -> None:
@@ -188,6 +218,7 @@ async def main(base: Path) -> None:
     async with dashboard_group(base) as club:
         victim = max(await club.wait_for_placement(SITE, 2))
         await take_screenshots(club, victim)
+        await take_program_screenshots(club, base)
         victim = await deploy_wiki(club, base)
         await take_volume_screenshot(club)
         shown, acknowledged_s = await record(club, victim)

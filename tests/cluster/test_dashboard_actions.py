@@ -1,39 +1,458 @@
-"""The dashboard's actions on services and on the group, in Chromium, against one real group."""
+"""The dashboard's actions on services and on the group, in Chromium, against one real group of three.
+
+Each test checks the effect through the API or the service, and runs axe-core on what it has opened. The last
+test removes a member.
+"""
 
 from __future__ import annotations
 
+import contextlib
+import json
+import shutil
+import tarfile
+from collections.abc import AsyncIterator, Callable
 from pathlib import Path
+from typing import Any
+from urllib.parse import urlsplit
 
+import psutil
 import pytest
-from dashboard_browser import needs_browser, open_dashboard
-from dashboard_group import make_site
-from real_nodes import RealNode, deploy, everything, fetch_front_page
+import pytest_asyncio
+from dashboard_browser import ACTION_TIMEOUT_MS, needs_browser
+from dashboard_group import GUESTBOOK, DashboardGroup, dashboard_group, deploy_guestbook, sign_guestbook
+from msgspec.structs import replace
+from playwright.async_api import Locator
+from real_nodes import everything, fetch_front_page, get_replica_locations
 from waiting import eventually
 
-pytestmark = [pytest.mark.cluster, pytest.mark.nightly, needs_browser]
+from colla.api import types
+from colla.client.client import Client
+from colla.model.service import VolumeSpec
+
+pytestmark = [
+    pytest.mark.cluster,
+    pytest.mark.nightly,
+    needs_browser,
+    pytest.mark.asyncio(loop_scope="module"),
+]
+RUNS_PROGRAMS = everything(("static", "process"))
 
 
-async def test_a_service_is_rolled_back(tmp_path: Path) -> None:
-    attic = RealNode(tmp_path, "attic")
-    attic.create_group("book-club", "hashing", everything())
-    try:
-        await attic.up()
-        for content in ("first", "second"):
-            await deploy(attic, make_site(tmp_path, content), "blog", 1)
-        async with open_dashboard(attic, "service/blog") as browser:
-            await browser.wait_for_text("Desired replicas")
-            await browser.check_accessibility("service")
-            await browser.tab.get_by_role("link", name="Versions").click()
-            await browser.confirm("Roll back")
-            await browser.wait_for_text("was restored")
-            await browser.check_accessibility("versions")
-            await browser.open(attic, "settings")
-            await browser.wait_for_text("Resource limits")
-            await browser.check_accessibility("settings")
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def club(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[DashboardGroup]:
+    """Yield a group in which anna's guestbook runs on ben's `cellar`, the only node for programs."""
+    base = tmp_path_factory.mktemp("club")
+    async with dashboard_group(base) as made:
+        made.tab.set_default_timeout(ACTION_TIMEOUT_MS)
+        await made.nodes["cellar"].ask(lambda client: client.contribute(RUNS_PROGRAMS))
+        await deploy_guestbook(made, base / "first", "first")
+        yield made
 
-        async def serves_first() -> bool:
-            return await fetch_front_page(attic, "blog") == "first"
 
-        await eventually(serves_first)
-    finally:
-        attic.cut_power()
+async def wait_for_program(
+    club: DashboardGroup, holds: Callable[[Any], object], name: str = GUESTBOOK
+) -> Any:
+    """Wait until the guestbook's description of itself satisfies `holds`, and return it."""
+
+    async def probe() -> Any:
+        page = await fetch_front_page(club.nodes["attic"], name)
+        return json.loads(page) if page and holds(json.loads(page)) else None
+
+    return await eventually(probe, f"{name} has changed")
+
+
+async def wait_for_api(
+    club: DashboardGroup, ask: Callable[[Client], Any], holds: Any, at: str = "attic"
+) -> Any:
+    async def probe() -> Any:
+        return holds(await club.nodes[at].ask(ask))
+
+    return await eventually(probe)
+
+
+def find_warning(club: DashboardGroup, text: str) -> Locator:
+    return club.tab.locator(".warning", has_text=text)
+
+
+async def test_logs_are_followed_searched_and_downloaded(club: DashboardGroup) -> None:
+    tab = club.tab
+    await sign_guestbook(club, "Hello from before")
+    await club.visit(f"service/{GUESTBOOK}")
+    await tab.get_by_role("link", name="Follow and search").click()
+    log = tab.locator("pre.log")
+    await log.get_by_text("signed: Hello from before").wait_for()
+    await sign_guestbook(club, "\x1b[31m<b>Soup (a+b)</b>\x1b[0m")
+    await log.get_by_text("signed: <b>Soup (a+b)</b>").wait_for()
+
+    color = "line => getComputedStyle(line).color"
+    normal = await log.locator(".stdout").first.evaluate(color)
+    assert await log.locator(".stderr").first.evaluate(color) == normal
+    await tab.get_by_label("Mark stderr").check()
+    assert await log.locator(".stderr").first.evaluate(color) != normal
+    await tab.get_by_label("Mark stderr").uncheck()
+
+    await tab.get_by_label("Follow").uncheck()
+    await sign_guestbook(club, "While paused")
+    await tab.get_by_text(" new").wait_for()
+    assert "While paused" not in await log.inner_text()
+    await tab.get_by_label("Follow").check()
+    await log.get_by_text("While paused").wait_for()
+    await tab.get_by_label("Stream").select_option("stderr")
+    await log.locator(".stdout").first.wait_for(state="detached")
+    await tab.get_by_label("Stream").select_option("")
+    await tab.get_by_label("Node").select_option("cellar")
+    await club.check_accessibility("logs")
+
+    await tab.get_by_label("Search").fill("soup (A+b")
+    await club.wait_for_text("1 of ")
+    assert await log.locator("mark").all_inner_texts() == ["Soup (a+b"]
+    async with tab.expect_download() as download:
+        await club.button("Download").click()
+    (line,) = (await (await download.value).path()).read_text().splitlines()
+    assert line.endswith("cellar stdout signed: <b>Soup (a+b)</b>")
+
+
+async def test_a_terminal_opens_only_while_the_nodes_owner_allows_it(club: DashboardGroup) -> None:
+    tab, cellar, loaded = club.tab, club.nodes["cellar"], []
+    tab.on("request", lambda request: loaded.append(urlsplit(request.url).path))
+    open_directly = """service => new Promise(resolve => {
+        const query = `service=${service}&node=cellar&rows=24&columns=80`
+        new WebSocket(`ws://${location.host}/api/terminal?${query}`).onmessage = ({data}) => resolve(data)
+    })"""
+    await club.visit(f"service/{GUESTBOOK}/terminal")
+    await club.confirm("Ask ben")
+    await club.wait_for_text("The message was sent to ben.")
+    assert "does not allow commands" in await tab.evaluate(open_directly, GUESTBOOK)
+
+    await club.visit("messages", "cellar")
+    await club.wait_for_text("colla node contribute --exec")
+    await club.visit("settings", "cellar")
+    await tab.get_by_label("Allow commands and terminals").click()
+    await wait_for_api(
+        club, lambda client: client.get_node(), lambda node: node.contribution.exec is True, "cellar"
+    )
+    for stranger in ("cellar", "kitchen-pi"):
+        await club.visit("", stranger)
+        assert "Only the service's owner" in await tab.evaluate(open_directly, GUESTBOOK)
+
+    await club.visit(f"service/{GUESTBOOK}/terminal")
+    await club.button("Open terminal").wait_for()
+    assert "/vendor/xterm.js" not in loaded
+    await club.button("Open terminal").click()
+    await club.wait_for_text("Connected to cellar.")
+    screen = tab.frame_locator("iframe").locator(".xterm-rows")
+    await tab.keyboard.type("echo $GREETING-$((6 * 7))-é; ls; tty\n")
+    for expected in ("hello-42-é", "guestbook.py", "/dev/pts/"):
+        await screen.get_by_text(expected).first.wait_for()
+    await tab.keyboard.type("echo waiting-$((1 + 1)); sleep 600\n")
+    await screen.get_by_text("waiting-2").wait_for()
+    await eventually(find_sleepers, "the command has started")
+    await tab.keyboard.press("Control+C")
+    await eventually(lambda: not find_sleepers(), "Ctrl-C has ended the command")
+    await tab.get_by_label("Screen reader mode").check()
+    await tab.frame_locator("iframe").locator(".xterm-accessibility").wait_for(state="attached")
+    await club.check_accessibility("terminal")
+    await tab.evaluate("frames[0].terminal.focus()")
+    await club.set_screen("light", 800)
+    await eventually(lambda: tab.evaluate("frames[0].terminal.cols < 90"), "the terminal is narrower")
+    columns = await tab.evaluate("frames[0].terminal.cols")
+    await tab.keyboard.type("echo size=$(stty size | cut -d' ' -f2); exit 3\n")
+    await screen.get_by_text(f"size={columns}").wait_for()
+    await club.wait_for_text("The shell has exited with code 3.")
+    await club.button("Close terminal").click()
+    audit = await cellar.ask(lambda client: client.get_audit_log())
+    assert any(one.kind == "exec" and one.text.startswith("anna on attic") for one in audit)
+
+    for ending in ("closed", "withdrawn"):
+        await club.button("Open terminal").click()
+        await club.wait_for_text("Connected to cellar.")
+        await tab.keyboard.type("nohup sleep 600 >/dev/null &\n")
+        await eventually(find_sleepers, "the job has started")
+        if ending == "closed":
+            await club.button("Close terminal").click()
+        else:
+            await cellar.ask(lambda client: client.contribute(replace(RUNS_PROGRAMS, exec=False)))
+            await club.wait_for_text("The owner of cellar does not allow commands")
+        await eventually(lambda: not find_sleepers(), f"the job ends when the terminal is {ending}")
+    await club.set_screen("light", 1040)
+
+
+def find_sleepers() -> list[int]:
+    found = []
+    for process in psutil.process_iter():
+        with contextlib.suppress(psutil.Error):  # The process has exited meanwhile.
+            if process.cmdline() == ["sleep", "600"] and "GREETING" in process.environ():
+                found.append(process.pid)
+    return found
+
+
+async def test_variables_and_secrets_reach_the_program(club: DashboardGroup) -> None:
+    tab = club.tab
+    await club.visit(f"service/{GUESTBOOK}/variables")
+    await club.button("Edit GREETING").click()
+    await club.fill({"Value": "good evening"})
+    await club.button("Set variable").click()
+    await wait_for_program(club, lambda it: it["env"].get("GREETING") == "good evening")
+    await club.fill({"Secret name": "SMTP_PASSWORD", "Secret value": "sesame"})
+    await club.button("Set secret").click()
+    await wait_for_program(club, lambda it: it["env"].get("SMTP_PASSWORD") == "sesame")
+    await club.button("Replace SMTP_PASSWORD").click()
+    await tab.get_by_label("The value has several lines").check()
+    await club.fill({"Secret value": "open\nsesame"})
+    await club.button("Set secret").click()
+    await wait_for_program(club, lambda it: it["env"].get("SMTP_PASSWORD") == "open\nsesame")
+    assert "sesame" not in await tab.content()
+    await club.button("Show SMTP_PASSWORD").click()
+    await club.wait_for_text("open sesame")
+    await club.button("Hide SMTP_PASSWORD").click()
+
+    await club.fill({"Variable name": "API_TOKEN", "Value": "tok-123456789"})
+    await club.button("Set variable").click()
+    await club.button("Make API_TOKEN a secret").wait_for()
+    await club.check_accessibility("variables")
+    await club.button("Make API_TOKEN a secret").click()
+    await club.wait_for_text("API_TOKEN is now a secret.")
+    service = await club.nodes["attic"].ask(lambda client: client.get_service(GUESTBOOK))
+    assert "API_TOKEN" not in service.specification.env
+    await club.confirm("Remove SMTP_PASSWORD")
+    await club.button("Remove SMTP_PASSWORD").wait_for(state="detached")
+    await club.confirm("Remove GREETING")
+    await wait_for_program(club, lambda it: it["env"] == {"API_TOKEN": "tok-123456789"})
+
+
+async def test_a_service_is_restarted_and_rolled_back(club: DashboardGroup, tmp_path: Path) -> None:
+    before = await wait_for_program(club, bool)
+    await club.visit(f"service/{GUESTBOOK}")
+    await club.confirm("Restart")
+    await wait_for_program(club, lambda it: it["run"] != before["run"])
+    await club.check_accessibility("service-status")
+
+    await deploy_guestbook(club, tmp_path / "second", "second")
+    await club.tab.get_by_role("link", name="Versions").click()
+    await club.wait_for_text("A rollback runs version")
+    await club.wait_for_text(f"anna updated {GUESTBOOK}.")
+    await club.check_accessibility("versions")
+    await club.confirm("Roll back")
+    await club.wait_for_text("was restored.")
+    await wait_for_program(club, lambda it: it["edition"] == "first")
+
+
+@pytest.mark.skipif(shutil.which("restic") is None, reason="restic is not installed")
+async def test_a_volume_is_backed_up_restored_and_rolled_back(club: DashboardGroup, tmp_path: Path) -> None:
+    tab, attic = club.tab, club.nodes["attic"]
+    await deploy_guestbook(club, tmp_path / "first", "first", "diary", volume=VolumeSpec(replicas=1))
+    await sign_guestbook(club, "Monday", "diary")
+    await club.visit("service/diary")
+    await club.button("Take a snapshot").click()
+    await club.wait_for_text("manual")
+    await tab.get_by_role("link", name="Backups").click()
+    await club.fill({"Repository": "not a repository"})
+    await club.button("Turn on backups").click()
+    await tab.get_by_role("alert").wait_for()
+    await club.fill({"Repository": str(tmp_path / "repository")})
+    await club.button("Turn on backups").click()
+    await club.button("Copy").click()
+    await club.button("Copied").wait_for()
+    repository = types.BackupRepository(
+        str(tmp_path / "repository"), await tab.evaluate("navigator.clipboard.readText()")
+    )
+    await club.button("I have saved it").click()
+    await club.button("Restore").first.wait_for()  # The first backup starts by itself.
+    await sign_guestbook(club, "Tuesday", "diary")
+    await tab.get_by_text("Running on", exact=False).locator("xpath=self::dd").wait_for(state="detached")
+    await club.button("Back up now").click()
+    await club.wait_for_text("Backed up ")
+    await club.button("Restore").nth(1).wait_for()
+    query = types.BackupListRequest("diary", repository)
+    assert len(await attic.ask(lambda client: client.list_backups(query))) == 2
+    await club.button("Restore").first.click()
+    await club.check_accessibility("backups")
+    await club.button("Restore backup").click()
+    await club.wait_for_text("The backup now runs as")
+    await wait_for_program(club, lambda it: it["entries"] == ["Monday", "Tuesday"], "diary-restored")
+    await attic.ask(lambda client: client.remove_service("diary-restored", purge=True))
+
+    await tab.get_by_text("Change the schedule").click()
+    await tab.get_by_label("How often").select_option(label="Every hour")
+    await club.button("Save schedule").click()
+    schedules = Client.list_backup_schedules
+    await wait_for_api(club, schedules, lambda found: found[0].interval_s == 3600)
+    await club.confirm("Turn off")
+    await wait_for_api(club, schedules, lambda found: not any(one.interval_s for one in found))
+
+    await deploy_guestbook(club, tmp_path / "second", "second", "diary", volume=VolumeSpec(replicas=1))
+    await sign_guestbook(club, "Wednesday", "diary")
+    await tab.get_by_role("link", name="Versions").click()
+    await tab.get_by_label("Also restore the volume").check()
+    await club.confirm("Roll back")
+    await club.wait_for_text("was restored.")
+    restored = await wait_for_program(club, lambda it: it["edition"] == "first", "diary")
+    assert restored["entries"] == ["Monday", "Tuesday"]
+    await attic.ask(lambda client: client.remove_service("diary", purge=True))
+
+
+async def test_domains_and_addresses_are_added_and_removed(club: DashboardGroup) -> None:
+    tab, domains = club.tab, Client.list_domains
+    await club.visit("service/books/domains")
+    await tab.get_by_role("link", name="Add a domain").click()
+    await club.fill({"Domain name": "club.example"})
+    await club.button("Add domain").click()
+    await club.button("Allow HTTPS").wait_for()  # Pressing it would open this machine's ports.
+    await tab.get_by_label("Further gateway").select_option("cellar")
+    await club.button("Add gateway").click()
+    await club.button("Ask ben").wait_for()
+    await club.button("Run checks").click()
+    await tab.locator(".warning").first.wait_for()
+    await club.check_accessibility("domains")
+
+    await club.visit("settings/phone")
+    await club.fill({"Device name": "my phone"})
+    await tab.get_by_label("Allow changes from this phone").check()
+    await club.button("Create link").click()
+    await club.wait_for_text("cellar is or was a gateway of club.example")
+    await tab.get_by_label("Allow changes from this phone").uncheck()
+    await club.button("Create link").click()
+    await club.wait_for_text("https://login.club.example/.colla/token#")
+    await club.check_accessibility("phone-link")
+
+    await club.visit("service/books/domains")
+    await club.button("Add address").click()
+    await wait_for_api(club, domains, lambda found: found[0].hosts == {"books.club.example": "books"})
+    await club.wait_for_text("No gateway serves this domain yet")
+    await club.check_accessibility("service-domains")
+    await club.confirm("Remove books.club.example")
+    await wait_for_api(club, domains, lambda found: not found[0].hosts)
+
+    await club.visit("settings/domains")
+    for left, name in enumerate(("cellar", "attic")):
+        await club.confirm(f"Remove {name}")
+        await wait_for_api(club, domains, lambda found, left=left: len(found[0].gateways) == 1 - left)
+    await club.button("Use this node").click()
+    await club.button("Remove attic").wait_for()
+    await club.confirm("Remove domain")
+    await wait_for_api(club, domains, lambda found: not found)
+
+
+async def test_files_are_uploaded_downloaded_and_removed(club: DashboardGroup, tmp_path: Path) -> None:
+    tab, content = club.tab, bytes(range(256)) * 12_000
+    (tmp_path / "minutes.html").write_bytes(content)
+    (tmp_path / "covers").mkdir()
+    (tmp_path / "covers" / "one.txt").write_text("one")
+    await club.visit("files")
+    await tab.get_by_label("File", exact=True).set_input_files(tmp_path / "minutes.html")
+    await club.fill({"Store as": "2026/May & June.html"})
+    await club.button("Upload").click()
+    await club.wait_for_text("2026/May & June.html is stored on")
+    await tab.get_by_label("Upload a whole directory").check()
+    await tab.get_by_label("Directory", exact=True).set_input_files(tmp_path / "covers")
+    await club.button("Upload").click()
+    await club.button("Download covers").wait_for()
+    await club.check_accessibility("files")
+
+    await club.visit("files", "cellar")
+    async with tab.expect_download() as download:
+        await club.button("Download 2026/May & June.html").click()
+    assert (await (await download.value).path()).read_bytes() == content
+    async with tab.expect_download() as download:
+        await club.button("Download covers").click()
+    with tarfile.open(await (await download.value).path()) as archive:
+        assert archive.extractfile("covers/one.txt").read() == b"one"
+
+    await club.visit("files")
+    await tab.get_by_label("Name starts with").fill("cov")
+    await club.button("Download 2026/May & June.html").wait_for(state="detached")
+    await club.confirm("Remove covers")
+    await club.wait_for_text("No files found.")
+    stored = await club.nodes["attic"].ask(lambda client: client.list_objects())
+    assert [(one.name, one.encrypted) for one in stored] == [("2026/May & June.html", True)]
+
+
+async def test_messages_are_sent_read_and_answered(club: DashboardGroup) -> None:
+    tab = club.tab
+    await club.visit("messages")
+    await club.fill({"Message": "The attic is offline on Sunday."})
+    await club.button("Send").click()
+    await club.wait_for_text("You to everyone")
+    await club.visit("messages", "kitchen-pi")
+    await club.button("Mark as read").click()
+    await club.button("Mark as read").wait_for(state="detached")
+    await club.button("Reply").click()
+    await tab.keyboard.type("Thanks for the warning.")
+    await club.button("Send").click()
+    await club.wait_for_text("You to anna")
+    await club.visit("messages")
+    await club.wait_for_text("Thanks for the warning.")
+    await club.wait_for_text("read by cleo")
+    await club.check_accessibility("messages")
+
+
+async def test_every_warning_has_a_button(club: DashboardGroup) -> None:
+    tab, attic = club.tab, club.nodes["attic"]
+    await club.visit("")
+    await club.button("Show why").click()
+    await club.wait_for_text("If cellar failed now")
+    await find_warning(club, "would stop if cellar failed").get_by_text("Invite another node").click()
+    await club.wait_for_text("Run this on the other computer.")
+    await find_warning(club, "only administrator").get_by_text("Invite a second node of mine").click()
+    await wait_for_api(club, Client.list_invites, lambda found: any(one.member == "anna" for one in found))
+    await club.check_accessibility("warnings")
+
+    # These problems are hard to provoke, so the browser is given their real texts.
+    samples = {
+        "books is waiting for secrets. Run `colla secret set books KEY`.": "Set secrets",
+        "books: 2 scheduled backups were missed. Run `colla backup run books`.": "Open backups",
+        "books: concurrent changes to replicas; the later change won.": "Review versions",
+        "cellar runs an older version of colla that is incompatible with this node's.": "Ask ben",
+        "The disk of cellar is full, so that node starts no replicas.": "Ask ben",
+        "A clock is wrong. Run `colla doctor` on kitchen-pi.": "Ask cleo",
+        "A clock is wrong. Run `colla doctor`.": "Copy the command",
+        "books has a problem that this dashboard has never heard of.": "Open books",
+        "So has the group.": "Show nodes",
+        "If an older version of colla started it, run `colla restart books`.": "Restart",
+    }
+
+    async def add_samples(route: Any) -> None:
+        await route.fulfill(json=await (await route.fetch()).json() | {"warnings": list(samples)})
+
+    await tab.route("**/api/status", add_samples)
+    await tab.get_by_text("more warnings").click()
+    for text, label in samples.items():
+        await find_warning(club, text.replace("`", "")).get_by_text(label, exact=True).wait_for()
+    before = await get_replica_locations(attic, "books")
+    await club.confirm("Restart")
+
+    async def has_restarted() -> bool:
+        now = await get_replica_locations(attic, "books")
+        return len(now) == 2 and not set(now.values()) & set(before.values())
+
+    await eventually(has_restarted)
+    await tab.unroute_all(behavior="wait")
+
+
+async def test_roles_change_and_members_and_nodes_are_removed(club: DashboardGroup) -> None:
+    tab, members = club.tab, Client.list_members
+    await club.visit("members", "cellar")
+    await club.wait_for_text("3 members, 3 nodes")
+    assert await tab.get_by_text("Roles and removal").count() == 0
+    await club.visit("members")
+    await tab.get_by_label("Role of ben").select_option("administrator")
+    await club.confirm("Change role")
+    await wait_for_api(club, members, lambda found: [one.role for one in found].count("administrator") == 2)
+    await club.button("Remove ben").wait_for()
+    await club.check_accessibility("members")
+
+    await club.visit("settings/nodes")
+    version = (await club.nodes["cellar"].ask(lambda client: client.get_node())).version
+    await club.wait_for_text(f"ben · colla {version}")
+    await club.check_accessibility("nodes")
+    club.nodes["kitchen-pi"].cut_power()
+    await club.confirm("Remove kitchen-pi")
+    await wait_for_api(club, Client.list_nodes, lambda found: len(found) == 2)
+    await club.visit("members")
+    await club.confirm("Remove cleo")
+    await wait_for_api(club, members, lambda found: sorted(one.name for one in found) == ["anna", "ben"])
+
+    await club.visit("")
+    await find_warning(club, "recipes has stopped").wait_for()
+    await club.confirm("Take ownership")
+    await wait_for_api(club, lambda client: client.get_service("recipes"), lambda one: one.owner == "anna")

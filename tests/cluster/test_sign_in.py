@@ -5,17 +5,15 @@ from __future__ import annotations
 import asyncio
 import itertools
 import json
-import shlex
 import shutil
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from pathlib import Path
 
 import gitea
 import pytest
-from internet import DOMAIN, GATEWAY, SmallInternet, needs_internet
+from internet import DOMAIN, GATEWAY, SmallInternet, needs_internet, open_phone
 from msgspec.structs import replace
-from playwright.async_api import Page, async_playwright
+from playwright.async_api import Page
 from real_nodes import RealNode, everything
 from waiting import eventually
 
@@ -105,24 +103,6 @@ async def club(tmp_path: Path) -> AsyncIterator[OnlineClub]:
             "domain", "add", DOMAIN, "--acme-directory", internet.acme_url, "--no-wait", *gateways
         )
         yield made
-
-
-@asynccontextmanager
-async def open_phone(internet: SmallInternet, program: Path) -> AsyncIterator[Page]:
-    """Yield the only tab of a new phone-sized Chromium on the visitor's host."""
-    command = internet.build_chromium_command()
-    await asyncio.to_thread(
-        program.write_text, f'#!/bin/sh\nexec {shlex.join(command[: command.index("chromium") + 1])} "$@"\n'
-    )
-    await asyncio.to_thread(program.chmod, 0o755)
-    async with async_playwright() as playwright:
-        browser = await playwright.chromium.launch(
-            executable_path=program, args=["--no-proxy-server"], timeout=0
-        )
-        tab = await browser.new_page(viewport={"width": 390, "height": 800}, is_mobile=True, has_touch=True)
-        tab.set_default_timeout(0)
-        yield tab
-        await browser.close()
 
 
 async def keep_writing(phone: Page, acknowledged: list[str]) -> None:

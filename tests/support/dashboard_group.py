@@ -3,20 +3,22 @@
 from __future__ import annotations
 
 import asyncio
-import shutil
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
+import aiohttp
+from dashboard_browser import CHROMIUM as CHROMIUM
+from dashboard_browser import SCREENS as SCREENS
+from dashboard_browser import DashboardBrowser, open_browser
 from msgspec.structs import replace
-from playwright.async_api import Page, async_playwright
-from real_nodes import RealNode, deploy, everything, get_replica_locations, sees_nodes
+from playwright.async_api import Page
+from real_nodes import RealNode, deploy, everything, fetch_front_page, get_replica_locations, sees_nodes
 from waiting import eventually
 
 from colla.api import types
 
-CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
 MEMBERS = {"attic": "anna", "cellar": "ben", "kitchen-pi": "cleo"}
 SITES = ("books", "photos", "recipes")
 PAGES = {
@@ -26,27 +28,47 @@ PAGES = {
     "settings": "settings",
     "deploy": "deploy",
 }
-SCREENS = (("light", 1040), ("dark", 1040), ("light", 375))
+GUESTBOOK = "guestbook"
+GUESTBOOK_PROGRAM = """import json, os, pathlib, secrets
+from http.server import BaseHTTPRequestHandler, HTTPServer
+
+RUN, FILE = secrets.token_hex(8), pathlib.Path(os.environ.get("COLLA_DATA", "/tmp")) / "entries"
 
 
-@dataclass
-class DashboardGroup:
+class Guestbook(BaseHTTPRequestHandler):
+    def do_GET(self):
+        env = {key: os.environ[key] for key in {"GREETING", "SMTP_PASSWORD", "API_TOKEN"} & set(os.environ)}
+        entries = FILE.read_text().splitlines() if FILE.exists() else []
+        body = json.dumps({"edition": EDITION, "run": RUN, "env": env, "entries": entries}).encode()
+        self.send_response(200)
+        self.send_header("Content-Length", str(len(body)))
+        self.end_headers()
+        self.wfile.write(body)
+
+    def do_POST(self):
+        text = self.rfile.read(int(self.headers["Content-Length"])).decode()
+        with FILE.open("a") as file:
+            print(text, file=file)
+        print("signed:", text, flush=True)
+        self.do_GET()
+
+
+print("The guestbook is open.", flush=True)
+HTTPServer(("127.0.0.1", int(os.environ["PORT"])), Guestbook).serve_forever()
+"""
+"""A program that describes itself as JSON, and that stores and logs what is posted to it."""
+
+
+class DashboardGroup(DashboardBrowser):
     """The nodes of a group by name, and the browser tab that shows their dashboard."""
 
-    nodes: dict[str, RealNode]
-    tab: Page
+    def __init__(self, nodes: dict[str, RealNode], tab: Page) -> None:
+        super().__init__(tab)
+        self.nodes = nodes
 
     async def visit(self, place: str, at: str = "attic") -> None:
         """Open the dashboard route `place` on the node named `at`."""
-        port = (await self.nodes[at].ask(lambda client: client.get_node())).gateway.rpartition(":")[2]
-        await self.tab.goto("about:blank")
-        await self.tab.goto(f"http://localhost:{port}/#/{place}")
-        await self.tab.locator("h1").wait_for()
-
-    async def set_screen(self, theme: str, width: int, height: int = 760) -> None:
-        """Set the color scheme and the viewport size in pixels."""
-        await self.tab.emulate_media(color_scheme=theme)
-        await self.tab.set_viewport_size({"width": width, "height": height})
+        await self.open(self.nodes[at], place)
 
     async def wait_for_placement(self, service: str, count: int) -> set[str]:
         """Wait until the service runs on exactly `count` nodes, and return their names."""
@@ -65,6 +87,30 @@ def make_site(base: Path, name: str) -> Path:
     return base / name
 
 
+async def deploy_guestbook(
+    club: DashboardGroup, directory: Path, edition: str, name: str = GUESTBOOK, **more: Any
+) -> None:
+    """Deploy `GUESTBOOK_PROGRAM` as anna from a new directory, and wait until this `edition` responds."""
+    attic = club.nodes["attic"]
+    await asyncio.to_thread(directory.mkdir)
+    (directory / "guestbook.py").write_text(f"EDITION = {edition!r}\n{GUESTBOOK_PROGRAM}")
+    command, env = ("python3", "guestbook.py"), {"GREETING": "hello"}
+    await deploy(attic, directory, name, 1, environment="process", command=command, env=env, **more)
+
+    async def responds() -> bool:
+        return f'"edition": "{edition}"' in (await fetch_front_page(attic, name) or "")
+
+    await eventually(responds, f"{name} runs its {edition} edition")
+
+
+async def sign_guestbook(club: DashboardGroup, text: str, name: str = GUESTBOOK) -> None:
+    """Post `text` to the guestbook through the gateway of `attic`."""
+    gateway = (await club.nodes["attic"].ask(lambda client: client.get_node())).gateway
+    headers = {"Host": f"{name}.localhost"}
+    async with aiohttp.request("POST", f"http://{gateway}/", data=text, headers=headers) as response:
+        assert response.status == 200
+
+
 @asynccontextmanager
 async def dashboard_group(base: Path) -> AsyncIterator[DashboardGroup]:
     """Start the group. Each member deploys one site, which runs on the nodes of the other two members."""
@@ -78,15 +124,10 @@ async def dashboard_group(base: Path) -> AsyncIterator[DashboardGroup]:
             invitation = await attic.ask(lambda client: client.create_invite(types.InviteRequest()))
             node.prepare_to_join(invitation.join_token, everything(), MEMBERS[node.name])
         await asyncio.gather(*(node.up() for node in others))
-        async with async_playwright() as playwright:
-            options = ["--no-sandbox", "--no-proxy-server", "--disable-gpu"]
-            browser = await playwright.chromium.launch(executable_path=CHROMIUM, args=options)
-            context = await browser.new_context(
-                permissions=["clipboard-read", "clipboard-write"], locale="en-GB"
-            )
+        async with open_browser() as browser:
             # The test's overall timeout allows for a busy machine, but Playwright's timeout does not.
-            context.set_default_timeout(0)
-            club = DashboardGroup(nodes, await context.new_page())
+            browser.tab.set_default_timeout(0)
+            club = DashboardGroup(nodes, browser.tab)
             for node, name in zip(nodes.values(), SITES, strict=True):
                 await eventually(lambda one=node: sees_nodes(one, len(nodes)))
                 not_own = replace(everything(), denied_members=(MEMBERS[node.name],))
@@ -95,7 +136,6 @@ async def dashboard_group(base: Path) -> AsyncIterator[DashboardGroup]:
                 await club.wait_for_placement(name, 2)
                 await node.ask(lambda client: client.contribute(everything()))
             yield club
-            await browser.close()
     finally:
         for node in nodes.values():
             node.cut_power()

@@ -15,17 +15,20 @@ from __future__ import annotations
 
 import asyncio
 import os
+import shlex
 import shutil
 import signal
 import subprocess
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
 from pathlib import Path
 
 import msgspec
 import pytest
 from namespaces import INTERNET, Network, nat_program
+from playwright.async_api import Page, async_playwright
 from real_nodes import RealNode, everything, sees_nodes
 from waiting import LoadAwareDeadline, eventually
 
@@ -368,3 +371,21 @@ class SmallInternet:
         command = [*self.build_chromium_command(), "--dump-dom", url]
         done = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, timeout=300)
         return done.stdout
+
+
+@asynccontextmanager
+async def open_phone(internet: SmallInternet, program: Path) -> AsyncIterator[Page]:
+    """Yield the only tab of a new phone-sized Chromium on the visitor's host."""
+    command = internet.build_chromium_command()
+    await asyncio.to_thread(
+        program.write_text, f'#!/bin/sh\nexec {shlex.join(command[: command.index("chromium") + 1])} "$@"\n'
+    )
+    await asyncio.to_thread(program.chmod, 0o755)
+    async with async_playwright() as playwright:
+        browser = await playwright.chromium.launch(
+            executable_path=program, args=["--no-proxy-server"], timeout=0
+        )
+        tab = await browser.new_page(viewport={"width": 390, "height": 800}, is_mobile=True, has_touch=True)
+        tab.set_default_timeout(0)
+        yield tab
+        await browser.close()

@@ -41,7 +41,11 @@ PARTS = {
     ),
     "internet": ("tests/cluster/test_internet.py",),
     "dns": ("tests/cluster/test_dns_failover.py", "tests/cluster/test_public_ports.py"),
-    "sign-in": ("tests/cluster/test_sign_in.py", "tests/cluster/test_proxies_and_vpns.py"),
+    "sign-in": (
+        "tests/cluster/test_sign_in.py",
+        "tests/cluster/test_dashboard_phone.py",
+        "tests/cluster/test_proxies_and_vpns.py",
+    ),
     "monitoring": ("tests/cluster/test_alerts.py", "tests/cluster/test_metrics.py"),
     "processes": (
         "tests/cluster/test_release_command.py",

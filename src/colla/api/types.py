@@ -1198,6 +1198,7 @@ class NodeSummary(msgspec.Struct, frozen=True):
         python: The version of its Python, such as `3.11`, or empty if it is unknown.
         https: Whether its owner lets it be a gateway for the group's domains.
         incompatibility: Why its version cannot work with that of the local node, or empty.
+        allows_exec: Whether its owner allows commands and terminals in its replicas.
     """
 
     node: str
@@ -1222,6 +1223,7 @@ class NodeSummary(msgspec.Struct, frozen=True):
     python: str = ""
     https: bool = False
     incompatibility: str = ""
+    allows_exec: bool = False
 
 
 UpgradePolicy = Literal["ask", "automatic", "never"]
@@ -1498,12 +1500,16 @@ class TokenCreateRequest(msgspec.Struct, frozen=True):
         services: The services that the token may access. If empty, it may access all, including future ones.
         ttl_s: The token's lifetime in seconds.
         personal: Whether single sign-on treats the holder as the member, and not as a user of its own.
+            A personal token for all services also opens the dashboard, read-only, at the group's domains.
+        operator_domain: A domain at which such a token may also make changes in the dashboard. The caller
+            must own it, and only the caller's nodes may ever have been its gateways.
     """
 
     name: str
     services: tuple[str, ...] = ()
     ttl_s: float = 90 * 24 * 3600.0
     personal: bool = False
+    operator_domain: str = ""
 
 
 class DomainGatewayInfo(msgspec.Struct, frozen=True):
@@ -1605,6 +1611,7 @@ class AccessTokenInfo(msgspec.Struct, frozen=True):
         status: `valid`, `expired`, `revoked` or `void`. A token is void if the node that created it is no
             longer in the group, or if two nodes claim to have created it.
         user: The user name with which single sign-on presents the holder to services.
+        operator_domain: The domain at which the token may make changes in the dashboard, or empty.
     """
 
     id: str
@@ -1614,6 +1621,7 @@ class AccessTokenInfo(msgspec.Struct, frozen=True):
     expires_at_s: float
     status: str
     user: str = ""
+    operator_domain: str = ""
 
 
 class AccessLink(msgspec.Struct, frozen=True):

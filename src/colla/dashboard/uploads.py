@@ -23,6 +23,7 @@ from typing import Final
 import msgspec
 
 from colla.api import types
+from colla.api.dashboard import DashboardFileRequest
 from colla.client.compose import find_compose
 from colla.client.compose.context import ComposeInputs
 from colla.client.deploy_plan import (
@@ -37,6 +38,7 @@ from colla.dashboard.upload_plan import DEFAULT_SERVICE_NAME, plan_upload
 from colla.model.errors import CollaError
 from colla.model.manifest import is_excluded
 from colla.node.api.members import list_nodes
+from colla.node.api.objects import put_object
 from colla.node.api.routes import ApiCall, NodeComponents
 from colla.node.api.services import deploy, list_services
 from colla.node.durable_files import translate_disk_errors
@@ -147,14 +149,33 @@ class UploadManager:
             CollaError: `not_found` for an unknown upload, `bad_request` for an incomplete one,
                 `name_taken`, or any error of planning or deploying.
         """
+        async with self._take_upload(upload_id) as directory:
+            return await self._deploy_with_grants(directory, body)
+
+    async def store_file(self, upload_id: str, body: DashboardFileRequest) -> types.ObjectPutResponse:
+        """Store the one file or directory received for `upload_id` as a file of the group.
+
+        Raises:
+            CollaError: `not_found` or `bad_request` as for `deploy`, or any error of storing an object.
+        """
+        async with self._take_upload(upload_id) as directory:
+            entries = await asyncio.to_thread(lambda: list(directory.iterdir()))
+            if len(entries) != 1 or not body.name:
+                raise CollaError("bad_request", "Upload one file or directory, and give it a name.")
+            request = types.ObjectPutRequest(str(entries[0].absolute()), body.name, body.encrypted)
+            return await put_object(ApiCall(self._node, request, {}))
+
+    @contextlib.asynccontextmanager
+    async def _take_upload(self, upload_id: str) -> AsyncIterator[Path]:
+        """Yield the directory of a complete upload, and delete it afterward."""
         upload = self._uploads.pop(upload_id, None)
         if upload is None:
             raise CollaError("not_found", "The upload was not found.", "Upload the files again.")
         try:
             if upload.incomplete:
-                text = f"Nothing was deployed, because {min(upload.incomplete).name!r} arrived only in part."
+                text = f"Nothing was changed, because {min(upload.incomplete).name!r} arrived only in part."
                 raise CollaError("bad_request", text, "Upload the files again.")
-            return await self._deploy_with_grants(upload.directory, body)
+            yield upload.directory
         finally:
             await asyncio.to_thread(shutil.rmtree, upload.directory, ignore_errors=True)
 

@@ -11,8 +11,8 @@ from __future__ import annotations
 import asyncio
 import subprocess
 import sys
-from collections.abc import AsyncGenerator, AsyncIterator, Callable
-from contextlib import suppress
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
@@ -50,6 +50,8 @@ from colla.environments.protocol import (
     StartReplicaResponse,
     StopReplicaRequest,
     StopSignal,
+    TerminalInput,
+    TerminalRequest,
 )
 from colla.environments.runtime import RuntimeDirectory, kill, wait_for_process_exit
 from colla.model.ids import ReplicaId
@@ -547,9 +549,34 @@ class EnvironmentClient:
         The last chunk holds the exit code. The call is never retried, because the command may already have
         run. Raises `EnvironmentCallError` if the replica is not running or the connection is lost.
         """
-        try:
+        with self._report_lost_connection():
             async for line in self._stream_lines("exec", _EXEC, request, replica=replica.hex()):
                 yield line
+
+    async def open_terminal(
+        self, replica: ReplicaId, request: TerminalRequest
+    ) -> AsyncIterator[ReplicaExecOutput]:
+        """Run a command as `exec` does, but on a terminal. The first chunk is empty."""
+        with self._report_lost_connection():
+            async for line in self._stream_lines("terminal", _EXEC, request, replica=replica.hex()):
+                yield line
+
+    async def write_terminal(self, replica: ReplicaId, terminal: str, typed: TerminalInput) -> None:
+        """Send input to the terminal with the ID `terminal`. It is never sent twice.
+
+        Raises:
+            EnvironmentCallError: The command does not read its input, or the connection is lost.
+        """
+        with self._report_lost_connection():
+            query = {"terminal": terminal}
+            await self._call_once(
+                "terminal_input", EmptyProtocolResponse, typed, replica=replica.hex(), query=query
+            )
+
+    @contextmanager
+    def _report_lost_connection(self) -> Iterator[None]:
+        try:
+            yield
         except _ServerUnreachableError as error:
             raise EnvironmentCallError(
                 "environment_gone",

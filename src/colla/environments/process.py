@@ -56,6 +56,8 @@ from colla.environments.protocol import (
     ReplicaSpec,
     ReplicaStats,
     StopSignal,
+    TerminalInput,
+    TerminalRequest,
     WorkloadApiAccess,
 )
 from colla.environments.runtime import (
@@ -699,6 +701,14 @@ class ProcessReplica:
             with closing(writer):
                 await reader.read()  # The shim closes the connection when it is done, which keeps the order.
 
+    def open_terminal(
+        self, request: TerminalRequest, inputs: asyncio.Queue[TerminalInput]
+    ) -> AsyncIterator[ReplicaExecOutput]:
+        """Run a command on a terminal in the program's sandbox, as `SupportsTerminal` describes."""
+        from colla.environments.terminal import run_terminal
+
+        return run_terminal(self._paths.control, request, inputs)
+
     async def get_health_error(self) -> str:
         """Return why the service's health check command last failed, or "" if it passed.
 
@@ -807,6 +817,7 @@ class ProcessDriver:
                 "check_command",
                 "secrets",
                 "exec",
+                "terminal",
                 "workers",
                 *(("freeze", "capture") if sys.platform == "linux" else ()),
             ),

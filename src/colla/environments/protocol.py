@@ -27,7 +27,7 @@ Source: the design follows Nomad's task drivers, containerd's shims and the Kube
 
 from __future__ import annotations
 
-from typing import Any, Final, Literal
+from typing import Annotated, Any, Final, Literal
 
 import msgspec
 
@@ -52,6 +52,7 @@ CAPABILITIES: Final[dict[str, str]] = {
     "check_command": "a replica's health can be checked with a command that runs beside its program",
     "exec": "a command can be run beside a replica's program, with the same isolation",
     "workers": "the specification's workers run beside a replica's program, and are restarted when they exit",
+    "terminal": "such a command can be run on a terminal, with input",
     "signal": "a signal can be sent to a replica's program",
     "freeze": "a replica's program and its descendants can be frozen briefly",
     "capture": (
@@ -374,6 +375,34 @@ class ReplicaExecOutput(ProtocolStruct, frozen=True, kw_only=True):
 
     text: str = ""
     exit_code: int | None = None
+
+
+TERMINAL_TYPE: Final = "xterm-256color"
+"""The value of `TERM` for a command on a terminal."""
+TerminalSize = Annotated[int, msgspec.Meta(ge=0, le=1000)]
+
+
+class TerminalRequest(ProtocolStruct, frozen=True, kw_only=True):
+    """A request to run a command on a new terminal of `rows` by `columns` characters, like `docker exec -it`.
+
+    The first chunk of the response is empty, and means that the terminal accepts input. `terminal` is a
+    random ID by which the caller sends that input. The other fields are those of `ReplicaExecRequest`.
+    """
+
+    terminal: Annotated[str, msgspec.Meta(min_length=1, max_length=64)]
+    command: tuple[str, ...]
+    timeout_s: float = 3600.0
+    container: str = ""
+    rows: TerminalSize = 24
+    columns: TerminalSize = 80
+
+
+class TerminalInput(ProtocolStruct, frozen=True, kw_only=True):
+    """Text that was typed on a terminal, and the terminal's new size unless `rows` or `columns` is 0."""
+
+    text: Annotated[str, msgspec.Meta(max_length=16384)] = ""
+    rows: TerminalSize = 0
+    columns: TerminalSize = 0
 
 
 class FreezeRequest(ProtocolStruct, frozen=True, kw_only=True):
@@ -734,6 +763,26 @@ _CALL_LIST: Final = (
         streams=True,
         capability="exec",
         summary="Run a command beside a replica's program and stream its output",
+    ),
+    ProtocolCall(
+        name="terminal",
+        method="POST",
+        path=f"{_REPLICA_PATH}/terminal",
+        body=TerminalRequest,
+        response=ReplicaExecOutput,
+        streams=True,
+        capability="terminal",
+        summary="Run a command on a terminal beside a replica's program and stream its output",
+    ),
+    ProtocolCall(
+        name="terminal_input",
+        method="POST",
+        path=f"{_REPLICA_PATH}/terminal-input",
+        query=("terminal",),
+        body=TerminalInput,
+        response=EmptyProtocolResponse,
+        capability="terminal",
+        summary="Type on a terminal or resize it; input for a terminal that has closed is dropped",
     ),
     ProtocolCall(
         name="freeze",

@@ -71,6 +71,8 @@ from colla.environments.protocol import (
     StartReplicaResponse,
     StopReplicaRequest,
     StopSignal,
+    TerminalInput,
+    TerminalRequest,
     UnpersistedWriteEvent,
 )
 from colla.environments.runtime import (
@@ -158,6 +160,19 @@ class SupportsLogAppend(Protocol):
 
     async def append_log(self, lines: list[str]) -> None:
         """Add lines to the log. They are dropped if the replica has exited."""
+
+
+@runtime_checkable
+class SupportsTerminal(Protocol):
+    """A running replica in which a command can be run on a terminal, as with `docker exec -it`."""
+
+    def open_terminal(
+        self, request: TerminalRequest, inputs: asyncio.Queue[TerminalInput]
+    ) -> AsyncIterator[ReplicaExecOutput]:
+        """Run a command that reads `inputs`, and yield an empty chunk, its output and finally its exit code.
+
+        Closing the iterator kills the command. Raises `EnvironmentCallError`.
+        """
 
 
 @runtime_checkable
@@ -663,6 +678,10 @@ STATUS_OF_CODE: Final = {
 }
 _SERVICE = re.compile(r"[^\x00-\x1f\x7f/]{1,200}")
 
+TERMINAL_INPUTS_MAX: Final = 16
+TERMINAL_INPUT_WAIT_S: Final = 10.0
+"""How long input waits for a command that has left `TERMINAL_INPUTS_MAX` earlier inputs unread."""
+
 HttpResponse = web.StreamResponse
 BodyType = TypeVar("BodyType", bound=ProtocolStruct)
 LineType = TypeVar("LineType", bound=ProtocolStruct)
@@ -680,6 +699,7 @@ class EnvironmentServer:
         self._directory = directory
         self._events = ReplicaEventLog(driver.info.instance)
         self._replicas: dict[str, ManagedReplica] = {}
+        self._terminals: dict[str, asyncio.Queue[TerminalInput]] = {}
         self._starting: dict[str, asyncio.Task[ManagedReplica]] = {}
         self.task_failures = TaskFailureLog()
         self.exit_requested = asyncio.Event()
@@ -915,6 +935,32 @@ class EnvironmentServer:
         if requested.log_label and isinstance(running, SupportsLogAppend):
             output = copy_to_log(output, requested, running.append_log)
         return await _stream(request, _with_keepalives(output), may_fail=True)
+
+    async def on_terminal(self, request: web.Request) -> HttpResponse:
+        running = self._replica(request.match_info["replica"]).running
+        requested = await _parse_body(request, TerminalRequest)
+        if not isinstance(running, SupportsTerminal):
+            raise make_error("not_running", "The replica is not running.", "Try again when it runs.")
+        if not requested.command or requested.timeout_s <= 0 or requested.terminal in self._terminals:
+            message = "The request needs a command, a timeout greater than zero and an unused terminal ID."
+            raise make_error("command_missing", message, "Correct the request.")
+        inputs = self._terminals[requested.terminal] = asyncio.Queue(TERMINAL_INPUTS_MAX)
+        try:
+            outputs = _with_keepalives(running.open_terminal(requested, inputs))
+            return await _stream(request, outputs, may_fail=True)
+        finally:
+            del self._terminals[requested.terminal]
+
+    async def on_terminal_input(self, request: web.Request) -> HttpResponse:
+        self._replica(request.match_info["replica"])
+        typed = await _parse_body(request, TerminalInput)
+        if (inputs := self._terminals.get(request.query.get("terminal", ""))) is not None:
+            try:
+                await asyncio.wait_for(inputs.put(typed), TERMINAL_INPUT_WAIT_S)
+            except TimeoutError:
+                message = "The command in the terminal does not read its input."
+                raise make_error("exec_failed", message, "Open a new terminal.") from None
+        return _json(EmptyProtocolResponse())
 
     async def on_freeze(self, request: web.Request) -> HttpResponse:
         running = self._replica(request.match_info["replica"]).running

@@ -16,6 +16,8 @@ Invariants:
 - A redirect leads only to the sign-in page, or to a host name of a service that the token may use.
 - Subdomains are one site, so `SameSite` does not separate services. Credentials are in `__Host-` cookies,
   which a sibling cannot set, and cross-origin requests get no identity.
+- The dashboard is at `DASHBOARD_PATH` of the sign-in page, for a member's personal token. It is read-only
+  unless this node terminated TLS itself and the token is an operator token for it (decision 0100).
 - Replicas see neither the password nor the cookies.
 - A request in progress is aborted within `RECHECK_S` after its token has expired or been revoked.
 """
@@ -29,7 +31,7 @@ import os
 import re
 import time
 from base64 import b64decode
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from random import Random
 from typing import Literal, NamedTuple, Protocol
 from urllib.parse import parse_qs, urlencode
@@ -37,10 +39,12 @@ from urllib.parse import parse_qs, urlencode
 import msgspec
 from aiohttp import web
 
+from colla.fair_pool import MEMBERS
 from colla.gateway import sign_in_pages as pages
 from colla.gateway.browser_state import OriginHistory, is_worker_script, make_worker_response
 from colla.gateway.http1 import Headers
 from colla.gateway.interface import ResolvedService, Resolver, TokenCaller, TunnelOpener
+from colla.gateway.listener import GatewayConnection
 from colla.gateway.server import (
     CROSS_SITE_REQUEST,
     PAGE_HEADERS,
@@ -57,7 +61,13 @@ from colla.gateway.server import (
     split_host,
     wants_websocket,
 )
-from colla.gateway.sign_in_pages import HTTPS_PAGE_HEADERS, SIGN_OUT_PATH, TOKEN_INVALID, TOKEN_PATH
+from colla.gateway.sign_in_pages import (
+    DASHBOARD_PATH,
+    HTTPS_PAGE_HEADERS,
+    SIGN_OUT_PATH,
+    TOKEN_INVALID,
+    TOKEN_PATH,
+)
 from colla.gateway.token_sessions import create_session, decode_cookie, encode_cookie, read_session
 from colla.gateway.visitors import Visitor
 from colla.model.ids import KEY_BYTES, ServiceId, digest
@@ -89,6 +99,13 @@ TOKEN_REQUIRED = GatewayErrorPage(
     "A member can create one with `colla token create NAME`. Use its password with any user name, or send it "
     f"in the header {TOKEN_HEADER}.",
 )
+PERSONAL_TOKEN_REQUIRED = GatewayErrorPage(
+    401,
+    "token_required",
+    "Personal access token required",
+    "The dashboard needs a member's personal token for all services. Yours may have expired or been revoked.",
+    "Create one under Settings, Phone in the dashboard on your computer.",
+)
 PAGE_UNKNOWN = GatewayErrorPage(404, "page_unknown", "No such page", "The sign-in page is at /.")
 # Browsers treat all ports of an address, and all names of a domain, as one site. Another service's page could
 # therefore embed this one with its cookie.
@@ -100,6 +117,8 @@ _PASSWORD = re.compile(r"[A-Za-z0-9 -]{1,64}")
 _RETURN_PATH = re.compile(r"/[!-~]*")
 
 CredentialSource = Literal["header", "basic", "cookie"]
+RemoteDashboardHandler = Callable[[web.BaseRequest, str, str, bool], Awaitable[web.StreamResponse]]
+"""Serves the dashboard, given the target below `DASHBOARD_PATH`, the member and whether it is read-only."""
 
 
 class TokenHolder(msgspec.Struct, frozen=True):
@@ -110,6 +129,8 @@ class TokenHolder(msgspec.Struct, frozen=True):
         group: The name of the group that issued the token.
         expires_s: When the token expires, in seconds since the Unix epoch.
         member: The name of the member who created the token.
+        sees_dashboard: Whether the token is for that member's own device and for all services.
+        operator_host: The sign-in page at which the token may operate this node's dashboard, or "".
     """
 
     name: str
@@ -117,6 +138,8 @@ class TokenHolder(msgspec.Struct, frozen=True):
     services: tuple[ServiceId, ...]
     expires_s: float
     member: str = ""
+    sees_dashboard: bool = False
+    operator_host: str = ""
 
     def may_use(self, service: ServiceId) -> bool:
         """Return whether the token grants access to `service`."""
@@ -229,6 +252,9 @@ class SignInGateway(Gateway):
         origins: OriginHistory | None = None,
     ) -> None:
         super().__init__(resolver, tunnels, rng, origins=origins)
+        self.dashboard: RemoteDashboardHandler | None = None
+        self.terminates_tls = False
+        """Whether every request comes from this node's own TLS terminator, and not from another proxy."""
         self._tokens = tokens
         self._active_requests: dict[asyncio.Transport, TokenCredential] = {}
         self._recheck: asyncio.TimerHandle | None = None
@@ -241,6 +267,8 @@ class SignInGateway(Gateway):
         name, port = split_host(host) or ("", "")
         origin = _HttpsOrigin(name, port and f":{port}", self._tokens.find_login_host(name))
         path = target.partition("?")[0]
+        if name == origin.login_host and f"{path}/".startswith(DASHBOARD_PATH):
+            return await self._handle_dashboard(request, target, origin)
         if name == origin.login_host:
             return await self._handle_login_host(request, path, origin)
         hosted = self._tokens.find_hosted(name)
@@ -420,6 +448,32 @@ class SignInGateway(Gateway):
 
     # -- the sign-in page
 
+    async def _handle_dashboard(
+        self, request: web.BaseRequest, target: str, origin: _HttpsOrigin
+    ) -> web.StreamResponse:
+        key = decode_cookie(next(iter(_list_cookies(request, LOGIN_COOKIE)), ""))[KEY_BYTES:]
+
+        def find_access() -> tuple[str, bool] | None:
+            """Return the token's member and whether it may only read, or None if it has no access."""
+            holder = self._tokens.find_key_holder(key) if len(key) == KEY_BYTES else None
+            if holder is None or not holder.sees_dashboard:
+                return None
+            return holder.member, not (self.terminates_tls and holder.operator_host == origin.name)
+
+        if is_cross_site_request(request.method, request.headers, request.headers.get("Host", "")):
+            raise GatewayRejectionError(CROSS_SITE_REQUEST)
+        if (access := find_access()) is None or self.dashboard is None:
+            is_page = "text/html" in request.headers.get("Accept", "")
+            return _redirect("/") if is_page else make_error_response(request, PERSONAL_TOKEN_REQUIRED)
+        if not target.startswith(DASHBOARD_PATH):
+            return _redirect(DASHBOARD_PATH)
+        if connection := GatewayConnection.find(request):
+            connection.assign_share(request, MEMBERS)
+            connection.record_authenticated()
+        credential = TokenCredential(TokenCaller(os.urandom(16)), "cookie", lambda: find_access() == access)
+        with self._abort_if_revoked(credential, request):
+            return await self.dashboard(request, "/" + target.removeprefix(DASHBOARD_PATH), *access)
+
     async def _handle_login_host(
         self, request: web.BaseRequest, path: str, origin: _HttpsOrigin
     ) -> web.Response:
@@ -475,7 +529,8 @@ class SignInGateway(Gateway):
                 return _redirect("/")
             urls = {one.name: origin.build_url(name, "/") for name, one in reversed(usable.items())}
             listed = pages.render_service_list(holder.name, holder.expires_s, dict(sorted(urls.items())))
-            return pages.make_home_page(holder.group, listed)
+            link = pages.DASHBOARD_LINK if holder.sees_dashboard and self.dashboard else ""
+            return pages.make_home_page(holder.group, listed + link)
         challenge = decode_cookie(request.query.get("challenge", ""))
         if host not in usable or len(challenge) != KEY_BYTES:
             body = (

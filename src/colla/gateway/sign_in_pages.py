@@ -24,6 +24,7 @@ from colla.gateway.server import PAGE_HEADERS, render_page
 TOKEN_PATH = "/.colla/token"
 """The path at which a browser submits a token."""
 SIGN_OUT_PATH = "/.colla/logout"
+DASHBOARD_PATH = "/dashboard/"
 MANIFEST_PATH = "/manifest.webmanifest"
 ICON_PATH = "/icon.png"
 ICON_PIXELS = 512
@@ -64,6 +65,10 @@ _APP_LINKS = (
     f'<link rel="apple-touch-icon" href="{ICON_PATH}">'
 )
 SIGN_OUT_FORM = f'<form method="post" action="{SIGN_OUT_PATH}"><button class="minor">Sign out</button></form>'
+DASHBOARD_LINK = (
+    f'<ul><li><a href="{DASHBOARD_PATH}">Dashboard<small>The nodes and services of the group</small></a></li>'
+    "</ul>"
+)
 TOKEN_INVALID = "That access token is not valid. It may be mistyped, expired or revoked."
 
 

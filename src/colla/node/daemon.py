@@ -78,7 +78,7 @@ from colla.node.origin_file import load_origin_history
 from colla.node.pruning import UnusedFilePruner
 from colla.node.record_store import DATABASE, RecordStore
 from colla.node.release_phase import ReleasePhaseRunner
-from colla.node.replica_rpc import REPLICA_RPC_STREAM, ReplicaRpc
+from colla.node.replica_rpc import REPLICA_RPC_STREAM, TERMINAL_STREAM, ReplicaRpc
 from colla.node.replicas import ReplicaManager
 from colla.node.runner import CoreClient, CoreRunner, NodeEffectPerformer, now
 from colla.node.service_access import (
@@ -284,11 +284,12 @@ class NodeDaemon:
             resolver,
             tunnels,
             self.node_events.publish,
-            DashboardServer(ROUTES, self).handle_request,
+            (dashboard := DashboardServer(ROUTES, self)).handle_request,
             access_tokens,
             load_origin_history(self.directory),
             create_public_traffic(self.settings.current.public_gateway, self.directory),
         )
+        self.gateway.remote_dashboard = dashboard.handle_remote_request
         self.relaying = RelayManager(core, links, self.settings)
         self.jobs = JobService(self)
         self.replica_rpc = ReplicaRpc(
@@ -802,6 +803,10 @@ class NodeDaemon:
             self._tasks.spawn(self.installer_server.serve(stream), abort)
         elif kind == REPLICA_RPC_STREAM:
             self._tasks.spawn(self.replica_rpc.serve(peer, stream), abort)
+        elif kind == TERMINAL_STREAM:
+            from colla.node.terminals import serve_terminal
+
+            self._tasks.spawn(serve_terminal(self, peer, stream), abort)
         elif kind == DOMAIN_STREAM:
             self._tasks.spawn(self.https.rpc.serve(peer, stream), abort)
         elif kind in FORWARDING_STREAMS:

@@ -42,6 +42,8 @@ from colla.node.runner import now
 from colla.tasks import spawn_awaited, spawn_linked
 
 REPLICA_RPC_STREAM: Final = "question"
+TERMINAL_STREAM: Final = "terminal"
+"""The kind of stream that `node/terminals.py` serves."""
 REQUEST_BYTES_MAX: Final = 64 << 10
 LINE_BYTES_MAX: Final = 256 << 10
 LINES_MAX: Final = 1000
@@ -455,7 +457,7 @@ class ReplicaRpc:
             ) from None
         try:
             await stream.write(msgspec.json.encode(rpc_request) + b"\n")
-            async for raw in _lines(stream, LINE_BYTES_MAX):
+            async for raw in read_lines(stream, LINE_BYTES_MAX):
                 line = msgspec.json.decode(raw, type=ReplicaRpcFrame)
                 if line.error:
                     raise CollaError(line.error_code or "failed", line.error)
@@ -480,7 +482,7 @@ class ReplicaRpc:
         """
         try:
             async with asyncio.timeout(RESPONSE_TIMEOUT_S):
-                raw = await anext(_lines(stream, REQUEST_BYTES_MAX), b"")
+                raw = await anext(read_lines(stream, REQUEST_BYTES_MAX), b"")
             rpc_request = msgspec.json.decode(raw, type=ReplicaRpcRequest)
         except (LinkError, TimeoutError, ValueError, *DECODE_ERRORS):
             await stream.abort()  # The request was missing or malformed.
@@ -503,7 +505,7 @@ class ReplicaRpc:
             try:
                 if refusal := self._rejection_reason(peer, rpc_request):
                     raise CollaError("not_allowed", refusal)
-                with self._hold_slot(peer, rpc_request.method):
+                with self.hold_slot(peer, rpc_request.method):
                     async for line in self._handle_locally(peer, rpc_request):
                         await stream.write(msgspec.json.encode(line) + b"\n")
             except CollaError as error:
@@ -535,7 +537,7 @@ class ReplicaRpc:
         return ""
 
     @contextlib.contextmanager
-    def _hold_slot(self, peer: NodeId, method: str) -> Iterator[None]:
+    def hold_slot(self, peer: NodeId, method: str) -> Iterator[None]:
         """Count an authorized request against its member's share. An eviction cancels the calling task."""
         task = asyncio.current_task()
         assert task is not None
@@ -643,7 +645,7 @@ def _make_log_frame(name: str, replica: ReplicaId, line: ReplicaLogLine) -> Repl
     )
 
 
-async def _lines(stream: LinkStream, bytes_max: int) -> AsyncIterator[bytes]:
+async def read_lines(stream: LinkStream, bytes_max: int) -> AsyncIterator[bytes]:
     """Yield the lines of a stream. Raises `ValueError` if one exceeds `bytes_max`, or `LinkError`."""
     rest = b""
     while data := await stream.read(64 << 10):

@@ -52,7 +52,7 @@ from colla.gateway.load_control import LoadController, PublicGatewaySettings
 from colla.gateway.local_auth import find_listener_uid
 from colla.gateway.output_gate import OutputGateStream
 from colla.gateway.server import LOGIN_PATH, DashboardHandler, Gateway, ListenerConfig
-from colla.gateway.sign_in import SignInGateway
+from colla.gateway.sign_in import RemoteDashboardHandler, SignInGateway
 from colla.gateway.tunnel_pool import TunnelPool
 from colla.gateway.tunnels import (
     EndpointLookup,
@@ -556,10 +556,12 @@ class GatewayListeners:
         self._local = Gateway(resolver, tunnels, SystemRandom(), page=dashboard, origins=self._origins)
         self._public = public or self._local.public
         self.access_tokens = access_tokens
+        self.remote_dashboard: RemoteDashboardHandler | None = None
+        """Serves the dashboard over HTTPS. A node sets it before it opens a gateway for other hosts."""
         self.lan_gateway: LanGatewayManager | None = None
         """The contributed gateway, or None if this node runs none."""
         self._contribution: tuple[object, ...] = ()
-        self._proxied: Gateway | None = None
+        self._proxied: SignInGateway | None = None
         self.address = ""
         """The `HOST:PORT` of the loopback gateway, or "" until it is open."""
 
@@ -624,7 +626,7 @@ class GatewayListeners:
             lan_server = LanGateway(
                 self._resolver, self._tunnels, SystemRandom(), listener, self.access_tokens, self._origins
             )
-            lan_server.public = self._public
+            lan_server.public, lan_server.dashboard = self._public, self.remote_dashboard
             lan_gateway = LanGatewayManager(lan_server, self.access_tokens, self._notify, vpn_addresses)
             await lan_gateway.open()
             self.lan_gateway = lan_gateway
@@ -640,7 +642,8 @@ class GatewayListeners:
         self._proxied = SignInGateway(
             self._resolver, self._tunnels, SystemRandom(), self.access_tokens, self._origins
         )
-        self._proxied.public = self._public
+        self._proxied.public, self._proxied.dashboard = self._public, self.remote_dashboard
+        self._proxied.terminates_tls = True
         await self._proxied.serve_proxy(listener)
 
     async def close_proxy_socket(self) -> None:

@@ -28,8 +28,9 @@ from colla.core.node import Core
 from colla.gateway.interface import TokenCaller
 from colla.gateway.sign_in import HostedService, TokenHolder
 from colla.gateway.sign_in_pages import TOKEN_PATH
+from colla.model.domains import GroupDomain
 from colla.model.errors import DECODE_ERRORS
-from colla.model.ids import KEY_BYTES, NodeId, ServiceId, digest
+from colla.model.ids import KEY_BYTES, MemberId, NodeId, ServiceId, digest
 from colla.model.keys import SecretKey
 from colla.model.service import Service
 from colla.node.runner import now
@@ -59,6 +60,19 @@ def find_sign_in_page(core: Core, service: Service) -> str:
     """Return the URL at which browsers sign in to use `service`, or "" if no domain has it."""
     domains = (core.domains.find(host) for host in list_service_hosts(core, service))
     return next((f"https://{one.login_host}/" for one in domains if one), "")
+
+
+def explain_shared_domain(core: Core, domain: GroupDomain, member: MemberId) -> str:
+    """Return why someone other than `member` could have read what browsers send to `domain`, or "".
+
+    Every gateway sees the sign-in page's cookie and can serve scripts on its origin. A former gateway counts
+    too, because it may have kept a cookie or a certificate.
+    """
+    if domain.owner != member:
+        return f"{domain.name} belongs to {core.member_name(domain.owner)}"
+    nodes = dict.fromkeys((*domain.settings.gateways, *domain.settings.former_gateways))
+    others = [core.node_name(one) for one in nodes if core.membership.owner_of(one) != member]
+    return f"{others[0]} is or was a gateway of {domain.name}, and is not one of your nodes" if others else ""
 
 
 class NodeAccessTokens:
@@ -91,7 +105,18 @@ class NodeAccessTokens:
     def _describe(self, token: AccessToken) -> TokenHolder:
         core, grant = self._core(), token.grant
         group = core.membership.group_name
-        return TokenHolder(grant.name, group, grant.services, grant.expires_s, core.member_name(token.member))
+        domain = core.domains.find(grant.operator_domain) if grant.operator_domain else None
+        operates = (
+            domain is not None
+            and domain.name == grant.operator_domain
+            and token.member == core.membership.owner_of(core.identity.node)
+            and not explain_shared_domain(core, domain, token.member)
+        )
+        return TokenHolder(
+            *(grant.name, group, grant.services, grant.expires_s, core.member_name(token.member)),
+            sees_dashboard=grant.personal and not grant.services,
+            operator_host=domain.login_host if domain and operates else "",
+        )
 
     def make_caller(self, password: str, service: ServiceId) -> TokenCaller:
         return TokenCaller(self._make_proof(self._key(password), self._core().identity.node, service))
@@ -179,7 +204,7 @@ class NodeAccessTokens:
                 f"No gateway serves {domain.login_host} yet. "
                 f"Run `colla domain check {domain.name}` to see why."
             )
-            if urls:
+            if urls or holder.sees_dashboard:
                 link = f"https://{domain.login_host}{TOKEN_PATH}#{password}"
                 is_proxied = has_proxy and not domain.settings.gateways
                 links.append(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import time
 from collections.abc import AsyncIterator
@@ -19,6 +20,8 @@ from colla.environments.protocol import (
     ReplicaExecRequest,
     ReplicaReadyEvent,
     ReplicaUnhealthyEvent,
+    TerminalInput,
+    TerminalRequest,
 )
 from colla.environments.runtime import ReplicaRecord
 from colla.environments.server import ManagedReplica, ReplicaEventLog
@@ -191,3 +194,24 @@ async def test_only_the_engine_stores_secrets_on_disk(bench: ContainerHarness, s
     await site.stop("SIGTERM", 0.2)
     await site.wait_for_exit()
     assert "runtime" not in directories_with_secret(bench.directory)
+
+
+async def test_a_terminal_takes_input_and_sizes_and_ends_with_its_caller(site) -> None:
+    inputs: asyncio.Queue[TerminalInput] = asyncio.Queue()
+    request = TerminalRequest(terminal="a", command=("/bin/sh",), rows=11, columns=55)
+
+    async def run_line(line: str, expected: str, **size: int) -> None:
+        inputs.put_nowait(TerminalInput(text=f"{line}\r", **size))
+        text = ""
+        while expected not in text:
+            text += (await anext(outputs)).text
+
+    async with aclosing(site.open_terminal(request, inputs)) as outputs:
+        await run_line("echo $COLOUR $TERM $(busybox stty size)", "blue xterm-256color 11 55")
+        await run_line("busybox stty size", "12 66", rows=12, columns=66)
+        inputs.put_nowait(TerminalInput(text="exit 3\r"))
+        assert [one.exit_code async for one in outputs][-1] == 3
+    async with aclosing(site.open_terminal(request, inputs := asyncio.Queue())) as outputs:
+        await run_line(f"sleep {UNIQUE_SLEEP_S} & echo $((6 * 7))on", "42on")
+        await eventually(sleeping)
+    assert not sleeping()

@@ -6,7 +6,12 @@ import os
 
 import pytest
 
-from colla.environments.protocol import EnvironmentCallError, ReplicaExecRequest
+from colla.environments.protocol import (
+    EnvironmentCallError,
+    ReplicaExecRequest,
+    TerminalInput,
+    TerminalRequest,
+)
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
@@ -68,3 +73,19 @@ async def test_exec_needs_a_running_replica_and_a_command(programs):
     with pytest.raises(EnvironmentCallError) as raised:
         await run(programs, spec, "true")
     assert raised.value.code == "not_running"
+
+
+async def test_a_terminal_takes_input_and_sizes_and_reports_the_exit_code(programs):
+    spec = programs.make_spec()
+    await programs.start_until_ready(spec)
+    script = "stty size; read name; echo hello $name; stty size; exit 3"
+    request = TerminalRequest(terminal="a", command=("/bin/sh", "-c", script), rows=11, columns=55)
+    outputs = programs.client.open_terminal(spec.replica_id, request)
+    assert (await anext(outputs)).text == ""
+    text = ""
+    while "11 55" not in text:
+        text += (await anext(outputs)).text
+    typed = TerminalInput(text="Zoë\r", rows=12, columns=66)
+    await programs.client.write_terminal(spec.replica_id, "a", typed)
+    rest = [one async for one in outputs]
+    assert "".join(one.text for one in rest).endswith("hello Zoë\r\n12 66\r\n") and rest[-1].exit_code == 3

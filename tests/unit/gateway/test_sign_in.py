@@ -16,6 +16,7 @@ from urllib.parse import parse_qs, urlencode, urljoin, urlsplit
 import aiohttp
 import msgspec
 import pytest
+from aiohttp import web
 from msgspec.structs import replace
 from sim_groups import start_sim_group
 from yarl import URL
@@ -47,7 +48,7 @@ class Club:
     """Three simulated nodes with a gateway each. The first two are the gateways of the domain."""
 
     def __init__(self, group: SimGroup) -> None:
-        self.group, self.services, self.ports = group, {}, []
+        self.group, self.services, self.ports, self.gateways = group, {}, [], []
         for url in (WIKI, DIARY, BLOG, OUTSIDE):
             host = urlsplit(url).netloc
             request = group.make_create_request(host.partition(".")[0], group[0], 1)
@@ -137,7 +138,7 @@ async def mirror(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> 
 async def club(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Club]:
     made = Club(start_sim_group(3, settle_s=2.0))
     monkeypatch.setattr("colla.node.token_lookup.now", lambda: Instant(0.0, 0.0))
-    program, gateways = await asyncio.start_server(mirror, "127.0.0.1", 0), []
+    program, gateways = await asyncio.start_server(mirror, "127.0.0.1", 0), made.gateways
 
     def make_node(host: SimHost) -> Any:
         def locate(name: str) -> ResolvedService:
@@ -354,3 +355,48 @@ async def test_a_name_outside_the_domains_asks_for_the_password_itself(club: Clu
     assert (await phone.submit(form, password=club.create_token("other", WIKI))).status == 403
     assert (await phone.submit(form, password=club.create_token("ben"))).text.startswith("as ben\nGET /page ")
     assert "Access token required" in (await phone.submit(await phone.open(f"{OUTSIDE}/.colla/logout"))).text
+
+
+async def test_the_dashboard_can_be_operated_only_at_a_domain_that_no_other_member_has_served(
+    club: Club,
+) -> None:
+    async def describe(request: Any, target: str, member: str, read_only: bool) -> web.Response:
+        return web.Response(text=f"{'views' if read_only else 'operates'} {target}")
+
+    async def visit(name: str, *services: bytes, **options: Any) -> Browser:
+        key = derive_token_key(club.group[0].core.identity.group, f"sesame-{name}")
+        club.write(CreateAccessToken(key, name, services, 3600, **options))
+        await (browser := Browser(club)).follow_link(f"{own_login}/.colla/token", f"sesame-{name}")
+        return browser
+
+    async def fetch(browser: Browser, **headers: str) -> str | int:
+        page = await browser.send(f"{own_login}/dashboard/api/x?y", **headers)
+        return page.text if page.status == 200 else page.status
+
+    def serve_from(*hosts: SimHost) -> None:
+        settings = DomainSettings(tuple(one.node for one in hosts))
+        club.write(SetDomain(GroupDomain("own.example", club.group.get_owner(club.group[0]).id, settings)))
+
+    own_login, views, operates = "https://login.own.example", "views /api/x?y", "operates /api/x?y"
+    serve_from(club.group[0])
+    for gateway in club.gateways:
+        gateway.dashboard, gateway.terminates_tls = describe, True
+    operator = await visit("operator", personal=True, operator_domain="own.example")
+    assert await fetch(operator) == operates
+    assert await fetch(operator, Origin="https://wiki.own.example") == 403
+    assert await fetch(Browser(club), **{TOKEN_HEADER: "sesame-operator"}) == 401
+    assert await fetch(await visit("visitor")) == 401
+    assert await fetch(await visit("scoped", club.services[WIKI], personal=True)) == 401
+    assert await fetch(await visit("phone", personal=True)) == views
+    assert await fetch(await visit("elsewhere", personal=True, operator_domain="club.example")) == views
+
+    operator.gateway = 1
+    assert await fetch(operator) == views, "another member's node"
+    operator.gateway, club.gateways[0].terminates_tls = 0, False
+    assert await fetch(operator) == views, "behind a reverse proxy"
+    club.gateways[0].terminates_tls = True
+    for hosts in ((club.group[0], club.group[1]), (club.group[0],)):
+        serve_from(*hosts)
+        assert await fetch(operator) == views, "another member's node is or was a gateway"
+    club.revoke("sesame-operator")
+    assert await fetch(operator) == 401

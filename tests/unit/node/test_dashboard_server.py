@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 from types import SimpleNamespace
@@ -10,10 +11,11 @@ from typing import Any
 
 import aiohttp
 import pytest
+from aiohttp.test_utils import make_mocked_request
 from waiting import eventually
 
 from colla.api import types
-from colla.dashboard.routes import ALLOWED_ROUTES
+from colla.dashboard.routes import ALLOWED_ROUTES, READ_ONLY_ROUTES
 from colla.dashboard.server import STATIC_DIRECTORY, DashboardServer
 from colla.gateway.interface import ResolvedService
 from colla.node.api import ROUTES
@@ -129,3 +131,40 @@ async def test_request_completes_after_browser_disconnects(ask: Ask) -> None:
     await asyncio.wait([asking])
     done.append("go on")
     await eventually(lambda: "a b" in done, "the join token is revoked")
+
+
+async def test_a_terminal_needs_exactly_the_dashboards_origin(ask: Ask) -> None:
+    upgrade = {"Connection": "Upgrade", "Upgrade": "websocket"} | DASHBOARD_HEADERS
+    for origin in ("http://blog.localhost", "http://localhost:1", "https://localhost", "null", ""):
+        headers = upgrade | ({"Origin": origin} if origin else {})
+        assert (await ask("/api/terminal", headers=headers))[0] == 403, origin
+    status, text = await ask("/api/terminal", headers=upgrade | {"Origin": "http://localhost"})
+    assert status == 400 and "service" in text
+
+
+async def test_a_read_only_session_reaches_only_the_read_only_routes(tmp_path: Path) -> None:
+    async def answer(call: ApiCall[Any]) -> types.EmptyResponse:
+        return types.EmptyResponse()
+
+    node: Any = SimpleNamespace(directory=tmp_path)
+    server = DashboardServer([dataclasses.replace(one, handler=answer) for one in ROUTES], node)
+
+    async def fetch_status(name: str) -> int:
+        method, path = name.split(" ")
+        headers = DASHBOARD_HEADERS | {"Host": "login.club.example", "Origin": "https://login.club.example"}
+        request = make_mocked_request(method, target := f"/api/{path}", headers)
+        return (await server.handle_remote_request(request, target, "anna", True)).status
+
+    own_paths = ("GET terminal", "GET files", "POST files/1", "PUT uploads/1/a", "GET app-catalog")
+    queries = (
+        "GET events?topics=chat",
+        "GET events?topics=group&subscriber=a",
+        "GET services/a/why?advice=1",
+    )
+    for name in (*sorted(ALLOWED_ROUTES - READ_ONLY_ROUTES), *own_paths, *queries):
+        assert await fetch_status(name) == 403, name
+    for name in ("GET status", "GET events?topics=group", "GET services/a/why"):
+        assert await fetch_status(name) == 200, name
+    for route in ROUTES:
+        if f"{route.method} {route.path}" in READ_ONLY_ROUTES:
+            assert route.method == "GET" and not route.is_streaming

@@ -60,6 +60,7 @@ class AccessTokenBody(msgspec.Struct, frozen=True):
         proof: A signature over the issuing node's id with the key derived from the password. It shows that
             the issuer knew the password.
         personal: Whether it is for the issuer's own device, so that single sign-on presents it as the issuer.
+        operator_domain: The domain at which it may make changes in the dashboard as the issuer, or "".
     """
 
     name: Annotated[str, Meta(min_length=1, max_length=NAME_CHARS_MAX)]
@@ -67,6 +68,7 @@ class AccessTokenBody(msgspec.Struct, frozen=True):
     expires_s: Annotated[int, Meta(ge=0, le=EXPIRES_S_MAX)]
     proof: bytes
     personal: bool = False
+    operator_domain: str = ""
 
 
 class AccessToken(msgspec.Struct, frozen=True):
@@ -105,6 +107,7 @@ class CreateAccessToken(WriteRequest, frozen=True):
         services: The services that it grants access to. Empty means all.
         lifetime_s: For how many seconds from now it is valid.
         personal: Whether it is for the member's own device.
+        operator_domain: The domain at which it may make changes in the dashboard, or "".
     """
 
     record_topic: ClassVar[str] = TOPIC_ACCESS_TOKENS
@@ -113,6 +116,7 @@ class CreateAccessToken(WriteRequest, frozen=True):
     services: tuple[ServiceId, ...]
     lifetime_s: float
     personal: bool = False
+    operator_domain: str = ""
 
 
 class RevokeAccessToken(WriteRequest, frozen=True):
@@ -289,7 +293,12 @@ class AccessTokens:
         proof = request.key.sign(issuer_statement(self._context.me))
         body = encode_body(
             AccessTokenBody(
-                name, request.services, int(now.wall_s + request.lifetime_s), proof, request.personal
+                name,
+                request.services,
+                int(now.wall_s + request.lifetime_s),
+                proof,
+                request.personal,
+                request.operator_domain,
             )
         )
         self._writes.submit_for_request(

@@ -1,6 +1,6 @@
 // The activity feed. It merges group events with this node's observations of other nodes.
 
-import { request } from './api.js'
+import { request, session } from './api.js'
 import { texts, toSentence } from './texts.js'
 
 const EVENTS_MAX = 200
@@ -28,7 +28,9 @@ export class ActivityFeed {
       this.groupCursor = page.cursor
       atEnd = page.at_end || !page.events.length
     }
-    for (const event of await request('GET', `node/events?follow=false&after_s=${this.lastNodeEventS}`)) {
+    // A node's own events are private to its owner.
+    const path = `node/events?follow=false&after_s=${this.lastNodeEventS}`
+    for (const event of session.readOnly ? [] : await request('GET', path)) {
       this.lastNodeEventS = Math.max(this.lastNodeEventS, event.at_s)
       if (PRESENCE_KINDS.includes(event.kind)) this.events.push(event)
     }

@@ -1,7 +1,7 @@
 // Entry point of the dashboard: routing, the loop that polls the local node, and the shared layout.
 
 import { ActivityFeed } from './activity.js'
-import { request } from './api.js'
+import { request, session } from './api.js'
 import { AppView } from './app-catalog.js'
 import { ErrorNotice } from './components.js'
 import { DeployView } from './deploy.js'
@@ -9,6 +9,7 @@ import { MembersView } from './members.js'
 import { Overview } from './overview.js'
 import { ServiceView } from './service.js'
 import { SettingsView } from './settings.js'
+import { Panel } from './tabs.js'
 import { texts } from './texts.js'
 import { html, render, useEffect, useRef, useState } from './vendor/preact-htm.js'
 
@@ -17,19 +18,26 @@ const FAILED_POLLS_MAX = 2 // The node is reported as unreachable after this man
 
 /**
  * The views, by the first segment of the URL fragment. `queries` maps prop names to the API paths that are
- * polled in addition to `status`. If such a request fails, the prop is the `ApiError`.
+ * polled in addition to `status`. If such a request fails, the prop is the `ApiError`. A read-only
+ * dashboard shows only the views that are `readable`.
  */
 const VIEWS = {
-  overview: { component: Overview, queries: () => ({ trash: 'trash' }) },
-  service: { component: ServiceView, queries: () => ({}) },
+  overview: { component: Overview, queries: () => ({ trash: 'trash' }), readable: true },
+  service: { component: ServiceView, queries: () => ({}), readable: true },
   members: {
     component: MembersView,
-    queries: () => ({ members: 'members', invites: 'invites', tokens: 'tokens' }),
+    queries: () => ({ members: 'members', ...!session.readOnly && { invites: 'invites', tokens: 'tokens' } }),
+    readable: true,
   },
-  settings: { component: SettingsView, queries: () => ({}) },
+  settings: { component: SettingsView, queries: () => ({}), readable: true },
+  files: { component: props => html`<${Panel} file="./files.js" props=${props} />`, queries: () => ({}) },
+  messages: { component: props => html`<${Panel} file="./messages.js" props=${props} />`, queries: () => ({}) },
   deploy: { component: DeployView, queries: () => ({}) },
   app: { component: AppView, queries: () => ({ progress: 'app-catalog/progress' }) },
 }
+
+const findView = name => Object.hasOwn(VIEWS, name) && (VIEWS[name].readable || !session.readOnly)
+  ? VIEWS[name] : undefined
 
 /** Parse the URL fragment: `#/VIEW`, `#/VIEW/NAME`, `#/service/NAME/TAB` or `#/settings/TAB`. */
 function parseRoute() {
@@ -51,8 +59,12 @@ function usePolling(route) {
       inFlight = true
       clearTimeout(timer)
       try {
+        if (!session.isKnown) {
+          const { member, read_only } = await request('GET', 'session')
+          Object.assign(session, { member, readOnly: read_only, isKnown: true })
+        }
         const status = await request('GET', 'status')
-        const queries = Object.entries((VIEWS[route.view] || VIEWS.overview).queries(route.name, status))
+        const queries = Object.entries((findView(route.view) || VIEWS.overview).queries(route.name, status))
         const [activity, ...responses] = await Promise.all([
           feed.current.poll(),
           ...queries.map(([, path]) => request('GET', path).catch(error => {
@@ -62,7 +74,7 @@ function usePolling(route) {
         ])
         failures = 0
         const results = Object.fromEntries(queries.map(([prop], index) => [prop, responses[index]]))
-        if (!stopped) setState({ route, status, activity, ...results })
+        if (!stopped) setState({ route, status, activity, events: feed.current.events, ...results })
       } catch (error) {
         failures += 1
         const shouldReport = error.code !== 'unreachable' || failures >= FAILED_POLLS_MAX
@@ -95,6 +107,8 @@ const NAVIGATION_ICONS = {
   overview: 'M4 11 12 4l8 7v9h-5v-6H9v6H4Z',
   members: 'M9 11a3.5 3.5 0 1 0 0-7 3.5 3.5 0 0 0 0 7Zm-6 9c0-4 2.5-6 6-6s6 2 6 6Z'
     + 'M16 11a3 3 0 1 0-1-5.8M17 14c2.6.5 4 2.5 4 6h-3',
+  files: 'M3 6h7l2 2.5h9V19H3Z',
+  messages: 'M4 5h16v11H10l-4 4v-4H4Z',
   settings: 'M4 5h16v11H4ZM9 20h6M12 16v4',
   deploy: 'M12 5v14M5 12h14',
 }
@@ -116,7 +130,7 @@ function App() {
   }, [])
   const { status, pollError } = state
   const group = status?.node.group_name || 'colla'
-  const { component } = VIEWS[route.view] || {}
+  const { component } = findView(route.view) || {}
   const title = route.name || texts.views[route.view] || ''
   useEffect(() => {
     document.title = route.view === 'overview' ? group : `${title} · ${group}`
@@ -124,7 +138,7 @@ function App() {
   // Right after navigation, `state` still holds the data of the previous route.
   const isLoaded = status && state.route.view === route.view && state.route.name === route.name
   const isUpgrading = ['waiting', 'draining'].includes(status?.upgrade?.phase)
-  const stoppedNotice = isUpgrading ? texts.upgrade.restarting : texts.nodeStopped
+  const stoppedNotice = isUpgrading ? texts.upgrade.restarting : session.member ? texts.gatewayLost : texts.nodeStopped
   // The scripts come from the node, so the page is reloaded after an upgrade.
   const loadedVersion = useRef('')
   useEffect(() => {
@@ -136,8 +150,9 @@ function App() {
     <a class="skip" href="#main" onClick=${skipToContent}>${texts.skip}</a>
     <header>
       <a class="group" href="#/"><${Logo} /><b>${group}</b></a>
+      ${session.readOnly && html`<span class="tag">${texts.readOnly}</span>`}
       <nav aria-label=${texts.navigation}>
-        ${Object.entries(texts.views).map(([view, label]) => html`
+        ${Object.entries(texts.views).filter(([view]) => findView(view)).map(([view, label]) => html`
           <a key=${view} href=${view === 'overview' ? '#/' : `#/${view}`}
             aria-current=${route.view === view ? 'page' : undefined}>
             <svg viewBox="0 0 24 24" aria-hidden="true"><path d=${NAVIGATION_ICONS[view]} /></svg>${label}

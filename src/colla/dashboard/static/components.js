@@ -1,7 +1,7 @@
 // Components, hooks and helpers that several views share.
 
 import { encode, request, session } from './api.js'
-import { capitalize, formatTime, texts, toSentence } from './texts.js'
+import { formatTime, texts } from './texts.js'
 import { html, useCallback, useEffect, useLayoutEffect, useRef, useState } from './vendor/preact-htm.js'
 
 const POLL_INTERVAL_MS = 2000
@@ -111,6 +111,7 @@ export const Loading = () => html`<p class="muted" role="status">${texts.loading
 /**
  * Poll `GET path` while the browser tab is visible. Returns `[response, refresh]`. The response is undefined
  * at first and while `path` is empty, and it is the `ApiError` if the latest request failed.
+ * `path` may also be an async function that makes the requests.
  */
 export function usePoll(path, intervalMs = POLL_INTERVAL_MS) {
   const [state, setState] = useState({})
@@ -120,7 +121,7 @@ export function usePoll(path, intervalMs = POLL_INTERVAL_MS) {
     let stopped = false, timer = 0
     const poll = async () => {
       if (!document.hidden) {
-        const response = await request('GET', path).catch(error => error)
+        const response = await (typeof path === 'function' ? path() : request('GET', path)).catch(error => error)
         if (!stopped) setState({ path, response })
       }
       if (!stopped) timer = setTimeout(poll, intervalMs)
@@ -152,17 +153,17 @@ export function ActionButton({ label, name, question, action, done, refresh, pri
   return html`${question
     ? html`<${ConfirmButton} ...${{ label, name, question, busy }} onConfirm=${run} />`
     : html`<button type="button" class=${primary ? 'primary' : undefined} aria-label=${name}
-        aria-disabled=${busy} onClick=${run}>${label}</button>`}
+        aria-disabled=${busy} onClick=${run}>${busy && !name ? texts.working : label}</button>`}
     <${Outcome} ...${{ error, result, done }} />`
 }
 
 /**
- * A form that calls the async function `action` with its fields, as an object by name, and shows the outcome.
- * It is cleared after a success unless `keep` is set. A read-only dashboard shows nothing.
+ * A form that calls the async function `action` with its fields, as an object by name, and with the form
+ * element. It shows the outcome, and is cleared after a success unless `keep` is set. A read-only dashboard shows nothing.
  */
 export function Form({ submit, action, done, refresh, keep, children, ...attributes }) {
   const [run, busy, error, result] = useAction(async form => {
-    const value = await action(Object.fromEntries(new FormData(form)))
+    const value = await action(Object.fromEntries(new FormData(form)), form)
     if (!keep) form.reset()
     return { value }
   }, refresh)
@@ -205,7 +206,8 @@ export function Field({ label, hint, options, initial, ...attributes }) {
 
 /** A warning. Its children are the buttons that fix the problem, and every warning must have one. */
 export const Warning = ({ text, severe, children }) => html`<div class=${`notice warning ${severe ? 'bad' : ''}`}>
-  <p>${toSentence(capitalize(text))}</p>
+  <p>${text.split('`').map((part, index) => index % 2 ? html`<samp>${part}</samp>` : part)}${
+    /[.!?]$/.test(text) ? '' : '.'}</p>
   ${!session.readOnly && html`<div class="buttons">${children}</div>`}
 </div>`
 

@@ -39,7 +39,7 @@ async function listDroppedFiles(dataTransfer) {
   return files
 }
 
-const listChosenFiles = input =>
+export const listChosenFiles = input =>
   [...input.files].map(file => ({ path: file.webkitRelativePath || file.name, file }))
 
 /** Suggest a service name: the name of the only directory, or of the only file without its extension. */
@@ -61,7 +61,7 @@ const parseRequests = error => [...error.message.matchAll(/^- (\S+): (.*)$/gm)]
   .map(([, name, description]) => ({ name, description }))
 
 /** Upload the files and return the upload's ID. `onProgress` receives a percentage. */
-async function upload(files, onProgress) {
+export async function upload(files, onProgress) {
   const id = crypto.randomUUID()
   // Each file counts one extra byte, so that empty files also advance the progress bar.
   const total = files.reduce((sum, { file }) => sum + file.size + 1, 0)

@@ -1,16 +1,17 @@
 // Invites: creating and revoking them, and entering the connect-back code of a node that cannot reach us.
 
 import { encode, request } from './api.js'
-import { Card, ErrorNotice, handleSubmit, QrCode, useAction } from './components.js'
+import { Card, ErrorNotice, handleSubmit, QrCode, useAction, Warning } from './components.js'
 import { formatLongDateTime, texts } from './texts.js'
 import { html, useState } from './vendor/preact-htm.js'
+import { GroupWarnings } from './warnings.js'
 
 const labels = texts.invites
 
-export function Invites({ invites, refresh }) {
+export function Invites({ invites, status, refresh }) {
   const open = invites.filter(invite => invite.status === 'open')
   return html`<div class="row">
-    <${InviteForm} refresh=${refresh} />
+    <${InviteForm} ...${{ status, refresh }} />
     <div>
       ${open.length > 0 && html`<${InviteList} invites=${open} refresh=${refresh} />`}
       <${ConnectBackForm} refresh=${refresh} />
@@ -18,7 +19,7 @@ export function Invites({ invites, refresh }) {
   </div>`
 }
 
-function InviteForm({ refresh }) {
+function InviteForm({ status, refresh }) {
   const [invitee, setInvitee] = useState('member')
   const [copied, setCopied] = useState(false)
   const [create, busy, error, invite] = useAction(async () => {
@@ -40,8 +41,10 @@ function InviteForm({ refresh }) {
       <button class="primary" disabled=${busy}>${labels.create}</button>
     </form>
     <${ErrorNotice} error=${error} />
-    ${invite?.connectivity_warning && html`<p class="notice">${invite.connectivity_warning}</p>`}
-    ${invite?.install?.warning && html`<p class="notice">${invite.install.warning}</p>`}
+    ${invite?.connectivity_warning && html`<${Warning} text=${invite.connectivity_warning}>
+      <button type="button" onClick=${() => document.querySelector('#connect-back input').focus()}
+        >${labels.enterCode}</button><//>`}
+    <${GroupWarnings} warnings=${[invite?.install?.warning]} ...${{ status, refresh }} />
     ${invite && html`<div class="credential" role="status">
       <${QrCode} qr=${invite.qr} label=${labels.qrCode} />
       <div>

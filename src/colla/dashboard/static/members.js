@@ -1,10 +1,11 @@
-// The Members view: a table of all members and their nodes, followed by invites and access tokens.
+// The Members view: a table of all members and their nodes, followed by roles, invites and access tokens.
 
-import { describeNodeStatus, isUp, listOrEmpty, serviceHref } from './components.js'
+import { encode, request, session } from './api.js'
+import { ActionButton, Card, describeNodeStatus, isUp, Item, listOrEmpty, serviceHref } from './components.js'
 import { Invites } from './invites.js'
 import { texts } from './texts.js'
 import { AccessTokens } from './tokens.js'
-import { html } from './vendor/preact-htm.js'
+import { html, useState } from './vendor/preact-htm.js'
 
 const labels = texts.members
 
@@ -15,8 +16,32 @@ export function MembersView({ status, members: response, invites, tokens, refres
   return html`
     <h1>${members.length > 1 ? labels.title(members.length, nodeCount) : labels.onlyMember}</h1>
     <${NodeTable} ...${{ status, members }} />
-    <${Invites} invites=${listOrEmpty(invites)} refresh=${refresh} />
-    <${AccessTokens} tokens=${listOrEmpty(tokens)} ...${{ status, me, refresh }} />`
+    ${!session.readOnly && html`
+      ${me?.role === 'administrator' && members.length > 1 && html`<${Card} title=${labels.manage}>
+        <p class="muted">${labels.rolesHint}</p>
+        <ul class="list divided">${members.map(member => html`
+          <${MemberActions} key=${member.id + member.role} ...${{ member, status, refresh }} />`)}</ul>
+      <//>`}
+      <${Invites} invites=${listOrEmpty(invites)} ...${{ status, refresh }} />
+      <${AccessTokens} tokens=${listOrEmpty(tokens)} ...${{ status, me, refresh }} />`}`
+}
+
+function MemberActions({ member, status, refresh }) {
+  const [role, setRole] = useState(member.role)
+  const path = `members/${encode(member.id)}`
+  const owned = status.services.filter(service => service.owner === member.name).map(service => service.name)
+  return html`<${Item} title=${member.name} detail=${member.nodes.join(', ')}>
+    <select aria-label=${labels.roleOf(member.name)} value=${role} onChange=${event => setRole(event.target.value)}>
+      ${Object.entries(labels.roleNames).map(([key, name]) => html`<option value=${key}>${name}</option>`)}
+    </select>
+    ${role !== member.role ? html`
+      <${ActionButton} key="role" label=${labels.changeRole} question=${labels.confirmRole(member.name, role)}
+        action=${() => request('POST', `${path}/role`, { role })} refresh=${refresh} />`
+    : !member.me && html`
+      <${ActionButton} key="remove" label=${labels.remove} name=${`${labels.remove} ${member.name}`}
+        question=${labels.confirmRemove(member.name, owned)} action=${() => request('DELETE', path)}
+        refresh=${refresh} />`}
+  <//>`
 }
 
 function NodeTable({ status, members }) {
@@ -61,7 +86,7 @@ function NodeRow({ node, services }) {
 
 /** Draw the connection to a node as a line. A relayed or forwarded connection has a third dot in the middle. */
 function Connection({ node }) {
-  if (node.me) return texts.thisNode
+  if (node.me) return session.member ? texts.gatewayNode : texts.thisNode
   if (!isUp(node) || !node.path) return html`<span class="muted">${labels.notConnected}</span>`
   const isRelayed = node.path !== 'direct'
   return html`<span class="connection">

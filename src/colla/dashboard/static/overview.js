@@ -1,11 +1,12 @@
 // The Overview: the group's health in one sentence, a live diagram of its nodes, and the failure forecast.
 
-import { request } from './api.js'
-import { Card, describeNodeStatus, ErrorNotice, isUp, runningNodes, serviceHref } from './components.js'
-import { formatTime, texts, toSentence } from './texts.js'
+import { request, session } from './api.js'
+import { Card, describeNodeStatus, ErrorNotice, isUp, runningNodes, serviceHref, Warning } from './components.js'
+import { formatTime, texts } from './texts.js'
 import { UpgradeNotice } from './upgrade.js'
 import { html, useEffect, useLayoutEffect, useRef, useState } from './vendor/preact-htm.js'
 import { Trash, useVolumes } from './volume.js'
+import { GroupWarnings, InviteButton } from './warnings.js'
 
 const labels = texts.overview
 const ACTIVITY_SHOWN = 6
@@ -104,8 +105,11 @@ export function Overview({ status, activity, trash, refresh }) {
   const volumes = useVolumes(active, status)
   const { tolerance, error } = useFaultTolerance(status)
   const [severity, headline, detail] = assessHealth(status, tolerance)
-  const warnings = [...(tolerance || []).flatMap(one => [one.guarantee_warning, one.platform_warning]),
-    status.recovery_warning, ...status.nodes.map(node => node.incompatibility)].filter(Boolean)
+  // The upgrade has a notice of its own.
+  const warnings = [
+    ...status.warnings.filter(text => !status.upgrade?.text || !text.startsWith(status.upgrade.text)),
+    ...(tolerance || []).flatMap(one => [one.volume_warning, one.guarantee_warning, one.platform_warning]),
+  ]
   const nodes = status.nodes.filter(node => node.status !== 'left' || node.me)
   // If the selected node really fails, the diagram drops the forecast and shows the actual state.
   const selected = nodes.some(node => node.name === clicked && node.status === 'online') ? clicked : ''
@@ -132,15 +136,30 @@ export function Overview({ status, activity, trash, refresh }) {
       ${forecasts && html`<${Forecast} nodeName=${selected} forecasts=${forecasts} />`}
       <${ErrorNotice} error=${selected && error} />
     </div>
-    ${warnings.map(text => html`<p key=${text} class="notice">${toSentence(text)}</p>`)}
+    <${RiskWarning} ...${{ tolerance, select }} />
+    <${GroupWarnings} ...${{ warnings, status, refresh }} />
     <div class="row">
       <${Card} title=${labels.activity}><${Activity} entries=${activity} /><//>
-      <${Card} title=${labels.nextSteps}><div class="buttons">
+      ${!session.readOnly && html`<${Card} title=${labels.nextSteps}><div class="buttons">
         <a class="button primary" href="#/members">${labels.invite}</a>
         <a class="button" href="#/deploy">${labels.deploy}</a>
-      </div><//>
+      </div><//>`}
     </div>
     <${Trash} ...${{ trash, refresh }} />`
+}
+
+/** One warning for all services that would stop if some node failed. */
+function RiskWarning({ tolerance, select }) {
+  const atRisk = (tolerance || []).filter(one => one.outcome === 'stops')
+  if (!atRisk.length) return null
+  const nodes = [...new Set(atRisk.flatMap(one => one.critical_nodes))]
+  const blockers = atRisk.flatMap(one => one.critical_nodes.map(node => one.forecasts[node].blocked_by))
+  const needsGateway = blocker => ['gateway', 'name_server'].includes(blocker)
+  return html`<${Warning} text=${labels.atRisk(atRisk.map(one => one.service), nodes)}>
+    <button type="button" onClick=${() => select(nodes[0])}>${labels.showForecast}</button>
+    ${blockers.some(needsGateway) && html`<a class="button" href="#/settings/domains">${labels.addGateway}</a>`}
+    ${!blockers.every(needsGateway) && html`<${InviteButton} />`}
+  <//>`
 }
 
 function forecastSeverity({ outcome, remaining_nodes, blocked_by, capacity_contended }) {
@@ -183,7 +202,7 @@ function NodeTile({ node, running, standbys, incoming, isSelected, select }) {
         ${caption && html`<span class="caption">${caption}</span>`}
       </div>
       <h2><i class=${`dot ${severity}`}></i>${node.name}</h2>
-      <small>${node.member}${node.me ? ` · ${texts.thisNode}` : ''}</small>
+      <small>${node.member}${node.me && !session.member ? ` · ${texts.thisNode}` : ''}</small>
       <button type="button" class="what-if" disabled=${node.status !== 'online'}
         aria-label=${`${node.name}: ${action}`}
         onClick=${() => select(isSelected ? '' : node.name)}>${action}</button>

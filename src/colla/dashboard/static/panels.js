@@ -3,7 +3,8 @@
 // To add a panel:
 // 1. Write one file whose default export is a component. It is loaded when its tab is first opened. Its props
 //    are `status` (the response of `GET status`), `refresh` (polls `status` at once) and, on a service's page,
-//    `service` (that service's entry in `status.services`). `components.js` has `usePoll`, `Loaded`, `Form`,
+//    `service` (that service's entry in `status.services`) and `events` (recent group events).
+//    `components.js` has `usePoll`, `Loaded`, `Form`,
 //    `Field`, `ActionButton` and `Warning`, and `versions.js` is a short example. Keep the panel's text in a
 //    `labels` object at the top of its file.
 // 2. Add one line below. `when` hides the tab where it does not apply. A read-only dashboard shows only the
@@ -14,15 +15,23 @@
 export const runsProgram = service => service.specification.environment !== 'static'
 export const runsCommands = service => !['static', 'wasm'].includes(service.specification.environment)
 export const hasVolume = service => !!service.specification.volume
+const hasShell = service => service.can_modify && runsCommands(service)
 
 export const SERVICE_TABS = [
   { id: '', label: 'Status', file: './service-status.js', readable: true },
-
+  { id: 'logs', label: 'Logs', file: './logs.js' },
+  { id: 'terminal', label: 'Terminal', file: './terminal.js', when: hasShell },
+  { id: 'variables', label: 'Variables', file: './variables.js', when: runsProgram },
   { id: 'jobs', label: 'Jobs', file: './jobs.js', when: runsCommands, readable: true },
   { id: 'versions', label: 'Versions', file: './versions.js', readable: true },
+  { id: 'domains', label: 'Domains', file: './service-domains.js', readable: true },
+  { id: 'backups', label: 'Backups', file: './backups.js', when: hasVolume },
 ]
 
 export const SETTINGS_TABS = [
   { id: '', label: 'This node', file: './this-node.js' },
   { id: 'alerts', label: 'Alerts', file: './alerts.js' },
+  { id: 'nodes', label: 'Nodes', file: './nodes.js', readable: true },
+  { id: 'domains', label: 'Domains', file: './domains.js', readable: true },
+  { id: 'phone', label: 'Phone', file: './phone.js' },
 ]

@@ -1,20 +1,23 @@
 // The Status tab of a service: its problems with suggested fixes, replicas, logs and details.
 
-import { request, servicePath, updateContribution } from './api.js'
+import { request, servicePath, session, updateContribution } from './api.js'
 import {
-  Card, ConfirmButton, ErrorNotice, handleSubmit, isUp, listOrEmpty, Properties, ReplicaStepper, runningNodes,
-  useAction, usePoll,
+  ActionButton, Card, ConfirmButton, ErrorNotice, handleSubmit, isUp, listOrEmpty, Properties, ReplicaStepper,
+  runningNodes, serviceHref, useAction, usePoll, Warning,
 } from './components.js'
-import { formatSize, formatTime, texts } from './texts.js'
+import { LogLines } from './logs.js'
+import { formatSize, texts } from './texts.js'
 import { html, useEffect, useRef } from './vendor/preact-htm.js'
 import { Volume } from './volume.js'
+import { InviteButton } from './warnings.js'
 
 const labels = texts.service
 const REPLICAS_MAX = 64
+const LOG_LINES = 12
 
 export default function ServiceStatus({ service, status, refresh }) {
   const [why] = usePoll(service.master && `${servicePath(service.name)}/why`, 1000)
-  const [logs] = usePoll(service.master && `${servicePath(service.name)}/logs?tail=200`)
+  const [logs] = usePoll(!session.readOnly && service.master && `${servicePath(service.name)}/logs?tail=${LOG_LINES}`)
   const nodes = runningNodes(service)
   const { volume } = service.specification
   return html`
@@ -24,7 +27,7 @@ export default function ServiceStatus({ service, status, refresh }) {
         ${volume && html`<${Volume} ...${{ service, status, refresh }} />`}
         ${service.active && !(volume && nodes.length) && html`
           <${Replicas} ...${{ service, why, refresh }} />`}
-        <${Logs} logs=${logs} />
+        ${!session.readOnly && html`<${Logs} ...${{ service, logs }} />`}
       </div>
       <${Details} ...${{ service, refresh }} />
     </div>`
@@ -36,15 +39,18 @@ function Replicas({ service, why, refresh }) {
     replicas => request('POST', `${servicePath(service.name)}/scale`, { replicas }), refresh)
   const failure = why?.failures?.findLast(
     ({ version }) => version === service.version && !why.serving_versions.includes(version))
-  const failureNotice = failure
-    && { message: `${failure.node}: ${failure.exit_summary} ${failure.cause}`, hint: failure.hint }
   return html`<${Card} title=${labels.replicas}>
     <${ErrorNotice} error=${error} />
     <ul class="replicas">${listOrEmpty(why?.nodes).map(({ node, status, reason }) => html`
       <li key=${node} class=${status}><b>${node}</b><span>
         ${labels.placement[status] || status}${['refused', 'ineligible'].includes(status) && `: ${reason}`}
       </span></li>`)}</ul>
-    <${ErrorNotice} error=${failureNotice} />
+    ${failure && html`
+      <${Warning} severe text=${`${failure.node}: ${failure.exit_summary} ${failure.cause} ${failure.hint}`.trim()}>
+        <a class="button" href=${serviceHref(service.name, 'logs')}>${labels.showLogs}</a>
+        ${service.version > 1 && html`
+          <a class="button" href=${serviceHref(service.name, 'versions')}>${labels.showVersions}</a>`}
+      <//>`}
     ${!service.specification.volume && html`<${ReplicaStepper} count=${service.desired_replicas}
       max=${REPLICAS_MAX} label=${labels.desired(service.desired_replicas)} editable=${service.can_modify}
       busy=${busy} onChange=${scale} />`}
@@ -61,6 +67,7 @@ function Problems({ service, nodes, status, refresh }) {
   const isDegraded = service.active && !needsSecrets && nodes.length < service.desired_replicas
   const hasFewNodes = status.nodes.filter(isUp).length <= service.desired_replicas
   const isSuspended = status.node.contribution.paused || status.node.contribution.draining
+  if (session.readOnly) return null
   if (!isDegraded && !needsSecrets && !service.orphaned) return html`<${ErrorNotice} error=${error} />`
   return html`<section class="notice" aria-label=${labels.problems}>
     <${ErrorNotice} error=${error} />
@@ -72,7 +79,8 @@ function Problems({ service, nodes, status, refresh }) {
         ${isSuspended && button(labels.resume, () => updateContribution({ paused: false, draining: false }))}
         ${!isSuspended && !nodes.includes(status.node.name) && html`
           <a class="button" href="#/settings">${labels.contributeMore}</a>`}
-        ${hasFewNodes && html`<a class="button" href="#/members">${labels.addNode}</a>`}
+        ${hasFewNodes && html`<${InviteButton} />`}
+        ${!nodes.length && html`<a class="button" href=${serviceHref(service.name, 'logs')}>${labels.showLogs}</a>`}
         ${service.can_modify && nodes.length > 0
           && button(labels.scaleTo(nodes.length), () => post('scale', { replicas: nodes.length }))}
       </div>`}
@@ -94,19 +102,18 @@ function SecretsForm({ service, refresh }) {
   </form>`
 }
 
-function Logs({ logs }) {
+function Logs({ service, logs }) {
   const output = useRef(null)
   const lines = listOrEmpty(logs)
   const last = lines.at(-1)
   useEffect(() => {
     if (output.current) output.current.scrollTop = output.current.scrollHeight
   }, [last && `${last.replica}${last.number}`])
-  const renderLine = ({ stream, at_s, node, text }) =>
-    html`<span class=${stream}><i>${formatTime(at_s, true)} ${node}</i> ${text}${'\n'}</span>`
   return html`<${Card} title=${labels.logs}>
     ${logs instanceof Error && html`<${ErrorNotice} error=${logs} />`}
     ${lines.length === 0 ? html`<p class="muted">${labels.noLogs}</p>` : html`
-      <pre role="region" ref=${output} tabindex="0" aria-label=${labels.logs}>${lines.map(renderLine)}</pre>`}
+      <pre role="region" ref=${output} tabindex="0" aria-label=${labels.logs}><${LogLines} lines=${lines} /></pre>
+      <p><a href=${serviceHref(service.name, 'logs')}>${labels.followLogs}</a></p>`}
   <//>`
 }
 
@@ -124,8 +131,11 @@ function Details({ service, refresh }) {
   return html`<${Card} title=${labels.details}>
     <${Properties} rows=${rows} />
     <${ErrorNotice} error=${error} />
-    ${!service.can_modify ? html`<p class="muted">${labels.readOnly(service.owner)}</p>` : html`
+    ${!service.can_modify ? !session.readOnly && html`<p class="muted">${labels.readOnly(service.owner)}</p>` : html`
       <div class="buttons">
+        ${service.active && html`
+          <${ActionButton} label=${labels.restart} question=${labels.confirmRestart} done=${labels.restarting}
+            action=${() => request('POST', `${servicePath(service.name)}/restart`)} refresh=${refresh} />`}
         ${service.active
           ? html`<${ConfirmButton} key="stop" label=${labels.stop} question=${labels.confirmStop} busy=${busy}
               onConfirm=${() => send('POST', '/deactivate')} />`

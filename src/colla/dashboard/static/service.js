@@ -1,5 +1,6 @@
 // The view of one service: its state in one sentence, and its tabs.
 
+import { session } from './api.js'
 import { runningNodes, serviceHref } from './components.js'
 import { SERVICE_TABS } from './panels.js'
 import { Tabs } from './tabs.js'
@@ -8,7 +9,7 @@ import { html } from './vendor/preact-htm.js'
 
 const labels = texts.service
 
-export function ServiceView({ name, tab, status, refresh }) {
+export function ServiceView({ name, tab, status, events, refresh }) {
   const service = status.services.find(candidate => candidate.name === name)
   if (!service) {
     return html`<h1>${labels.notFound(name)}</h1><p><a class="button" href="#/">${labels.toOverview}</a></p>`
@@ -19,12 +20,13 @@ export function ServiceView({ name, tab, status, refresh }) {
     : nodes.length ? ['good', labels.running(nodes)]
     : service.secrets_missing.length ? ['warn', labels.waitingForSecrets]
     : ['bad', labels.down]
+  const url = session.member ? service.https_urls[0] : service.url
   return html`
     <div class="heading">
       <h1 aria-live="polite" aria-atomic="true">${service.name} <em class=${severity}>${headline}</em></h1>
-      ${nodes.length > 0 && html`
-        <a class="button primary" href=${service.url} target="_blank" rel="noopener">${labels.open}</a>`}
+      ${nodes.length > 0 && url && html`
+        <a class="button primary" href=${url} target="_blank" rel="noopener">${labels.open}</a>`}
     </div>
     <${Tabs} tabs=${SERVICE_TABS} base=${serviceHref(name)} selected=${tab} label=${name}
-      ...${{ service, status, refresh }} />`
+      ...${{ service, status, events, refresh }} />`
 }

@@ -3,24 +3,21 @@
 import { ApiError, session } from './api.js'
 import { ErrorNotice, Loading } from './components.js'
 import { texts } from './texts.js'
-import { html, useEffect, useErrorBoundary, useRef, useState } from './vendor/preact-htm.js'
+import { html, useEffect, useErrorBoundary, useState } from './vendor/preact-htm.js'
 
 /** Show the tabs that apply, as links to `BASE/ID`, and the panel of the tab whose id is `selected`. */
 export function Tabs({ tabs, base, selected, label, ...props }) {
-  const row = useRef(null)
   const shown = tabs.filter(tab => (tab.readable || !session.readOnly) && (tab.when?.(props.service) ?? true))
   const current = shown.find(tab => tab.id === selected) || shown[0]
-  useEffect(() => {
-    row.current.querySelector('[aria-current]')?.scrollIntoView({ block: 'nearest', inline: 'center' })
-  }, [current])
   return html`
-    <nav class="tabs" aria-label=${label} ref=${row}>${shown.map(tab => html`
+    <nav class="tabs" aria-label=${label}>${shown.map(tab => html`
       <a key=${tab.id} href=${tab.id ? `${base}/${tab.id}` : base}
         aria-current=${tab === current ? 'page' : undefined}>${tab.label}</a>`)}</nav>
     ${current && html`<${Panel} key=${current.id} file=${current.file} props=${props} />`}`
 }
 
-function Panel({ file, props }) {
+/** Load the module `file` and show its default export with `props`. */
+export function Panel({ file, props }) {
   const [module, setModule] = useState(null)
   const [crash] = useErrorBoundary(error => console.error(error))
   useEffect(() => {

@@ -64,7 +64,15 @@ function describeOutcome({ outcome, reason, remaining_nodes, candidate_nodes, ca
 }
 
 export const texts = {
-  views: { overview: 'Overview', members: 'Members', settings: 'Settings', deploy: 'Deploy' },
+  views: {
+    overview: 'Overview', members: 'Members', files: 'Files', messages: 'Messages', settings: 'Settings',
+    deploy: 'Deploy',
+  },
+  readOnly: 'read-only',
+  gatewayLost: {
+    message: 'The group’s gateway is not responding.',
+    hint: 'Check this device’s connection. The dashboard keeps trying.',
+  },
   navigation: 'Main navigation',
   skip: 'Skip to content',
   loading: 'Loading…',
@@ -76,6 +84,7 @@ export const texts = {
   revoke: 'Revoke',
   scaleUp: 'Add a replica',
   scaleDown: 'Remove a replica',
+  gatewayNode: 'serves this page',
   thisNode: 'this node',
   cores: cpus => count(cpus, 'core'),
   notFound: 'Page not found.',
@@ -112,6 +121,10 @@ export const texts = {
     nodesOnline: (nodes, members) =>
       `${count(nodes, 'node')} owned by ${count(members, 'member')} ${isOrAre(nodes)} online.`,
     standby: service => `${service} (standby)`,
+    atRisk: (services, nodes) => `${services.length > 3 ? `${services.length} services` : list(services)} `
+      + `would stop if ${nodes.length > 3 ? 'one of several nodes' : list(nodes, 'or')} failed.`,
+    addGateway: 'Add a gateway',
+    showForecast: 'Show why',
     idle: 'idle',
     notContributing: 'not contributing',
     activity: 'Recent activity',
@@ -161,14 +174,19 @@ export const texts = {
     degraded: (running, desired) => `Replicas running: ${running} of ${desired}.`,
     resume: 'Resume this node',
     contributeMore: 'Contribute more resources',
-    addNode: 'Invite another node',
     scaleTo: replicas => `Scale down to ${count(replicas, 'replica')}`,
     secrets: 'This service needs the following secrets.',
     secretsHint: 'Secrets are stored encrypted. Nodes receive them when they are chosen to run the service.',
     save: 'Save',
     orphaned: owner => `The owner, ${owner}, is no longer a member. The service needs a new owner to run.`,
     takeOwnership: 'Take ownership',
-    logs: 'Logs',
+    logs: 'Recent logs',
+    followLogs: 'Follow and search',
+    showLogs: 'Show the logs',
+    showVersions: 'Go back to the previous version',
+    restart: 'Restart',
+    confirmRestart: 'Replace all replicas with new ones?',
+    restarting: 'The replicas are being replaced.',
     noLogs: 'No log output yet.',
     details: 'Details',
     owner: 'Owner',
@@ -205,6 +223,7 @@ export const texts = {
       available: 'It stays writable during a network partition, but a failover can lose the latest writes.',
     },
     desired: replicas => `Desired volume replicas: ${replicas}`,
+    showNodes: 'Show nodes',
     failover: node => `Force failover to ${node}`,
     confirmFailover: (node, time, offline) => `${node} has the writes up to ${time}. Later writes on `
       + `${list(offline)} will be missing. They are kept as a branch if their node returns. Continue?`,
@@ -221,6 +240,8 @@ export const texts = {
       import: 'before a restore that changed secrets',
     },
     offline: 'no online node has it',
+    create: 'Take a snapshot',
+    created: 'The snapshot was taken.',
     showOlder: 'Show older snapshots',
     busy: 'Working…',
     clone: 'Clone',
@@ -251,6 +272,16 @@ export const texts = {
     columns: ['Node', 'Connection', 'Contribution'],
     you: 'you',
     roles: { administrator: 'administrator', guest: 'guest' },
+    manage: 'Roles and removal',
+    rolesHint: 'Administrators manage members and all services. Guests can only use services.',
+    roleNames: { administrator: 'Administrator', member: 'Member', guest: 'Guest' },
+    roleOf: member => `Role of ${member}`,
+    changeRole: 'Change role',
+    confirmRole: (member, role) => `Make ${member} ${role === 'administrator' ? 'an' : 'a'} ${role}?`
+      + (role === 'administrator' ? ' An administrator can remove other members.' : ''),
+    remove: 'Remove',
+    confirmRemove: (member, services) => `Remove ${member} and all their nodes permanently?`
+      + (services.length ? ` ${list(services)} will stop until someone takes ownership.` : ''),
     direct: 'direct',
     relayed: 'relayed',
     forwarded: 'forwarded',
@@ -279,6 +310,7 @@ export const texts = {
     installHint: ({ requirements, works_outside_lan }) => `It also installs colla (on ${requirements}).`
       + (works_outside_lan ? '' : ' The download may work only on this LAN.')
       + ' To send a file instead, run “colla invite --file”.',
+    enterCode: 'Enter a connect-back code',
     listTitle: 'Open invites',
     audience: ({ member, uses, recovery }) => recovery ? `Recovery file of ${member}`
       : member ? `For a node of ${member}` : `For ${count(uses, 'new member')}`,
@@ -310,6 +342,7 @@ export const texts = {
     personal: 'This is my own device, so it may open my accounts in apps',
     noGateway: 'Phones cannot reach this node. The password works on any node that has a LAN gateway.',
     passwordHint: 'In an app such as a calendar, enter any user name and this password:',
+    operates: domain => `may make changes in the dashboard at ${domain}`,
     listTitle: 'Access tokens',
     summary: ({ services, member }, date) =>
       `${list(services) || 'All services'}, expires ${date}, created by ${member}`,
@@ -349,6 +382,7 @@ export const texts = {
       static: 'Static sites', process: 'Processes', wasm: 'WebAssembly', container: 'Containers',
     },
     unavailable: 'not working on this node',
+    exec: 'Allow commands and terminals in replicas',
     ownOnly: 'Run only my own services',
     running: 'Running on this node',
     nothingRunning: 'No services are running here.',

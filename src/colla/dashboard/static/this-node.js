@@ -114,6 +114,11 @@ function AllowedWorkloads({ contribution, environments, update }) {
         onChange=${event => update({ own_only: event.target.checked })} />
       ${labels.ownOnly}
     </label>
+    <label class="choice">
+      <input type="checkbox" checked=${contribution.exec === true}
+        onChange=${event => update({ exec: event.target.checked })} />
+      ${labels.exec}
+    </label>
   <//>`
 }
 

@@ -4,6 +4,7 @@ import { encode, request, updateContribution } from './api.js'
 import { Card, ErrorNotice, handleSubmit, QrCode, useAction } from './components.js'
 import { formatDate, texts } from './texts.js'
 import { html } from './vendor/preact-htm.js'
+import { GroupWarnings } from './warnings.js'
 
 const labels = texts.tokens
 const ALL_SERVICES = '*'
@@ -52,7 +53,7 @@ function TokenForm({ status, tokens, refresh }) {
       ${created.qr && html`<${QrCode} qr=${created.qr} label=${labels.qrCode} />`}
       <div>
         <b>${describeLink(created)}</b>
-        ${created.links.map(({ warning }) => warning && html`<p key=${warning}>${warning}</p>`)}
+        <${GroupWarnings} warnings=${created.links.map(({ warning }) => warning)} ...${{ status, refresh }} />
         ${created.link && html`<code tabindex="0">${created.link}</code>`}
         <p class="muted">${labels.passwordHint}</p>
         <code tabindex="0">${created.password}</code>
@@ -74,7 +75,8 @@ function TokenList({ tokens, me, refresh }) {
   return html`<${Card} title=${labels.listTitle} id="tokens">
     <${ErrorNotice} error=${error} />
     <ul class="list">${tokens.map(token => html`<li key=${token.id}>
-      <span>${token.name} <small>${labels.summary(token, formatDate(token.expires_at_s))}</small></span>
+      <span>${token.name} <small>${labels.summary(token, formatDate(token.expires_at_s))}
+        ${token.operator_domain && `, ${labels.operates(token.operator_domain)}`}</small></span>
       ${canRevoke(token) && html`<button type="button" disabled=${busy} onClick=${() => revoke(token.id)}
         aria-label=${`${texts.revoke}: ${token.name}`}>${texts.revoke}</button>`}
     </li>`)}</ul>

@@ -1,22 +1,58 @@
-// The Versions tab of a service: its current version, and the rollback to the one before.
+// The Versions tab of a service: its current version, the rollback to the one before, and who changed it when.
 
 import { request, servicePath } from './api.js'
-import { ActionButton, Card, Properties } from './components.js'
-import { html } from './vendor/preact-htm.js'
+import { ActionButton, Card, Field, Loaded, Properties, usePoll } from './components.js'
+import { hasVolume } from './panels.js'
+import { formatDateTime, formatSize, toSentence } from './texts.js'
+import { html, useState } from './vendor/preact-htm.js'
 
 const labels = {
-  title: 'Versions',
-  current: 'Current',
+  current: version => `Version ${version} is current`,
+  files: 'Files',
+  command: 'Command',
+  previous: 'Previous version',
+  none: 'There is no previous version yet. colla keeps one after each deploy.',
+  changes: version => `A rollback runs version ${version} again, under a new number. It changes:`,
+  same: version => `Version ${version} has the same files and settings as the current one.`,
+  withVolume: 'Also restore the volume to its state before the update',
+  withVolumeHint: 'The current data is kept as a branch.',
   rollBack: 'Roll back',
-  confirm: 'Run the previous version again?',
-  done: ({ version }) => `Version ${version} was restored.`,
+  confirm: (version, withVolume) => `Run version ${version} again${withVolume ? ', with its data' : ''}?`,
+  done: ({ version, warning }) => `Version ${version} was restored. ${warning}`,
+  history: 'History',
+  noHistory: 'No recent changes.',
 }
+const HISTORY_KINDS = ['created', 'updated', 'renamed', 'activated', 'deactivated', 'scaled', 'service_transferred']
 
-export default function Versions({ service, refresh }) {
-  return html`<${Card} title=${labels.title}>
-    <${Properties} rows=${[[labels.current, service.version]]} />
-    ${service.can_modify && html`<${ActionButton} label=${labels.rollBack} question=${labels.confirm}
-      action=${() => request('POST', `${servicePath(service.name)}/rollback`, {})} done=${labels.done}
-      refresh=${refresh} />`}
-  <//>`
+export default function Versions({ service, events, refresh }) {
+  const path = servicePath(service.name)
+  const [preview, refreshPreview] = usePoll(`${path}/rollback`)
+  const [volume] = usePoll(hasVolume(service) && `${path}/volume`)
+  const [wantsVolume, setWantsVolume] = useState(false)
+  const withVolume = wantsVolume && !!volume?.rollback_snapshot
+  const history = events.filter(event => event.service === service.name && HISTORY_KINDS.includes(event.kind))
+  const command = service.specification.command?.join(' ')
+  const rows = [[labels.files, `${formatSize(service.object_bytes)} · ${service.object.slice(0, 12)}`]]
+  return html`<div class="row even">
+    <div>
+      <${Card} title=${labels.current(service.version)}>
+        <${Properties} rows=${command ? [...rows, [labels.command, html`<samp>${command}</samp>`]] : rows} />
+      <//>
+      <${Card} title=${labels.previous}><${Loaded} value=${preview}>${({ version, changes }) => !version
+        ? html`<p>${labels.none}</p>` : html`
+          <p>${(changes.length ? labels.changes : labels.same)(version)}</p>
+          <${Properties} rows=${changes.map(({ setting, description }) => [setting, description])} />
+          ${service.can_modify && volume?.rollback_snapshot && html`
+            <${Field} type="checkbox" label=${labels.withVolume} hint=${labels.withVolumeHint}
+              checked=${wantsVolume} onChange=${event => setWantsVolume(event.target.checked)} />`}
+          ${service.can_modify && html`<div class="buttons">
+            <${ActionButton} label=${labels.rollBack} question=${labels.confirm(version, withVolume)}
+              action=${() => request('POST', `${path}/rollback`, { restore_volume: withVolume })}
+              done=${labels.done} refresh=${() => { refresh(); refreshPreview() }} />
+          </div>`}`}<//><//>
+    </div>
+    <${Card} title=${labels.history}>${!history.length ? html`<p class="muted">${labels.noHistory}</p>` : html`
+      <dl class="activity wide">${history.reverse().map(({ id, at_s, text }) => html`
+        <div key=${id}><dt>${formatDateTime(at_s)}</dt><dd>${toSentence(text)}</dd></div>`)}</dl>`}<//>
+  </div>`
 }

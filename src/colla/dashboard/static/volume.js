@@ -1,9 +1,10 @@
 // The volume of a stateful service: its volume replicas, snapshots and branches. Also the trash.
 
-import { encode, request, servicePath } from './api.js'
+import { encode, request, servicePath, session } from './api.js'
 import { Card, ConfirmButton, ErrorNotice, ReplicaStepper, serviceHref, useAction } from './components.js'
 import { capitalize, formatDateTime, formatSize, texts, toSentence } from './texts.js'
 import { html, useEffect, useRef, useState } from './vendor/preact-htm.js'
+import { GroupWarnings, InviteButton } from './warnings.js'
 
 const VOLUME_REPLICAS_MAX = 7
 const SNAPSHOTS_SHOWN = 5
@@ -36,7 +37,7 @@ export function Volume({ service, status, refresh }) {
       ${volume instanceof Error ? html`<${ErrorNotice} error=${volume} />` : texts.loading}
     <//>`
   }
-  const props = { service, volume, refresh }
+  const props = { service, volume, status, refresh }
   return html`<${VolumeReplicas} ...${props} /><${Snapshots} ...${props} />`
 }
 
@@ -55,7 +56,7 @@ function describeVolumeReplica(volume, replica) {
   return ['running', labels.upToDate]
 }
 
-function VolumeReplicas({ service, volume, refresh }) {
+function VolumeReplicas({ service, volume, status, refresh }) {
   const labels = texts.volume
   const [post, busy, error] = useAction(
     (action, body) => request('POST', `${servicePath(service.name)}/${action}`, body), refresh)
@@ -68,13 +69,17 @@ function VolumeReplicas({ service, volume, refresh }) {
     <${ErrorNotice} error=${error} />
     ${volume.error && html`<div class="notice bad">
       <b>${formatMessage(volume.error)}</b>
+      ${!session.readOnly && !(service.can_modify && newest && offlineVoters.length) && html`<div class="buttons">
+        <a class="button" href="#/settings/nodes">${labels.showNodes}</a><${InviteButton} />
+      </div>`}
       ${service.can_modify && newest && offlineVoters.length > 0 && html`<div class="buttons">
         <${ConfirmButton} label=${labels.failover(newest.node)} busy=${busy}
           question=${labels.confirmFailover(newest.node, formatDateTime(newest.written_at_s), offlineVoters)}
           onConfirm=${() => post('volume/failover', { node: newest.node })} />
       </div>`}
     </div>`}
-    ${volume.advice.map(text => html`<div key=${text} class="notice">${formatMessage(text)}</div>`)}
+    <${GroupWarnings} warnings=${volume.advice.map(capitalize)} fallback=${html`<${InviteButton} />`}
+      ...${{ status, refresh }} />
     <ul class="replicas">${volume.replicas.map(replica => {
       const [className, text] = describeVolumeReplica(volume, replica)
       return html`<li key=${replica.node} class=${className}><b>${replica.node}</b><span>${text}</span></li>`
@@ -96,6 +101,7 @@ function Snapshots({ service, volume, refresh }) {
     ({ ...await request('POST', `${path}/volume/restore`, { snapshot }), message }))
   const clone = snapshot => run(async () =>
     ({ clone: (await request('POST', `${path}/volume/clone`, { snapshot })).name, message: labels.cloned }))
+  const create = () => run(async () => ({ ...await request('POST', `${path}/snapshots`), message: labels.created }))
   // A branch that expires and has no acknowledged writes holds nothing that a user could miss.
   const branches = volume.branches.filter(branch => branch.acknowledged_writes || !branch.expires_at_s)
   const snapshots = showAll ? volume.snapshots : volume.snapshots.slice(0, SNAPSHOTS_SHOWN)
@@ -131,6 +137,8 @@ function Snapshots({ service, volume, refresh }) {
     ${snapshots.length < volume.snapshots.length && html`
       <p><button type="button" onClick=${() => setShowAll(true)}>${labels.showOlder}</button></p>`}
     <p class="muted">${labels.retention}</p>
+    ${service.can_modify && html`<p><button type="button" aria-disabled=${busy}
+      onClick=${create}>${labels.create}</button></p>`}
     ${branches.length > 0 && html`<h2>${labels.branches}</h2>
       <p class="muted">${labels.branchesHint}</p>
       <ul class="list divided" aria-label=${labels.branches}>${branches.map(renderBranch)}</ul>`}
@@ -146,7 +154,7 @@ export function Trash({ trash, refresh }) {
     <${ErrorNotice} error=${error} />
     <ul class="list divided">${trash.map(({ name, owner, purge_at_s }) => html`<li key=${name}>
       <div><b>${name}</b><small>${labels.summary(owner, formatDateTime(purge_at_s))}</small></div>
-      <div class="buttons">
+      <div class="buttons" hidden=${session.readOnly}>
         <button type="button" aria-disabled=${busy}
           onClick=${() => send('POST', `${servicePath(name)}/activate`)}>${labels.restore}</button>
         <${ConfirmButton} label=${labels.purge} question=${labels.confirmPurge(name)} busy=${busy}

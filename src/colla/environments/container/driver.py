@@ -15,8 +15,8 @@ import secrets
 import shutil
 import sys
 import time
-from collections.abc import AsyncIterator
-from contextlib import aclosing, suppress
+from collections.abc import AsyncIterator, Iterator
+from contextlib import aclosing, contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
@@ -74,6 +74,8 @@ from colla.environments.protocol import (
     ReplicaSpec,
     ReplicaStats,
     StopSignal,
+    TerminalInput,
+    TerminalRequest,
 )
 from colla.environments.runtime import (
     ReplicaPaths,
@@ -235,24 +237,40 @@ class ContainerReplica:
         The last chunk holds the exit code. Raises `EnvironmentCallError` if four commands are already
         running, if the requested container does not exist, or if the engine cannot run the command.
         """
-        is_logged = bool(request.log_label)
-        if self._commands[is_logged] >= (commands_max := LOGGED_COMMANDS_MAX if is_logged else COMMANDS_MAX):
-            raise make_error(
-                "exec_failed",
-                f"The replica is already running {commands_max} commands. Try again when one has finished.",
-                retryable=True,
-            )
-        container = self._container(request.container)
-        self._commands[is_logged] += 1
         decoder = codecs.getincrementaldecoder("utf-8")("replace")
-        running = run_command(self._engine, container, request.command, request.timeout_s, request.env)
-        try:
+        container = self._container(request.container)
+        with self._count_command(is_logged=bool(request.log_label)):
+            running = run_command(self._engine, container, request.command, request.timeout_s, request.env)
             async with aclosing(running):
                 async for piece in running:
                     if isinstance(piece, int):
                         yield ReplicaExecOutput(text=decoder.decode(b"", final=True), exit_code=piece)
                     elif text := decoder.decode(piece):
                         yield ReplicaExecOutput(text=text)
+
+    async def open_terminal(
+        self, request: TerminalRequest, inputs: asyncio.Queue[TerminalInput]
+    ) -> AsyncIterator[ReplicaExecOutput]:
+        """Run a command on a terminal in one of the containers, as `SupportsTerminal` describes."""
+        from colla.environments.container.terminal import run_terminal
+
+        container = self._container(request.container)
+        with self._count_command(is_logged=False):
+            async with aclosing(run_terminal(self._engine, container, request, inputs)) as outputs:
+                async for output in outputs:
+                    yield output
+
+    @contextmanager
+    def _count_command(self, *, is_logged: bool) -> Iterator[None]:
+        if self._commands[is_logged] >= (commands_max := LOGGED_COMMANDS_MAX if is_logged else COMMANDS_MAX):
+            raise make_error(
+                "exec_failed",
+                f"The replica is already running {commands_max} commands. Try again when one has finished.",
+                retryable=True,
+            )
+        self._commands[is_logged] += 1
+        try:
+            yield
         finally:
             self._commands[is_logged] -= 1
 
@@ -420,6 +438,7 @@ class ContainerDriver:
                 "secrets",
                 "check_command",
                 "exec",
+                "terminal",
                 "workers",
                 "capture",
             ),

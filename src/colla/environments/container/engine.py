@@ -286,11 +286,15 @@ class ContainerEngine:
         """Kill the processes of a command in a container. `session_id` is the command's host pid."""
         kill_session(session_id, self.get_init_pid(container))
 
-    def create_exec(self, container: str, command: tuple[str, ...], env: Sequence[str] = ()) -> str:
+    def create_exec(
+        self, container: str, command: tuple[str, ...], env: Sequence[str] = (), tty: bool = False
+    ) -> str:
         """Create an exec session for a command in a container, without starting it, and return its ID."""
         wanted = {"Cmd": command, "AttachStdout": True, "AttachStderr": True}
         if env:
             wanted["Env"] = env
+        if tty:
+            wanted |= {"AttachStdin": True, "Tty": True}
         try:
             return str(self.call("POST", f"/containers/{container}/exec", wanted)["Id"])
         except EnvironmentCallError as error:
@@ -544,16 +548,16 @@ async def _run_once(
                 yield piece
                 ended = isinstance(piece, int)
         if not ended:
-            code = await _wait_for_exit_code(engine, exec_id)
+            code = await wait_for_exit_code(engine, exec_id)
             ended = True
             yield code
     except TimeoutError:
-        await _kill_exec(engine, container, exec_id)
+        await kill_exec(engine, container, exec_id)
         ended = True
         yield KILLED
     finally:
         if not ended:
-            await _kill_exec(engine, container, exec_id)
+            await kill_exec(engine, container, exec_id)
 
 
 async def _stream_exec_output(url: str, exec_id: str, deadline_s: float) -> AsyncGenerator[bytes | int, None]:
@@ -664,7 +668,7 @@ async def run_health_command(engine: ContainerEngine, container: str, check: Hea
     return f"the health check command exited with code {code}" if code else "", last
 
 
-async def _wait_for_exit_code(engine: ContainerEngine, exec_id: str) -> int:
+async def wait_for_exit_code(engine: ContainerEngine, exec_id: str) -> int:
     """Return the exit code of a command whose output has ended. Raises `EnvironmentCallError`."""
     deadline_s = time.monotonic() + CODE_WAIT_S
     while time.monotonic() < deadline_s:
@@ -675,7 +679,7 @@ async def _wait_for_exit_code(engine: ContainerEngine, exec_id: str) -> int:
     raise _make_exec_error("the engine did not report its exit code")
 
 
-async def _kill_exec(engine: ContainerEngine, container: str, exec_id: str) -> None:
+async def kill_exec(engine: ContainerEngine, container: str, exec_id: str) -> None:
     """Kill an exec session's processes. If the container is gone, so are they."""
     deadline_s = time.monotonic() + CODE_WAIT_S
     while time.monotonic() < deadline_s:

@@ -515,6 +515,12 @@ def exec_program(config: dict[str, Any], env: dict[str, str], writes: list[int])
         os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
         os.dup2(writes[0], 1)
         os.dup2(writes[1], 2)
+        if config.get("terminal"):
+            import fcntl
+            import termios
+
+            os.dup2(writes[0], 0)
+            fcntl.ioctl(0, termios.TIOCSCTTY, 0)
         for name, value in config["rlimits"].items():
             kind = getattr(resource, name)
             hard = resource.getrlimit(kind)[1]
@@ -698,6 +704,9 @@ class ShimControlRequest:
 
     `{"log": [...]}` adds lines to the log, and closes the connection.
 
+    With `"terminal": [rows, columns]`, the command runs on a new pseudoterminal instead. The response is then
+    one byte that carries the descriptor of its master side, followed by the same exit code.
+
     `{"freeze_s": n}` freezes the program and its descendants. The shim sends one line once all are suspended.
     When the time is up, it resumes them and closes the connection.
     """
@@ -706,6 +715,7 @@ class ShimControlRequest:
         self.requests, self.connection, self.shim = requests, connection, requests.shim
         self.request_bytes, self.pid, self.deadline_s = b"", 0, time.monotonic() + TIMEOUT_S_MAX
         self.freezes = self.is_logged = False
+        self.has_terminal = False
         self.trailer = b""
         self.shim.selector.register(connection, selectors.EVENT_READ, self.on_ready)
 
@@ -764,11 +774,33 @@ class ShimControlRequest:
         if running >= (LOGGED_REQUESTS_MAX if self.is_logged else REQUESTS_MAX):
             raise ValueError("too many commands are running")
         self.deadline_s = time.monotonic() + min(timeout_s, TIMEOUT_S_MAX)
+        if "terminal" in request:
+            self.begin_terminal(command, request["terminal"])
+            return
         self.pid = self.shim.fork_while_thawed()
         if not self.pid:
             output = move_fd_above_3(os.dup(self.connection.fileno()))
             exec_config = self.shim.config | {"command": command, "listen": "port"}
             exec_program(exec_config, self.shim.env | request.get("env", {}), [output] * 3)
+
+    def begin_terminal(self, command: list[str], size: list[int]) -> None:
+        """Start a command on a new pseudoterminal of `size` (rows, columns), and send its master side."""
+        import fcntl
+        import struct
+        import termios
+
+        master, terminal = os.openpty()
+        try:
+            fcntl.ioctl(master, termios.TIOCSWINSZ, struct.pack("4H", *size, 0, 0))
+            socket.send_fds(self.connection, [b"t"], [master])
+            self.has_terminal, self.pid = True, self.shim.fork_while_thawed()
+            if not self.pid:
+                exec_config = self.shim.config | {"command": command, "listen": "port", "terminal": True}
+                env = self.shim.env | {"TERM": "xterm-256color"}
+                exec_program(exec_config, env, [move_fd_above_3(terminal)] * 3)
+        finally:
+            os.close(master)
+            os.close(terminal)
 
     def on_exit(self, status: int) -> None:
         """Kill what is left of the command's process group, and queue its exit code for sending."""
@@ -794,6 +826,11 @@ class ShimControlRequest:
         if self.pid:
             with contextlib.suppress(ProcessLookupError, PermissionError):
                 os.killpg(self.pid, signal.SIGKILL)
+        # A shell on a terminal gives each of its jobs a process group of its own.
+        for pid in list_descendants() if self.pid and self.has_terminal else ():
+            with contextlib.suppress(ProcessLookupError, PermissionError):
+                if os.getsid(pid) == self.pid:
+                    os.kill(pid, signal.SIGKILL)
 
     def close(self) -> None:
         """Close the request's connection and forget it, resuming the program if this request suspended it.

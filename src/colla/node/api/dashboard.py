@@ -1,10 +1,12 @@
-"""API routes that support the dashboard: login links and QR codes."""
+"""API routes that support the dashboard: login links, QR codes and the preview of a rollback."""
 
 from __future__ import annotations
 
 from colla.api import types
+from colla.api.dashboard import RollbackPreview
 from colla.gateway.local_auth import can_identify_peers
 from colla.model.errors import CollaError
+from colla.model.service_settings import ServiceSettings, list_changes
 from colla.node.api.routes import ApiCall, RouteTable
 
 QR_TEXT_BYTES_MAX = 2000
@@ -35,3 +37,15 @@ async def _render_qr_code(call: ApiCall[types.QrCodeRequest]) -> types.QrCodeRes
     rows = [bytes(row) for row in segno.make(text, micro=False, error="l").matrix_iter(border=4)]
     path = "".join(f"M{x} {y}h1v1h-1z" for y, row in enumerate(rows) for x, dark in enumerate(row) if dark)
     return types.QrCodeResponse(len(rows), path)
+
+
+@routes.get("services/{name}/rollback", "not_found")
+async def _preview_rollback(call: ApiCall[None]) -> RollbackPreview:
+    """Get the version that a rollback would restore, and the settings that it would change."""
+    catalog, service = call.core.catalog, call.resolve_service()
+    before, settings = catalog.previous_specification(service.id), catalog.rollback_settings(service.id)
+    if before is None or settings is None:
+        return RollbackPreview(0)
+    return RollbackPreview(
+        before.version, tuple(list_changes(ServiceSettings.from_service(service), settings))
+    )

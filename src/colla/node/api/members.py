@@ -181,6 +181,7 @@ def _describe_node(node: NodeComponents, info: NodeInfo) -> types.NodeSummary:
         draining=contribution.draining,
         paused=contribution.paused,
         https=contribution.allows_https,
+        allows_exec=contribution.allows_exec,
         cpus=contribution.cpus,
         memory_bytes=contribution.memory_bytes,
         disk_bytes=contribution.disk_bytes,

@@ -27,7 +27,7 @@ routes = RouteTable()
 
 
 @routes.post("objects", "not_found", "disk_full", "name_taken", "not_allowed", "canceled", *WRITE_ERRORS)
-async def _put_object(call: ApiCall[types.ObjectPutRequest]) -> types.ObjectPutResponse:
+async def put_object(call: ApiCall[types.ObjectPutRequest]) -> types.ObjectPutResponse:
     """Store a local file or directory as an object, with copies on repository agents."""
     body = call.body
     _check_may_modify_key(call, body.name)

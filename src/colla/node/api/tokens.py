@@ -15,12 +15,16 @@ from colla.core.members.access_tokens import (
     make_password,
 )
 from colla.core.node import Core
+from colla.gateway.sign_in_pages import TOKEN_PATH
+from colla.model.domains import GroupDomain
 from colla.model.errors import CollaError
 from colla.model.ids import short_id
 from colla.model.record import Record
+from colla.node.api.domains import resolve_domain
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, RouteTable
 from colla.node.runner import now
 from colla.node.single_sign_on import describe_token_user
+from colla.node.token_lookup import explain_shared_domain
 
 ID_CHARS_MIN = 6
 
@@ -33,21 +37,41 @@ async def _list_tokens(call: ApiCall[None]) -> tuple[types.AccessTokenInfo, ...]
     return tuple(_describe_token(call.core, one) for one in call.core.access_tokens.list_all(now()))
 
 
-@routes.post("tokens", "bad_token", "not_found", "not_a_member", *WRITE_ERRORS)
+@routes.post("tokens", "bad_token", "bad_domain", "not_found", "not_a_member", *WRITE_ERRORS)
 async def _create_token(call: ApiCall[types.TokenCreateRequest]) -> types.TokenCreateResponse:
     """Create an access token that lets a phone or a visitor use services on behalf of this member."""
     services = tuple(replace(call, path={"name": name}).resolve_service().id for name in call.body.services)
     password = make_password(secrets.token_bytes(16))
     key = derive_token_key(call.core.identity.group, password)
-    await call.submit(CreateAccessToken(key, call.body.name, services, call.body.ttl_s, call.body.personal))
+    body, domain = call.body, _resolve_operator_domain(call)
+    await call.submit(
+        CreateAccessToken(key, body.name, services, body.ttl_s, body.personal, domain.name if domain else "")
+    )
     lan_gateway = call.node.gateway.lan_gateway
     links = call.node.gateway.access_tokens.build_https_links(password)
     links += await lan_gateway.build_access_links(password) if lan_gateway is not None else []
+    if domain is not None:
+        # Any other gateway that saw this password could act as the member.
+        link = f"https://{domain.login_host}{TOKEN_PATH}#{password}"
+        links = [one for one in links if one.link == link]
     # The first of equally good links wins, so one that works from anywhere is preferred.
     best = min(links, key=lambda one: (not one.link, bool(one.warning), one.network == "lan"), default=None)
     token = _describe_token(call.core, _find_token(call.core, key.public.hex()))
     link, addresses = (best.link, best.addresses) if best else ("", {})
     return types.TokenCreateResponse(token, password, link, addresses, tuple(links))
+
+
+def _resolve_operator_domain(call: ApiCall[types.TokenCreateRequest]) -> GroupDomain | None:
+    if not call.body.operator_domain:
+        return None
+    domain = resolve_domain(replace(call, path={"name": call.body.operator_domain}))
+    if call.body.services or not call.body.personal:
+        text = "A token that makes changes in the dashboard must be personal and for all services."
+        raise CollaError("bad_token", text, "Set `personal`, and list no services.")
+    if reason := explain_shared_domain(call.core, domain, call.core.context.require_member()):
+        hint = "Use a domain that only your own nodes have served, or create a read-only token."
+        raise CollaError("bad_token", f"Someone else could copy this token, because {reason}.", hint)
+    return domain
 
 
 @routes.delete("tokens/{id}", "not_found", "bad_token", "not_a_member", *WRITE_ERRORS)
@@ -77,7 +101,14 @@ def _describe_token(core: Core, one: AccessToken) -> types.AccessTokenInfo:
     names = tuple(core.display_name(found) if found else short_id(service) for service, found in known)
     issuer, user = core.member_name(one.member), describe_token_user(core, one).name
     return types.AccessTokenInfo(
-        one.id.hex(), one.grant.name, issuer, names, one.grant.expires_s, one.state, user
+        one.id.hex(),
+        one.grant.name,
+        issuer,
+        names,
+        one.grant.expires_s,
+        one.state,
+        user,
+        one.grant.operator_domain,
     )
 
 

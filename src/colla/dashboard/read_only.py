@@ -1,0 +1,70 @@
+"""What a read-only dashboard may ask, and what is removed from the answers.
+
+The node that serves such a dashboard may belong to another member, and its API answers with that member's
+permissions. This module therefore reduces each answer to what any member could learn from a node of their
+own.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Awaitable
+from typing import Any, cast
+
+from msgspec.structs import replace
+
+from colla.api import types
+from colla.model.errors import CollaError
+from colla.node.api.routes import ApiCall, ApiRoute
+
+
+def make_read_only_error() -> CollaError:
+    """Return the error for a request that a read-only dashboard may not make."""
+    return CollaError(
+        "not_allowed", "This dashboard is read-only.", "Use the dashboard on a computer that runs your node."
+    )
+
+
+def restrict_route(route: ApiRoute[Any, Any]) -> ApiRoute[Any, Any]:
+    """Return one of the `READ_ONLY_ROUTES` as a read-only dashboard gets it."""
+
+    async def handle(call: ApiCall[Any]) -> Any:
+        _check_query(call.body)
+        return _redact(await cast(Awaitable[Any], route.handler(call)))
+
+    return dataclasses.replace(route, handler=handle)
+
+
+def _check_query(query: object) -> None:
+    match query:
+        # A subscriber would be stored, and other topics carry the data of applications.
+        case types.EventsQuery() if query.subscriber or query.topics != "group":
+            raise make_read_only_error()
+        # The advice is based on a request to the service in the name of the node's owner.
+        case types.WhyQuery(advice=True):
+            raise make_read_only_error()
+
+
+def _redact(response: object) -> object:
+    match response:
+        case types.GroupStatusResponse():
+            return types.GroupStatusResponse(
+                replace(response.node, addresses=(), connect_back=None, pid=0),
+                response.nodes,
+                tuple(map(_redact_service, response.services)),
+            )
+        case types.WhyResponse():
+            # Failures quote the service's logs, and warnings name files in its volume.
+            return replace(response, failures=(), volume_warnings=())
+        case types.VolumeStatusResponse():
+            return replace(response, capture_mode="", capture_reason="", advice=())
+    return response
+
+
+def _redact_service(service: types.ServiceInfo) -> types.ServiceInfo:
+    """Leave out the variables and commands, in which people put passwords although they should not."""
+    full = service.specification
+    kept = types.Specification(
+        full.name, full.environment, public=full.public, domains=full.domains, volume=full.volume
+    )
+    return replace(service, specification=kept, can_modify=False)

@@ -1,0 +1,154 @@
+// The Domains tab of the settings: the group's domains, their gateways, their DNS and their checks.
+
+import { encode, request, session, updateContribution } from './api.js'
+import {
+  ActionButton, Card, Copyable, ErrorNotice, Field, Form, Item, Loaded, Properties, serviceHref, useAction, usePoll,
+  Warning,
+} from './components.js'
+import { capitalize, toSentence } from './texts.js'
+import { html, useState } from './vendor/preact-htm.js'
+import { AskMember, Fixes } from './warnings.js'
+
+const labels = {
+  empty: 'With a domain, the group’s services get HTTPS addresses that work from anywhere. colla obtains and '
+    + 'renews the certificates.',
+  emptyTitle: 'No domains yet',
+  owner: 'Owner',
+  dns: 'DNS',
+  modes: { manual: 'Records set by hand', provider: 'Updated at a provider', zone: 'Served by the gateways' },
+  hosts: 'Addresses',
+  noHosts: 'None yet. Add one on the Domains tab of a service.',
+  records: 'Create these records at the domain’s DNS provider:',
+  gateways: 'Gateways',
+  gatewayStates: {
+    serving: 'serving',
+    offline: 'offline',
+    'no-consent': 'its owner has not allowed HTTPS',
+    'not-listening': 'not listening on ports 80 and 443',
+    'no-address': 'no public address',
+    'no-certificate': 'no certificate yet',
+  },
+  noGateway: domain => `${domain} has no gateway, so nothing serves it.`,
+  useThisNode: 'Use this node',
+  allow: 'Allow HTTPS',
+  confirmAllow: 'This opens ports 80 and 443 of this computer to the Internet, also on the router. Continue?',
+  request: (node, domain) => `I would like ${node} to serve ${domain}. To allow that, run this there: `
+    + 'colla node contribute --https',
+  remove: 'Remove',
+  confirmRemoveGateway: node => `Stop serving the domain from ${node}, and revoke its certificates?`,
+  newGateway: 'Further gateway',
+  addGateway: 'Add gateway',
+  check: 'Run checks',
+  checking: 'Checking…',
+  passed: 'All checks passed.',
+  again: 'Check again',
+  removeDomain: 'Remove domain',
+  confirmRemoveDomain: domain => `Remove ${domain}? Its addresses stop working.`,
+  addTitle: 'Add a domain',
+  addHint: 'Only an administrator can add one. Adding it again changes its DNS settings.',
+  name: 'Domain name',
+  gateway: 'Gateway',
+  gatewayHint: 'A node that the Internet can reach. It sees all traffic of the domain.',
+  dnsChoices: [
+    ['manual', 'I set the records by hand'], ['zone', 'The gateways are its name servers'],
+    ['dyndns2', 'A provider with dyndns2'], ['rfc2136', 'A name server with RFC 2136'],
+  ],
+  server: 'Server',
+  user: 'User or key name',
+  secret: 'Password or key',
+  advanced: 'Advanced options',
+  directory: 'ACME directory',
+  directoryHint: 'The default is Let’s Encrypt.',
+  add: 'Add domain',
+}
+
+const toOptions = nodes => nodes.map(({ name }) => [name, name])
+
+export default function Domains({ status }) {
+  const [response, refresh] = usePoll('domains')
+  return html`<div class="row">
+    <div><${Loaded} value=${response}>${domains => domains.length
+      ? domains.map(domain => html`<${Domain} key=${domain.name} ...${{ domain, status, refresh }} />`)
+      : html`<${Card} title=${labels.emptyTitle}><p>${labels.empty}</p><//>`}<//></div>
+    ${!session.readOnly && html`<${NewDomain} ...${{ status, refresh }} />`}
+  </div>`
+}
+
+function Domain({ domain, status, refresh }) {
+  const change = body => request('POST', 'domains', { name: domain.name, ...body })
+  const hosts = Object.entries(domain.hosts).map(([host, service]) => html`
+    <div key=${host}>${host} → <a href=${serviceHref(service, 'domains')}>${service}</a></div>`)
+  const spare = status.nodes.filter(node => !domain.gateways.some(gateway => gateway.node_name === node.name))
+  const records = domain.gateways.flatMap(({ addresses }) => addresses).flatMap(address =>
+    ['', '*.'].map(prefix => `${prefix}${domain.name}. ${address.includes(':') ? 'AAAA' : 'A'} ${address}`))
+  const renderGateway = ({ node_name: name, status: state, addresses }) => {
+    const node = status.nodes.find(one => one.name === name)
+    return html`<${Item} key=${name} title=${name}
+      detail=${[labels.gatewayStates[state] || state, ...addresses].join(' · ')}>
+      ${state === 'no-consent' && node && (node.me
+        ? html`<${ActionButton} label=${labels.allow} question=${labels.confirmAllow} refresh=${refresh}
+            action=${() => updateContribution({ https: true })} />`
+        : html`<${AskMember} ...${{ node, status }} text=${labels.request(name, domain.name)}
+            command="colla node contribute --https" />`)}
+      <${ActionButton} label=${labels.remove} name=${`${labels.remove} ${name}`} refresh=${refresh}
+        question=${labels.confirmRemoveGateway(name)} action=${() => change({ removed_gateways: [name] })} />
+    <//>`
+  }
+  return html`<${Card} title=${domain.name}>
+    <${Properties} rows=${[[labels.owner, domain.owner], [labels.dns, labels.modes[domain.dns] || domain.dns],
+      [labels.hosts, hosts.length ? hosts : labels.noHosts]]} />
+    ${!domain.gateways.length && html`<${Warning} text=${labels.noGateway(domain.name)}>
+      <${ActionButton} label=${labels.useThisNode} refresh=${refresh}
+        action=${() => change({ gateways: [status.node.name] })} /><//>`}
+    <ul class="list divided" aria-label=${labels.gateways}>${domain.gateways.map(renderGateway)}</ul>
+    ${spare.length > 0 && html`<${Form} class="inline" submit=${labels.addGateway} refresh=${refresh}
+      action=${({ node }) => change({ gateways: [node] })}>
+      <${Field} label=${labels.newGateway} name="node" options=${toOptions(spare)} /><//>`}
+    ${domain.dns === 'manual' && records.length > 0 && !session.readOnly && html`
+      <p>${labels.records}</p><${Copyable} text=${records.join('\n')} />`}
+    ${!session.readOnly && html`<${Checks} ...${{ domain, status, refresh }} />`}
+  <//>`
+}
+
+function Checks({ domain, status, refresh }) {
+  const path = `domains/${encode(domain.name)}`
+  const [check, busy, error, checks] = useAction(() => request('GET', `${path}/checks`))
+  const findings = checks?.filter(one => one.status !== 'ok')
+  const again = html`<button type="button" onClick=${check}>${labels.again}</button>`
+  return html`<div class="buttons spaced">
+      <button type="button" aria-disabled=${busy} onClick=${check}>${busy ? labels.checking : labels.check}</button>
+      <${ActionButton} label=${labels.removeDomain} question=${labels.confirmRemoveDomain(domain.name)}
+        action=${() => request('DELETE', path)} refresh=${refresh} />
+    </div>
+    <div role="status">
+      <${ErrorNotice} error=${error} />
+      ${findings?.length === 0 && html`<div class="notice good">${labels.passed}</div>`}
+      ${findings?.map(({ status: level, text, hint }) => html`
+        <${Warning} key=${text} severe=${level === 'problem'} text=${`${capitalize(toSentence(text))} ${hint}`.trim()}>
+          <${Fixes} text=${hint} fallback=${again} ...${{ status, refresh }} /><//>`)}
+    </div>`
+}
+
+function NewDomain({ status, refresh }) {
+  const [mode, setMode] = useState('manual')
+  const add = async ({ gateway, ...fields }) => {
+    await request('POST', 'domains', { ...fields, gateways: [gateway] })
+    setMode('manual')
+  }
+  return html`<${Card} title=${labels.addTitle}>
+    <${Form} submit=${labels.add} action=${add} refresh=${refresh}>
+      <${Field} label=${labels.name} name="name" required placeholder="our-club.org" hint=${labels.addHint} />
+      <${Field} label=${labels.gateway} name="gateway" options=${toOptions(status.nodes)}
+        initial=${status.node.name} hint=${labels.gatewayHint} />
+      <${Field} label=${labels.dns} name="dns" options=${labels.dnsChoices}
+        onChange=${event => setMode(event.target.value)} />
+      ${['dyndns2', 'rfc2136'].includes(mode) && html`
+        <${Field} label=${labels.server} name="dns_server" />
+        <${Field} label=${labels.user} name="dns_user" />
+        <${Field} label=${labels.secret} name="dns_secret" type="password" />`}
+      <details><summary>${labels.advanced}</summary>
+        <${Field} label=${labels.directory} name="acme_directory" type="url" hint=${labels.directoryHint} />
+      </details>
+    <//>
+  <//>`
+}

@@ -1,0 +1,224 @@
+"""The two ends of a terminal in a replica: the node of the member who types, and the node that runs it.
+
+A terminal uses one stream of its own, with JSON lines in both directions. This module is loaded when the
+first terminal opens.
+
+Invariants:
+- A terminal opens only for the service's owner or an administrator, and only if the owner of the replica's
+  node allows `exec`, even when that is the same person. It closes within `RECHECK_S` when either stops being
+  true.
+- No shell starts before its audit entry is on the disk of the replica's node.
+- A disconnect ends the shell.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import secrets
+from collections.abc import AsyncGenerator, AsyncIterator
+from typing import Annotated, Final
+
+import msgspec
+from msgspec import Meta
+
+from colla.core.messaging.group_events import AuditExec
+from colla.core.services.catalog import may_change
+from colla.environments.client import EnvironmentClient
+from colla.environments.protocol import TerminalInput, TerminalRequest, TerminalSize
+from colla.model.errors import DECODE_ERRORS, CollaError
+from colla.model.ids import NodeId, ReplicaId, ServiceId
+from colla.node.api.routes import NodeComponents
+from colla.node.links import LinkError, LinkStream
+from colla.node.replica_rpc import LINE_BYTES_MAX, RESPONSE_TIMEOUT_S, TERMINAL_STREAM, read_lines
+from colla.tasks import spawn_awaited
+
+SHELL: Final = ("sh", "-c", "if command -v bash >/dev/null; then exec bash; else exec sh; fi")
+SESSION_S_MAX: Final = 3600.0
+RECHECK_S: Final = 2.0
+
+
+class TerminalOpening(msgspec.Struct, frozen=True):
+    """The first line of a terminal's stream. Every further line from the caller is a `TerminalInput`.
+
+    Attributes:
+        container: The container of a pod, or "" for the one that serves its requests.
+    """
+
+    service: ServiceId
+    rows: TerminalSize
+    columns: TerminalSize
+    container: Annotated[str, Meta(max_length=256)] = ""
+
+
+class TerminalFrame(msgspec.Struct, frozen=True, omit_defaults=True):
+    """One line from the replica's node. The first is empty, and the last has an `exit_code` or an `error`."""
+
+    text: str = ""
+    exit_code: int | None = None
+    error: str = ""
+
+
+async def open_terminal(
+    node: NodeComponents, target: NodeId, opening: TerminalOpening, inputs: AsyncIterator[TerminalInput]
+) -> AsyncGenerator[TerminalFrame, None]:
+    """Start a shell in the replica on `target`, pass `inputs` to it and yield its output.
+
+    The shell ends when `inputs` does. A failure is reported as the last frame.
+    """
+    is_local = target == node.core.identity.node
+    frames = _run(node, target, opening, inputs) if is_local else _call(node, target, opening, inputs)
+    async with contextlib.aclosing(frames):
+        async for frame in frames:
+            yield frame
+
+
+async def _call(
+    node: NodeComponents, target: NodeId, opening: TerminalOpening, inputs: AsyncIterator[TerminalInput]
+) -> AsyncGenerator[TerminalFrame, None]:
+    name = node.core.node_name(target)
+    try:
+        async with asyncio.timeout(RESPONSE_TIMEOUT_S):
+            stream = await node.links.open_stream(target, TERMINAL_STREAM)
+    except (LinkError, TimeoutError):
+        yield TerminalFrame(error=f"{name} is not responding. Check that it is online, and try again.")
+        return
+
+    async def send() -> None:
+        with contextlib.suppress(LinkError):  # The reading side reports it.
+            await stream.write(msgspec.json.encode(opening) + b"\n")
+            async for one in inputs:
+                await stream.write(msgspec.json.encode(one) + b"\n")
+        await stream.abort()
+
+    sender = spawn_awaited(send())
+    error = f"{name} did not open a terminal. It may run an older version of colla, which must be upgraded."
+    try:
+        with contextlib.suppress(LinkError, ValueError, *DECODE_ERRORS):  # The last frame reports it.
+            async for line in read_lines(stream, LINE_BYTES_MAX):
+                yield (frame := msgspec.json.decode(line, type=TerminalFrame))
+                if frame.error or frame.exit_code is not None:
+                    return
+                error = f"The connection to {name} was lost. Open a new terminal."
+        yield TerminalFrame(error=error)
+    finally:
+        sender.cancel()
+        await asyncio.gather(sender, return_exceptions=True)
+        await stream.abort()
+
+
+async def serve_terminal(node: NodeComponents, peer: NodeId, stream: LinkStream) -> None:
+    """Serve a terminal that `peer` has opened in a replica on this node."""
+    lines = read_lines(stream, LINE_BYTES_MAX)
+    disconnected = asyncio.Event()
+
+    async def receive() -> AsyncIterator[TerminalInput]:
+        with contextlib.suppress(LinkError, ValueError, *DECODE_ERRORS):  # This ends the terminal.
+            async for line in lines:
+                yield msgspec.json.decode(line, type=TerminalInput)
+        disconnected.set()
+
+    try:
+        with contextlib.suppress(LinkError, TimeoutError, ValueError, *DECODE_ERRORS):  # So does this.
+            async with asyncio.timeout(RESPONSE_TIMEOUT_S):
+                opening = msgspec.json.decode(await anext(lines, b""), type=TerminalOpening)
+            async with contextlib.aclosing(_run(node, peer, opening, receive())) as frames:
+                async for frame in frames:
+                    await stream.write(msgspec.json.encode(frame) + b"\n")
+            await stream.finish()
+            # Aborting at once could discard the last frame before the peer has read it.
+            await asyncio.sleep(0 if disconnected.is_set() else RESPONSE_TIMEOUT_S)
+    finally:
+        await stream.abort()
+
+
+def _check_permission(node: NodeComponents, caller: NodeId, service_id: ServiceId) -> None:
+    core = node.core
+    service, member = core.catalog.service(service_id), core.membership.owner_of(caller)
+    if service is None or member is None or not may_change(core.membership, member, service.owner):
+        raise CollaError("not_allowed", "Only the service's owner and administrators may open a terminal.")
+    if not core.contribution.allows_exec:
+        name = core.node_name(core.identity.node)
+        raise CollaError("not_allowed", f"The owner of {name} does not allow commands in its replicas.")
+
+
+def _find_replica(node: NodeComponents, service: ServiceId) -> tuple[ReplicaId, EnvironmentClient]:
+    found = node.replicas.list_for_service(service)
+    if not found:
+        raise CollaError("not_running", "The service has no replica on that node.", "Choose another node.")
+    if "terminal" not in found[0][1].info.capabilities:
+        raise CollaError("not_supported", "The service's execution environment has no terminals.")
+    return found[0]
+
+
+async def _run(
+    node: NodeComponents, caller: NodeId, opening: TerminalOpening, inputs: AsyncIterator[TerminalInput]
+) -> AsyncGenerator[TerminalFrame, None]:
+    """Run a shell in the local replica for `caller`, and yield its frames."""
+    frames: asyncio.Queue[TerminalFrame] = asyncio.Queue(1)
+    session = spawn_awaited(_run_session(node, caller, opening, inputs, frames))
+    try:
+        while not (session.done() and frames.empty()):
+            getter = spawn_awaited(frames.get())
+            try:
+                await asyncio.wait({getter, session}, return_when=asyncio.FIRST_COMPLETED)
+                if getter.done():
+                    yield getter.result()
+            finally:
+                getter.cancel()
+        if session.cancelled():  # Another member has claimed its share of this node's commands.
+            yield TerminalFrame(error="That node is running too many commands at once. Try again later.")
+        else:
+            session.result()
+    except CollaError as error:
+        yield TerminalFrame(error=str(error))
+    finally:
+        session.cancel()
+        await asyncio.gather(session, return_exceptions=True)
+
+
+async def _run_session(
+    node: NodeComponents,
+    caller: NodeId,
+    opening: TerminalOpening,
+    inputs: AsyncIterator[TerminalInput],
+    frames: asyncio.Queue[TerminalFrame],
+) -> None:
+    """Run until the shell exits, `inputs` ends or the permission is withdrawn. Raises `CollaError`."""
+    _check_permission(node, caller, opening.service)
+    replica, client = _find_replica(node, opening.service)
+    request = TerminalRequest(
+        terminal=secrets.token_hex(16),
+        command=SHELL,
+        rows=opening.rows,
+        columns=opening.columns,
+        timeout_s=SESSION_S_MAX,
+        container=opening.container,
+    )
+    started = asyncio.Event()
+
+    async def forward_output() -> None:
+        async for output in client.open_terminal(replica, request):
+            started.set()
+            await frames.put(TerminalFrame(output.text, output.exit_code))
+            if output.exit_code is not None:
+                return
+        raise CollaError("not_running", "The replica has stopped.", "Open a new terminal.")
+
+    async def forward_input() -> None:
+        await started.wait()
+        async for one in inputs:
+            await client.write_terminal(replica, request.terminal, one)
+
+    with node.replica_rpc.hold_slot(caller, "exec"):
+        await node.core_client.submit(AuditExec(caller, opening.service, ("sh", "-i")))
+        tasks = [spawn_awaited(forward_output()), spawn_awaited(forward_input())]
+        try:
+            while not any(one.done() for one in tasks):
+                await asyncio.wait(tasks, timeout=RECHECK_S, return_when=asyncio.FIRST_COMPLETED)
+                _check_permission(node, caller, opening.service)
+            next(one for one in tasks if one.done()).result()
+        finally:
+            for one in tasks:
+                one.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
