@@ -1,4 +1,4 @@
-"""`colla app`: commands that manage app catalogs and install apps from them."""
+"""`colla app`: commands that manage app catalogs and install and upgrade apps."""
 
 from __future__ import annotations
 
@@ -21,6 +21,7 @@ from colla.cli.deploy import (
     UnsetOption,
     UserHeaderOption,
     deploy_compose,
+    deploy_starter_app,
 )
 from colla.cli.output import format_count, format_list, format_size, parse_pairs, parse_size
 from colla.cli.secret import read_secret_values
@@ -28,10 +29,18 @@ from colla.model.errors import CollaError
 from colla.model.service_settings import parse_unset
 
 if TYPE_CHECKING:
+    from colla.api.types import ServiceInfo
     from colla.client.app_catalog import AppCatalogStore, CatalogApp
+    from colla.client.app_upgrades import AppUpgrade, AppUpgradeFinder
+    from colla.client.deploy_plan import DeployOptions
 
 AppArgument = Annotated[str, typer.Argument(metavar="APP", help="The name of the app in the catalog.")]
-SourceArgument = Annotated[str, typer.Argument(metavar="CATALOG", help="The URL or path of the catalog.")]
+SourceArgument = Annotated[
+    str, typer.Argument(metavar="CATALOG", help="The URL or path of the catalog, or `coolify`.")
+]
+SettingOption = Annotated[
+    list[str] | None, typer.Option("--env", metavar="NAME=VALUE", help="Set an app setting. Repeatable.")
+]
 FromOption = Annotated[
     str, typer.Option("--from", metavar="CATALOG", help="Use this URL or file instead of the added catalogs.")
 ]
@@ -44,19 +53,13 @@ def _open_app_catalog(context: CommandContext) -> AppCatalogStore:
 
 
 def load_apps(context: CommandContext, source: str, only: str = "") -> list[CatalogApp]:
-    from colla.client.app_catalog import CATALOG_HINT, find_app, read_catalog_with_limits
+    from colla.client.app_catalog import find_app, read_catalog_with_limits
 
     apps = (
         list(read_catalog_with_limits(source, only).apps)
         if source
         else _open_app_catalog(context).list_apps()
     )
-    if not apps:
-        raise CollaError(
-            "not_found",
-            "There are no apps. Add a catalog with `colla app catalog add CATALOG`.",
-            CATALOG_HINT,
-        )
     return [find_app(apps, only)] if only else apps
 
 
@@ -65,29 +68,34 @@ async def list_apps(
     word: Annotated[
         str, typer.Argument(help="List only apps with this word in the name, description or tags.")
     ] = "",
+    category: Annotated[str, typer.Option("--category", help="List only the apps of this category.")] = "",
     source: FromOption = "",
 ) -> None:
-    """List the apps in the app catalogs.
+    """List colla's starter apps and the apps of the added catalogs.
 
     Examples:
         colla app ls
         colla app ls wiki
+        colla app ls --category media
     """
-    apps = [
-        item
-        for item in load_apps(context, source)
-        if word.lower() in " ".join((item.name, item.slogan, *item.tags)).lower()
-    ]
+    apps = load_apps(context, source)
+    if category and category.lower() not in (categories := sorted({item.category for item in apps})):
+        hint = f"The categories are: {', '.join(categories)}."
+        raise CollaError("not_found", f"There is no category {category}.", hint)
+    found = [item for item in apps if item.matches(word) and category.lower() in ("", item.category)]
     context.out.print_rows(
-        [replace(item, compose="") for item in apps],
-        ("APP", "NEEDS", "VOLUMES", "DESCRIPTION"),
+        [replace(item, compose="") for item in found],
+        ("APP", "CATEGORY", "NEEDS", "VOLUMES", "DESCRIPTION"),
         lambda item: (
             item.name,
+            item.category,
             format_requirements(item),
             format_count(len(item.volumes), "volume") if item.volumes else "–",
             item.slogan,
         ),
     )
+    if all(item.starter for item in apps):
+        context.out.note("For several hundred apps in containers, run `colla app catalog add coolify`.")
 
 
 def format_requirements(app: CatalogApp) -> str:
@@ -112,12 +120,14 @@ async def inspect_app(context: CommandContext, app: AppArgument, source: FromOpt
         return
     lines = [("app", found.name), ("description", found.slogan), ("documentation", found.documentation)]
     lines += [("unsupported", item) for item in found.unsupported] or [
-        ("images", format_list(found.images)),
+        ("category", found.category),
+        ("images", format_list(found.images, "none; it needs no container engine" * found.starter)),
         ("memory", f"{format_size(found.memory_bytes)} (estimated; change it with --memory)"),
         ("volumes", format_list(found.volumes, "only those that its images declare")),
         ("generated secrets", format_list(found.generated)),
         *(("required setting", item.name) for item in found.variables if item.required),
         *(("--env", f"{item.name}={item.default}") for item in found.variables if not item.required),
+        ("usage", found.usage),
     ]
     context.out.print_pairs(line for line in lines if line[1])
 
@@ -129,9 +139,7 @@ async def install(
     name: Annotated[
         str | None, typer.Option("--name", help="The service name. Default: the app's name.")
     ] = None,
-    env: Annotated[
-        list[str] | None, typer.Option("--env", metavar="NAME=VALUE", help="Set an app setting. Repeatable.")
-    ] = None,
+    env: SettingOption = None,
     secrets: SecretsOption = None,
     memory: MemoryOption = "",
     internet: InternetOption = None,
@@ -149,21 +157,21 @@ async def install(
 ) -> None:
     """Install an app as a service.
 
-    The command asks for required settings, generates passwords, fetches the images and deploys the app. Run
-    it again to update the app; its volume, passwords and settings are kept.
+    The command asks for required settings, generates passwords, fetches the app's images or Python packages
+    and deploys it. Run it again to change its settings; its volume, passwords and other settings are kept.
 
     Examples:
+        colla app install wiki
         colla app install ghost
         colla app install ghost --name blog --from ./apps.json
     """
-    from colla.client.app_catalog import unpack_app
     from colla.client.deploy_plan import DeployOptions
 
     (found,) = load_apps(context, source, app)
     values = read_secret_values([], None, secrets) if secrets is not None else {}
     options = DeployOptions(
         name=name or found.name,
-        env=parse_option(parse_pairs, env or [], "--env") | values,
+        env=parse_option(parse_pairs, env or [], "--env"),
         memory_bytes=parse_option(parse_size, memory, "--memory") if memory else 0,
         internet=internet,
         runs_on=tuple(allowed or ()),
@@ -183,16 +191,126 @@ async def install(
                 yes,
                 f"{conflict}. Use --name to choose another name.",
             )
-    with unpack_app(found, options) as (path, inputs):
-        await deploy_compose(
-            context, path, replace(inputs, secret_names=tuple(values)), timeout if wait else None
+    await _deploy_app(context, found, options, values, timeout if wait else None)
+    if found.usage:
+        context.out.note(found.usage)
+
+
+async def _deploy_app(
+    context: CommandContext,
+    app: CatalogApp,
+    options: DeployOptions,
+    secrets: dict[str, str],
+    wait_s: float | None,
+) -> None:
+    from colla.client.app_catalog import unpack_app
+
+    if app.starter:
+        await deploy_starter_app(
+            context, app.name, replace(options, app=app.describe_origin()), secrets, wait_s
         )
+        return
+    with unpack_app(app, replace(options, env=options.env | secrets)) as (path, inputs):
+        await deploy_compose(context, path, replace(inputs, secret_names=tuple(secrets)), wait_s)
+
+
+async def upgrade_apps(
+    context: CommandContext,
+    services: Annotated[
+        list[str] | None, typer.Argument(metavar="[SERVICE]...", help="Default: all your active apps.")
+    ] = None,
+    check: Annotated[bool, typer.Option("--check", help="Only list the upgrades.")] = False,
+    source: FromOption = "",
+    env: SettingOption = None,
+    yes: YesOption = False,
+    timeout: TimeoutOption = WAIT_S,
+) -> None:
+    """Upgrade installed apps to newer images, catalog definitions or starter recipes.
+
+    The command reloads each app's catalog and pulls its images. An upgrade keeps the app's data, settings
+    and secrets. colla takes a snapshot first, and lets no request reach the new version until it is healthy.
+    If it does not become healthy, the previous version and the snapshot are restored together.
+
+    Examples:
+        colla app upgrade --check
+        colla app upgrade blog
+        colla app upgrade --yes
+    """
+    from colla.client.app_upgrades import AppUpgradeFinder
+    from colla.client.deploy_plan import DeployOptions
+
+    values = parse_option(parse_pairs, env or [], "--env")
+    if values and len(services or ()) != 1:
+        raise CollaError("bad_option", "--env applies to a single app.", "Name one service.")
+    finder, out = AppUpgradeFinder(_open_app_catalog(context), source), context.out
+    selected = await _select_services(context, services or [])
+    found: list[AppUpgrade] = []
+    failures: dict[str, CollaError] = {}
+    for service in selected:
+        try:
+            app, upgrade = await _find_upgrade(context, finder, service)
+            found.append(upgrade)
+            if upgrade.changes and not check:
+                context.confirm(f"Upgrade {service.name}?", yes, f"{service.name} was not upgraded.")
+                await _deploy_app(context, app, DeployOptions(service.name, env=values), {}, timeout)
+                out.note(f"Upgraded {service.name}.")
+        except CollaError as error:
+            if len(selected) == 1:
+                raise
+            # One app's problem must not keep the others on old versions.
+            out.warn(f"{service.name}: {error.message} {error.hint}")
+            failures[service.name] = error
+    if out.json and check:
+        out.print_json(found)
+    elif not selected:
+        out.note("You have no active service that was installed as an app.")
+    if failures:
+        text = f"These apps were not {'checked' if check else 'upgraded'}: {', '.join(failures)}."
+        raise CollaError(next(iter(failures.values())).code, text, "The reasons are printed above.")
+
+
+async def _select_services(context: CommandContext, names: list[str]) -> list[ServiceInfo]:
+    async with context.open_client() as client:
+        if names:
+            return [await client.get_service(name) for name in dict.fromkeys(names)]
+        member = (await client.get_node()).member_name
+        return [
+            one
+            for one in await client.list_services()
+            if one.origins.app and one.active and one.owner == member
+        ]
+
+
+async def _find_upgrade(
+    context: CommandContext, finder: AppUpgradeFinder, service: ServiceInfo
+) -> tuple[CatalogApp, AppUpgrade]:
+    """Compare a service with the current definition of its app, print the result, and return both."""
+    from colla.client.app_upgrades import compare_app, require_upgradable
+    from colla.client.service_platforms import list_group_platforms
+
+    async with context.open_client() as client:
+        origin = require_upgradable(service, (await client.get_node()).member_name)
+        values = await client.get_secret_values(service.name)
+        secrets = {
+            one.name: values.get(one.name) for one in await client.list_secrets(service.name) if one.is_set
+        }
+        group = list_group_platforms(await client.list_nodes(), "container")
+    with context.out.show_progress(f"{service.name}: looking for a newer version") as progress:
+        app = finder.fetch_app(origin)
+        upgrade = compare_app(app, service, secrets, group, progress.update)
+    if not context.out.json:
+        state = f"can be upgraded to {' and '.join(upgrade.changes)}" if upgrade.changes else "is up to date"
+        context.out.print_text(f"{service.name} {state}.")
+    for text in upgrade.warnings:
+        context.out.warn(text)
+    return app, upgrade
 
 
 async def add_catalog(context: CommandContext, source: SourceArgument) -> None:
-    """Add an app catalog in Coolify's format.
+    """Add Coolify's public app catalog, or another one in its format.
 
     Examples:
+        colla app catalog add coolify
         colla app catalog add https://example.org/apps.json
     """
     with context.out.show_progress(f"Reading {source}"):

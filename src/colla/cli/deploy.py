@@ -465,6 +465,21 @@ async def deploy_compose(
         await _deploy_plan(context, client, plan, wait_s, secrets, watch_s)
 
 
+async def deploy_starter_app(
+    context: CommandContext, app: str, options: DeployOptions, secrets: dict[str, str], wait_s: float | None
+) -> None:
+    """Deploy the starter app `app` as the service that `options` names, and generate the secrets it lacks."""
+    from colla.client.starter_apps import generate_secrets, plan_starter_app
+
+    async with context.open_client() as client:
+        before = await _find_service(client, options.name or app)
+        if before is not None and before.owner != (await client.get_node()).member_name:
+            before = None  # The deploy creates another service, which must not get this one's settings.
+        plan = plan_starter_app(app, options, before)
+        stored = [one.name for one in await client.list_secrets(before.name) if one.is_set] if before else []
+        await _deploy_plan(context, client, plan, wait_s, generate_secrets(plan, stored) | secrets)
+
+
 def _print_remarks(context: CommandContext, staged: StagedDirectory) -> None:
     for text in staged.notes:
         context.out.note(text)

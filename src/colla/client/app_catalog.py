@@ -1,10 +1,12 @@
-"""App catalogs: collections of Compose templates in Coolify's format, which a user adds by URL or path.
+"""App catalogs: colla's starter apps, and collections of Compose templates that a user adds by URL or path.
 
-colla ships no catalog. A catalog is one JSON object that maps each app's name to `compose` (in base64) and
-optionally `slogan`, `documentation`, `category`, `tags` and `port`. It is validated and stored when it is
-added, for all groups on this machine, so an installed app is exactly the one that was shown.
+An added catalog has Coolify's format. It is one JSON object that maps each app's name to `compose` (in
+base64) and optionally `slogan`, `documentation`, `category`, `tags`, `logo` and `port`. It is validated and
+stored when it is added, for all groups on this machine, so an installed app is exactly the one that was
+shown.
 
-Catalogs are untrusted. Their apps cannot read local files, build images or make themselves public.
+Added catalogs are untrusted. Their apps cannot read local files, build images, make themselves public or take
+the name of a starter app.
 """
 
 from __future__ import annotations
@@ -13,8 +15,10 @@ import base64
 import difflib
 import hashlib
 import http.client
+import os
 import re
 import tempfile
+import urllib.parse
 import urllib.request
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -32,10 +36,12 @@ from colla.client.compose.context import ComposeInputs
 from colla.client.compose.project import read_compose
 from colla.client.deploy_plan import DEFAULT_OPTIONS, DeployOptions, to_dns_label
 from colla.client.limited_call import call_with_limits
+from colla.client.starter_apps import ICON_NAME, StarterRecipe, hash_recipe, plan_starter_app, read_recipes
 from colla.model import legacy_names
 from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.formats import FORMAT_VERSION_KEY, FormatHeader, check_format_version
 from colla.model.public_json import public_names
+from colla.model.service import SHORT_DIGEST_CHARACTERS, AppOrigin
 
 CATALOG_VERSION: Final = 1
 CATALOGS_DIRECTORY: Final = CATALOGS_NAME
@@ -44,9 +50,25 @@ APPS_MAX: Final = 5000
 CATALOGS_MAX: Final = 32
 CATALOG_CPU_S_MAX: Final = 90
 FETCH_TIMEOUT_S: Final = 30.0
-CATALOG_HINT: Final = (
-    "Pass the URL or path of a catalog in Coolify's format, such as Coolify's service-templates.json."
+CATALOG_HINT: Final = "Pass `coolify` for Coolify's public catalog, or the URL or path of one in its format."
+COOLIFY: Final = "coolify"
+"""The word that stands for the URL of Coolify's public catalog."""
+COOLIFY_URL: Final = (
+    "https://raw.githubusercontent.com/coollabsio/coolify/HEAD/templates/service-templates.json"
 )
+COOLIFY_URL_VARIABLE: Final = "COLLA_COOLIFY_CATALOG"
+OTHER_CATEGORY: Final = "other"
+CATEGORY_SYNONYMS: Final = {
+    "ci": "devtools",
+    "databases": "database",
+    "developer-tools": "devtools",
+    "development": "devtools",
+    "communication": "messaging",
+    "mail": "email",
+    "proxy": "networking",
+    "vpn": "networking",
+}
+ICON_PATH: Final = re.compile(r"[\w/@.-]{1,200}\.(?:svg|png|jpe?g|webp|gif|ico)", re.ASCII)
 
 
 class _CatalogEntry(msgspec.Struct):
@@ -56,6 +78,7 @@ class _CatalogEntry(msgspec.Struct):
     category: str | None = None
     tags: list[str] | None = None
     port: str | int | None = None
+    logo: object = None
 
 
 @public_names(legacy_names.APP_FIELDS)
@@ -70,6 +93,11 @@ class CatalogApp(msgspec.Struct, frozen=True):
         generated: The names of the secrets that are generated for it.
         variables: The variables that the user can or must set.
         unsupported: The reasons why colla cannot run the app. Empty if it can.
+        category: A lowercase word, such as `media`.
+        icon: The path of its icon, relative to its catalog, or "".
+        starter: Whether it is one of colla's starter apps, which have a recipe instead of a Compose file.
+        usage: For a starter app, how to begin using it.
+        source: The URL or path of its catalog. It is empty for a starter app.
     """
 
     name: str
@@ -84,6 +112,23 @@ class CatalogApp(msgspec.Struct, frozen=True):
     generated: tuple[str, ...] = ()
     variables: tuple[AppVariable, ...] = msgspec.field(name="questions", default=())
     unsupported: tuple[str, ...] = msgspec.field(name="refused", default=())
+    category: str = OTHER_CATEGORY
+    icon: str = ""
+    starter: bool = False
+    usage: str = ""
+    source: str = ""
+
+    def matches(self, query: str) -> bool:
+        """Return whether each word of `query` occurs in the name, description, category or tags."""
+        text = " ".join((self.name, self.slogan, self.category, *self.tags)).lower()
+        return all(word in text for word in query.lower().split())
+
+    def describe_origin(self) -> AppOrigin:
+        """Return what a service records about this app, apart from its images. This blocks briefly."""
+        if self.starter:
+            definition = hash_recipe(self.name)[:SHORT_DIGEST_CHARACTERS]
+            return AppOrigin(self.name, "", definition, read_recipes()[self.name].revision)
+        return AppOrigin(self.name, hash_source(self.source), _hash_text(f"{self.port}\n{self.compose}"))
 
 
 class AppCatalog(msgspec.Struct, frozen=True):
@@ -117,7 +162,7 @@ def read_catalog(source: str, only: str = "") -> AppCatalog:
     Raises:
         CollaError: `bad_catalog` if the source is unreadable or is not a catalog.
     """
-    source = _normalize_source(source)
+    source = normalize_source(source)
     try:
         with (
             urllib.request.urlopen(source, timeout=FETCH_TIMEOUT_S)
@@ -142,7 +187,10 @@ def read_catalog(source: str, only: str = "") -> AppCatalog:
     named = {to_dns_label(name): entry for name, entry in entries.items() if to_dns_label(name)}
     return AppCatalog(
         source,
-        tuple(_build_app(name, entry, to_dns_label(only) in ("", name)) for name, entry in named.items()),
+        tuple(
+            replace(_build_app(name, entry, to_dns_label(only) in ("", name)), source=source)
+            for name, entry in named.items()
+        ),
     )
 
 
@@ -151,8 +199,54 @@ def read_catalog_with_limits(source: str, only: str = "") -> AppCatalog:
     return call_with_limits(partial(read_catalog, source, only), f"The catalog {source}", CATALOG_CPU_S_MAX)
 
 
-def _normalize_source(source: str) -> str:
+def normalize_source(source: str) -> str:
+    """Return the URL or absolute path of a catalog that is given by URL, by path or as `coolify`."""
+    if source == COOLIFY:
+        source = os.environ.get(COOLIFY_URL_VARIABLE) or COOLIFY_URL
     return source if is_url(source) else str(Path(source).absolute())
+
+
+def _hash_text(text: str) -> str:
+    return hashlib.sha256(text.encode()).hexdigest()[:SHORT_DIGEST_CHARACTERS]
+
+
+def hash_source(source: str) -> str:
+    """Return the short hash that identifies the catalog at a URL or path, as in `AppOrigin.catalog`."""
+    return _hash_text(normalize_source(source))
+
+
+def find_icon_url(app: CatalogApp) -> str:
+    """Return the URL of an added app's icon, which is always on its catalog's own server, or ""."""
+    if not is_url(app.source) or not ICON_PATH.fullmatch(app.icon) or ".." in app.icon:
+        return ""
+    catalog = urllib.parse.urlsplit(app.source)
+    directory = catalog.path.rpartition("/")[0]
+    if directory.endswith("/templates"):  # This is the layout of Coolify's repository.
+        directory = directory.removesuffix("templates") + "public"
+    return f"{catalog.scheme}://{catalog.netloc}{directory}/{app.icon.lstrip('/')}"
+
+
+def list_starter_apps() -> list[CatalogApp]:
+    """Return the apps that ship with colla, sorted by name. This blocks briefly."""
+    return [_build_starter_app(name, recipe) for name, recipe in read_recipes().items()]
+
+
+def _build_starter_app(name: str, recipe: StarterRecipe) -> CatalogApp:
+    specification = plan_starter_app(name, DEFAULT_OPTIONS, None).specification
+    return CatalogApp(
+        name,
+        recipe.slogan,
+        recipe.documentation,
+        recipe.tags,
+        0,
+        memory_bytes=specification.limits.memory_bytes,
+        volumes=specification.volume.paths if specification.volume else (),
+        generated=specification.secrets,
+        category=recipe.category,
+        icon=ICON_NAME,
+        starter=True,
+        usage=recipe.usage,
+    )
 
 
 def _build_app(name: str, entry: _CatalogEntry, validate: bool) -> CatalogApp:
@@ -161,6 +255,9 @@ def _build_app(name: str, entry: _CatalogEntry, validate: bool) -> CatalogApp:
     app = CatalogApp(
         name, entry.slogan or "", page if is_url(page) else "", tags, int(port[0]) if port else 0
     )
+    category = to_dns_label((entry.category or "").partition(",")[0]) or OTHER_CATEGORY
+    icon = entry.logo if isinstance(entry.logo, str) and ICON_PATH.fullmatch(entry.logo) else ""
+    app = replace(app, category=CATEGORY_SYNONYMS.get(category, category), icon=icon)
     try:
         app = replace(app, compose=base64.b64decode(entry.compose).decode())
     except ValueError:
@@ -199,7 +296,7 @@ def unpack_app(
         yield (
             path,
             ComposeInputs(
-                replace(options, name=options.name or app.name),
+                replace(options, name=options.name or app.name, app=app.describe_origin()),
                 confined_to=path.parent,
                 from_catalog=True,
                 port=app.port,
@@ -220,7 +317,7 @@ def find_app(apps: Sequence[CatalogApp], name: str) -> CatalogApp:
     hint = (
         f"Did you mean {' or '.join(similar)}?"
         if similar
-        else "Run `colla app ls` to list the apps, or `colla app catalog add CATALOG` to add a catalog."
+        else "Run `colla app ls` to list the apps, or `colla app catalog add coolify` to add more."
     )
     raise CollaError("not_found", f"There is no app called {name} in the app catalogs.", hint)
 
@@ -250,11 +347,19 @@ class AppCatalogStore:
         return sorted(found, key=lambda one: one.source)
 
     def list_apps(self) -> list[CatalogApp]:
-        """Return the apps of all catalogs, sorted by name."""
-        return sorted((app for one in self.list_catalogs() for app in one.apps), key=lambda app: app.name)
+        """Return the starter apps, and then the apps of all added catalogs, sorted by name."""
+        starters = list_starter_apps()
+        reserved = {app.name for app in starters}
+        added = [
+            replace(app, source=one.source)  # An earlier version did not store it with each app.
+            for one in self.list_catalogs()
+            for app in one.apps
+            if app.name not in reserved
+        ]
+        return starters + sorted(added, key=lambda app: app.name)
 
     def add(self, source: str) -> AppCatalog:
-        """Fetch the catalog at `source` (a URL or path) and store it, replacing any earlier copy.
+        """Fetch the catalog at `source` (a URL, a path or `coolify`), and store it over any earlier copy.
 
         An app is omitted if another catalog already uses its name. Otherwise, reinstalling the app could hand
         its secrets and data to a different template.
@@ -262,7 +367,7 @@ class AppCatalogStore:
         Raises:
             CollaError: `bad_catalog` if the catalog is invalid or too many are stored, or `too_large`.
         """
-        others = [one for one in self.list_catalogs() if one.source != _normalize_source(source)]
+        others = [one for one in self.list_catalogs() if one.source != normalize_source(source)]
         if len(others) >= CATALOGS_MAX:
             raise CollaError(
                 "bad_catalog",
@@ -270,6 +375,7 @@ class AppCatalogStore:
                 "Remove one with `colla app catalog rm CATALOG`.",
             )
         catalog, taken = read_catalog_with_limits(source), {app.name for one in others for app in one.apps}
+        taken |= read_recipes().keys()
         own = tuple(app for app in catalog.apps if app.name not in taken)
         catalog = replace(catalog, apps=own, left_out=len(catalog.apps) - len(own))
         self._directory.mkdir(parents=True, exist_ok=True)
@@ -289,4 +395,4 @@ class AppCatalogStore:
         self._path(source).unlink()
 
     def _path(self, source: str) -> Path:
-        return self._directory / f"{hashlib.sha256(_normalize_source(source).encode()).hexdigest()[:16]}.json"
+        return self._directory / f"{hash_source(source)}.json"

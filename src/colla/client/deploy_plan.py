@@ -67,6 +67,7 @@ from colla.model.service import (
     REPLICAS_MAX,
     SECONDS_MAX,
     USED_PATTERN,
+    AppOrigin,
     HealthCheck,
     JobSpec,
     ResourceLimits,
@@ -461,6 +462,8 @@ class DeployOptions(msgspec.Struct, frozen=True):
     """The names of the project's requests that the user has granted (see `client.grants`)."""
     project: Path | None = None
     """The path for which the command line remembers these grants."""
+    app: AppOrigin | None = None
+    """The catalog's app that is being installed."""
 
     def list_flags(self) -> list[str]:
         """Return the paths of the settings that these options specify."""
@@ -569,7 +572,7 @@ class DeployPlan(msgspec.Struct, frozen=True):
             self.runs_on,
             ("consistency",) * (not self.volume_settings.consistency)
             + ("max_size_bytes",) * (self.volume_settings.size is None),
-            origins=SettingOrigins(FILES, tuple(flags), self.defaults),
+            origins=SettingOrigins(FILES, tuple(flags), self.defaults, app=self.options.app),
             unset=self.options.unset,
             guarded=self.guarded,
         )

@@ -93,10 +93,7 @@ def pull_image(name: str, directory: Path, report: ProgressReporter, platform: s
     Raises:
         CollaError: `bad_image`, `no_engine` or `image_not_pulled`.
     """
-    if not _NAME.fullmatch(name):
-        raise CollaError(
-            "bad_image", f"{name!r} is not a valid image name.", "Use a name such as postgres:16."
-        )
+    _check_image_name(name)
     engine, full = _engine(), qualify_image_name(name)
     inspect_format = "{{.Id}} {{.Os}}/{{.Architecture}} {{.RepoTags}}"
     missing, output = _run([engine, "image", "inspect", "--format", inspect_format, name])
@@ -109,15 +106,57 @@ def pull_image(name: str, directory: Path, report: ProgressReporter, platform: s
         report(f"Fetching {full}")
         failed, output = _run([engine, "pull", *_format_option("platform", platform), full], report)
         if failed and not local_image:
-            hint = next(hint for signs, hint in _HINTS if re.search(signs, output[-1], re.IGNORECASE))
-            text = f"The image {name} cannot be fetched: {output[-1].removeprefix('Error: ')}"
-            raise CollaError("image_not_pulled", text, hint.format(engine=engine, name=full))
+            raise _not_pulled_error(engine, name, output[-1])
         if failed:
             report(f"Could not pull a newer {name}, so the local image is used.")
         else:
             local_image = full
     _export_image(engine, local_image, directory)
     return local_image
+
+
+def _check_image_name(name: str) -> None:
+    if not _NAME.fullmatch(name):
+        raise CollaError(
+            "bad_image", f"{name!r} is not a valid image name.", "Use a name such as postgres:16."
+        )
+
+
+def _not_pulled_error(engine: str, name: str, last_line: str) -> CollaError:
+    hint = next(hint for signs, hint in _HINTS if re.search(signs, last_line, re.IGNORECASE))
+    text = f"The image {name} cannot be fetched: {last_line.removeprefix('Error: ')}"
+    return CollaError("image_not_pulled", text, hint.format(engine=engine, name=qualify_image_name(name)))
+
+
+def refresh_image(name: str, report: ProgressReporter, platform: str = "") -> None:
+    """Pull the image to which a tag now points, whatever the engine already has. This blocks.
+
+    An image below `localhost/` has no registry and stays as it is.
+
+    Raises:
+        CollaError: `bad_image`, `no_engine` or `image_not_pulled`.
+    """
+    _check_image_name(name)
+    engine, full = _engine(), qualify_image_name(name)
+    if not full.startswith("localhost/"):
+        report(f"Checking {full}")
+        failed, output = _run([engine, "pull", *_format_option("platform", platform), full], report)
+        if failed:
+            raise _not_pulled_error(engine, name, output[-1])
+
+
+def list_image_digests(name: str) -> list[str]:
+    """Return the hexadecimal ID and registry digests of the engine's image `name`, or none if it lacks it.
+
+    Two images are the same release if they share any of these. The ID alone would not tell, because it
+    differs between engines and between processor architectures.
+    """
+    inspect = [_engine(), "image", "inspect", "--format", "{{.Id}} {{.RepoDigests}}"]
+    for reference in (qualify_image_name(name), name):
+        missing, output = _run([*inspect, reference])
+        if not missing:
+            return list(dict.fromkeys(re.findall(r"\b[0-9a-f]{64}\b", output[-1])))
+    return []
 
 
 def pull_same_release(

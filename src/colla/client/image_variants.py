@@ -62,6 +62,21 @@ def pull_variants(
     return warnings
 
 
+def refresh_first_variant(name: str, report: engine.ProgressReporter, platforms: Sequence[str]) -> None:
+    """Pull the current release of the image that `pull_variants` would start from.
+
+    Raises:
+        CollaError: As `engine.refresh_image`, if the image exists for none of the platforms.
+    """
+    first, *others = platforms or [get_node_platform().name]
+    try:
+        engine.refresh_image(name, report, _format_engine_platform(first))
+    except CollaError as error:
+        if not others or error.hint != engine.OTHER_ARCHITECTURE_HINT:
+            raise
+        refresh_first_variant(name, report, others)
+
+
 def build_variants(
     what: str, directory: Path, platforms: Sequence[str], build: Callable[[Path, str], None]
 ) -> list[str]:

@@ -1,4 +1,6 @@
-"""Installation of catalog apps and uploaded Compose files from the dashboard, like `colla app install`.
+"""Installs and upgrades catalog apps, and installs uploaded Compose files, for the dashboard.
+
+It does what `colla app install` and `colla app upgrade` do.
 
 Invariants: catalogs are added only by URL, never by a local path. The dashboard receives only the passwords
 that were generated for its current request.
@@ -8,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -16,7 +19,16 @@ import msgspec
 from msgspec.structs import replace
 
 from colla.api import types
-from colla.client.app_catalog import AppCatalogStore, find_app, is_url, unpack_app
+from colla.client.app_catalog import (
+    COOLIFY,
+    AppCatalogStore,
+    CatalogApp,
+    find_app,
+    is_url,
+    normalize_source,
+    unpack_app,
+)
+from colla.client.app_upgrades import AppUpgrade, AppUpgradeFinder, compare_app, require_upgradable
 from colla.client.compose.context import ComposeInputs
 from colla.client.compose.project import (
     ComposeProject,
@@ -24,15 +36,18 @@ from colla.client.compose.project import (
     read_compose,
     stage_project,
 )
-from colla.client.deploy_plan import DeployOptions, to_dns_label
+from colla.client.deploy_plan import DeployOptions, stage_plan, to_dns_label
 from colla.client.limited_call import call_with_limits
 from colla.client.redeploy import recall_compose_inputs
 from colla.client.service_platforms import list_group_platforms
+from colla.client.starter_apps import generate_secrets, plan_starter_app
+from colla.dashboard.app_icons import AppIconCache
 from colla.model.errors import CollaError
 from colla.model.manifest import is_excluded
+from colla.model.service import AppOrigin, Service
 from colla.node.api.members import list_nodes
 from colla.node.api.routes import ApiCall, NodeComponents
-from colla.node.api.services import check_placement, deploy
+from colla.node.api.services import check_placement, deploy, list_services
 from colla.node.object_service import PutOptions
 
 CONCURRENT_INSTALLS_MAX: Final = 3
@@ -51,6 +66,18 @@ class AppInstallResult(msgspec.Struct, frozen=True):
     name: str
     generated: dict[str, str]
     notes: tuple[str, ...]
+
+
+class AppUpgradeRequest(msgspec.Struct, frozen=True):
+    """A request to upgrade a service.
+
+    Attributes:
+        definition: The `AppUpgrade.definition` that the user was shown.
+        values: The values of variables that the new definition requires.
+    """
+
+    definition: str
+    values: dict[str, str] = {}
 
 
 def deploy_options_from(body: types.DashboardDeployRequest) -> DeployOptions:
@@ -78,15 +105,17 @@ class AppInstaller:
     def __init__(self, node: NodeComponents) -> None:
         self._node = node
         self._app_catalog = AppCatalogStore(node.directory.parent)
+        self._icons = AppIconCache(node.directory.parent)
         self._adding_catalog = asyncio.Lock()
         self._progress: dict[str, str] = {}
 
     async def handle_request(self, method: str, parts: list[str], raw_body: bytes) -> object:
         """Handle a web dashboard request below `/api/app-catalog/` and return a JSON-encodable result.
 
-        An app catalog is a collection of installable Compose templates. `GET apps` lists the templates, `POST
-        apps/NAME` installs one, `POST sources` adds a catalog by URL, and `GET progress` returns the latest
-        progress line of each running installation.
+        `GET apps` lists the apps, `GET apps/NAME/icon` returns an icon as a `data:` URL or "", and `POST
+        apps/NAME` installs an app. `POST sources` adds a catalog by URL or as `coolify`. `POST
+        upgrades/SERVICE/check` looks for a newer version, and `POST upgrades/SERVICE` installs it. `GET
+        progress` returns the latest progress line of each running installation.
 
         Args:
             parts: The URL path segments after `app-catalog/`.
@@ -98,12 +127,15 @@ class AppInstaller:
             case "GET", ["progress"]:
                 return dict(self._progress)
             case "GET", ["apps"]:
-                return [
-                    replace(one, compose="") for one in await asyncio.to_thread(self._app_catalog.list_apps)
-                ]
+                apps = await asyncio.to_thread(self._app_catalog.list_apps)
+                # A catalog's URL may contain a password, and the page only asks whether it is Coolify's.
+                coolify = normalize_source(COOLIFY)
+                return [replace(one, compose="", source=COOLIFY * (one.source == coolify)) for one in apps]
+            case "GET", ["apps", name, "icon"]:
+                return await self._icons.fetch_data_url(await self._find_app(name))
             case "POST", ["sources"]:
                 source = msgspec.json.decode(raw_body, type=str)
-                if not is_url(source):
+                if source != COOLIFY and not is_url(source):
                     raise CollaError(
                         "bad_request",
                         f"The catalog source is not a URL: {source!r}.",
@@ -114,20 +146,80 @@ class AppInstaller:
                 return types.EmptyResponse()
             case "POST", ["apps", name]:
                 body = msgspec.json.decode(raw_body, type=types.DashboardDeployRequest)
-                with unpack_app(
-                    find_app(await asyncio.to_thread(self._app_catalog.list_apps), name),
-                    deploy_options_from(body),
-                ) as (
-                    path,
-                    compose_context,
-                ):
-                    return await self.install(path, compose_context, replacing=body.replace)
+                options = deploy_options_from(body)
+                return await self._install_app(await self._find_app(name), options, replacing=body.replace)
+            case "POST", ["upgrades", name, "check"]:
+                return await self._check_upgrade(name)
+            case "POST", ["upgrades", name]:
+                return await self._upgrade(name, msgspec.json.decode(raw_body, type=AppUpgradeRequest))
             case _:
                 raise CollaError(
                     "not_found",
                     "The dashboard API has no such route.",
                     "Reload the page, in case colla was upgraded.",
                 )
+
+    async def _find_app(self, name: str) -> CatalogApp:
+        return find_app(await asyncio.to_thread(self._app_catalog.list_apps), name)
+
+    async def _install_app(
+        self, app: CatalogApp, options: DeployOptions, *, replacing: bool
+    ) -> AppInstallResult:
+        if not app.starter:
+            with unpack_app(app, options) as (path, inputs):
+                return await self.install(path, inputs, replacing=replacing)
+        name = options.name or app.name
+        with self._track(name):
+            existing = self._find_own_service(name, replacing)
+            options = replace(options, name=name, app=await asyncio.to_thread(app.describe_origin))
+            plan = await asyncio.to_thread(plan_starter_app, app.name, options, existing)
+            await check_placement(ApiCall(self._node, types.PlacementCheckRequest(plan.specification), {}))
+            nodes = await list_nodes(ApiCall(self._node, None, {}))
+            group = list_group_platforms(nodes, plan.specification.environment)
+            staging = contextlib.ExitStack()
+            try:
+                ready = await asyncio.to_thread(
+                    staging.enter_context,
+                    stage_plan(plan, partial(self._report, name), may_build=False, group=group),
+                )
+                self._report(name, "")
+                stored = (await self._node.files.put(PutOptions(ready.directory, exclude=is_excluded))).stored
+            finally:
+                await asyncio.to_thread(staging.close)
+            request = plan.with_staged_files(ready).build_request(stored.object.hex(), stored.content_bytes)
+            secrets = generate_secrets(plan, [one.name for one in existing.secrets] if existing else ())
+            written = await deploy(ApiCall(self._node, replace(request, secrets=secrets), {}))
+        # The secrets of a starter app are internal keys, which nobody needs to see.
+        return AppInstallResult(written.name, {}, tuple(filter(None, (app.usage, written.warning))))
+
+    async def _find_installed(self, name: str) -> tuple[types.ServiceInfo, AppOrigin]:
+        call = ApiCall(self._node, None, {"name": name})
+        wanted = call.resolve_service().id.hex()
+        service = next((one for one in await list_services(call) if one.id == wanted), None)
+        if service is None:
+            raise CollaError("in_trash", f"{name} is in the trash.", "Restore it first.")
+        return service, require_upgradable(service, call.core.member_name(call.core.context.require_member()))
+
+    async def _check_upgrade(self, name: str) -> AppUpgrade:
+        service, origin = await self._find_installed(name)
+        with self._track(name):
+            async with self._adding_catalog:
+                app = await asyncio.to_thread(AppUpgradeFinder(self._app_catalog).fetch_app, origin)
+            existing = self._find_own_service(name, replacing=True)
+            secrets = self._read_secrets(existing) if existing else {}
+            group = list_group_platforms(await list_nodes(ApiCall(self._node, None, {})), "container")
+            return await asyncio.to_thread(
+                compare_app, app, service, secrets, group, partial(self._report, name)
+            )
+
+    async def _upgrade(self, name: str, body: AppUpgradeRequest) -> AppInstallResult:
+        _, origin = await self._find_installed(name)
+        app = await self._find_app(origin.name)
+        current = await asyncio.to_thread(app.describe_origin)
+        if (current.catalog, current.definition) != (origin.catalog, body.definition):
+            text = f"{name} was not upgraded, because its catalog has changed since the check."
+            raise CollaError("bad_request", text, "Check for an upgrade again.")
+        return await self._install_app(app, DeployOptions(name, env=body.values), replacing=True)
 
     async def install(
         self, path: Path, compose_context: ComposeInputs, *, replacing: bool
@@ -147,6 +239,19 @@ class AppInstaller:
                 `no_capacity`, or any error of `read_compose`.
         """
         name = compose_context.options.name or ""
+        with self._track(name):
+            compose_context = await self._add_group_context(name, compose_context, replacing)
+            project = await asyncio.to_thread(
+                call_with_limits, partial(read_compose, path, compose_context), path.name
+            )
+            await check_placement(
+                ApiCall(self._node, types.PlacementCheckRequest(project.plan.specification), {})
+            )
+            return await self._deploy(name, project)
+
+    @contextlib.contextmanager
+    def _track(self, name: str) -> Iterator[None]:
+        """Reserve a service's name for one installation. Raises `CollaError` (`busy`)."""
         if name in self._progress or len(self._progress) >= CONCURRENT_INSTALLS_MAX:
             raise CollaError(
                 "busy",
@@ -156,36 +261,43 @@ class AppInstaller:
             )
         self._progress[name] = ""
         try:
-            compose_context = await self._add_group_context(name, compose_context, replacing)
-            project = await asyncio.to_thread(
-                call_with_limits, partial(read_compose, path, compose_context), path.name
-            )
-            await check_placement(
-                ApiCall(self._node, types.PlacementCheckRequest(project.plan.specification), {})
-            )
-            return await self._deploy(name, project)
+            yield
         finally:
             del self._progress[name]
+
+    def _report(self, name: str, line: str) -> None:
+        if name in self._progress:  # A thread may still report after its installation was canceled.
+            self._progress[name] = line
+
+    def _find_own_service(self, name: str, replacing: bool) -> Service | None:
+        """Return the service that a deploy of `name` would update. Raises `CollaError` (`name_taken`)."""
+        core = self._node.core
+        existing = core.catalog.by_name(name)
+        if existing is not None and not replacing:
+            text = f"A service named {name} already exists."
+            raise CollaError("name_taken", text, "Choose another name, or replace the existing service.")
+        return (
+            existing if existing and existing.owner == core.membership.owner_of(core.identity.node) else None
+        )
+
+    def _read_secrets(self, service: Service) -> dict[str, str | None]:
+        values = {key: value.text for key, value in self._node.core.keyring.decrypt_all(service.id)}
+        return {one.name: values.get(one.name) for one in service.secrets}
 
     async def _add_group_context(
         self, name: str, compose_context: ComposeInputs, replacing: bool
     ) -> ComposeInputs:
-        node, core = self._node, self._node.core
+        node = self._node
         capacity_bytes = find_max_container_memory(await list_nodes(ApiCall(node, None, {})))
         compose_context = replace(
             compose_context,
             gateway_port=int(node.gateway.address.rpartition(":")[2]),
             max_node_memory_bytes=capacity_bytes,
         )
-        existing = core.catalog.by_name(name)
-        if existing is not None and not replacing:
-            text = f"A service named {name} already exists."
-            raise CollaError("name_taken", text, "Choose another name, or replace the existing service.")
-        if existing is None or existing.owner != core.membership.owner_of(core.identity.node):
+        existing = self._find_own_service(name, replacing)
+        if existing is None:
             return compose_context
-        values = {key: value.text for key, value in core.keyring.decrypt_all(existing.id)}
-        stored = {one.name: values.get(one.name) for one in existing.secrets}
-        return recall_compose_inputs(compose_context, existing, stored)
+        return recall_compose_inputs(compose_context, existing, self._read_secrets(existing))
 
     async def _deploy(self, name: str, project: ComposeProject) -> AppInstallResult:
         group = list_group_platforms(await list_nodes(ApiCall(self._node, None, {})), "container")
@@ -193,7 +305,7 @@ class AppInstaller:
         try:
             plan = await asyncio.to_thread(
                 staging.enter_context,
-                stage_project(project, lambda line: self._progress.update({name: line}), group),
+                stage_project(project, partial(self._report, name), group),
             )
             self._progress[name] = ""
             stored = (await self._node.files.put(PutOptions(plan.path, exclude=is_excluded))).stored

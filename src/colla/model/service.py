@@ -54,6 +54,9 @@ _Bytes = Annotated[int, Meta(ge=0, le=BYTES_MAX)]
 _Directory = Annotated[str, Meta(pattern=r"^(/\.?[\w@+-][\w.@+-]{0,127}){1,16}$")]
 _Origin = Annotated[str, Meta(pattern=f"^{ORIGIN_PATTERN.pattern}$")]
 _Id = Annotated[str, Meta(pattern="^[0-9a-f]{64}$")]
+SHORT_DIGEST_CHARACTERS = 16
+APP_DIGESTS_MAX = 128
+_ShortDigest = Annotated[str, Meta(max_length=SHORT_DIGEST_CHARACTERS)]
 
 
 @public_names(legacy_names.HEALTHCHECK_FIELDS)
@@ -475,6 +478,25 @@ class SignedSpecification(Specification, frozen=True, kw_only=True):
         return msgspec.convert(self, Specification, from_attributes=True)
 
 
+class AppOrigin(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The app from which a service was installed, which `colla app upgrade` compares with its catalog.
+
+    Attributes:
+        name: The app's name in its catalog.
+        catalog: A hash of the catalog's URL or path, which may itself be private. It is empty for a starter
+            app.
+        definition: A hash of the app's recipe or Compose file.
+        revision: The revision of a starter app's recipe.
+        images: Abbreviated IDs and registry digests of the images that were deployed.
+    """
+
+    name: Annotated[str, Meta(max_length=63)]
+    catalog: _ShortDigest = ""
+    definition: _ShortDigest = ""
+    revision: int = 0
+    images: Annotated[tuple[_ShortDigest, ...], Meta(max_length=APP_DIGESTS_MAX)] = ()
+
+
 class SettingOrigins(msgspec.Struct, frozen=True, omit_defaults=True):
     """Where the settings of a service came from, which decides whether a later deploy keeps them."""
 
@@ -492,6 +514,8 @@ class SettingOrigins(msgspec.Struct, frozen=True, omit_defaults=True):
     """The origin of the allowed nodes, with the same values as `replicas`."""
     secrets: tuple[str, ...] = ()
     """The secrets that `colla secret set` set, so that a value in a file does not replace them."""
+    app: AppOrigin | None = None
+    """The app from which the service was installed, or None if its files came from elsewhere."""
 
 
 class VolumeOrigin(msgspec.Struct, frozen=True, array_like=True, order=True):

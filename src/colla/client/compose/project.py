@@ -59,10 +59,12 @@ from colla.model.ids import check_name
 from colla.model.manifest import CACHE_NAMES, EXCLUDED_NAMES
 from colla.model.node_platform import NodePlatform
 from colla.model.service import (
+    APP_DIGESTS_MAX,
     EGRESS_USE,
     PROGRAMS_MAX,
     SECRET_PLACEHOLDER,
     SECRETS_MAX,
+    SHORT_DIGEST_CHARACTERS,
     USED_PATTERN,
     VOLUMES,
     ContainerPort,
@@ -538,6 +540,10 @@ def stage_project(
             for one in left_out
         ]
         plan = project.plan
+        if app := plan.options.app:
+            digests = [one for image in project.images.values() for one in list_short_digests(image.name)]
+            app = replace(app, images=tuple(dict.fromkeys(digests))[:APP_DIGESTS_MAX])
+            plan = replace(plan, options=replace(plan.options, app=app))
         platforms = find_image_platforms(directory / place for place in project.images).entries
         yield replace(
             plan,
@@ -545,6 +551,12 @@ def stage_project(
             specification=replace(_apply_image_metadata(project, directory), platforms=platforms),
             warnings=(*plan.warnings, *warnings),
         )
+
+
+def list_short_digests(image: str) -> list[str]:
+    """Return the entries of `AppOrigin.images` for the engine's image of that name. This blocks."""
+    digests = engine.list_image_digests(image)[: APP_DIGESTS_MAX // PROGRAMS_MAX]
+    return [one[:SHORT_DIGEST_CHARACTERS] for one in digests]
 
 
 def _stage_images(

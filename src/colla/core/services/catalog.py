@@ -743,10 +743,11 @@ class ServiceCatalog:
                 service, after, author, remember=False, origins=origins, release_id=release_id
             )
         stored = existing.origins
-        if (origins.source, origins.flags, origins.defaults) != (
+        if (origins.source, origins.flags, origins.defaults, origins.app) != (
             stored.source,
             stored.flags,
             stored.defaults,
+            stored.app,
         ):
             same = replace(before, version=entry.version, runs_on=AllowedNodes())
             body = entry.make_body(same, origins)

@@ -3,10 +3,12 @@
 import { encode, request, servicePath } from './api.js'
 import { ErrorNotice, handleSubmit, Properties, serviceHref, useAction } from './components.js'
 import { formatSize, texts } from './texts.js'
-import { html, useEffect, useState } from './vendor/preact-htm.js'
+import { html, useEffect, useRef, useState } from './vendor/preact-htm.js'
 
 const labels = texts.appCatalog
 const APPS_SHOWN = 24
+// Icons may be slow to fetch, and they share the browser's six connections with the rest of the dashboard.
+const ICON_REQUESTS_MAX = 3
 // This prefix separates an app's variables from the other fields of the form.
 const VARIABLE_PREFIX = '='
 
@@ -21,38 +23,88 @@ function useApps() {
   return [apps, error, reload]
 }
 
+const icons = new Map()
+const iconQueues = Array.from({ length: ICON_REQUESTS_MAX }, () => Promise.resolve())
+
+/** Return a promise of an app's icon as a `data:` URL, or of '' if it is not available. */
+function loadIcon(name) {
+  if (!icons.has(name)) {
+    const queue = icons.size % ICON_REQUESTS_MAX
+    // A missing icon is no reason to disturb the user: the app's initial stays in its place.
+    iconQueues[queue] = iconQueues[queue]
+      .then(() => request('GET', `app-catalog/apps/${encode(name)}/icon`)).catch(() => '')
+    icons.set(name, iconQueues[queue])
+  }
+  return icons.get(name)
+}
+
+/** An app's icon, which is requested when it is first scrolled into view. */
+function AppIcon({ app }) {
+  const element = useRef(null)
+  const [url, setUrl] = useState('')
+  useEffect(() => {
+    if (!app.icon) return undefined
+    const observer = new IntersectionObserver(entries => {
+      if (entries.some(entry => entry.isIntersecting)) loadIcon(app.name).then(setUrl)
+    }, { rootMargin: '300px' })
+    observer.observe(element.current)
+    return () => observer.disconnect()
+  }, [app.name])
+  return html`<span class="app-icon" aria-hidden="true" ref=${element}>
+    ${url ? html`<img src=${url} alt="" onError=${() => setUrl('')} />` : app.name[0].toUpperCase()}
+  </span>`
+}
+
+/** Return the apps that match every word of `search`. Unsupported apps appear only in search results. */
+function searchApps(apps, search) {
+  const query = search.trim().toLowerCase()
+  if (!query) return apps.filter(app => !app.unsupported.length)
+  const describe = app => [app.name, app.slogan, app.category, ...app.tags].join(' ').toLowerCase()
+  return apps
+    .filter(app => query.split(/\s+/).every(word => describe(app).includes(word)))
+    .sort((a, b) => b.name.includes(query) - a.name.includes(query))
+}
+
 export function AppCatalog() {
   const [apps, loadError, reload] = useApps()
   const [search, setSearch] = useState('')
+  const [category, setCategory] = useState('')
   const [showAll, setShowAll] = useState(false)
-  const [addSource, busy, error] = useAction(async form => {
-    await request('POST', 'app-catalog/sources', form.elements.source.value.trim())
+  const [addSource, busy, error] = useAction(async source => {
+    await request('POST', 'app-catalog/sources', source)
     await reload()
   })
   if (!apps) return html`<${ErrorNotice} error=${loadError} />`
-  const query = search.trim().toLowerCase()
-  // Unsupported apps appear only in search results. Matches in the name come first.
-  const matches = apps
-    .filter(app => query
-      ? [app.name, app.slogan, ...app.tags].join(' ').toLowerCase().includes(query) : !app.unsupported.length)
-    .sort((a, b) => b.name.includes(query) - a.name.includes(query))
+  const categories = ['', ...new Set(searchApps(apps, '').map(app => app.category).sort())]
+  const matches = searchApps(apps, search).filter(app => !category || app.category === category)
   const shown = showAll ? matches : matches.slice(0, APPS_SHOWN)
   return html`<section class="app-catalog">
     <h2>${labels.title}</h2>
-    ${apps.length > 0 && html`<input aria-label=${labels.search} placeholder=${labels.search} value=${search}
-      onInput=${event => setSearch(event.target.value)} />`}
+    <input type="search" aria-label=${labels.search} placeholder=${labels.search} value=${search}
+      onInput=${event => { setSearch(event.target.value); setCategory('') }} />
+    <div class="categories" role="group" aria-label=${labels.categories}>${categories.map(name => html`
+      <button type="button" key=${name} class=${name === category ? 'primary' : undefined}
+        aria-pressed=${String(name === category)} onClick=${() => setCategory(name)}>
+        ${name ? labels.category(name) : labels.allCategories}
+      </button>`)}</div>
     <ul>${shown.map(app => html`<li key=${app.name}><a class="card" href=${`#/app/${encode(app.name)}`}>
-      <b>${app.name}</b><span>${app.slogan}</span>
+      <${AppIcon} app=${app} /><b>${app.name}</b><span class="slogan">${app.slogan}</span>
       <small>${app.unsupported.length ? labels.unsupported : labels.summary(app)}</small>
     </a></li>`)}</ul>
-    ${!matches.length && html`<p class="muted">${apps.length ? labels.notFound : labels.empty}</p>`}
+    <p class="muted" role="status">${matches.length ? labels.found(matches.length) : labels.notFound}</p>
     ${shown.length < matches.length && html`<p>
       <button type="button" onClick=${() => setShowAll(true)}>${labels.showAll(matches.length)}</button>
     </p>`}
-    <details open=${!apps.length}>
+    <${ErrorNotice} error=${error} />
+    ${!apps.some(app => app.source === 'coolify') && html`<p class="more">
+      <button type="button" aria-disabled=${busy} onClick=${() => addSource('coolify')}>
+        ${busy ? labels.addingCoolify : labels.addCoolify}
+      </button>
+      <span class="muted">${labels.coolify}</span>
+    </p>`}
+    <details>
       <summary>${labels.addSource}</summary>
-      <${ErrorNotice} error=${error} />
-      <form onSubmit=${handleSubmit(addSource)}>
+      <form onSubmit=${handleSubmit(form => addSource(form.elements.source.value.trim()))}>
         <label>
           ${labels.sourceUrl}
           <input name="source" inputmode="url" placeholder="https://…/service-templates.json" required />
@@ -115,7 +167,7 @@ export function InstallResult({ result, status }) {
     <${ErrorNotice}
       error=${failure && { message: `${failure.exit_summary} ${failure.cause}`, hint: failure.hint }} />
     <p class="buttons">
-      ${isRunning && service.specification.base_url && html`<a class="button primary" href=${service.url}
+      ${isRunning && (service.specification.base_url || service.specification.user_header) && html`<a class="button primary" href=${service.url}
         target="_blank" rel="noopener">${texts.service.open}</a>`}
       <a class="button" href=${serviceHref(result.name)}>${texts.deploy.viewService}</a>
     </p>
@@ -137,7 +189,11 @@ export function AppView({ name: appName, status, progress, refresh }) {
   if (result) return html`<${InstallResult} ...${{ result, status }} />`
   if (!app) return apps ? html`<h1>${labels.notFound}</h1>` : html`<${ErrorNotice} error=${loadError} />`
   const isSupported = !app.unsupported.length
-  const rows = [
+  const rows = app.starter ? [
+    [labels.requires, labels.starterRequirements(formatSize(app.memory_bytes))],
+    [labels.signIn, labels.starterSignIn],
+    [labels.volumes, app.volumes.join(', ')],
+  ] : [
     [labels.requires, labels.requirements(formatSize(app.memory_bytes))],
     [labels.images, app.images.join(', ')],
     [labels.volumes, app.volumes.join(', ') || labels.noVolumes],

@@ -99,6 +99,8 @@ def merge_request(
             origins.replicas if requested.volume else replicas_origin,
             runs_on_origin,
             origins.secrets,
+            app=asked.app
+            or (origins.app if requested.object == have.object and asked.source != FILES else None),
         ),
     )
     if asked.source == FILES:

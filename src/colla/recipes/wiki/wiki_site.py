@@ -1,0 +1,118 @@
+"""A Django site with django-wiki, in which everyone whom colla has identified is an editor."""
+
+import os
+from pathlib import Path
+
+import django
+import waitress
+from django.conf import settings
+from django.core.management import call_command
+from django.core.wsgi import get_wsgi_application
+from django.http import HttpResponse, HttpResponseForbidden
+from django.urls import include, path
+from django.views.static import serve
+
+DATA = Path(os.environ["COLLA_DATA"])
+DJANGO_APPS = ("auth", "contenttypes", "sessions", "messages", "staticfiles", "sites", "humanize")
+PLUGINS = ("attachments", "images", "editsection", "globalhistory", "help", "links", "macros", "redlinks")
+CONTEXT_PROCESSORS = [
+    "django.contrib.auth.context_processors.auth",
+    "django.contrib.messages.context_processors.messages",
+    "django.template.context_processors.request",
+    "sekizai.context_processors.sekizai",
+]
+
+settings.configure(
+    SECRET_KEY=os.environ["SECRET_KEY"],
+    ALLOWED_HOSTS=["*"],  # The gateway has already matched the host name to this service.
+    SECURE_PROXY_SSL_HEADER=("HTTP_X_FORWARDED_PROTO", "https"),
+    ROOT_URLCONF=__name__,
+    SITE_ID=1,
+    TIME_ZONE=os.environ.get("TZ", "UTC"),
+    DEFAULT_AUTO_FIELD="django.db.models.AutoField",
+    DATABASES={
+        "default": {
+            "ENGINE": "django.db.backends.sqlite3",
+            "NAME": DATA / "wiki.sqlite3",
+            "OPTIONS": {"init_command": "PRAGMA journal_mode=WAL", "transaction_mode": "IMMEDIATE"},
+        }
+    },
+    INSTALLED_APPS=[
+        *(f"django.contrib.{name}" for name in DJANGO_APPS),
+        *("django_nyt", "mptt", "sekizai", "sorl.thumbnail", "wiki"),
+        *(f"wiki.plugins.{name}" for name in PLUGINS),
+    ],
+    MIDDLEWARE=[
+        "django.middleware.security.SecurityMiddleware",
+        "whitenoise.middleware.WhiteNoiseMiddleware",
+        f"{__name__}.require_user",
+        "django.contrib.sessions.middleware.SessionMiddleware",
+        "django.middleware.locale.LocaleMiddleware",
+        "django.middleware.common.CommonMiddleware",
+        "django.middleware.csrf.CsrfViewMiddleware",
+        "django.contrib.auth.middleware.AuthenticationMiddleware",
+        "django.contrib.auth.middleware.RemoteUserMiddleware",
+        "django.contrib.messages.middleware.MessageMiddleware",
+    ],
+    AUTHENTICATION_BACKENDS=["django.contrib.auth.backends.RemoteUserBackend"],
+    TEMPLATES=[
+        {
+            "BACKEND": "django.template.backends.django.DjangoTemplates",
+            "DIRS": [Path(__file__).parent / "templates"],
+            "APP_DIRS": True,
+            "OPTIONS": {"context_processors": CONTEXT_PROCESSORS},
+        }
+    ],
+    LOGGING={
+        "version": 1,
+        "disable_existing_loggers": False,
+        "handlers": {"stderr": {"class": "logging.StreamHandler"}},
+        "root": {"handlers": ["stderr"], "level": "ERROR"},
+    },
+    STATIC_URL="/static/",
+    WHITENOISE_USE_FINDERS=True,
+    MEDIA_URL="/.media/",
+    MEDIA_ROOT=DATA / "media",
+    LOGIN_URL="/",
+    LOGOUT_URL="/",
+    WIKI_ANONYMOUS=False,
+    WIKI_ACCOUNT_HANDLING=False,
+    # A member's name can pass to another person, so no page is private to a name.
+    WIKI_CAN_CHANGE_PERMISSIONS=lambda article, user: False,
+    WIKI_CAN_DELETE=lambda article, user: user.is_authenticated,
+    WIKI_CAN_MODERATE=lambda article, user: user.is_authenticated,
+    WIKI_REVISIONS_PER_HOUR=3600,
+    WIKI_REVISIONS_PER_MINUTES=120,
+)
+django.setup()
+
+from wiki.models import URLPath  # noqa: E402 - models need the settings
+
+
+def require_user(get_response):
+    def middleware(request):
+        if request.path == "/.health":
+            return HttpResponse(URLPath.root().article.current_revision.revision_number)
+        if not request.headers.get("X-Remote-User"):
+            return HttpResponseForbidden("Only members of the group and their devices can use this wiki.")
+        request.META["REMOTE_USER"] = request.headers["X-Remote-User"]
+        return get_response(request)
+
+    return middleware
+
+
+def serve_upload(request, name):
+    response = serve(request, name, settings.MEDIA_ROOT)
+    response["Content-Security-Policy"] = "sandbox"  # An uploaded page must not act as its reader.
+    return response
+
+
+urlpatterns = [path(".media/<path:name>", serve_upload), path("", include("wiki.urls"))]
+
+call_command("migrate", verbosity=0)
+URLPath.create_root(
+    title="Home", content="Welcome to your group's wiki. Choose **Edit** to change this page."
+)
+waitress.serve(
+    get_wsgi_application(), listen=f"127.0.0.1:{os.environ['PORT']}", clear_untrusted_proxy_headers=False
+)
