@@ -97,6 +97,7 @@ async def test_catalog_apps_and_uploaded_compose_files_install(club: DashboardGr
 
     async with RawTestServer(catalog) as server:
         await club.visit("deploy")
+        await tab.get_by_text("Add another catalog").click()
         await tab.get_by_label("Catalog URL").fill(str(server.make_url("/apps.json")))
         await tab.get_by_role("button", name="Add catalog").click()
         await tab.get_by_text("Write together.").wait_for()

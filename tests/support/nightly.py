@@ -54,6 +54,7 @@ PARTS = {
         "tests/cluster/test_direct_egress.py",
     ),
     "sources": ("tests/cluster/test_deploy_sources.py", "tests/cluster/test_starter_apps.py"),
+    "app-upgrades": ("tests/cluster/test_app_upgrade.py",),
     "dashboard": ("tests/cluster/test_dashboard_actions.py",),
     "kubernetes": ("tests/cluster/test_kubernetes.py",),
     "cluster": ("tests/cluster/",),

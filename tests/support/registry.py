@@ -137,6 +137,8 @@ IMAGES: dict[str, dict[str, Any]] = {
 }  # fmt: skip
 MEDIA = "application/vnd.oci.image."
 _BLOBS: dict[str, bytes | Path] = {}
+PUBLISHED: dict[str, bytes] = {}
+"""The manifests of the images that tests have published, by name."""
 
 
 def _open_blob(blob: bytes | Path) -> Any:
@@ -176,7 +178,15 @@ def _parts(name: str) -> tuple[list[bytes | Path], dict[str, Any]]:
 @functools.cache
 def manifest(name: str, architecture: str = "") -> bytes:
     """Return the manifest of the named image for any tag, building the image on first use."""
-    parts, settings = _parts(name)
+    return _build_manifest(*_parts(name), architecture)
+
+
+def publish(name: str, script: str) -> None:
+    """Make every tag of the image `name` point to a new busybox image that runs a shell script."""
+    PUBLISHED[name] = _build_manifest([oci.layer({})], {"Cmd": ["sh", "-c", script], "Env": [PATH]})
+
+
+def _build_manifest(parts: list[bytes | Path], settings: dict[str, Any], architecture: str = "") -> bytes:
     layers = [_describe_blob(part, "layer.v1.tar") for part in parts]
     about = {
         "architecture": architecture or oci.ARCHITECTURES[platform.machine()],
@@ -214,6 +224,8 @@ class _RegistryHandler(BaseHTTPRequestHandler):
         match self.path.split("/")[2:]:
             case ["library", name, "manifests", _] if name in (*IMAGES, "busybox"):
                 blob = manifest(name)
+            case ["library", name, "manifests", _] if name in PUBLISHED:
+                blob = PUBLISHED[name]
             case ["library", "multiarch", "manifests", reference]:
                 blob = _BLOBS.get(reference) or image_index()
             case ["library", _, "blobs", digest]:

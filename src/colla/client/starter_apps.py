@@ -76,7 +76,8 @@ def plan_starter_app(name: str, options: DeployOptions, service: DeployedService
     """Return the plan that installs the starter app `name`, without downloading anything.
 
     Args:
-        service: The service that it updates, whose earlier flags stay, or None for a new service.
+        service: The service that it updates, or None for a new one. Its earlier flags stay, and the update
+            has a release phase.
     Raises:
         CollaError: `bad_option` if `options` would weaken the app's sign-in, or an error of `plan_deploy`.
     """
@@ -89,7 +90,8 @@ def plan_starter_app(name: str, options: DeployOptions, service: DeployedService
         )
     earlier = [one for one in RECIPE_SETTINGS if service and one in service.origins.flags]
     options = replace(options, unset=(*options.unset, *earlier))
-    return replace(plan_redeploy(get_recipe_directory(name), options, service), description="a starter app")
+    plan = plan_redeploy(get_recipe_directory(name), options, service)
+    return replace(plan, description="a starter app", guarded=service is not None)
 
 
 def generate_secrets(plan: DeployPlan, present: Collection[str]) -> dict[str, str]:

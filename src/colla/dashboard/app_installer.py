@@ -61,11 +61,15 @@ class AppInstallResult(msgspec.Struct, frozen=True):
         name: The name of the new service.
         generated: The passwords that were generated for it, by secret name.
         notes: Warnings and instructions for the user.
+        version: The service's version after the deploy.
+        release: The ID of the release phase that this version must pass, or 0.
     """
 
     name: str
     generated: dict[str, str]
     notes: tuple[str, ...]
+    version: int
+    release: int
 
 
 class AppUpgradeRequest(msgspec.Struct, frozen=True):
@@ -73,11 +77,9 @@ class AppUpgradeRequest(msgspec.Struct, frozen=True):
 
     Attributes:
         definition: The `AppUpgrade.definition` that the user was shown.
-        values: The values of variables that the new definition requires.
     """
 
     definition: str
-    values: dict[str, str] = {}
 
 
 def deploy_options_from(body: types.DashboardDeployRequest) -> DeployOptions:
@@ -190,7 +192,7 @@ class AppInstaller:
             secrets = generate_secrets(plan, [one.name for one in existing.secrets] if existing else ())
             written = await deploy(ApiCall(self._node, replace(request, secrets=secrets), {}))
         # The secrets of a starter app are internal keys, which nobody needs to see.
-        return AppInstallResult(written.name, {}, tuple(filter(None, (app.usage, written.warning))))
+        return self._describe_result(written, {}, (app.usage,))
 
     async def _find_installed(self, name: str) -> tuple[types.ServiceInfo, AppOrigin]:
         call = ApiCall(self._node, None, {"name": name})
@@ -219,7 +221,7 @@ class AppInstaller:
         if (current.catalog, current.definition) != (origin.catalog, body.definition):
             text = f"{name} was not upgraded, because its catalog has changed since the check."
             raise CollaError("bad_request", text, "Check for an upgrade again.")
-        return await self._install_app(app, DeployOptions(name, env=body.values), replacing=True)
+        return await self._install_app(app, DeployOptions(name), replacing=True)
 
     async def install(
         self, path: Path, compose_context: ComposeInputs, *, replacing: bool
@@ -313,8 +315,12 @@ class AppInstaller:
             await asyncio.to_thread(staging.close)
         request = plan.build_request(stored.object.hex(), stored.content_bytes)
         written = await deploy(ApiCall(self._node, replace(request, secrets=project.secrets), {}))
-        return AppInstallResult(
-            written.name,
-            {key: project.secrets[key] for key in project.generated},
-            (*plan.warnings, *project.notes),
-        )
+        generated = {key: project.secrets[key] for key in project.generated}
+        return self._describe_result(written, generated, (*plan.warnings, *project.notes))
+
+    def _describe_result(
+        self, written: types.ServiceChangeResponse, generated: dict[str, str], notes: tuple[str, ...]
+    ) -> AppInstallResult:
+        version = ApiCall(self._node, None, {"name": written.name}).resolve_service().specification.version
+        notes = tuple(filter(None, (*notes, written.warning)))
+        return AppInstallResult(written.name, generated, notes, version, written.release)

@@ -38,9 +38,11 @@ def catalog(tmp_path: Path) -> Path:
 
 @pytest.mark.extended
 def test_a_catalog_can_be_added_updated_and_removed(colla: Any, catalog: Path) -> None:
-    assert "colla app catalog add" in colla("app", "ls").stderr
+    starters = colla("app", "ls")
+    assert "colla app catalog add coolify" in starters.stderr and starters.stdout.count("\n") == 4
+    assert colla("app", "ls", "--category", "Storage").stdout.startswith("files\tstorage\t")
     assert "Added 3 apps, of which 1 can run" in colla("app", "catalog", "add", catalog).stdout
-    assert colla("app", "ls", "pad").stdout == "pad\t512 MiB, 1 setting\t1 volume\tNice.\n"
+    assert colla("app", "ls", "pad").stdout == "pad\tother\t512 MiB, 1 setting\t1 volume\tNice.\n"
     assert (
         "volumes\tpads\ngenerated secrets\tSERVICE_PASSWORD_PAD\nrequired setting\tTAG"
         in colla("app", "inspect", "pad").stdout
@@ -51,7 +53,9 @@ def test_a_catalog_can_be_added_updated_and_removed(colla: Any, catalog: Path) -
     assert "0 apps" in colla("app", "catalog", "add", rival).stdout
     write_catalog(catalog, APPS | {"new": "image: new"})
     assert "4 apps" in colla("app", "catalog", "update").stdout
-    assert colla("app", "catalog", "rm", catalog).exit_code == 0 and colla("app", "ls").exit_code == 4
+    assert (
+        colla("app", "catalog", "rm", catalog).exit_code == 0 and colla("app", "ls").stdout == starters.stdout
+    )
     assert "is not a valid" in colla("app", "catalog", "add", __file__).stderr
 
 

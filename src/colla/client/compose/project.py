@@ -373,6 +373,7 @@ class _ProjectReader:
             runs_on=requested.runs_on or as_texts(extension.get("runs_on")),
             volume_settings=volume_settings,
             options=requested,
+            guarded=self.inputs.from_catalog and self.inputs.previous is not None,
             defaults=("base_url",) * ("base_url" not in extension)
             + ("limits.memory_bytes",) * (not requested.memory_bytes and "memory" not in extension),
         )

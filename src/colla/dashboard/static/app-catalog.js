@@ -1,7 +1,7 @@
 // The app catalog: browsing app templates and installing one. The Deploy view shares its form fields.
 
 import { encode, request, servicePath } from './api.js'
-import { ErrorNotice, handleSubmit, Properties, serviceHref, useAction } from './components.js'
+import { ErrorNotice, handleSubmit, Properties, serviceHref, useAction, usePoll } from './components.js'
 import { formatSize, texts } from './texts.js'
 import { html, useEffect, useRef, useState } from './vendor/preact-htm.js'
 
@@ -156,16 +156,19 @@ export function readInstallForm(form) {
 /** Show the startup of a newly installed app, and the secrets that were generated for it. */
 export function InstallResult({ result, status }) {
   const service = status.services.find(({ name }) => name === result.name)
-  const isRunning = service?.locations.length > 0
+  // An update of an app has a release phase. Until that has passed, a running replica is the previous version.
+  const [phase] = usePoll(result.release ? `${servicePath(result.name)}/release` : '')
+  const isRefused = phase?.id === result.release && phase.state === 'failed'
+  const isRunning = service?.locations.length > 0 && (!result.release || phase?.state === 'passed')
   const [why, setWhy] = useState(null)
   const [loadWhy] = useAction(async () => setWhy(await request('GET', `${servicePath(result.name)}/why`)))
   useEffect(() => { if (!isRunning && service?.master) loadWhy() }, [status])
   const failure = !isRunning && why?.failures.findLast(({ version }) => version === service?.version)
-  const headline = isRunning ? labels.ready : failure ? labels.failed : labels.starting
+  const headline = isRunning ? labels.ready : failure || isRefused ? labels.failed : labels.starting
   const secrets = Object.entries(result.generated)
   return html`<h1 aria-live="polite">${result.name} <em class=${isRunning ? 'good' : ''}>${headline}</em></h1>
-    <${ErrorNotice}
-      error=${failure && { message: `${failure.exit_summary} ${failure.cause}`, hint: failure.hint }} />
+    <${ErrorNotice} error=${isRefused ? { message: phase.reason, hint: phase.restored_version ? labels.restored : '' }
+      : failure && { message: `${failure.exit_summary} ${failure.cause}`, hint: failure.hint }} />
     <p class="buttons">
       ${isRunning && (service.specification.base_url || service.specification.user_header) && html`<a class="button primary" href=${service.url}
         target="_blank" rel="noopener">${texts.service.open}</a>`}

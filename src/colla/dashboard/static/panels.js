@@ -23,6 +23,8 @@ export const SERVICE_TABS = [
   { id: 'terminal', label: 'Terminal', file: './terminal.js', when: hasShell },
   { id: 'variables', label: 'Variables', file: './variables.js', when: runsProgram },
   { id: 'jobs', label: 'Jobs', file: './jobs.js', when: runsCommands, readable: true },
+  { id: 'upgrade', label: 'Upgrade', file: './app-upgrade.js', when: service => !!service.origins.app },
+
   { id: 'versions', label: 'Versions', file: './versions.js', readable: true },
   { id: 'domains', label: 'Domains', file: './service-domains.js', readable: true },
   { id: 'backups', label: 'Backups', file: './backups.js', when: hasVolume },

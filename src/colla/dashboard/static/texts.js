@@ -448,6 +448,7 @@ export const texts = {
     starting: 'is starting…',
     ready: 'is ready.',
     failed: 'failed to start.',
+    restored: 'The previous version and its data were restored.',
     generatedSecrets: 'Generated secrets',
     generatedSecretsHint: service => `To see them again later, run “colla secret show ${service}”.`,
   },

@@ -1,0 +1,189 @@
+"""`colla app upgrade` and the dashboard install newer images and recipes, and undo broken ones."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import json
+import shutil
+import subprocess
+import sys
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import oci
+import pytest
+import registry
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
+from dashboard_browser import DashboardBrowser, needs_browser, open_dashboard
+from real_nodes import RealNode, everything, fetch_front_page
+from waiting import eventually
+
+from colla.client.starter_apps import RECIPES_DIRECTORY
+
+pytestmark = [pytest.mark.cluster, pytest.mark.nightly, pytest.mark.timeout(1200)]
+
+PAD = """
+services:
+  pad:
+    image: pad:1
+    environment: [SERVICE_FQDN_PAD_80, 'SAYS=%s ${TITLE:-Pad} $SERVICE_PASSWORD_PAD']
+    volumes: ['pads:/www']
+"""
+SERVE = """trap 'exit 0' TERM; echo "%s $SAYS" >> /www/index.html; httpd -f -p 80 -h /www & wait"""
+"""Each start of the image adds one line to the page in its volume."""
+BROKEN = "echo destroyed > /www/index.html; sleep 2; exit 7"
+WITH_RECIPES = (
+    "import pathlib, sys; from colla.cli import main; from colla.client import starter_apps; "
+    "starter_apps.RECIPES_DIRECTORY = pathlib.Path(sys.argv.pop(1)); main()"
+)
+"""Runs the command line with the recipes in a directory, as another version of colla would have them."""
+
+
+async def colla(node: RealNode, *words: str, code: int = 0, recipes: Path | None = None) -> str:
+    program = ("-c", WITH_RECIPES, str(recipes)) if recipes else ("-m", "colla")
+    command = [sys.executable, *program, *words, "--home", str(node.home)]
+    done = await asyncio.to_thread(
+        subprocess.run, command, capture_output=True, text=True, stdin=subprocess.DEVNULL
+    )
+    assert done.returncode == code, done.stdout + done.stderr
+    return done.stdout + done.stderr
+
+
+@pytest.fixture
+async def catalog(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[dict[str, str]]:
+    """Stand in for Coolify's repository. The test can change the Compose files in the result."""
+    apps = {"pad": PAD % "first"}
+
+    async def respond(request: web.BaseRequest) -> web.Response:
+        if request.path == "/public/svgs/pad.svg":
+            return web.Response(text='<svg xmlns="http://www.w3.org/2000/svg"><circle r="30"/></svg>')
+        about = {"slogan": "Write together.", "category": "CMS", "logo": "svgs/pad.svg"}
+        encoded = {name: base64.b64encode(text.encode()).decode() for name, text in apps.items()}
+        return web.Response(
+            text=json.dumps({name: about | {"compose": one} for name, one in encoded.items()})
+        )
+
+    async with RawTestServer(respond) as server:
+        monkeypatch.setenv("COLLA_COOLIFY_CATALOG", str(server.make_url("/templates/service-templates.json")))
+        yield apps
+
+
+@pytest.fixture
+async def attic(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, catalog: dict[str, str]
+) -> AsyncIterator[RealNode]:
+    with registry.registry(tmp_path) as settings:
+        for name, value in (settings | oci.podman_settings(tmp_path / "podman")).items():
+            monkeypatch.setenv(name, value)
+        node = RealNode(tmp_path, "attic")
+        node.create_group("club", "hashing", everything(("container", "process")))
+        try:
+            await node.up()
+            yield node
+        finally:
+            node.cut_power()
+            registry.PUBLISHED.clear()
+            if not oci.problem():
+                command = ["podman", "rm", "--all", "--force", "--time", "0"]
+                await asyncio.to_thread(subprocess.run, command, check=True, capture_output=True)
+
+
+async def read_lines(node: RealNode) -> list[str]:
+    return (await eventually(lambda: fetch_front_page(node, "pad"), "the app answers")).splitlines()
+
+
+async def add_coolify_with_one_click(browser: DashboardBrowser) -> None:
+    cards = browser.tab.locator(".app-catalog .card b")
+    await browser.button("Add Coolify’s catalog").click()
+    await browser.button("CMS").click()
+    await browser.tab.get_by_text("1 app", exact=True).wait_for()
+    assert await cards.all_inner_texts() == ["pad"]
+    await browser.tab.locator(".app-icon img").scroll_into_view_if_needed()
+    await browser.tab.get_by_label("Search apps").fill("stream VIDEO")
+    await cards.filter(has_text="media").wait_for()
+    assert await cards.count() == 1 and not await browser.button("Add Coolify’s catalog").count()
+
+
+async def upgrade_in_dashboard(browser: DashboardBrowser) -> None:
+    await browser.button("Check for an upgrade").click()
+    await browser.wait_for_text("A newer image of pad:1")
+    await browser.button("Upgrade").click()
+
+
+@needs_browser
+@pytest.mark.skipif(bool(oci.problem()), reason=oci.problem())
+async def test_an_app_follows_its_image_and_definition_and_survives_a_broken_image(
+    attic: RealNode, catalog: dict[str, str]
+) -> None:
+    registry.publish("pad", SERVE % "one")
+    async with open_dashboard(attic, "deploy") as browser:
+        await add_coolify_with_one_click(browser)
+    await colla(attic, "app", "install", "pad", "--env", "TITLE=Notes", "--memory", "300M")
+    password = (await attic.ask(lambda client: client.get_secret_values("pad")))["SERVICE_PASSWORD_PAD"]
+    lines = [f"one first Notes {password}"]
+    assert await read_lines(attic) == lines
+    assert "pad is up to date." in await colla(attic, "app", "upgrade")
+
+    registry.publish("pad", SERVE % "two")
+    catalog["pad"] = PAD % "second"
+    found = await colla(attic, "app", "upgrade", "--check")
+    assert "a newer definition from its catalog and a newer image of pad:1" in found
+    assert await read_lines(attic) == lines, "a check changes nothing"
+    assert "Upgraded pad." in await colla(attic, "app", "upgrade", "--yes")
+    lines.append(f"two second Notes {password}")
+    assert await read_lines(attic) == lines, "the data, the setting and the secret stay"
+    assert (
+        await attic.ask(lambda one: one.get_service("pad"))
+    ).specification.limits.memory_bytes == 300 << 20
+
+    registry.publish("pad", BROKEN)
+    assert "with the volume as it was before" in await colla(attic, "app", "upgrade", "pad", "--yes", code=1)
+    lines.append(lines[-1])
+    assert await read_lines(attic) == lines, "the previous image has started on the previous data"
+
+    async with open_dashboard(attic, "service/pad/upgrade") as browser:
+        await upgrade_in_dashboard(browser)
+        await browser.wait_for_text("the previous version and its data were restored")
+        await browser.check_accessibility("app-upgrade")
+        lines.append(lines[-1])
+        assert await read_lines(attic) == lines
+        registry.publish("pad", SERVE % "three")
+        await upgrade_in_dashboard(browser)
+        await browser.wait_for_text("The app was upgraded")
+        assert await read_lines(attic) == [*lines, f"three second Notes {password}"]
+        await browser.button("Check for an upgrade").click()
+        await browser.wait_for_text("The app is up to date.")
+
+    registry.PUBLISHED.clear()
+    refusal = await colla(attic, "app", "upgrade", "--check", code=1)
+    assert "cannot be fetched" in refusal and "up to date" not in refusal
+
+
+@pytest.mark.skipif(shutil.which("bwrap") is None, reason="bubblewrap is not installed")
+async def test_a_starter_app_follows_its_recipe_and_survives_a_broken_one(
+    attic: RealNode, tmp_path: Path
+) -> None:
+    recipes = shutil.copytree(RECIPES_DIRECTORY, tmp_path / "recipes")
+    program, about = recipes / "wiki" / "wiki_site.py", recipes / "wiki" / "app.toml"
+    await colla(attic, "app", "install", "wiki", "--env", "TZ=Asia/Tokyo")
+    secrets = await attic.ask(lambda client: client.get_secret_values("wiki"))
+    assert "wiki is up to date." in await colla(attic, "app", "upgrade", recipes=recipes)
+
+    about.write_text(about.read_text().replace("revision = ", "revision = 1"))
+    working = program.read_text()
+    program.write_text('import os, shutil; shutil.copy(__file__, "/data/wiki.sqlite3"); os._exit(7)')
+    await colla(attic, "app", "upgrade", "--yes", recipes=recipes, code=1)
+    assert "Welcome to" in await eventually(lambda: fetch_front_page(attic, "wiki"), "the wiki is back")
+
+    program.write_text(working)
+    template = recipes / "wiki" / "templates" / "wiki" / "base.html"
+    template.write_text(template.read_text().replace(">Wiki<", ">Newer wiki<"))
+    assert "Upgraded wiki." in await colla(attic, "app", "upgrade", "--yes", recipes=recipes)
+    assert "Newer wiki" in await eventually(lambda: fetch_front_page(attic, "wiki"), "the wiki answers")
+    assert await attic.ask(lambda client: client.get_secret_values("wiki")) == secrets
+    assert (await attic.ask(lambda client: client.get_service("wiki"))).specification.env[
+        "TZ"
+    ] == "Asia/Tokyo"
+    assert "newer recipe than this version" in await colla(attic, "app", "upgrade", "--yes", code=1)

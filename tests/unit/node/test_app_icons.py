@@ -1,0 +1,114 @@
+"""The node fetches a catalog's icons only from that catalog's server, checks them, and bounds its cache."""
+
+from __future__ import annotations
+
+import base64
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
+
+from colla.client.app_catalog import COOLIFY_URL, CatalogApp, find_icon_url, list_starter_apps
+from colla.dashboard import app_icons
+from colla.dashboard.app_icons import ICON_BYTES_MAX, AppIconCache, detect_icon_type
+
+PNG = b"\x89PNG\r\n\x1a\n" + bytes(92)
+
+
+def make_app(source: str, icon: str) -> CatalogApp:
+    return CatalogApp("pad", "", "", (), 0, icon=icon, source=source)
+
+
+@pytest.fixture
+async def server() -> AsyncIterator[tuple[str, list[str]]]:
+    """Yield the URL of a catalog, and the paths that have been requested from its server."""
+    requested: list[str] = []
+
+    async def respond(request: web.BaseRequest) -> web.Response:
+        requested.append(request.path)
+        if request.path == "/moved.png":
+            raise web.HTTPFound("/private.png")
+        bodies = {"/huge.png": PNG + bytes(ICON_BYTES_MAX), "/page.png": b"<html>a private page</html>"}
+        return web.Response(body=bodies.get(request.path, PNG), content_type="image/png")
+
+    async with RawTestServer(respond) as running:
+        yield str(running.make_url("/apps.json")), requested
+
+
+async def test_an_icon_is_fetched_once_even_across_restarts(
+    server: tuple[str, list[str]], tmp_path: Path
+) -> None:
+    source, requested = server
+    for _ in range(2):
+        url = await AppIconCache(tmp_path).fetch_data_url(make_app(source, "a.png"))
+        assert url == f"data:image/png;base64,{base64.b64encode(PNG).decode()}"
+    assert requested == ["/a.png"]
+
+
+@pytest.mark.parametrize("icon", ["moved.png", "huge.png", "page.png"])
+async def test_a_bad_response_gives_no_icon_and_is_not_requested_again(
+    server: tuple[str, list[str]], tmp_path: Path, icon: str
+) -> None:
+    source, requested = server
+    for _ in range(2):
+        assert await AppIconCache(tmp_path).fetch_data_url(make_app(source, icon)) == ""
+    assert requested == [f"/{icon}"]
+
+
+async def test_a_catalog_cannot_point_to_another_server(
+    server: tuple[str, list[str]], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def download(url: str) -> bytes:
+        downloaded.append(url)
+        return PNG
+
+    downloaded: list[str] = []
+    monkeypatch.setattr(app_icons, "_download", download)
+    cache, source = AppIconCache(tmp_path), "https://example.org/x/apps.json"
+    for icon in ("http://10.0.0.1/a.png", "//router/a.png", "@router/a.png", "../a.png", "reboot?now=a.png"):
+        await cache.fetch_data_url(make_app(source, icon))
+    await cache.fetch_data_url(make_app("http://rebinding.example/apps.json", "a.png"))
+    await cache.fetch_data_url(make_app("/home/anna/apps.json", "a.png"))
+    assert downloaded == ["https://example.org/x/router/a.png", "https://example.org/x/@router/a.png"]
+
+
+async def test_the_oldest_icons_leave_a_full_cache(
+    server: tuple[str, list[str]], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(app_icons, "CACHE_BYTES_MAX", 3 * len(PNG))
+    for number in range(5):
+        assert await AppIconCache(tmp_path).fetch_data_url(make_app(server[0], f"{number}.png"))
+    assert sum(one.stat().st_size for one in tmp_path.glob("*/icons/*")) == 3 * len(PNG)  # noqa: ASYNC240
+
+
+async def test_every_starter_app_has_an_icon(tmp_path: Path) -> None:
+    for app in list_starter_apps():
+        assert (await AppIconCache(tmp_path).fetch_data_url(app)).startswith("data:image/svg+xml;base64,")
+
+
+def test_the_icons_of_coolify_are_in_its_public_directory() -> None:
+    url = find_icon_url(make_app(COOLIFY_URL, "svgs/ghost.svg"))
+    assert url == "https://raw.githubusercontent.com/coollabsio/coolify/HEAD/public/svgs/ghost.svg"
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "<svg><script>alert(1)</script></svg>",
+        '<svg xmlns:h="http://www.w3.org/1999/xhtml"><h:script>alert(1)</h:script></svg>',
+        '<svg onload="alert(1)"/>',
+        '<svg><a><set attributeName="href" to="java&#9;script:alert(1)"/></a></svg>',
+        '<svg><image xlink:href="http://router/a.png"/></svg>',
+        "<svg><foreignObject/></svg>",
+        '<!DOCTYPE svg [<!ENTITY a "aaaa">]><svg>&a;</svg>',
+        '<?xml-stylesheet href="a.xsl"?><svg/>',
+        '<?xml version="1.0" encoding="nonsense"?><svg/>',
+        "<html><svg/></html>",
+        "",
+    ],
+)
+def test_active_svg_is_refused(text: str) -> None:
+    assert detect_icon_type(text.encode()) == ""
+    assert detect_icon_type(b'<?xml version="1.0"?><svg><use href="#a"/></svg>') == "image/svg+xml"
