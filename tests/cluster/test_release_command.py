@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import json
+import os
 import shutil
 import sys
 from collections.abc import AsyncIterator
@@ -12,7 +13,10 @@ from pathlib import Path
 from typing import Any
 
 import aiohttp
+import container_cluster
+import oci
 import pytest
+from dashboard_browser import needs_browser, open_dashboard
 from msgspec.structs import replace
 from real_nodes import RealNode, fetch_front_page, get_replica_locations, make_group
 from waiting import eventually
@@ -20,6 +24,15 @@ from waiting import eventually
 from colla.api.types import DeployRequest
 from colla.client.release_phase import wait_for_release
 from colla.model.errors import CollaError
+from colla.model.service import (
+    VOLUMES,
+    ContainerMount,
+    ContainerPort,
+    ContainerSpec,
+    HealthCheck,
+    Specification,
+    VolumeSpec,
+)
 
 pytestmark = [
     pytest.mark.nightly,
@@ -42,7 +55,9 @@ print("migrating to", CODE, "with", os.environ.get("PASSWORD"), flush=True)
 if FAULT == "command":
     db.execute("DELETE FROM notes")
     sys.exit("no such column")
-while FAULT == "wait" and not os.path.exists("/data/go"):
+if FAULT == "wait":
+    open("/data/waiting", "w").close()
+while FAULT in ("wait", "hang") and not os.path.exists("/data/go"):
     time.sleep(0.05)
 step("end")
 """
@@ -59,10 +74,25 @@ def answer(environ, begin):
     return [json.dumps(found | {"code": CODE}).encode()]
 wsgiref.simple_server.make_server("", int(os.environ["PORT"]), answer).serve_forever()
 """
+HOLD_REPORT = """import os, sys
+if "up" in sys.orig_argv:
+    import asyncio, pathlib
+    from colla.node.release_phase import ReleasePhaseRunner
+    report, hold = ReleasePhaseRunner._report, pathlib.Path(os.environ["COLLA_TEST_NODE"], "hold")
+    async def held_report(self, service, release_id, state, reason=""):
+        if state == "passed" and hold.exists():
+            hold.rename(hold.with_name("held"))
+            await asyncio.Event().wait()
+        await report(self, service, release_id, state, reason)
+    ReleasePhaseRunner._report = held_report
+"""
+"""Makes a node whose home has the file `hold` stop between committing a trial and reporting that."""
 
 
 @pytest.fixture
-async def nodes(tmp_path: Path) -> AsyncIterator[list[RealNode]]:
+async def nodes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[list[RealNode]]:
+    (tmp_path / "sitecustomize.py").write_text(HOLD_REPORT)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
     group = await make_group(tmp_path, "hashing", 3, ("process",))
     yield group
     for node in group:
@@ -139,13 +169,17 @@ async def wait_for_migration(asked: RealNode, nodes: list[RealNode], attempt: in
 
     async def probe() -> RealNode | None:
         phase = await asked.ask(lambda client: client.get_release_phase("notes"))
-        is_waiting = phase.state == "pending" and phase.attempt >= attempt
-        running = [one for one in nodes if one.name == phase.node and is_waiting]
-        commands = [one.cmdline() for node in running for one in node.find_processes() if one.is_running()]
-        has_begun = ["python3", "migrate.py"] in commands and list_live_databases(running[0])
-        return running[0] if has_begun and (phase.lines or asked is not nodes[0]) else None
+        node = next((one for one in nodes if one.name == phase.node and phase.attempt >= attempt), None)
+        signs = list(node.directory.glob("*/*/live/data/waiting")) if node else []
+        for sign in signs:
+            sign.unlink()
+        return node if signs else None
 
     return await eventually(probe, f"attempt {attempt} of the release runs", 180)
+
+
+async def is_served_elsewhere(asked: RealNode, node: RealNode) -> bool:
+    return bool((await get_replica_locations(asked, "notes")).keys() - {node.name})
 
 
 def list_live_databases(node: RealNode) -> list[Path]:
@@ -230,7 +264,9 @@ async def test_release_survives_the_loss_of_its_daemon_and_of_its_node(nodes: li
         primary.process.wait()
         await primary.up()
         primary = await wait_for_migration(owner, nodes, 2)
+        assert primary.process is not None
 
+        primary.process.kill()  # It must not see its command die, which would be a failed release.
         primary.cut_power()
         survivors = [one for one in nodes if one is not primary]
         writer.gateway = (await survivors[0].ask(lambda client: client.get_node())).gateway
@@ -246,5 +282,112 @@ async def test_release_survives_the_loss_of_its_daemon_and_of_its_node(nodes: li
         await writer.check(primary, "b", "ab")
         successor.cut_power()
         await writer.check(primary, "b", "ab")
+
+        # The primary dies after the commit, and the owner cancels before anyone knows of that commit.
+        await successor.up()
+        await eventually(is_replicated, "three nodes store the volume once more", 180)
+        await writer.check(primary, "b", "ab")
+        (name,) = await get_replica_locations(owner, "notes")
+        if name == owner.name:
+            await owner.stop()
+            await eventually(lambda: is_served_elsewhere(other, owner), "the service has moved", 180)
+            await owner.up()
+            await eventually(is_replicated, "the owner's node is a standby", 180)
+        writer.gateway = (await owner.ask(lambda client: client.get_node())).gateway
+        for node in nodes[1:]:
+            (node.home / "hold").touch()
+        assert (await deploy(owner, "notes", "c", "", "--no-wait"))[0] == 0
+        (primary,) = await eventually(
+            lambda: [one for one in nodes if (one.home / "held").exists()], "the trial is committed", 180
+        )
+        for node in nodes:
+            (node.home / "hold").unlink(missing_ok=True)
+        assert primary.process is not None
+        primary.process.kill()
+        assert (await owner.ask(lambda client: client.cancel_release_phase("notes"))).state == "failed"
+        primary.cut_power()
+        await writer.check(owner, "c", "abc")
     finally:
         writing.cancel()
+
+
+@needs_browser
+async def test_dashboard_shows_and_cancels_a_release(tmp_path: Path) -> None:
+    (node,) = await make_group(tmp_path, "hashing", 1, ("process",))
+    try:
+        assert (await deploy(node, "site", "a", ""))[0] == 0
+        replicas = await get_replica_locations(node, "site")
+        assert (await deploy(node, "site", "b", "hang", "--no-wait"))[0] == 0
+        async with open_dashboard(node, "service/site/release") as browser:
+            await browser.wait_for_text("[release] migrating to b")
+            await browser.check_accessibility("release")
+            await browser.confirm("Cancel release")
+            await browser.wait_for_text("Version 1 is in effect again")
+
+        def has_command() -> bool:
+            return any(
+                "migrate.py" in one.as_dict(["cmdline"], [])["cmdline"] for one in node.find_processes()
+            )
+
+        await eventually(lambda: not has_command(), "the command has stopped")
+        assert "anna canceled the release" in (await colla(node, "inspect", "site"))[1]
+        assert await get_replica_locations(node, "site") == replicas, "even a single node keeps its replica"
+    finally:
+        node.cut_power()
+
+
+def make_image(code: str, fault: str = "") -> dict[str, bytes]:
+    """Return an image that serves its volume, and whose two scripts each log a step there."""
+    script = f"echo $1 {code} >> /data/index.html; echo $1 done; [ $1 != '{fault}' ] || exit 7"
+    return oci.image(
+        ["sh", "-c", "sh /step start && exec httpd -f -p 8080 -h /data"], {"step": script.encode()}
+    )
+
+
+@pytest.mark.skipif(bool(container_cluster.problem()), reason=container_cluster.problem() or "all is there")
+async def test_container_and_pod_are_restored_with_their_volume() -> None:
+    async with container_cluster.container_cluster(0) as cluster:
+        (node,) = cluster.nodes
+
+        async def deploy_image(code: str, fault: str, status: int) -> str:
+            settings = b'environment = "container"\nrelease = "sh /step migrate"\nvolume.paths = "/data"\n'
+            files = make_image(code, fault) | {"colla.toml": settings + b"healthcheck.start_period_s = 120"}
+            directory = oci.write_directory(node.user_directory / code, files)
+            words = ("deploy", str(directory), "--name=box", "--timeout=600")
+            return await cluster.colla(node, *words, code=status, with_stderr=True)
+
+        async def deploy_pod(code: str, fault: str) -> None:
+            directory = oci.write_directory(
+                node.user_directory / code / "app", make_image(code, fault)
+            ).parent
+            app = ContainerSpec("app", "app", mounts=(ContainerMount("volume", "/data", "data"),))
+            wanted = Specification(
+                "pod",
+                "container",
+                healthcheck=HealthCheck(start_period_s=120),
+                volume=VolumeSpec((VOLUMES,)),
+                containers=(app,),
+                ports=(ContainerPort("app", 8080),),
+            )
+            async with node.client() as client:
+                put = await client.put_object(directory)
+                request = DeployRequest(wanted, put.object, put.size_bytes, guarded=True)
+                await wait_for_release(client, await client.deploy(request))
+
+        async def read_steps(name: str) -> list[str]:
+            return (
+                await eventually(lambda: fetch_front_page(node, name), f"{name} serves", 300)
+            ).splitlines()
+
+        assert "[release] migrate done" in await deploy_image("a", "", 0)
+        assert await read_steps("box") == ["migrate a", "start a"]
+        assert (await deploy_image("b", "migrate", 1)).count("[release] migrate done") == 1
+        assert await read_steps("box") == ["migrate a", "start a", "start a"]
+
+        await deploy_pod("c", "")
+        assert await read_steps("pod") == ["start c"]
+        with pytest.raises(CollaError, match="did not pass its health check"):
+            await deploy_pod("d", "start")
+        assert await read_steps("pod") == ["start c", "start c"]
+        await deploy_pod("e", "")
+        assert await read_steps("pod") == ["start c", "start c", "start e"]

@@ -60,7 +60,7 @@ def list_runners(group):
 def forge(group, host, service, body):
     """Write a report as a modified node would, without the checks of `ReportReleasePhase`."""
     item = (RecordKey(KIND_RELEASE, service), encode_body(body))
-    host.core.writes.submit(TOPIC_CATALOG, [item], host.now())
+    host.core.writes.submit(TOPIC_CATALOG, [item], host.clock.now())
     group.run(3.0)
 
 

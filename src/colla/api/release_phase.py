@@ -23,10 +23,11 @@ class ReleasePhaseInfo(msgspec.Struct, frozen=True):
         id: Identifies the phase, as in `ServiceChangeResponse.release`. It is 0 if the deploy had none.
         version: The version that it concerns.
         node: The node that runs or ran it, or "" if none has begun.
-        attempt: Grows whenever it starts again, as after a failover. The output then starts again too.
+        attempt: Grows whenever it starts again, as after a failover.
         reason: Why it failed.
         restored_version: The earlier version that is in effect because it failed, or 0.
-        lines: Its output, if its node is online and the caller may read the service's logs.
+        lines: Its output, if its node is online and the caller may read the service's logs. Each node
+            numbers its lines from 1.
     """
 
     id: int

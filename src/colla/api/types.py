@@ -307,6 +307,8 @@ class ServiceInfo(msgspec.Struct, frozen=True):
     """The URL at which a browser signs in to use it, or "" if it has no name in the group's domains."""
     https_urls: tuple[str, ...] = ()
     """Its URLs in the group's domains. They work once the gateways have certificates and DNS lists them."""
+    release_notice: str = ""
+    """A sentence about the latest deploy if its release phase is pending or has failed, and otherwise ""."""
 
 
 class NodePlacementInfo(msgspec.Struct, frozen=True):

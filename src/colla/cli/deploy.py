@@ -241,6 +241,8 @@ async def deploy(
     CGI. An archive from `podman save` or `docker save` is a container. A Compose file, or a directory that
     contains one, becomes one service with several containers.
 
+    A Procfile's `release` line runs first. If it fails, the earlier version and its volume stay as they were.
+
     Further settings are read from colla.toml in the directory. Options override that file, and stay in force
     in later deploys until you drop them with --unset.
 

@@ -201,6 +201,8 @@ async def inspect_service(
     )
     for domain in (one for one in report.lost_domains if f"https://{one}/" not in report.https_urls):
         context.out.warn(f"Another service claims {domain} too, so this one is not served there.")
+    if report.release_notice:
+        context.out.warn(report.release_notice)
     for kind in report.conflicts:
         context.out.warn(
             f"Two concurrent changes to the service's {kind} conflicted. The later change applies."

@@ -38,19 +38,19 @@ async def wait_for_release(
         CollaError: `release_failed`, whose message says which version is in effect now; `no_capacity`, after
             the phase was canceled; `superseded` if another change has replaced it; or `timeout`.
     """
-    attempt, after, texts = 0, 0, list[str]()
+    attempt, node, after, texts = 0, "", 0, list[str]()
     began_s = checked_s = time.monotonic()
     while change.release:
         phase = await client.get_release_phase(change.name, after)
         if phase.id != change.release:
             message = f"Another change to {change.name} has replaced this deploy."
             raise CollaError("superseded", message, f"Run `colla inspect {change.name}` to see its version.")
-        if phase.attempt != attempt:
-            if attempt:
-                on_line(f"The release was interrupted, and starts again on {phase.node}.")
-            attempt, after, texts, is_stale = phase.attempt, 0, [], after > 0
-            if is_stale:
-                continue
+        if 0 < attempt < phase.attempt:
+            on_line(f"The release was interrupted, and starts again on {phase.node}.")
+        has_moved, attempt, node = after > 0 and phase.node != node, phase.attempt, phase.node
+        if has_moved:
+            after = 0
+            continue
         for line in phase.lines:
             on_line(line.text)
             after, texts = line.number, [*texts[-DIAGNOSED_LINES_MAX:], line.text.partition("] ")[2]]

@@ -38,6 +38,7 @@ ALLOWED_ROUTES: Final = READ_ONLY_ROUTES | {
     "POST services/{name}/rollback",
     "POST services/{name}/restart",
     "GET services/{name}/release",
+    "POST services/{name}/release/cancel",
     "POST services/{name}/owner",
     "DELETE services/{name}",
     # Jobs

@@ -52,3 +52,10 @@ class ReleasePhase(msgspec.Struct, frozen=True):
     def is_unresolved(self) -> bool:
         """Whether the version in effect has not passed, because its phase is pending or has failed."""
         return self.state != "passed" and not self.reverted
+
+    @property
+    def notice(self) -> str:
+        """What to tell users about a phase that is pending or has failed, or "" if it has passed."""
+        if self.state == "failed":
+            return f"Version {self.version} was not released. {self.reason}"
+        return f"The release of version {self.version} has not finished." if self.state == "pending" else ""

@@ -683,7 +683,7 @@ def held_back_message(service: Service) -> str:
     """Return a clause that says why the release phase keeps the service's replicas from starting."""
     phase = service.release
     if phase.state == "failed":
-        return f"version {phase.version} was not released, so it needs a new deploy. {phase.reason}"
+        return f"version {phase.version} was not released, so it needs a deploy or a restart. {phase.reason}"
     return f"version {phase.version} waits for its release command"
 
 

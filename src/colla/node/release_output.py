@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Collection
+from collections.abc import AsyncIterator, Collection, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -38,12 +38,14 @@ class StoredReleaseOutput(msgspec.Struct, frozen=True):
 
 
 class ReleaseOutput:
-    """Collects the output of one run of a release phase, and saves it after each addition."""
+    """Collects the output of a release phase after the `earlier` lines, and saves each addition."""
 
-    def __init__(self, path: Path, release_id: int, node_name: str) -> None:
+    def __init__(
+        self, path: Path, release_id: int, node_name: str, earlier: Sequence[ServiceLogLine]
+    ) -> None:
         self._path, self._release_id, self._node_name = path, release_id, node_name
-        self._lines: list[ServiceLogLine] = []
-        self._replica, self._count = f"{release_id:032x}"[::-1], 0
+        self._lines = list(earlier)
+        self._replica, self._count = f"{release_id:x}".ljust(32, "0"), earlier[-1].number if earlier else 0
 
     async def add_command_lines(self, lines: AsyncIterator[ReplicaLogLine], last_number: int) -> int:
         """Add output of the release command, and return the number of its last line, or `last_number`."""
@@ -89,8 +91,9 @@ class ReleaseOutputStore:
         self._directory = directory
 
     def begin(self, service: ServiceId, release_id: int, node_name: str) -> ReleaseOutput:
-        """Return a collector, whose first line replaces the service's earlier output."""
-        return ReleaseOutput(self._directory / f"{service.hex()}.json", release_id, node_name)
+        """Return a collector, which continues an interrupted attempt and replaces an earlier phase."""
+        path = self._directory / f"{service.hex()}.json"
+        return ReleaseOutput(path, release_id, node_name, self.read(service, release_id))
 
     def read(self, service: ServiceId, release_id: int) -> tuple[ServiceLogLine, ...]:
         """Return the output of a release phase, or nothing if it is not stored here. This blocks."""

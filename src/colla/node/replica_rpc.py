@@ -218,7 +218,7 @@ class ReplicaRpc:
             phase = found.release
             if phase == seen and (phase.state != "pending" or now().boot_s < due_s):
                 return []
-            after = after if seen and (seen.id, seen.attempt) == (phase.id, phase.attempt) else 0
+            after = after if seen and (seen.id, seen.node) == (phase.id, phase.node) else 0
             seen, due_s = phase, now().boot_s + REPLICA_POLL_S / 2
             lines = await self.fetch_release_output(found, after)
             after = lines[-1].number if lines else after

@@ -564,7 +564,7 @@ class ReplicaManager:
             log.warning("replica %s of a release cannot be stopped: %s", short_id(replica), error)
         finally:
             del self._hidden[replica]
-        await self._forget(replica, keep_artifact=True)
+            await self._forget(replica, keep_artifact=True)
 
     # -- access ---------------------------------------------------------------------------------------------
 

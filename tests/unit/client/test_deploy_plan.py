@@ -59,6 +59,27 @@ def test_procfile_sets_the_command(tmp_path: Path, line: str, command: tuple[str
 
 
 @pytest.mark.parametrize(
+    ("settings", "command"),
+    [
+        ("", ("/bin/sh", "-c", "./migrate && ./seed")),
+        ('release = "python3 other.py"', ("python3", "other.py")),
+        ('release = ""', ()),
+    ],
+)
+def test_colla_toml_overrides_the_release_line(
+    tmp_path: Path, settings: str, command: tuple[str, ...]
+) -> None:
+    directory = write_files(tmp_path, Procfile="release: ./migrate && ./seed\nweb: ./run\n")
+    (directory / "colla.toml").write_text(settings)
+    assert plan_deploy(directory, DeployOptions(name="shop")).specification.release_command == command
+
+
+def test_static_site_has_no_release_command(tmp_path: Path) -> None:
+    (write_files(tmp_path, "index.html") / "colla.toml").write_text('release = "make"')
+    assert error_code(tmp_path) == "not_supported"
+
+
+@pytest.mark.parametrize(
     ("names", "texts", "command"),
     [
         (("app.py",), {}, ("python3", "app.py")),

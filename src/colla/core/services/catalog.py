@@ -71,7 +71,7 @@ from colla.model.errors import CollaError
 from colla.model.ids import KEY, KEY_BYTES, RANDOM_ID_BYTES, MemberId, ServiceId, check_name, digest
 from colla.model.processes import check_processes, with_processes_label
 from colla.model.record import TOPIC_CATALOG, Record, RecordKey, Stamp, encode_body
-from colla.model.release_phase import ReleasePhase
+from colla.model.release_phase import RELEASE_ID_MAX, ReleasePhase
 from colla.model.service import (
     EPOCH_MAX,
     REPLICAS_MAX,
@@ -683,6 +683,10 @@ class ServiceCatalog:
             specification, owner=before.owner, version=version, runs_on=AllowedNodes()
         )
         self._check_change(specification, author, service)
+        phase = entry.service.release
+        if release_id is None and phase.is_unresolved and phase.state == "failed":
+            # No version could run otherwise, so a restart or a new variable tries the release again.
+            release_id = phase.id % RELEASE_ID_MAX + 1
         body = encode_body(entry.make_body(specification, origins or entry.service.origins, release_id))
         former = (RecordKey(KIND_BEFORE, service), encode_body(SpecificationBody(entry.nonce, None, before)))
         remember = remember and not entry.service.release.is_unresolved

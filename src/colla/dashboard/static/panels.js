@@ -14,6 +14,7 @@
 
 export const runsProgram = service => service.specification.environment !== 'static'
 export const runsCommands = service => !['static', 'wasm'].includes(service.specification.environment)
+const hasRelease = service => service.release_notice || 'colla.release-phase' in service.specification.labels
 export const hasVolume = service => !!service.specification.volume
 const hasShell = service => service.can_modify && runsCommands(service)
 
@@ -25,6 +26,7 @@ export const SERVICE_TABS = [
   { id: 'jobs', label: 'Jobs', file: './jobs.js', when: runsCommands, readable: true },
   { id: 'upgrade', label: 'Upgrade', file: './app-upgrade.js', when: service => !!service.origins.app },
 
+  { id: 'release', label: 'Release', file: './release.js', when: hasRelease },
   { id: 'versions', label: 'Versions', file: './versions.js', readable: true },
   { id: 'domains', label: 'Domains', file: './service-domains.js', readable: true },
   { id: 'backups', label: 'Backups', file: './backups.js', when: hasVolume },

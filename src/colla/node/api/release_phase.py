@@ -57,11 +57,13 @@ def plan_release_phase(
 def _refuse_while_running(call: ApiCall[Any], service: Service) -> None:
     phase = service.release
     if phase.state == "pending" and service.active and call.core.presence.is_present(phase.node):
+        has_earlier = call.core.catalog.previous_specification(service.id) is not None
+        command = f"`colla rollback {service.name}`" if has_earlier else f"`colla deactivate {service.name}`"
         raise CollaError(
             "busy",
             f"The release of version {phase.version} of {service.name} is still running on "
             f"{call.core.node_name(phase.node)}.",
-            f"Wait until it ends, or abandon it with `colla rollback {service.name}`.",
+            f"Wait until it ends, or abandon it with {command}.",
         )
 
 

@@ -152,6 +152,7 @@ def _describe_service(node: NodeComponents, service: Service) -> types.ServiceIn
         lost_domains=service.lost_domains,
         https_urls=tuple(f"https://{host}/" for host in core.domains.list_hosts_of(service)),
         sign_in_page=find_sign_in_page(core, service),
+        release_notice=service.release.notice,
     )
 
 
