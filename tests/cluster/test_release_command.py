@@ -75,7 +75,7 @@ def answer(environ, begin):
 wsgiref.simple_server.make_server("", int(os.environ["PORT"]), answer).serve_forever()
 """
 HOLD_REPORT = """import os, sys
-if "up" in sys.orig_argv:
+if "colla.node" in sys.orig_argv:
     import asyncio, pathlib
     from colla.node.release_phase import ReleasePhaseRunner
     report, hold = ReleasePhaseRunner._report, pathlib.Path(os.environ["COLLA_TEST_NODE"], "hold")
@@ -178,10 +178,6 @@ async def wait_for_migration(asked: RealNode, nodes: list[RealNode], attempt: in
     return await eventually(probe, f"attempt {attempt} of the release runs", 180)
 
 
-async def is_served_elsewhere(asked: RealNode, node: RealNode) -> bool:
-    return bool((await get_replica_locations(asked, "notes")).keys() - {node.name})
-
-
 def list_live_databases(node: RealNode) -> list[Path]:
     return list(node.directory.glob("*/*/live/data/notes.db"))
 
@@ -282,31 +278,38 @@ async def test_release_survives_the_loss_of_its_daemon_and_of_its_node(nodes: li
         await writer.check(primary, "b", "ab")
         successor.cut_power()
         await writer.check(primary, "b", "ab")
+    finally:
+        writing.cancel()
 
-        # The primary dies after the commit, and the owner cancels before anyone knows of that commit.
-        await successor.up()
-        await eventually(is_replicated, "three nodes store the volume once more", 180)
-        await writer.check(primary, "b", "ab")
-        (name,) = await get_replica_locations(owner, "notes")
-        if name == owner.name:
-            await owner.stop()
-            await eventually(lambda: is_served_elsewhere(other, owner), "the service has moved", 180)
-            await owner.up()
-            await eventually(is_replicated, "the owner's node is a standby", 180)
-        writer.gateway = (await owner.ask(lambda client: client.get_node())).gateway
-        for node in nodes[1:]:
+
+async def test_commit_outranks_a_cancellation_if_the_primary_dies_before_its_report(
+    nodes: list[RealNode],
+) -> None:
+    owner = nodes[0]
+    await colla(owner, "node", "contribute", "--environments", "static")  # It only votes, and so survives.
+    assert (await deploy(owner, "notes", "a", "", "--volume", "/data", "--consistency", "consistent"))[0] == 0
+
+    async def can_fail_over() -> bool:
+        volume = await owner.ask(lambda client: client.get_volume("notes"))
+        voters = [one for one in volume.replicas if one.role in ("voter", "witness")]
+        return len(voters) == 3 and sum(one.has_data for one in voters) >= 2
+
+    await eventually(can_fail_over, "three nodes vote", 180)
+    writer = NoteWriter((await owner.ask(lambda client: client.get_node())).gateway)
+    writing = asyncio.create_task(writer.run())
+    try:
+        await writer.check(owner, "a", "a")
+        for node in nodes:
             (node.home / "hold").touch()
-        assert (await deploy(owner, "notes", "c", "", "--no-wait"))[0] == 0
+        assert (await deploy(owner, "notes", "b", "", "--no-wait"))[0] == 0
         (primary,) = await eventually(
             lambda: [one for one in nodes if (one.home / "held").exists()], "the trial is committed", 180
         )
+        assert (await owner.ask(lambda client: client.cancel_release_phase("notes"))).restored_version == 1
         for node in nodes:
             (node.home / "hold").unlink(missing_ok=True)
-        assert primary.process is not None
-        primary.process.kill()
-        assert (await owner.ask(lambda client: client.cancel_release_phase("notes"))).state == "failed"
         primary.cut_power()
-        await writer.check(owner, "c", "abc")
+        await writer.check(owner, "b", "ab")
     finally:
         writing.cancel()
 

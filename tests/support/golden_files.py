@@ -30,6 +30,7 @@ from colla.core.node import Core
 from colla.core.objects import names
 from colla.core.records.record_set import OwnLogState
 from colla.core.services import catalog, name_claims
+from colla.core.services.release_records import ReleaseReportBody
 from colla.core.services.replicas import StoredReplica
 from colla.core.volumes.voter import StoredVoterState
 from colla.gateway.tunnels import TunnelHeader
@@ -48,6 +49,7 @@ from colla.node.backups.schedule import BackupPlan, BackupRunStatus
 from colla.node.links import discovery
 from colla.node.object_store import materializer, transfer
 from colla.node.origin_file import StoredOrigins
+from colla.node.release_output import StoredReleaseOutput
 from colla.node.upgrades.consent import UpgradeConsent
 from colla.node.volumes import import_service, store, wire
 from colla.node.volumes.snapshots import packs, retention, rpc
@@ -75,6 +77,8 @@ _TYPES: dict[str, Any] = {
     "record/alert-problem": problems.ProblemBody,
     "record/release": ReleaseBody,
     "record/specification": catalog.SpecificationBody,
+    "record/fallback": catalog.FallbackBody,
+    "record/release-report": ReleaseReportBody,
     "record/activation": catalog.ActivationBody,
     "record/replica-count": catalog.ReplicaCountBody,
     "record/owner": catalog.TransferBody,
@@ -106,6 +110,7 @@ _TYPES: dict[str, Any] = {
     "stream/tunnel": TunnelHeader,
     "json/replica-request": replica_rpc.ReplicaRpcRequest,
     "json/replica-response": replica_rpc.ReplicaRpcFrame,
+    "json/release-output": StoredReleaseOutput,
     "json/app-catalog": AppCatalog,
     "json/backup-plan": BackupPlan,
     "json/backup-manifest": BackupManifest,
