@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 import signal
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
+from real_nodes import make_group, sees_nodes
+from waiting import eventually
 from wiki_cluster import signal_all, wiki_cluster
 
 from colla.model.errors import CollaError
@@ -58,3 +63,17 @@ async def test_volume_of_a_stopped_service_is_handed_over(tmp_path: Path) -> Non
         primary.cut_power()
         await other.ask(lambda client: client.activate("wiki"))
         assert await cluster.find_lost_notes(other) == []
+
+
+async def test_leaving_says_when_no_other_node_can_hear_it(tmp_path: Path) -> None:
+    first, second = await make_group(tmp_path, "hashing", 2)
+    try:
+        await first.stop()
+        await eventually(lambda: sees_nodes(second, 1), "the first node is offline")
+        command = [sys.executable, "-m", "colla", "leave", "--yes", "--home", second.home]
+        done = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True)
+        assert done.returncode == 0, done.stderr
+        assert "the group may not learn that home2 has left" in " ".join(done.stderr.split())
+    finally:
+        first.cut_power()
+        second.cut_power()

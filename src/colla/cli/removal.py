@@ -131,7 +131,15 @@ async def _depart(context: CommandContext, now: bool, force: bool) -> None:
         try:
             async with context.open_client() as client:
                 process = identify_node(directory, (await client.get_node()).pid)
+                nodes = await client.list_nodes()
                 await client.leave(skip_drain=now, force=force)
+            statuses = [one.status for one in nodes if not one.me]
+            if statuses and "online" not in statuses:
+                name = next(one.name for one in nodes if one.me)
+                context.out.warn(
+                    f"No other node was online, so the group may not learn that {name} has left. If it stays "
+                    "listed as offline, an administrator can remove it with `colla node rm NODE`."
+                )
         except CollaError as error:
             if not force or error.code not in ("not_running", "timeout"):
                 raise
