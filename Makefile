@@ -8,7 +8,7 @@ PYTHON ?= python3
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-extended test-nightly test-compose bundle bundle-test check format lock clean
+.PHONY: help demo test test-extended test-nightly test-compose bundle bundle-test image check format lock clean
 .PHONY: docs docs-site screenshots a11y-setup trace-diff bench fuzz paper scale soak
 .PHONY: chaos chaos-volumes chaos-membership chaos-byzantine
 
@@ -36,6 +36,12 @@ bundle: $(INSTALLED) ## build the installers that invites deliver, one per platf
 
 bundle-test: $(INSTALLED) ## test the installer on a minimal system without Python (needs root and debootstrap)
 	@$(BIN)/python tools/bundle_test.py $(ARGS)
+
+image: $(INSTALLED) ## build the node's container image with Podman or Docker (IMAGE=registry.example.org/colla:0.1.0)
+	@$(BIN)/python tools/bundle.py dist/image/colla.sh
+	@cp packaging/entrypoint.sh dist/image/
+	@$(or $(ENGINE),$(if $(shell command -v podman),podman,docker)) build --file packaging/Containerfile \
+		--tag $(or $(IMAGE),localhost/colla:latest) $(if $(BASE),--build-arg BASE=$(BASE)) $(ARGS) dist/image
 
 check: $(INSTALLED) ## check formatting, lint rules, types and import layers
 	@$(BIN)/ruff format --check --quiet . || { echo "Run make format to fix the formatting." >&2; exit 1; }

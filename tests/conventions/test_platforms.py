@@ -13,7 +13,7 @@ SOURCE = Path(__file__).parents[2] / "src" / "colla"
 LINUX_ONLY = (
     # Running programs, and capturing and restoring their files.
     "capture/", "environments/cgroups.py", "environments/conformance/", "environments/container/",
-    "environments/memory_", "environments/packages.py", "environments/process.py",
+    "environments/kubernetes/", "environments/memory_", "environments/packages.py", "environments/process.py",
     "environments/sandbox.py", "environments/shim/", "environments/volume_mounts.py", "environments/wasm",
     "node/volumes/ingest.py", "node/volumes/warm_tree.py",
     # Features that other systems refuse with `require_linux`.

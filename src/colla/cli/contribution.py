@@ -48,7 +48,7 @@ from colla.model.service import KIND_PATTERN
 from colla.platforms import IS_LINUX, check_environments
 
 DEFAULT_DISK_BYTES_MAX = 10_000_000_000
-BUILT_IN_ENVIRONMENTS = ("static", "process", "wasm", "container")
+BUILT_IN_ENVIRONMENTS = ("static", "process", "wasm", "container", "kubernetes")
 ENVIRONMENTS_WAIT_S = 20.0
 PANEL = "Contribution of this node"
 ANY, NONE = "any", "none"

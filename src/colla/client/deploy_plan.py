@@ -39,7 +39,7 @@ from colla.client.frameworks import (
 )
 from colla.client.grants import GrantRequest, request_build, require_grants
 from colla.client.images import SUFFIXES as IMAGE_SUFFIXES
-from colla.client.images import read_image_volumes, unpack_image
+from colla.client.images import read_image_volumes, read_pinned_reference, unpack_image
 from colla.client.php_router import ROUTER_NAME, SERVER_WITHOUT_ROUTER, render_router
 from colla.client.project_build import blank_denied_files, copy_project_files, outside_link_error, run_build
 from colla.client.project_review import ProjectReview, review_project
@@ -207,6 +207,7 @@ class StagedDirectory(msgspec.Struct, frozen=True):
         warnings: Sentences about the project's configuration that has no effect.
         volumes: The `VOLUME` paths that the directory's container image declares.
         platforms: Where its files can run, as in `Specification.platforms`.
+        image: Where a cluster can pull its container image, as in `Specification.image`.
     """
 
     directory: Path
@@ -214,6 +215,7 @@ class StagedDirectory(msgspec.Struct, frozen=True):
     warnings: tuple[str, ...] = ()
     volumes: tuple[str, ...] = ()
     platforms: tuple[str, ...] = ()
+    image: str = ""
 
     def measure_size_bytes(self) -> int:
         """Return the total size of the files that will be uploaded."""
@@ -293,7 +295,8 @@ def stage_plan(
         volumes = read_image_volumes(directory) if environment == CONTAINER else ()
         found = _read_platforms(plan, directory)
         warnings += _warn_about_native_file(found, group)
-        yield StagedDirectory(directory, tuple(notes), tuple(warnings), volumes, found.entries)
+        image = read_pinned_reference(directory) if environment == CONTAINER else ""
+        yield StagedDirectory(directory, tuple(notes), tuple(warnings), volumes, found.entries, image)
 
 
 def _warn_about_native_file(found: FilePlatforms, group: Sequence[NodePlatform]) -> Iterator[str]:
@@ -531,7 +534,9 @@ class DeployPlan(msgspec.Struct, frozen=True):
 
     def with_staged_files(self, staged: StagedDirectory) -> DeployPlan:
         """Return a copy of the plan with what staging found out. Raises like `with_image_volumes`."""
-        specification = msgspec.structs.replace(self.specification, platforms=staged.platforms)
+        specification = msgspec.structs.replace(
+            self.specification, platforms=staged.platforms, image=staged.image
+        )
         return msgspec.structs.replace(self, specification=specification).with_image_volumes(staged.volumes)
 
     def with_image_volumes(self, directories: tuple[str, ...]) -> DeployPlan:

@@ -301,6 +301,12 @@ LOG_SIGNATURES: Final = (
 """Failures recognized in the logs. The match on the latest line wins."""
 FALLBACK_SIGNATURES: Final = (
     FailureSignature(
+        r"(?<!In a )Kubernetes|namespace does not allow|lacks a permission|machine of (?:the|its) ",
+        "The Kubernetes cluster could not run it.",
+        "Show this message to the cluster's owner, or choose other nodes with --allow.",
+        True,
+    ),
+    FailureSignature(
         r"does not answer in HTTP|not answered in HTTP",
         "The service accepts connections, but hangs or does not speak plain HTTP.",
         "Turn off its TLS. If it uses another protocol, add this line at the top of colla.toml: "

@@ -20,8 +20,9 @@ import msgspec
 
 from colla import engine_images
 from colla.client.bundle import get_local_platform
-from colla.client.images import unpack_image
+from colla.client.images import PINNED_REFERENCE_FILE, unpack_image
 from colla.model.errors import CollaError
+from colla.model.kubernetes import PINNED_IMAGE
 
 ProgressReporter = Callable[[str], None]
 LAST_LINES_MAX: Final = 12
@@ -112,6 +113,8 @@ def pull_image(name: str, directory: Path, report: ProgressReporter, platform: s
         else:
             local_image = full
     _export_image(engine, local_image, directory)
+    if reference := _find_pinned_reference(engine, name, local_image):
+        (directory / PINNED_REFERENCE_FILE).write_text(reference, "ascii")
     return local_image
 
 
@@ -159,6 +162,29 @@ def list_image_digests(name: str) -> list[str]:
     return []
 
 
+def _list_repository_digests(engine: str, name: str, image: str) -> list[str]:
+    """Return the references by digest that a local image has in the repository of `name`."""
+    listing = [engine, "image", "inspect", "--format", "{{range .RepoDigests}}{{println .}}{{end}}", image]
+    # Another repository with the same image could list anything for the other architectures.
+    return [
+        one
+        for one in _run(listing)[1]
+        if "@sha256:" in one and _find_repository(one) == _find_repository(name)
+    ]
+
+
+def _find_pinned_reference(engine: str, name: str, image: str) -> str:
+    """Return how a cluster can pull the same image, preferably for any architecture, or "" if it cannot."""
+    found = map(qualify_image_name, _list_repository_digests(engine, name, image))
+    references = [one for one in found if PINNED_IMAGE.fullmatch(one) and not one.startswith("localhost/")]
+    # Podman lists the digests of both the index and the image. Only an index has `manifests`.
+    for one in references if len(references) > 1 else ():
+        shown = subprocess.run([engine, "manifest", "inspect", one], capture_output=True, text=True)
+        if '"manifests"' in shown.stdout:
+            return one
+    return references[0] if references else ""
+
+
 def pull_same_release(
     name: str, image: str, architecture: str, directory: Path, report: ProgressReporter
 ) -> None:
@@ -175,11 +201,7 @@ def pull_same_release(
         CollaError: `image_other_architecture` if there is no such image, or `image_not_pulled`.
     """
     engine, why = _engine(), "It was built on this computer."
-    listing = [engine, "image", "inspect", "--format", "{{range .RepoDigests}}{{println .}}{{end}}", image]
-    for reference in _run(listing)[1]:
-        # Another repository with the same image could list anything for the other architectures.
-        if "@sha256:" not in reference or _find_repository(reference) != _find_repository(name):
-            continue
+    for reference in _list_repository_digests(engine, name, image):
         if reference.startswith("localhost/"):
             break
         done = subprocess.run([engine, "manifest", "inspect", reference], capture_output=True, text=True)

@@ -21,6 +21,8 @@ from colla.bounded_tar import BoundedTarInfo
 from colla.model.errors import CollaError
 
 SUFFIXES: Final = (".tar", ".tar.gz", ".tgz", ".oci")
+PINNED_REFERENCE_FILE: Final = "reference"
+"""The file in which a pull records the image's registry and digest."""
 MEMBERS_MAX: Final = 2048
 LAYERS_MAX: Final = 128
 META_BYTES_MAX: Final = 4 << 20
@@ -101,6 +103,12 @@ def read_image_architecture(directory: Path) -> str:
     Raises `CollaError` (`bad_image`).
     """
     return str(_read_config(directory).get("architecture", ""))
+
+
+def read_pinned_reference(directory: Path) -> str:
+    """Return `REPOSITORY@sha256:DIGEST` for the image in `directory`, or "" if it was not pulled."""
+    path = directory / PINNED_REFERENCE_FILE
+    return path.read_text("ascii") if path.exists() else ""
 
 
 def list_image_layers(directory: Path) -> list[Path]:

@@ -1,6 +1,6 @@
 """Command-line entry point of the built-in execution environments.
 
-    python -m colla.environments static|process|wasm|container --runtime DIR [--isolation MODE] [--probe]
+    python -m colla.environments KIND --runtime DIR [--isolation MODE] [--probe]
     python -m colla.environments openapi
 
 The first form starts an environment server in a runtime directory, prints its handshake, and serves until it
@@ -35,7 +35,7 @@ KEEPALIVE_S: Final = 1.0
 
 
 def make_driver(kind: str, instance: str, directory: RuntimeDirectory, isolation: str) -> EnvironmentDriver:
-    """Create the object that launches replicas of one `kind`: `static`, `process`, `wasm` or `container`.
+    """Create the object that launches replicas of one `kind`, such as `static` or `container`.
 
     Args:
         instance: The random ID of this run of the environment server.
@@ -59,6 +59,10 @@ def make_driver(kind: str, instance: str, directory: RuntimeDirectory, isolation
             from colla.environments.wasm import WasmDriver
 
             return WasmDriver(instance, directory)
+        if kind == "kubernetes":
+            from colla.environments.kubernetes.driver import KubernetesDriver
+
+            return KubernetesDriver(instance, directory)
         from colla.environments.container.driver import ContainerDriver
 
         return ContainerDriver(instance, directory)
@@ -113,7 +117,7 @@ def main(arguments: list[str] | None = None) -> int:
     parser = argparse.ArgumentParser(
         prog="python -m colla.environments", description="Run an execution environment server."
     )
-    parser.add_argument("kind", choices=["static", "process", "wasm", "container", "openapi"])
+    parser.add_argument("kind", choices=["static", "process", "wasm", "container", "kubernetes", "openapi"])
     parser.add_argument(
         "--runtime", type=Path, help="directory for the server's socket and the state of its replicas"
     )

@@ -58,6 +58,7 @@ CAPABILITIES: Final[dict[str, str]] = {
     "capture": (
         "a replica's volume is materialized before it starts, and its changes are captured while it runs"
     ),
+    "capacity": "the health call reports the resources that replicas may use, and the node contributes those",
     "secrets": (
         "secrets reach a replica's program without appearing in a log, a command line or a file of "
         "the environment"
@@ -563,6 +564,17 @@ class EnvironmentInfo(ProtocolStruct, frozen=True, kw_only=True):
         return any(threat in EXHAUSTION_THREATS for threat in self.not_contained or ())
 
 
+class EnvironmentCapacity(ProtocolStruct, frozen=True, kw_only=True):
+    """The total resources for the replicas of an environment that does not run them on the node's computer.
+
+    A value is None if the environment knows no limit for it.
+    """
+
+    cpus: float | None = None
+    memory_bytes: int | None = None
+    replicas: int | None = None
+
+
 class EnvironmentHealth(ProtocolStruct, frozen=True, kw_only=True):
     """The health of an environment server (the process that runs replicas), not that of its replicas.
 
@@ -572,6 +584,8 @@ class EnvironmentHealth(ProtocolStruct, frozen=True, kw_only=True):
     healthy: bool
     message: str = ""
     replicas_running: int = 0
+    capacity: EnvironmentCapacity | None = None
+    """What its replicas may use in total (capability `capacity`)."""
 
 
 class ReplicaEventBase(ReplicaScopedStruct, frozen=True, kw_only=True):

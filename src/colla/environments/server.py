@@ -850,7 +850,10 @@ class EnvironmentServer:
     async def on_health(self, request: web.Request) -> HttpResponse:
         running = sum(replica.phase != "exited" for replica in self._replicas.values())
         message = " ".join(one.describe() for one in self.task_failures.list_failures()[-3:])
-        return _json(EnvironmentHealth(healthy=True, message=message, replicas_running=running))
+        capacity = getattr(self._driver, "capacity", None)
+        return _json(
+            EnvironmentHealth(healthy=True, message=message, replicas_running=running, capacity=capacity)
+        )
 
     async def on_prepare(self, request: web.Request) -> HttpResponse:
         requested = await _parse_body(request, PrepareRequest)

@@ -16,6 +16,7 @@ from msgspec import Meta
 from colla.model import legacy_names
 from colla.model.errors import CollaError
 from colla.model.ids import KEY_BYTES, MemberId
+from colla.model.kubernetes import KUBERNETES
 from colla.model.public_json import public_names
 from colla.model.service import BYTES_MAX, CPUS_MAX, SignedSpecification
 
@@ -349,9 +350,10 @@ def check_policy(
                 "label_denied", f"the owner denies services that request {format_label(label)}"
             )
     if isolation == HOST_ROOT_ISOLATION and not own and contribution.root_containers is not True:
+        engine = "cluster" if KUBERNETES in contribution.environments else "Docker"
         return PolicyRefusal(
             "root_containers",
-            "its Docker gives containers the host's root, so it runs only its owner's containers",
+            f"its {engine} gives containers the host's root, so it runs only its owner's containers",
         )
     if (
         isolation is not None

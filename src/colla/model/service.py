@@ -432,6 +432,11 @@ class Specification(msgspec.Struct, frozen=True):
     """
     jobs: Annotated[dict[_JobName, JobSpec], Meta(max_length=JOBS_MAX)] = {}
     """The scheduled jobs, by name."""
+    image: Annotated[str, Meta(max_length=512)] = ""
+    """The service's only image in its registry, as `REPOSITORY@sha256:DIGEST`, for a cluster to pull.
+
+    A deploy sets this. It is empty if there are several containers, or if the image was not pulled.
+    """
 
     def start_timeout_s(self, object_bytes: int) -> float:
         """Return how many seconds to allow for a replica of this service to start.

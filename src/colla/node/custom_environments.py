@@ -18,9 +18,10 @@ import msgspec
 
 from colla.client import bubblewrap
 from colla.environments.client import EnvironmentClient
-from colla.model.contribution import Contribution
+from colla.model.contribution import CONTRIBUTED_REPLICAS_MAX, Contribution
 from colla.model.errors import CollaError
-from colla.model.service import check_kind
+from colla.model.kubernetes import KUBERNETES
+from colla.model.service import BYTES_MAX, CPUS_MAX, check_kind
 from colla.node.replicas import ReplicaManager
 from colla.node.settings import CustomEnvironmentConfig, SettingsStore
 from colla.platforms import check_environments, require_linux
@@ -28,7 +29,7 @@ from colla.platforms import check_environments, require_linux
 log = logging.getLogger(__name__)
 
 SANDBOX_POLL_S: Final = 10.0
-BUILT_IN_KINDS: Final = ("static", "process", "wasm", "container")
+BUILT_IN_KINDS: Final = ("static", "process", "wasm", "container", KUBERNETES)
 """Kinds reserved for colla's own environments, in this or another version."""
 CUSTOM_ENVIRONMENTS_MAX: Final = 16
 ARGUMENTS_MAX: Final = 64
@@ -130,6 +131,27 @@ class CustomEnvironments:
                     error,
                 )
 
+    async def follow_capacity(self) -> None:
+        """Contribute the resources that an environment reports, such as the quota of a Kubernetes namespace.
+
+        This checks every 10 seconds, and runs until canceled.
+        """
+        while True:
+            try:
+                if (capacity := await self._replicas.read_capacity()) is not None:
+                    reported = {
+                        "cpus": (capacity.cpus, CPUS_MAX),
+                        "memory_bytes": (capacity.memory_bytes, BYTES_MAX),
+                        "replicas_max": (capacity.replicas, CONTRIBUTED_REPLICAS_MAX),
+                    }
+                    limits = {key: min(one, most) for key, (one, most) in reported.items() if one is not None}
+                    current = self._settings.current.contribution
+                    if (wanted := msgspec.structs.replace(current, **limits)) != current:
+                        await self._contribute(wanted)
+            except CollaError as error:
+                log.warning("could not contribute the capacity that an environment reports: %s", error)
+            await asyncio.sleep(SANDBOX_POLL_S)
+
     def check_contributed_kinds(self, contribution: Contribution) -> None:
         """Check that this node has every execution environment that its owner wants to offer.
 
@@ -140,6 +162,9 @@ class CustomEnvironments:
             CollaError: `bad_contribution` for any other name, or `not_supported` for programs outside Linux.
         """
         check_environments(contribution.environments)
+        if KUBERNETES in contribution.environments and "container" in contribution.environments:
+            message = "A node runs containers either in a Kubernetes cluster or on its own engine, not both."
+            raise CollaError("bad_contribution", message, "Contribute one of the two environments.")
         settings = self._settings.current
         known = (
             *BUILT_IN_KINDS,

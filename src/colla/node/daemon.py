@@ -466,6 +466,7 @@ class NodeDaemon:
                 )
             )
             spawn(self.custom_environments.enable_process_when_sandboxed)
+            spawn(self.custom_environments.follow_capacity)
             spawn(self._dial_bootstrap_peers)
             spawn(self._discover)
             spawn(self.snapshot_service.run)

@@ -48,6 +48,7 @@ from colla.gateway.interface import TunnelError
 from colla.gateway.tunnels import Endpoint, TcpEndpoint, UnixEndpoint
 from colla.model.errors import CollaError
 from colla.model.ids import RANDOM_ID_BYTES, MemberId, ObjectId, ReplicaId, ServiceId, parse_hex, short_id
+from colla.model.kubernetes import choose_environment
 from colla.model.service import SignedSpecification
 from colla.model.single_sign_on import OIDC_SIGNING_KEY
 from colla.node.object_store import ObjectStore
@@ -289,6 +290,14 @@ class ReplicaManager:
                 warnings[kind] = "The environment does not respond."
         return {kind: text for kind, text in warnings.items() if text}
 
+    async def read_capacity(self) -> protocol.EnvironmentCapacity | None:
+        """Return the resources that an environment reports, or None if none does. Raises `CollaError`."""
+        kind = next(filter(self._reports_capacity, self._clients), None)
+        return None if kind is None else (await self._clients[kind].health()).capacity
+
+    def _reports_capacity(self, kind: str) -> bool:
+        return kind in self._clients and "capacity" in self._clients[kind].info.capabilities
+
     def attached_kinds(self) -> tuple[str, ...]:
         """Return the sorted names of the connected execution environments, such as `container`."""
         return tuple(sorted(self._clients))
@@ -349,19 +358,18 @@ class ReplicaManager:
             effect.specification,
             partial(self._post, ReplicaProgressed(effect.replica)),
         )
-        client = self._clients.get(specification.environment)
+        kind = choose_environment(specification, self._supervisors)
+        client = self._clients.get(kind)
         if client is None:
-            reason = f"the environment {specification.environment!r} is not available on this node"
+            reason = f"the environment {kind!r} is not available on this node"
             return LaunchFailed(effect.id, effect.replica, reason)
         if reason := _missing_capability(effect, client.info):
-            return LaunchFailed(
-                effect.id, effect.replica, f"the environment {specification.environment!r} {reason}"
-            )
+            return LaunchFailed(effect.id, effect.replica, f"the environment {kind!r} {reason}")
         try:
             if effect.specification.volume is not None and any((self.directory / HIDDEN_DIRECTORY).glob("*")):
                 await self._list_and_adopt(specification.environment, client)
             tracked = TrackedReplica(
-                specification.environment,
+                kind,
                 effect.service,
                 specification.version,
                 specification.object.hex(),
@@ -680,6 +688,7 @@ class ReplicaManager:
         def unneeded(kind: str) -> bool:
             return (
                 not self._command_for_kind(kind)
+                and not self._reports_capacity(kind)
                 and not must_stay_running(kind)
                 and all(tracked.kind != kind for tracked in self._tracked.values())
             )
@@ -866,7 +875,8 @@ class ReplicaManager:
             self._post(ReplicaExited(replica, "its files on this disk were corrupt"))
 
     async def _materialize_artifact(self, specification: SignedSpecification) -> Path:
-        path = self._artifacts / specification.environment / specification.object.hex()
+        kind = choose_environment(specification, self._supervisors)
+        path = self._artifacts / kind / specification.object.hex()
         async with self._artifact_locks.setdefault(path, asyncio.Lock()):
             # Replace existing files, which a crash or an unsandboxed program may have altered. Enforce the
             # signed size, because a forged object could repeat chunks to fill the disk.

@@ -49,7 +49,7 @@ from colla.client.compose.variables import ADDRESS_VARIABLE, ComposeVariables
 from colla.client.deploy_plan import CONTAINER, SETTINGS_NAME, DeployPlan, request_privileges, to_dns_label
 from colla.client.grants import require_grants
 from colla.client.image_variants import build_variants, list_image_platforms, pull_variants
-from colla.client.images import read_exposed_ports, read_image_volumes
+from colla.client.images import read_exposed_ports, read_image_volumes, read_pinned_reference
 from colla.client.service_platforms import find_image_platforms
 from colla.client.volumes import VolumeSettings, build_volume_spec
 from colla.model import legacy_names
@@ -670,11 +670,14 @@ def write_content(project: ComposeProject, directory: Path) -> list[Path]:
 
 
 def _apply_image_metadata(project: ComposeProject, directory: Path) -> Specification:
-    """Return the specification with the images' `VOLUME`s, and with an exposed port if the file opens
-    none.
+    """Return the specification with the images' digest and `VOLUME`s, and with an exposed port if the file
+    opens none.
     """
     specification = project.plan.specification
     containers = {one.name: one for one in specification.containers}
+    if len(containers) == 1:
+        image = read_pinned_reference(directory / specification.containers[0].image_dir)
+        specification = replace(specification, image=image)
     if any(
         set(read_image_volumes(directory / one.image_dir)) - {mount.target for mount in one.mounts}
         for one in containers.values()

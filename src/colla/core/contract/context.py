@@ -85,7 +85,7 @@ class LocalNodeState:
             contribution = replace(contribution, labels=(*contribution.labels, label))
         if contribution.root_containers is not True:
             # Masters cannot see the isolation level, and must not count on this node for others' containers.
-            is_host_root = dict(self.isolation).get("container") == HOST_ROOT_ISOLATION
+            is_host_root = HOST_ROOT_ISOLATION in dict(self.isolation).values()
             contribution = replace(contribution, root_containers=False if is_host_root else UNSET)
         if self.leaving:
             # A master that stays online should place the replacements for this node's replicas.

@@ -35,6 +35,7 @@ import msgspec
 from colla.core.services.messages import ExecutorCapacity
 from colla.model.contribution import HOST_ROOT_ISOLATION, Contribution, check_policy
 from colla.model.ids import MemberId, NodeId
+from colla.model.kubernetes import KUBERNETES, choose_environment, find_kubernetes_obstacle
 from colla.model.node_platform import UNKNOWN_PLATFORM, NodePlatform
 from colla.model.processes import PROCESSES_LABEL
 from colla.model.release_phase import RELEASE_PHASE_LABEL
@@ -327,10 +328,13 @@ def unfit_reason(candidate: PlacementCandidate, specification: SignedSpecificati
         return "its owner paused it"
     if contribution.draining:
         return "it is draining"
-    if specification.environment not in contribution.environments:
-        return f"its owner does not contribute the environment {specification.environment}"
-    if specification.environment not in candidate.environments:
-        return f"the environment {specification.environment} is not available there"
+    environment = choose_environment(specification, contribution.environments)
+    if environment not in contribution.environments:
+        return f"its owner does not contribute the environment {environment}"
+    if environment == KUBERNETES and (obstacle := find_kubernetes_obstacle(specification)):
+        return obstacle
+    if environment not in candidate.environments:
+        return f"the environment {environment} is not available there"
     if mismatch := candidate.platform.find_mismatch(specification.platforms):
         return mismatch
     if SINGLE_SIGN_ON_LABEL in specification.labels and not contribution.label(SINGLE_SIGN_ON_LABEL):

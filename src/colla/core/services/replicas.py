@@ -84,6 +84,7 @@ from colla.core.services.messages import NODE_NOT_ALLOWED, ExecutorCapacity, Pre
 from colla.core.services.secrets import LocalSecrets
 from colla.model.contribution import AgentKind, Contribution, check_policy, check_unbounded_policy
 from colla.model.ids import MemberId, NodeId, ObjectId, ReplicaId, ServiceId, random_id
+from colla.model.kubernetes import KUBERNETES, choose_environment, find_kubernetes_obstacle
 from colla.model.location import Replica, ReplicaPhase
 from colla.model.node_platform import UNKNOWN_PLATFORM, NodePlatform
 from colla.model.rendezvous import rank_nodes_by_hash
@@ -322,16 +323,13 @@ class ReplicaTable:
         """Return the service's local replica, or None if there is none."""
         return self._by_service.get(service)
 
-    def unconfirmed_environment(self, service: ServiceId) -> str:
-        """Return the kind of runtime, such as "container", that may still run an old replica of the service.
+    def find_unconfirmed(self, service: ServiceId) -> SignedSpecification | None:
+        """Return the specification of an old replica of the service that may still be running, or None.
 
         This concerns a replica that was recorded before the daemon restarted, and that its runtime has not
-        yet reported as running or gone. The result is "" if there is none.
+        yet reported as running or gone.
         """
-        stored_replicas = self.remembered.values()
-        return next(
-            (stored.specification.environment for stored in stored_replicas if stored.service == service), ""
-        )
+        return next((one.specification for one in self.remembered.values() if one.service == service), None)
 
     def by_id(self, replica: ReplicaId) -> LocalReplica | None:
         for local in self._by_service.values():
@@ -479,7 +477,8 @@ class ReplicaLifecycle:
             return AdmissionRefusal("not_entrusted", NODE_NOT_ALLOWED)  # pinned
         if not self.surveyed:
             return AdmissionRefusal("not_ready", "this node is still recovering its replicas", SHORT_RETRY_S)
-        missing = self.table.unconfirmed_environment(service)
+        unconfirmed = self.table.find_unconfirmed(service)
+        missing = self._owner().get_environment(unconfirmed) if unconfirmed else ""
         if missing in self._owner().contribution.environments:
             text = f"a replica may already be running here: the environment {missing} has not reported yet"
             return AdmissionRefusal("not_ready", text, SHORT_RETRY_S)
@@ -1051,17 +1050,17 @@ class ReplicaLifecycle:
         attached = owner.environments
         for replica, stored in list(self.table.remembered.items()):
             # An environment that is not attached yet could not list its replicas, so keep their entries.
-            if replica not in listed and stored.specification.environment in attached:
+            if replica not in listed and owner.get_environment(stored.specification) in attached:
                 del self.table.remembered[replica]
                 self._context.outbox.persist(drop_replica_write(replica))
         for replica in expected:
             local = self.table.by_id(replica)
             if local is None or replica in listed or local.stage not in RUNNING_STAGES:
                 continue
-            if local.specification.environment in attached:
+            if owner.get_environment(local.specification) in attached:
                 self.on_exited(replica, "its environment no longer runs it", now)
         for local in self.table.all():
-            environment = local.specification.environment
+            environment = owner.get_environment(local.specification)
             silent = environment not in attached and environment in owner.contribution.environments
             if (
                 local.stage is ReplicaStage.STOPPING
@@ -1244,6 +1243,10 @@ class OwnerPolicy(msgspec.Struct, frozen=True):
     """The kinds of environment that cannot limit a program's memory or number of processes."""
     platform: NodePlatform = UNKNOWN_PLATFORM
 
+    def get_environment(self, specification: SignedSpecification) -> str:
+        """Return the kind of environment that runs the service on this node, if the owner contributes it."""
+        return choose_environment(specification, self.contribution.environments)
+
 
 def check_owner_policy(
     owner: OwnerPolicy, specification: SignedSpecification, owner_name: str
@@ -1258,17 +1261,19 @@ def check_owner_policy(
         return AdmissionRefusal("paused", "the owner paused this node")
     if not contribution.has_agent(AgentKind.EXECUTOR):
         return AdmissionRefusal("no_executor", "the owner allows no replicas on this node")
-    if specification.environment not in contribution.environments:
+    environment = owner.get_environment(specification)
+    if environment not in contribution.environments:
         return AdmissionRefusal(
-            "environment_not_given",
-            f"the owner does not contribute the environment {specification.environment}",
+            "environment_not_given", f"the owner does not contribute the environment {environment}"
         )
+    if environment == KUBERNETES and (obstacle := find_kubernetes_obstacle(specification)):
+        return AdmissionRefusal("platform", obstacle)
     # An attached environment that reports no isolation level counts as the weakest. A detached one is not
     # checked here.
-    attached = specification.environment in owner.environments
-    isolation = dict(owner.isolation).get(specification.environment, "" if attached else None)
+    attached = environment in owner.environments
+    isolation = dict(owner.isolation).get(environment, "" if attached else None)
     refused = check_policy(contribution, owner.member, specification, owner_name, isolation)
-    if refused is None and specification.environment in owner.unbounded:
+    if refused is None and environment in owner.unbounded:
         refused = check_unbounded_policy(contribution, owner.member, specification.owner)
     return AdmissionRefusal(refused.code, refused.reason) if refused is not None else None
 
@@ -1291,10 +1296,8 @@ def check_capacity(
     limits = specification.limits
     if owner.contribution.draining:
         return AdmissionRefusal("draining", "this node is draining")
-    if specification.environment not in owner.environments:
-        return AdmissionRefusal(
-            "environment_missing", f"the environment {specification.environment} is not available"
-        )
+    if (environment := owner.get_environment(specification)) not in owner.environments:
+        return AdmissionRefusal("environment_missing", f"the environment {environment} is not available")
     if mismatch := owner.platform.find_mismatch(specification.platforms):
         return AdmissionRefusal("platform", mismatch)
     if capacity.replicas >= capacity.replicas_max:

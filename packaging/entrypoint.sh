@@ -1,0 +1,26 @@
+#!/bin/sh
+# Runs the node in its container. The first start joins the group of the invite in $COLLA_INVITE, with this
+# script's arguments as the options of `colla join`. Later starts ignore both.
+set -eu
+
+# This shell stays process 1, because it reaps the orphans of the node's environments.
+run() {
+  "$@" &
+  child=$!
+  trap 'kill -TERM $child; wait $child; exit $?' TERM INT
+  wait $child
+}
+
+join() { echo "$COLLA_INVITE" | colla join "$@"; }
+
+if [ ! -e "$HOME/.joined" ]; then
+  [ -n "${COLLA_INVITE:-}" ] || {
+    echo "colla: This node has no group yet. Set the variable COLLA_INVITE to an invite from a member." >&2
+    exit 2
+  }
+  run join "$@"
+  touch "$HOME/.joined"
+  run colla down
+fi
+unset COLLA_INVITE
+run colla up

@@ -1,0 +1,448 @@
+"""Runs replicas as pods, and follows their status and logs.
+
+colla's master decides that a replica runs on this node, and Kubernetes picks the machine. The replica's
+socket is relayed to the pod's address, which is why the node must run inside the cluster.
+
+Invariants:
+- A pod's NetworkPolicy exists before the pod does, and is deleted after it.
+- Every object carries the ID of the runtime directory. At startup, those without a record are deleted.
+- Kubernetes never restarts a pod. That is the executor's decision.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import codecs
+import itertools
+import math
+import secrets
+import time
+from collections import deque
+from collections.abc import AsyncIterator
+from contextlib import closing, suppress
+from datetime import datetime
+from typing import Final
+
+from msgspec.structs import replace
+
+from colla.atomic_file import write_atomically
+from colla.environments.container.network import relay_streams
+from colla.environments.container.plan import get_primary_port, resolve_containers
+from colla.environments.kubernetes import manifests
+from colla.environments.kubernetes.cluster import (
+    POLICIES,
+    ExecMessage,
+    KubernetesObject,
+    NamespaceClient,
+    compute_capacity,
+)
+from colla.environments.protocol import (
+    EnvironmentCallError,
+    EnvironmentCapacity,
+    ReplicaExecOutput,
+    ReplicaExecRequest,
+    ReplicaExit,
+    ReplicaLogLine,
+    ReplicaSignal,
+    ReplicaSpec,
+    ReplicaStats,
+    StopSignal,
+)
+from colla.environments.runtime import ReplicaPaths, RuntimeDirectory, count_artifact, log_warning, make_error
+from colla.environments.server import make_builtin_info
+from colla.model.contribution import HOST_ROOT_ISOLATION
+from colla.model.kubernetes import KUBERNETES, find_kubernetes_obstacle
+from colla.model.service import ContainerSpec, HealthCheck, LimitName, Specification
+from colla.tasks import spawn, spawn_restarting
+
+RETRY_S: Final = 1.0
+WATCH_S: Final = 60
+"""How long one watch lasts, and so how late a change is seen if its connection was silently lost."""
+CONNECT_RETRY_S, CONNECT_TIMEOUT_S = 0.1, 2.0
+UNSCHEDULABLE_S: Final = 20.0
+"""How long a pod may wait for a machine before colla tries another node."""
+KUBELET_TIMEOUT_S: Final = 10.0
+"""How long after the grace period a pod is deleted by force, because its machine does not respond."""
+LAST_LINES_TIMEOUT_S: Final = 3.0
+LOG_LINES_MAX, LOG_LINE_BYTES_MAX = 2000, 2000
+CONNECTIONS_MAX: Final = 1024
+PULL_FAILURES: Final = ("ErrImagePull", "ImagePullBackOff", "InvalidImageName")
+CREATE_FAILURES: Final = ("CreateContainerConfigError", "CreateContainerError", "RunContainerError")
+NOBODY_HINT: Final = (
+    " The image expects root, but the cluster's namespace allows no root, so it ran as the user 65534."
+)
+
+
+def find_pod_exit(pod: KubernetesObject | None, waited_s: float) -> ReplicaExit | None:
+    """Return how a pod has ended or why it cannot start, or None while it is starting or running.
+
+    Args:
+        pod: The pod as the API returns it, or None if it no longer exists.
+        waited_s: How many seconds have passed since the pod was created or recovered.
+    """
+    if pod is None:
+        return ReplicaExit(reason="lost", message="Its pod was deleted in the Kubernetes cluster.")
+    status = pod["status"]
+    state = (status.get("containerStatuses") or [{}])[0].get("state", {})
+    conditions = {one["type"]: one for one in status.get("conditions", ()) if one["status"] == "False"}
+    waiting, ended = state.get("waiting", {}), state.get("terminated")
+    if status.get("reason") or "deletionTimestamp" in pod["metadata"]:
+        cause = status.get("message") or status.get("reason") or "it was deleted"
+        return ReplicaExit(reason="lost", message=f"Kubernetes ended its pod: {cause.rstrip('. ')}.")
+    if ended and ended.get("reason") == "OOMKilled":
+        return ReplicaExit(reason="out_of_memory", message="It exceeded its memory limit.")
+    if ended and ended.get("reason") != "StartError":
+        code = ended["exitCode"]
+        return ReplicaExit(reason="exited", code=code, message=f"It exited with code {code}.")
+    # Without a readiness probe, only the controller that watches machines makes a ready container unready.
+    if "running" in state and "Ready" in conditions and "ContainersReady" not in conditions:
+        return ReplicaExit(reason="lost", message="The machine of its pod no longer responds.")
+    if waiting.get("reason") in PULL_FAILURES:
+        message = (
+            f"The Kubernetes cluster cannot pull the image: {waiting.get('message')}. Check that the cluster "
+            "can reach its registry without a password."
+        )
+    elif ended or waiting.get("reason") in CREATE_FAILURES:
+        message = f"Kubernetes could not start the container: {(ended or waiting).get('message')}."
+    elif "PodScheduled" in conditions and waited_s > UNSCHEDULABLE_S:
+        message = f"No machine of the cluster can take its pod: {conditions['PodScheduled'].get('message')}"
+    else:
+        return None
+    return ReplicaExit(reason="not_started", message=message)
+
+
+async def delete_objects(cluster: NamespaceClient, replica: str) -> None:
+    """Delete a replica's pod without a grace period, and then its other objects. This can be repeated."""
+    name = manifests.format_object_name(replica)
+    await cluster.delete(f"pods/{name}", gracePeriodSeconds="1")
+    # Without its policy, a program that is still running could reach the whole cluster.
+    deadline_s = time.monotonic() + KUBELET_TIMEOUT_S
+    while await cluster.list_objects("pods", f"{manifests.REPLICA_LABEL}={replica}"):
+        if time.monotonic() > deadline_s:
+            log_warning(f"the machine of the pod {name} does not respond, so its NetworkPolicy is kept")
+            await cluster.delete(f"pods/{name}", gracePeriodSeconds="0")
+            await cluster.delete(f"secrets/{name}")
+            return
+        await asyncio.sleep(2 * CONNECT_RETRY_S)
+    for resource in ("secrets", POLICIES):
+        await cluster.delete(f"{resource}/{name}")
+
+
+class KubernetesReplica:
+    """One pod, with the relay to its port and its most recent log lines."""
+
+    limits_enforced: tuple[LimitName, ...] = ("memory_bytes",)
+
+    def __init__(self, cluster: NamespaceClient, spec: ReplicaSpec, paths: ReplicaPaths) -> None:
+        ((container, image),) = resolve_containers(spec)
+        declared, variable = get_primary_port(spec), container.env.get("PORT", "")
+        self.handle = manifests.format_object_name(spec.replica)
+        self.paths = paths
+        self.lines: deque[ReplicaLogLine] = deque(maxlen=LOG_LINES_MAX)
+        self._cluster, self._spec = cluster, spec
+        assumed = int(variable) if variable.isdecimal() and int(variable) <= 0xFFFF else image.port
+        self._port = (declared.number or assumed) if declared else 0
+        own_check = spec.specification.healthcheck
+        self._check = own_check if own_check.command else container.healthcheck or HealthCheck()
+        self._passed_s = -math.inf
+        self._expects_root = (container.user or image.user).partition(":")[0] in ("", "0", "root")
+        self._address = self._hint = ""
+        self._numbers, self._last_stamp = itertools.count(1), ""
+        self._connections: dict[asyncio.StreamWriter, None] = {}
+        self._stopping = False
+        self._created, self._ended = asyncio.Event(), asyncio.Event()
+
+    async def listen(self) -> None:
+        """Begin to relay connections from the replica's socket to the pod."""
+        self._server = await asyncio.start_unix_server(self._relay, sock=self.paths.listen())
+
+    async def _relay(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self._connections[writer] = None
+        # The client sees a failure as a closed connection, and retries on another replica.
+        with closing(writer), suppress(OSError):
+            if self._address and self._port and len(self._connections) <= CONNECTIONS_MAX:
+                await relay_streams((reader, writer), await self._connect())
+        del self._connections[writer]
+
+    async def _connect(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        return await asyncio.wait_for(asyncio.open_connection(self._address, self._port), CONNECT_TIMEOUT_S)
+
+    async def wait_until_created(self) -> None:
+        """Wait until the container runs, so that the image's download does not use up the start period."""
+        await self._created.wait()
+
+    async def wait_until_listening(self) -> None:
+        while self._port:
+            with suppress(OSError):
+                (await self._connect())[1].close()
+                return
+            await asyncio.sleep(CONNECT_RETRY_S)
+
+    def explain_not_listening(self) -> str:
+        return (
+            f"nothing accepts connections on port {self._port} of its pod. In a Kubernetes cluster, a "
+            f"program must listen on 0.0.0.0.{self._hint}"
+        ).rstrip(".")
+
+    async def wait_for_exit(self) -> ReplicaExit:
+        following = spawn_restarting(self._follow_log)
+        try:
+            exit = await self._watch()
+            self._address = ""  # Another pod may get it next.
+            self._server.close()
+            for writer in list(self._connections):
+                writer.transport.abort()
+        finally:
+            following.cancel()
+        if exit.reason in ("exited", "out_of_memory"):
+            with suppress(EnvironmentCallError, TimeoutError):  # The exit is reported without the last lines.
+                await asyncio.wait_for(self._read_log(), LAST_LINES_TIMEOUT_S)
+        try:
+            await delete_objects(self._cluster, self._spec.replica)
+        except EnvironmentCallError as error:
+            log_warning(f"cannot delete {self.handle} before the next start: {error.message}")
+        self._ended.set()
+        if self._stopping:
+            return ReplicaExit(reason="stopped", code=exit.code)
+        return replace(exit, message=exit.message + self._hint * (exit.reason == "exited"))
+
+    async def _watch(self) -> ReplicaExit:
+        began_s, selector = time.monotonic(), f"{manifests.REPLICA_LABEL}={self._spec.replica}"
+        while True:
+            try:
+                listed = await self._cluster.call("GET", "pods", labelSelector=selector)
+                pod = next(iter(listed["items"]), None)
+                exit = find_pod_exit(pod, time.monotonic() - began_s)
+                # A pod that colla is stopping has its grace period.
+                if exit and not (self._stopping and pod and pod["status"].get("phase") == "Running"):
+                    return exit
+                assert pod is not None, "a missing pod has an exit"
+                self.observe(pod)
+                await self._wait_for_change(selector, listed["metadata"]["resourceVersion"])
+            except EnvironmentCallError as error:  # Pods keep running while the API server is down.
+                log_warning(f"cannot follow {self.handle}: {error.message}")
+                await asyncio.sleep(RETRY_S)
+
+    def observe(self, pod: KubernetesObject) -> None:
+        """Take the pod's address and user from its latest state."""
+        user = pod["spec"]["containers"][0]["securityContext"]["runAsUser"]
+        self._hint = NOBODY_HINT if self._expects_root and user else ""
+        if pod["status"].get("phase") == "Running" and (address := pod["status"].get("podIP")):
+            self._address = address
+            self._created.set()
+
+    async def _wait_for_change(self, selector: str, version: str) -> None:
+        query = {"watch": "true", "labelSelector": selector, "resourceVersion": version}
+        with suppress(TimeoutError):
+            async with (
+                asyncio.timeout(WATCH_S if self._created.is_set() else UNSCHEDULABLE_S / 4),
+                self._cluster.stream("pods", **query) as events,
+            ):
+                await anext(events, None)
+
+    async def _follow_log(self) -> None:
+        await self._created.wait()
+        while True:
+            with suppress(EnvironmentCallError):  # `_watch` reports that the API server is down.
+                await self._read_log(follow="true")
+            await asyncio.sleep(RETRY_S)
+
+    async def _read_log(self, **query: str) -> None:
+        """Append the lines that are newer than the last one. Kubernetes merges stdout and stderr."""
+        known, rest = self._last_stamp, b""
+        query |= {"sinceTime": known} if known else {"tailLines": str(LOG_LINES_MAX)}
+        async with self._cluster.stream(f"pods/{self.handle}/log", timestamps="true", **query) as chunks:
+            async for chunk in chunks:
+                *lines, rest = (line[:LOG_LINE_BYTES_MAX] for line in (rest + chunk).split(b"\n"))
+                for line in lines:
+                    stamp, _, text = line.decode(errors="replace").partition(" ")
+                    with suppress(ValueError):  # The kubelet's own error messages have no time.
+                        at = datetime.fromisoformat(stamp).timestamp()
+                        if stamp > known:
+                            self._last_stamp, number = stamp, next(self._numbers)
+                            self.lines.append(
+                                ReplicaLogLine(number=number, at=at, stream="stdout", text=text)
+                            )
+
+    async def stop(self, signal: StopSignal, grace_s: float) -> None:
+        """Delete the pod. Kubernetes always sends the image's own stop signal, and not `signal`."""
+        self._stopping, path = True, f"pods/{self.handle}"
+        for seconds in (max(1, math.ceil(grace_s)), 0):
+            await self._cluster.delete(path, gracePeriodSeconds=str(seconds))
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._ended.wait(), seconds + KUBELET_TIMEOUT_S)
+                return
+
+    async def exec(self, request: ReplicaExecRequest) -> AsyncIterator[ReplicaExecOutput]:
+        """Run a command in the pod. Kubernetes cannot kill it, so a timeout only closes its output."""
+        output: asyncio.Queue[ExecMessage] = asyncio.Queue(16)
+        running = spawn(self._cluster.exec(self.handle, request.command, output))
+        decoder = codecs.getincrementaldecoder("utf-8")("replace")
+        deadline_s = time.monotonic() + request.timeout_s
+        try:
+            while isinstance(
+                piece := await asyncio.wait_for(output.get(), deadline_s - time.monotonic()), bytes
+            ):
+                if text := decoder.decode(piece):
+                    yield ReplicaExecOutput(text=text)
+        except TimeoutError:
+            text = f"The command did not end within {request.timeout_s:g} s, and may still be running.\n"
+            yield ReplicaExecOutput(text=text, exit_code=1)
+            return
+        finally:
+            running.cancel()
+        if isinstance(piece, EnvironmentCallError):
+            raise piece
+        yield ReplicaExecOutput(text=decoder.decode(b"", final=True), exit_code=piece)
+
+    async def get_health_error(self) -> str:
+        """Run the health check command of the service or its container, once per interval while it passes."""
+        check = self._check
+        if not check.command or time.monotonic() < self._passed_s + check.interval_s:
+            return ""
+        try:
+            request = ReplicaExecRequest(command=check.command, timeout_s=check.timeout_s + RETRY_S)
+            (code,) = [one.exit_code async for one in self.exec(request) if one.exit_code is not None]
+        except EnvironmentCallError as error:
+            if error.retryable and self._passed_s > -math.inf:
+                return ""  # An outage of the API server says nothing about the program.
+            problem = f"the health check command could not be run: {error.message.rstrip('.')}"
+        else:
+            if not code:
+                self._passed_s = time.monotonic()
+                return ""
+            problem = f"the health check command exited with code {code}"
+        await asyncio.sleep(RETRY_S / 2)  # The server repeats a failed check at once during the start.
+        return problem
+
+    async def signal(self, signal: ReplicaSignal) -> None:
+        """Not called, because Kubernetes cannot signal a container."""
+        raise make_error("not_supported", "Kubernetes cannot send signals.", "Restart the service instead.")
+
+    def stats(self) -> ReplicaStats:
+        """Not called, because the node has no permission to read the cluster's metrics."""
+        return ReplicaStats(replica=self._spec.replica)
+
+
+class KubernetesDriver:
+    """Runs stateless container services in a Kubernetes namespace, on behalf of the environment server."""
+
+    def __init__(self, instance: str, directory: RuntimeDirectory) -> None:
+        self._directory = directory
+        self._replicas: dict[str, KubernetesReplica] = {}
+        self.capacity: EnvironmentCapacity | None = None
+        id_file = directory.path / "node-id"
+        if not id_file.exists():
+            write_atomically(id_file, secrets.token_hex(16).encode())
+        self._node = id_file.read_text()
+        self.info = make_builtin_info(
+            kind=KUBERNETES,
+            instance=instance,
+            config_schema={"type": "object", "properties": {"image": {"type": "string"}}},
+            isolation=HOST_ROOT_ISOLATION,
+            # A namespace cannot see whether the cluster enforces NetworkPolicies or limits processes.
+            network_modes=("shared",),
+            not_contained=("network", "fork_bomb"),
+            limits_enforced=("memory_bytes",),
+            capabilities=("recover", "logs", "exec", "check_command", "secrets", "capacity"),
+            secrets_on_disk="Kubernetes stores a replica's variables in a Secret, and its command in its pod",
+        )
+
+    async def probe(self) -> None:
+        """Check the node's permissions and the namespace's policy, and delete objects that have no record.
+
+        Raises:
+            EnvironmentCallError: The cluster cannot be used.
+        """
+        self._cluster = await NamespaceClient.connect()
+        await self._cluster.check_permissions()
+        if await self._is_root_refused():
+            self.info = replace(self.info, isolation="container")
+        self.info = replace(self.info, engine=f"the Kubernetes namespace {self._cluster.name}")
+        records = (paths.read_record() for paths in self._directory.list_replica_paths())
+        live = {one.spec.replica for one in records if one and one.exit is None}
+        for resource in ("pods", POLICIES):
+            for one in await self._cluster.list_objects(resource, f"{manifests.NODE_LABEL}={self._node}"):
+                if (replica := one["metadata"]["labels"][manifests.REPLICA_LABEL]) not in live:
+                    await delete_objects(self._cluster, replica)
+        await self._read_capacity()
+        self._refreshing = spawn(self._refresh_capacity())
+
+    async def _is_root_refused(self) -> bool:
+        """Ask in a dry run whether the namespace enforces the restricted Pod Security Standard."""
+        service = Specification("probe", KUBERNETES, image="probe")
+        spec = ReplicaSpec(replica="0" * 32, specification=service, artifact="")
+        pod = manifests.build_pod(spec, ContainerSpec("probe"), (0, None))
+        body = {"metadata": manifests.build_metadata(spec, self._node), "spec": pod}
+        try:
+            await self._cluster.call("POST", "pods", body, dryRun="All")
+        except EnvironmentCallError as error:
+            if error.code not in ("kubernetes_pod_security", "kubernetes_quota"):
+                raise
+            return error.code == "kubernetes_pod_security"
+        return False
+
+    async def _read_capacity(self) -> None:
+        others = await self._cluster.list_objects("pods", f"{manifests.NODE_LABEL}!={self._node}")
+        self.capacity = compute_capacity(await self._cluster.list_objects("resourcequotas"), others)
+
+    async def _refresh_capacity(self) -> None:
+        while True:
+            await asyncio.sleep(WATCH_S / 4)
+            try:
+                await self._read_capacity()
+            except EnvironmentCallError as error:
+                log_warning(f"cannot read the namespace's quota: {error.message}")
+
+    def check(self, spec: ReplicaSpec, allow_unsandboxed: bool) -> None:
+        if obstacle := find_kubernetes_obstacle(spec.specification):
+            raise make_error("not_supported", f"It was declined: {obstacle}.", "Run it on another node.")
+        resolve_containers(spec)
+
+    prepare = staticmethod(count_artifact)
+
+    async def launch(self, spec: ReplicaSpec, paths: ReplicaPaths) -> KubernetesReplica:
+        ((container, image),) = resolve_containers(spec)
+        user = await asyncio.to_thread(manifests.resolve_user, container, image)
+        if user[0] == 0 and self.info.isolation != HOST_ROOT_ISOLATION:
+            user = (manifests.NOBODY, manifests.NOBODY)
+        variables = {"COLLA_SERVICE": spec.specification.name, "COLLA_REPLICA": spec.replica} | container.env
+        if not spec.specification.containers and "HOST" not in spec.variables:
+            variables["HOST"] = "0.0.0.0"  # The node connects from outside the pod.
+        metadata = {"metadata": manifests.build_metadata(spec, self._node)}
+        try:
+            await self._cluster.call(
+                "POST", POLICIES, metadata | {"spec": manifests.build_network_policy(spec)}
+            )
+            await self._cluster.call("POST", "secrets", metadata | {"stringData": variables})
+            await self._cluster.call(
+                "POST", "pods", metadata | {"spec": manifests.build_pod(spec, container, user)}
+            )
+            return await self.adopt(spec, paths, "")
+        except BaseException:
+            await self.abandon(paths)
+            raise
+
+    async def adopt(self, spec: ReplicaSpec, paths: ReplicaPaths, handle: str) -> KubernetesReplica:
+        """Follow the pod that has the replica's label. If there is none, the replica is reported as lost."""
+        self._replicas = {key: one for key, one in self._replicas.items() if one.paths.path.exists()}
+        replica = self._replicas[spec.replica] = KubernetesReplica(self._cluster, spec, paths)
+        await replica.listen()
+        if handle:  # The server reports a recovered replica as ready at once, so it needs its address now.
+            for pod in await self._cluster.list_objects("pods", f"{manifests.REPLICA_LABEL}={spec.replica}"):
+                replica.observe(pod)
+        return replica
+
+    async def abandon(self, paths: ReplicaPaths) -> None:
+        try:
+            await delete_objects(self._cluster, paths.path.name)
+        except EnvironmentCallError as error:
+            log_warning(f"cannot delete the pod of {paths.path.name} before the next start: {error.message}")
+
+    async def close(self) -> None:
+        self._refreshing.cancel()
+
+    def logs(self, paths: ReplicaPaths, after: int) -> list[ReplicaLogLine]:
+        # This runs in a thread. Copying a deque is atomic, and iterating over it is not.
+        replica = self._replicas.get(paths.path.name)
+        return [line for line in replica.lines.copy() if line.number > after] if replica else []
