@@ -353,7 +353,7 @@ NODE_EVENTS = {
     "member_unknown": (
         "A member name in the settings could not be resolved to an id. That entry allows nothing."
     ),
-    "missing_replicas": "A service has fewer replicas than desired, and no eligible node has capacity.",
+    "missing_replicas": "A service has fewer replicas than desired. The text says why, such as a crash.",
     "missing_secrets": "A service cannot start because required secrets are not set.",
     "certificate_issued": "This node, a gateway of a domain, has obtained a certificate.",
     "certificate_failed": "A first certificate could not be obtained, or renewals have failed for a day.",

@@ -8,7 +8,12 @@ import pytest
 from msgspec.structs import replace
 
 from colla.core.contract.views import ElectionKind
-from colla.core.services.fault_tolerance import DomainAccess, GroupObservation, forecast_failure
+from colla.core.services.fault_tolerance import (
+    DomainAccess,
+    GroupObservation,
+    forecast_failure,
+    forecast_without_unstable_nodes,
+)
 from colla.core.services.requests import CreateService
 from colla.model.contribution import AgentKind, Contribution
 from colla.model.service import VolumeSpec
@@ -89,6 +94,28 @@ def test_domain_needs_another_gateway_and_a_way_to_change_dns(gateways, dns_node
     observed = replace(observed, domains=dict.fromkeys(observed.locations, (access,)))
     assert forecast(group, group[1], observed) == [expected]
     assert forecast(group, group[0], observed) == ["survives"]
+
+
+@pytest.mark.extended
+def test_service_that_needs_nodes_that_are_often_offline_is_found() -> None:
+    group = make_group(DEFAULT_CONTRIBUTION, with_agents(AgentKind.REPOSITORY, AgentKind.DISPATCHER))
+
+    def sleep_and_forecast(host: SimHost) -> list[str]:
+        # The clock moves an hour ahead while the node is off, which is cheaper than simulating that hour.
+        host.stop()
+        group.run_until(lambda: not host.is_running, 30.0)
+        host.clock.jump(3600.0)
+        group.restart(host)
+        host.clock.jump(-3600.0)
+        group.run(15.0)
+        watch_active_services(group, renew=True)
+        group.run(1.0)
+        observed = observe_group(group, group[2])
+        assert all(observed.locations.values())
+        return list(forecast_without_unstable_nodes(group[2].core.context, observed).values())
+
+    assert sleep_and_forecast(group[0]) == [], "the other executor stays on"
+    assert sleep_and_forecast(group[1]) == ["capacity"], "the node that stays on runs no services"
 
 
 def test_tie_breaker_of_two_voters_is_critical() -> None:

@@ -455,6 +455,10 @@ class FaultToleranceInfo(msgspec.Struct, frozen=True):
     """The nodes that offer the service's environment, but whose platform its files are not built for."""
     platform_warning: str = ""
     """The sentences of `summary` that name those nodes, or empty."""
+    often_offline_nodes: tuple[str, ...] = ()
+    """The nodes that are often offline, if the service would stop without all of them."""
+    offline_warning: str = ""
+    """The sentences of `summary` that say so, or empty."""
 
 
 class LogsQuery(msgspec.Struct, frozen=True):

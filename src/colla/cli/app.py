@@ -54,11 +54,12 @@ COMMAND_GROUPS = {
     "domain": "Serve the group's services on the Internet, with HTTPS.",
     "token": "Manage access tokens for phones and visitors.",
     "node": "Manage this node and the other nodes of the group.",
+    "metrics": "Let Prometheus scrape this node. `colla metrics` is short for `colla metrics show`.",
     "object": "Store and retrieve files in the group's object store.",
     "message": "Exchange messages with other members.",
     "environment": "Manage the execution environments of this node.",
 }
-DEFAULT_SUBCOMMANDS = {"invite": "create"}
+DEFAULT_SUBCOMMANDS = {"invite": "create", "metrics": "show"}
 COMMANDS = {
     "service deploy": "deploy.deploy",
     "service ls": "services.list_services",
@@ -67,7 +68,8 @@ COMMANDS = {
     "service logs": "services.show_logs",
     "service exec": "service_access.execute",
     "service run": "jobs.run_once",
-    "service stats": "services.show_stats",
+    "service stats": "monitoring.show_stats",
+    "service incidents": "monitoring.show_incidents",
     "service scale": "services.scale",
     "service activate": "services.activate",
     "service deactivate": "services.deactivate",
@@ -164,6 +166,9 @@ COMMANDS = {
     "node autostart": "up.autostart",
     "node logs": "local_node.show_node_logs",
     "node events": "event_streams.show_node_events",
+    "metrics show": "monitoring.show_metrics_endpoint",
+    "metrics enable": "monitoring.enable_metrics_endpoint",
+    "metrics disable": "monitoring.disable_metrics_endpoint",
     "object put": "objects.put",
     "object get": "objects.get",
     "object ls": "objects.list_objects",
@@ -191,7 +196,7 @@ COMMANDS = {
 """Maps each command to the module in `colla.cli` and the function that implement it, in help order."""
 SERVICE_SHORTCUTS = (
     "deploy", "ls", "ps", "inspect", "logs", "exec", "stats", "scale", "activate", "deactivate", "restart",
-    "rollback", "rm", "why", "open", "port-forward", "run",
+    "rollback", "rm", "why", "open", "port-forward", "run", "incidents",
 )  # fmt: skip
 ALIASES = {
     **{verb: f"service {verb}" for verb in SERVICE_SHORTCUTS},

@@ -535,27 +535,6 @@ async def show_logs(
         context.out.note(f"There are no logs. {runs}")
 
 
-async def show_stats(context: CommandContext, name: ServiceArgument) -> None:
-    """Show the CPU time, memory and process count of each replica of a service.
-
-    Examples:
-        colla stats shop
-    """
-    async with context.open_client() as client:
-        reports = await client.get_stats(name)
-    context.out.print_rows(
-        reports,
-        ("NODE", "REPLICA", "CPU", "MEMORY", "PROCESSES"),
-        lambda report: (
-            report.node,
-            shorten_id(report.replica),
-            "–" if report.cpu_s is None else f"{report.cpu_s:.1f} s",
-            "–" if report.memory_bytes is None else format_size(report.memory_bytes),
-            "–" if report.processes is None else str(report.processes),
-        ),
-    )
-
-
 async def explain_service(
     context: CommandContext, name: ServiceArgument, verbose: VerboseOption = False
 ) -> None:

@@ -21,6 +21,7 @@ READ_ONLY_ROUTES: Final = frozenset(
         "GET domains",
         "GET fault-tolerance",
         "GET trash",
+        "GET services/{name}/uptime",
         "GET services/{name}/why",
         "GET services/{name}/rollback",
         "GET services/{name}/volume",
@@ -31,6 +32,7 @@ READ_ONLY_ROUTES: Final = frozenset(
 
 ALLOWED_ROUTES: Final = READ_ONLY_ROUTES | {
     # Services
+    "GET stats",
     "GET services/{name}/logs",
     "POST services/{name}/activate",
     "POST services/{name}/deactivate",

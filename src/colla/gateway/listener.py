@@ -41,6 +41,7 @@ from colla.gateway.upstream import (
 )
 from colla.gateway.visitors import find_visitor, is_trusted_proxy
 from colla.http_server import RedactingServer
+from colla.model.ids import ServiceId
 from colla.tasks import spawn
 
 CONNECTIONS_MAX = 8192
@@ -76,12 +77,13 @@ class GatewayHandlers(NamedTuple):
     Attributes:
         handle: The general path.
         refuse: Returns the response to a request that was not admitted.
-        count_delivered: Counts a request that the fast path has completed.
+        count_delivered: Counts a request that the fast path has completed, by its service, its HTTP status
+            and its duration in seconds.
     """
 
     handle: Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]
     refuse: Callable[[web.BaseRequest, RefusalReason], web.StreamResponse]
-    count_delivered: Callable[[], None]
+    count_delivered: Callable[[ServiceId, int, float], None]
     upstream: UpstreamClient
 
 
@@ -446,7 +448,7 @@ class GatewayConnection(asyncio.Protocol):
         server.handlers.upstream.balancer.record_response(
             attempt.service, attempt.location.replica, now - attempt.started_at, now
         )
-        server.handlers.count_delivered()
+        server.handlers.count_delivered(attempt.service, attempt.head.status, now - attempt.started_at)
         self._end_fast(fast, attempt.head.status, len(body))
         self.pooled.end_request(keep_share=True)
         if self._held:

@@ -69,6 +69,7 @@ from colla.gateway.listener import GatewayConnection, GatewayHandlers, ListenerS
 from colla.gateway.load_control import LoadController, PublicGatewaySettings, RefusalReason
 from colla.gateway.local_auth import SESSION_COOKIE, TOKEN_COOKIE_PREFIX, LocalAuthenticator
 from colla.gateway.progress import progress_timeout
+from colla.gateway.request_counts import RequestCounter
 from colla.gateway.route_cache import ProxyRoute, RequestSupervisor, ServiceLookup
 from colla.gateway.upstream import (
     SHARED_SESSION,
@@ -86,7 +87,7 @@ from colla.gateway.upstream import (
 from colla.gateway.url_rewrite import UrlRewriter, mentions_base_url
 from colla.gateway.visitors import UNIX_PEER, Visitor, find_visitor, is_trusted_proxy
 from colla.model.errors import CollaError
-from colla.model.ids import digest
+from colla.model.ids import ServiceId, digest
 from colla.tasks import spawn_linked
 
 LOCAL_SUFFIXES = ("localhost",)
@@ -383,11 +384,10 @@ def upstream_error_page(failure: UpstreamError, show_details: bool) -> GatewayEr
     match failure.kind:
         case "no_replica":
             text = "No replica is running yet. One will start as soon as a node accepts the service."
-            if show_details and failure.located.notice:
-                text = failure.located.notice
-            title = (
-                f"{name} is temporarily unavailable" if failure.located.stateful else f"{name} is starting"
-            )
+            if failure.located.notice:
+                text = failure.located.notice if show_details else "No replica is running at the moment."
+            is_starting = not (failure.located.stateful or failure.located.notice)
+            title = f"{name} is starting" if is_starting else f"{name} is temporarily unavailable"
             return GatewayErrorPage(503, failure.kind, title, text, why, (), RETRY_AFTER_S)
         case "all_failed":
             text = "The service's replicas could not be reached. The group is looking for a replacement."
@@ -967,6 +967,8 @@ class Gateway:
         origins: OriginHistory | None = None,
     ) -> None:
         self.counts = GatewayStats()
+        self.requests = RequestCounter()
+        """The requests by service. A node replaces it with one that all its gateways share."""
         self.authenticator = LocalAuthenticator()
         self.public = PublicTraffic(LoadController(PublicGatewaySettings()))
         """The limits and the log of contributed listeners. A node replaces it before it opens any."""
@@ -1032,7 +1034,8 @@ class Gateway:
         self._listeners.append(listening)
         return listening
 
-    def _count_fast_request(self) -> None:
+    def _count_fast_request(self, service: ServiceId, status: int, duration_s: float) -> None:
+        self.requests.count(service, status, duration_s)
         self.counts.requests += 1
         self.counts.delivered += 1
 
@@ -1209,9 +1212,17 @@ class Gateway:
         first: UpstreamAttempt | None = None,
     ) -> web.StreamResponse:
         """Send a request along its route and relay the response. `first` is the fast path's attempt."""
-        attempt = await self._upstream.send(upstream_request, route.located, route.session, first)
+        clock, service = asyncio.get_running_loop().time, route.located.service
+        began_s = first.started_at if first is not None else clock()
         try:
-            if (connection := GatewayConnection.find(request)) and attempt.head is not None:
+            attempt = await self._upstream.send(upstream_request, route.located, route.session, first)
+        except UpstreamError as failure:
+            self.requests.count(service, upstream_error_page(failure, False).status, clock() - began_s)
+            raise
+        try:
+            assert attempt.head is not None
+            self.requests.count(service, attempt.head.status, clock() - began_s)
+            if connection := GatewayConnection.find(request):
                 connection.status = attempt.head.status
                 connection.record_output(0)
             headers = route.build_response_headers(attempt)

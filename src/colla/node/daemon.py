@@ -69,6 +69,7 @@ from colla.node.links.port_mapping import PortMapper
 from colla.node.links.relays import RelayManager
 from colla.node.logs import NodeEventLog
 from colla.node.memory import limit_arenas, trim_periodically
+from colla.node.monitoring.service import MONITORING_STREAM, MonitoringService
 from colla.node.object_service import ObjectService
 from colla.node.object_store import ChunkCorruption, ObjectStore, serve_objects
 from colla.node.object_store.store import ChunkScrubber
@@ -167,6 +168,7 @@ class NodeDaemon:
         async with contextlib.AsyncExitStack() as stack:
             await node._open_disk(stack)
             await node._open_core(stack)
+            node._create_monitoring_service(stack)
             node._create_servers(stack)
             node._create_backup_service(stack)
             node._create_https_service(stack)
@@ -263,6 +265,12 @@ class NodeDaemon:
         )
         return VolumeManager(self.directory / VOLUMES_DIRECTORY, dependencies, self.core_client.submit)
 
+    def _create_monitoring_service(self, stack: contextlib.AsyncExitStack) -> None:
+        self.monitoring = MonitoringService(
+            self.directory, lambda: self.core, self.links, self.replicas, self.core_client
+        )
+        stack.push_async_callback(self.monitoring.close)
+
     def _create_servers(self, stack: contextlib.AsyncExitStack) -> None:
         """Create the servers and clients through which users and workloads reach the node and the group."""
 
@@ -275,6 +283,7 @@ class NodeDaemon:
         )
         self.releases = ReleaseStore(self.directory, core, self.objects, self.files, core_client)
         resolver = NodeResolver(core, links, core_client)
+        resolver.describe_outage = self.monitoring.describe_outage
         self.tunnels = tunnels = NodeTunnels(
             core, links, replicas.endpoint_of, self.volumes, replicas.derive_token
         )
@@ -284,10 +293,11 @@ class NodeDaemon:
             resolver,
             tunnels,
             self.node_events.publish,
-            (dashboard := DashboardServer(ROUTES, self)).handle_request,
+            self.monitoring.add_metrics_page((dashboard := DashboardServer(ROUTES, self)).handle_request),
             access_tokens,
             load_origin_history(self.directory),
             create_public_traffic(self.settings.current.public_gateway, self.directory),
+            self.monitoring.requests,
         )
         self.gateway.remote_dashboard = dashboard.handle_remote_request
         self.relaying = RelayManager(core, links, self.settings)
@@ -483,6 +493,7 @@ class NodeDaemon:
             self.https.start()
             await self.relaying.start(contributed.relay)
             spawn(self._resolve_configured_names)
+            await self.monitoring.start()
             await self.api.start()
             if settings.join_token:
                 spawn(partial(self.joiner.run, lambda: self.core.joined))
@@ -810,6 +821,8 @@ class NodeDaemon:
             self._tasks.spawn(serve_terminal(self, peer, stream), abort)
         elif kind == DOMAIN_STREAM:
             self._tasks.spawn(self.https.rpc.serve(peer, stream), abort)
+        elif kind == MONITORING_STREAM:
+            self._tasks.spawn(self.monitoring.rpc.serve(peer, stream), abort)
         elif kind in FORWARDING_STREAMS:
             self.forwarding.accept_stream(peer, kind, stream)
         else:

@@ -51,6 +51,7 @@ from colla.gateway.listener import PublicTraffic
 from colla.gateway.load_control import LoadController, PublicGatewaySettings
 from colla.gateway.local_auth import find_listener_uid
 from colla.gateway.output_gate import OutputGateStream
+from colla.gateway.request_counts import RequestCounter
 from colla.gateway.server import LOGIN_PATH, DashboardHandler, Gateway, ListenerConfig
 from colla.gateway.sign_in import RemoteDashboardHandler, SignInGateway
 from colla.gateway.tunnel_pool import TunnelPool
@@ -95,6 +96,8 @@ class NodeResolver:
         self._core_client = core_client
         self._lookups: dict[ServiceId, asyncio.Future[object]] = {}
         self._rtt_cache: dict[NodeId, float] = {}
+        self.describe_outage: Callable[[ServiceId], str] = lambda service: ""
+        """Returns a sentence that says why a service is down, or ""."""
 
     def locate(self, host_name: str) -> ResolvedService | None:
         """Return the service that a host name refers to, with its cached replica locations, at once.
@@ -226,7 +229,8 @@ class NodeResolver:
             base_url=service.specification.base_url,
             request_timeout_s=service.specification.request_timeout_s,
             stateful=service.specification.volume is not None,
-            notice=self._describe_volume_error(service, refresh=not locations),
+            notice=self._describe_volume_error(service, refresh=not locations)
+            or ("" if locations else self.describe_outage(service.id)),
         )
 
     def _estimate_rtt_s(self, node: NodeId) -> float:
@@ -536,7 +540,8 @@ class GatewayListeners:
 
     `notify` receives node events for the owner, `dashboard` serves the dashboard on the loopback gateway, and
     `access_tokens` authenticates clients of the other gateway. `origins` is the history that both share.
-    `public` holds the limits and the access log of all gateways for other hosts.
+    `public` holds the limits and the access log of all gateways for other hosts. All gateways count their
+    requests in `requests`.
     """
 
     def __init__(
@@ -548,6 +553,7 @@ class GatewayListeners:
         access_tokens: NodeAccessTokens,
         origins: OriginHistory | None = None,
         public: PublicTraffic | None = None,
+        requests: RequestCounter | None = None,
     ) -> None:
         self._notify = notify
         self._resolver = resolver
@@ -555,6 +561,7 @@ class GatewayListeners:
         self._origins = origins or OriginHistory()
         self._local = Gateway(resolver, tunnels, SystemRandom(), page=dashboard, origins=self._origins)
         self._public = public or self._local.public
+        self._local.requests = requests or self._local.requests
         self.access_tokens = access_tokens
         self.remote_dashboard: RemoteDashboardHandler | None = None
         """Serves the dashboard over HTTPS. A node sets it before it opens a gateway for other hosts."""
@@ -627,6 +634,7 @@ class GatewayListeners:
                 self._resolver, self._tunnels, SystemRandom(), listener, self.access_tokens, self._origins
             )
             lan_server.public, lan_server.dashboard = self._public, self.remote_dashboard
+            lan_server.requests = self._local.requests
             lan_gateway = LanGatewayManager(lan_server, self.access_tokens, self._notify, vpn_addresses)
             await lan_gateway.open()
             self.lan_gateway = lan_gateway
@@ -644,6 +652,7 @@ class GatewayListeners:
         )
         self._proxied.public, self._proxied.dashboard = self._public, self.remote_dashboard
         self._proxied.terminates_tls = True
+        self._proxied.requests = self._local.requests
         await self._proxied.serve_proxy(listener)
 
     async def close_proxy_socket(self) -> None:

@@ -20,7 +20,7 @@ from typer.testing import Result
 import colla as colla_package
 from colla.api import types
 from colla.cli import FIRST_HELP, main
-from colla.cli.app import ALIASES, COMMAND_GROUPS, COMMANDS, build_cli
+from colla.cli.app import ALIASES, COMMAND_GROUPS, COMMANDS, DEFAULT_SUBCOMMANDS, build_cli
 from colla.cli.wrapping import wrap_words
 from colla.model.service import VolumeSpec
 from colla.version import build_version, hash_sources
@@ -49,7 +49,8 @@ def resolve(words: list[str]) -> tuple[Any, list[str]]:
     found: Any = typer.main.get_command(build_cli(*words))
     while hasattr(found, "commands"):
         named = bool(words) and words[0] in found.commands
-        found, words = (found.commands[words[0]], words[1:]) if named else (found.commands["create"], words)
+        default = DEFAULT_SUBCOMMANDS.get(found.name, "")
+        found, words = (found.commands[words[0]], words[1:]) if named else (found.commands[default], words)
     return found, words
 
 

@@ -19,6 +19,7 @@ WRITES_NO_RECORD = (
     "environments",
     "forwards",
     "leave",
+    "metrics-endpoint",
     "objects/check",
     "objects/get",
     "shutdown",

@@ -9,6 +9,7 @@
 - `release_phase`: a new version's release command runs first, and `release_records` merges the reports on it.
 - `supervision`: the master maintains the desired number of replicas, on the nodes that `placement` selects.
 - `connectivity`, `deadlines`: how the master works around missing links and replicas that make no progress.
+- `outages`, `outage_state`: the master records when the service is up or down, and why.
 - `executor`: a node accepts offers and orders from the service's master.
 - `replicas`: the life cycle of each local replica, within the limits of the node's owner.
 - `discovery`: user agents find out where replicas run, and why.

@@ -58,6 +58,7 @@ from colla.core.services.messages import (
     StopResponse,
 )
 from colla.core.services.supervision import ExecutorUpdate, ReconcileDue, ReplicaSupervisor, VolumeView
+from colla.model.availability import AvailabilitySpan
 from colla.model.contribution import AgentKind
 from colla.model.ids import NodeId, ServiceId
 from colla.model.location import Ballot, ReplicaLocation
@@ -178,6 +179,14 @@ class Dispatcher:
     def rank_release_nodes(self, service: Service, now: Instant) -> list[NodeId]:
         """Return the nodes that could run the service's release command, if this node is its master."""
         return self._supervisor.rank_release_nodes(service, now)
+
+    def list_observations(self, service: ServiceId) -> tuple[AvailabilitySpan, ...]:
+        """Return the latest periods in which this node, as the service's master, saw it up or down.
+
+        They are in the order of time, and the last one grows at each reconciliation.
+        """
+        mastership = self._masterships.mine.get(service)
+        return tuple(mastership.availability.spans) if mastership and mastership.availability else ()
 
     # Changes in the node's state.
 

@@ -119,7 +119,7 @@ def forecast_failure(context: Context, observed: GroupObservation, failed: NodeI
 
     Services that have no ready replica are left out.
     """
-    certain, possible = (_SurvivingGroup(context, observed, failed, strict) for strict in (True, False))
+    certain, possible = (_SurvivingGroup(context, observed, (failed,), strict) for strict in (True, False))
     running = [one for one in context.catalog.services() if one.active and observed.locations.get(one.id)]
     best = {one.id: possible.evaluate(one) for one in running}
     moving = [(one, best[one.id].candidates) for one in running if best[one.id].candidates]
@@ -143,6 +143,24 @@ def forecast_failure(context: Context, observed: GroupObservation, failed: NodeI
             )
         forecasts.append(forecast)
     return forecasts
+
+
+def list_unstable_nodes(context: Context) -> tuple[NodeId, ...]:
+    """Return the online nodes that report that they are often offline (see `presence/last_seen.py`)."""
+    entries = filter(None, map(context.presence.entry, context.presence.present()))
+    return tuple(entry.node for entry in entries if not entry.announcement.stable)
+
+
+def forecast_without_unstable_nodes(context: Context, observed: GroupObservation) -> dict[ServiceId, Blocker]:
+    """Return the running services that would stop if all nodes that are often offline were off together.
+
+    Each comes with what would be missing. A service is listed only if that is certain.
+    """
+    if not (unstable := list_unstable_nodes(context)):
+        return {}
+    group = _SurvivingGroup(context, observed, unstable, strict=False)
+    running = [one for one in context.catalog.services() if one.active and observed.locations.get(one.id)]
+    return {one.id: outage for one in running if (outage := group.evaluate(one).outage)}
 
 
 def list_unsupported_nodes(context: Context, service: Service) -> list[tuple[NodeId, NodePlatform]]:
@@ -169,14 +187,16 @@ def _predict_data_loss(volume: VolumeStatus | None, failed: NodeId, keeps_primar
 
 
 class _SurvivingGroup:
-    """The group without the node `failed`. If `strict` is true, only confirmed facts count."""
+    """The group without the nodes `failed`. If `strict` is true, only confirmed facts count."""
 
-    def __init__(self, context: Context, observed: GroupObservation, failed: NodeId, strict: bool) -> None:
+    def __init__(
+        self, context: Context, observed: GroupObservation, failed: tuple[NodeId, ...], strict: bool
+    ) -> None:
         self._context = context
         self._observed = observed
         self._failed = failed
         self._strict = strict
-        self._nodes = [node for node in context.presence.present() if node != failed]
+        self._nodes = [node for node in context.presence.present() if node not in failed]
         # Without the primary's response, the list of volume replicas may be incomplete.
         self._volumes = {service: one for service, one in observed.volumes.items() if one.primary}
         self._readiness = {
@@ -213,7 +233,7 @@ class _SurvivingGroup:
         if not self._context.presence.has_link(one, other):
             return False
         via = self._intermediaries.get((one, other))
-        if via is None or (via and via != self._failed):
+        if via is None or (via and via not in self._failed):
             return True
         spare = [node for node in self._nodes if node not in (one, other)]
         if not self._strict and (not via or any(self._contribution(node).relay for node in spare)):
@@ -237,7 +257,7 @@ class _SurvivingGroup:
 
     def _has_master(self, service: Service, host: NodeId) -> bool:
         """Return whether a dispatcher that can reach `host` would be the service's master."""
-        dispatchers = [node for node in self._context.dispatchers_for(service.id) if node != self._failed]
+        dispatchers = [node for node in self._context.dispatchers_for(service.id) if node not in self._failed]
         linked = [node for node in dispatchers if self._is_linked(host, node)]
         return bool(linked) and (not self._strict or linked == dispatchers)
 
@@ -255,12 +275,17 @@ class _SurvivingGroup:
         users = [node for node in self._nodes if any(presence.has_link(node, host) for host in current)]
         if not all(map(has_access, users)):
             return "links"
+
+        def loses_any(nodes: Sequence[NodeId]) -> bool:
+            return any(node in self._failed for node in nodes)
+
         for domain in self._observed.domains.get(service.id, ()):
-            if domain.is_own_zone and domain.dns_nodes == (self._failed,):
+            has_no_dns_node = all(node in self._failed for node in domain.dns_nodes)
+            if domain.is_own_zone and domain.dns_nodes and has_no_dns_node:
                 return "name_server"
-            if self._failed in domain.gateways and not any(node in users for node in domain.gateways):
+            if loses_any(domain.gateways) and not any(node in users for node in domain.gateways):
                 return "gateway"
-            if self._failed in domain.gateways and self._strict and domain.dns_nodes in ((), (self._failed,)):
+            if loses_any(domain.gateways) and self._strict and has_no_dns_node:
                 return "dns"
         gateways = [
             node
@@ -268,7 +293,7 @@ class _SurvivingGroup:
             if (address := self._contribution(node).gateway)
             and not address.startswith(legacy_names.LAN_GATEWAY_PREFIXES)
         ]
-        return "gateway" if self._failed in gateways and not any(node in users for node in gateways) else ""
+        return "gateway" if loses_any(gateways) and not any(node in users for node in gateways) else ""
 
     # Volumes.
 

@@ -44,6 +44,7 @@ from colla.core.contract.views import PresencePhase
 from colla.core.services.ballots import report_excessive_ballot
 from colla.core.services.deadlines import FailedStarts
 from colla.core.services.messages import InventoryEntry, MasterResponse, MasterState
+from colla.core.services.outage_state import AvailabilityState
 from colla.model.ids import NodeId, ServiceId
 from colla.model.location import NO_BALLOT, Ballot, Replica, ReplicaLocation, ReplicaPhase, first_ballot
 
@@ -124,7 +125,8 @@ class Mastership(msgspec.Struct):
     """The desired number of replicas at the last reconciliation."""
     surplus_since_s: float | None = None
     short_since_s: float | None = None
-    reported_missing: int = 0
+    reported_missing: tuple[int, bool] = (0, False)
+    """How many replicas were last reported as missing, and whether a failure was given as the reason."""
     trim_now: bool = False
     is_stuck: bool = False
     """Whether no replica has served for `missing_link_wait_s`, and another one had to be placed since."""
@@ -137,6 +139,7 @@ class Mastership(msgspec.Struct):
     failed_starts: FailedStarts = msgspec.field(default_factory=FailedStarts)
     history: list[str] = []
     """Recent events as text, for `colla why`."""
+    availability: AvailabilityState | None = None
 
     # State while this node is master: what it has sent to other nodes.
     published_locations: tuple[ReplicaLocation, ...] | None = None

@@ -96,6 +96,7 @@ PREFETCHES_MAX = 2
 SHORT_RETRY_S = 1.0
 LONG_RETRY_S = 10.0
 MIB = 2**20
+INACTIVE_REASON, REMOVED_REASON = "the service is not active", "the service was removed"
 
 
 class DrainDue(Timer, frozen=True):
@@ -484,9 +485,9 @@ class ReplicaLifecycle:
             return AdmissionRefusal("not_ready", text, SHORT_RETRY_S)
         pause_s = self.backoff.remaining_s(service, specification.version, now)
         if pause_s > 0:
-            return AdmissionRefusal(
-                "backing_off", f"it failed here recently; retrying in {pause_s:.0f} s", pause_s
-            )
+            why = self.backoff.get_reason(service, specification.version)
+            text = f"it failed here recently ({why}); retrying in {pause_s:.0f} s"
+            return AdmissionRefusal("backing_off", text, pause_s)
         if specification.volume is not None and (why := self._volumes().placement_refusal(service, now)):
             return AdmissionRefusal("no_seat", why, SHORT_RETRY_S)  # pinned
         name, holds = self._member_name(specification), self.holds(specification.object)
@@ -782,9 +783,9 @@ class ReplicaLifecycle:
             service = self._context.catalog.service(local.service)
             refusal = check_owner_policy(owner, local.specification, self._member_name(local.specification))
             if service is None:
-                self.stop(local, 0.0, "the service was removed", now)
+                self.stop(local, 0.0, REMOVED_REASON, now)
             elif not service.active:
-                self.stop(local, 0.0, "the service is not active", now)
+                self.stop(local, 0.0, INACTIVE_REASON, now)
             elif not self._context.is_allowed_node(local.service, self._context.me):
                 self.stop(local, 0.0, NODE_NOT_ALLOWED, now)
             elif refusal is not None:
@@ -1134,7 +1135,8 @@ class ReplicaLifecycle:
 
     def _report_failure(self, local: LocalReplica, why: str, now: Instant) -> None:
         ran_s = now.boot_s - local.ready_since_s if local.ready_since_s is not None else 0.0
-        pause_s = self.backoff.record_failure(local.service, local.version, ran_s, now)
+        reason = why[: self._config.detail_chars_max]
+        pause_s = self.backoff.record_failure(local.service, local.version, ran_s, now, reason)
         local.detail = f"{why} (retrying on this node in {pause_s:.0f} s)"
         report = self.table.to_report(local, self._context.me, draining=False)
         self._changes.failed.append(msgspec.structs.replace(report, phase=ReplicaPhase.FAILED))
@@ -1161,11 +1163,12 @@ class BackoffEntry(msgspec.Struct):
     """The delay before one failed version of a service may be started again on this node.
 
     `pause_s` is its length in seconds, which doubles with repeated failures, and `until_s` is the boot clock
-    time at which it ends.
+    time at which it ends. `reason` says why the replica failed.
     """
 
     pause_s: float
     until_s: float
+    reason: str
 
 
 class RestartBackoff:
@@ -1179,7 +1182,9 @@ class RestartBackoff:
         self._config = config
         self._pauses: dict[tuple[ServiceId, int], BackoffEntry] = {}
 
-    def record_failure(self, service: ServiceId, version: int, ran_s: float, now: Instant) -> float:
+    def record_failure(
+        self, service: ServiceId, version: int, ran_s: float, now: Instant, reason: str = ""
+    ) -> float:
         """Record that a replica failed, and return how many seconds must pass before that version starts here
         again.
 
@@ -1190,7 +1195,7 @@ class RestartBackoff:
         pause_s = self._config.backoff_first_s
         if before is not None and ran_s < self._config.backoff_reset_s:
             pause_s = min(2 * before.pause_s, self._config.backoff_max_s)
-        self._pauses[service, version] = BackoffEntry(pause_s, now.boot_s + pause_s)
+        self._pauses[service, version] = BackoffEntry(pause_s, now.boot_s + pause_s, reason)
         if len(self._pauses) > self._config.backoffs_max:
             del self._pauses[next(iter(self._pauses))]
         return pause_s
@@ -1201,6 +1206,11 @@ class RestartBackoff:
         """
         pause = self._pauses.get((service, version))
         return max(0.0, pause.until_s - now.boot_s) if pause is not None else 0.0
+
+    def get_reason(self, service: ServiceId, version: int) -> str:
+        """Return why this version of the service last failed here, or "" if it has not."""
+        pause = self._pauses.get((service, version))
+        return pause.reason if pause is not None else ""
 
     def has_failed(self, service: ServiceId, version: int) -> bool:
         """Return whether this version of the service has failed here, even if its delay is over."""

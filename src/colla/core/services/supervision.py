@@ -65,6 +65,7 @@ from colla.core.services.messages import (
     digest_of,
     digest_of_reports,
 )
+from colla.core.services.outages import OutageObserver, describe_shortage, find_blocking_failure
 from colla.core.services.placement import (
     ObservedReplica,
     PlacementCandidate,
@@ -206,6 +207,7 @@ class ReplicaSupervisor:
         self._config = context.config.supervision
         self._mine = masterships.mine
         self.last_contact = LastContact(context)
+        self._outages = OutageObserver(context, self.last_contact.suspect_at_s, self._explain_shortage)
         self._capacities: dict[NodeId, ExecutorCapacity] = {}
         self._sent_digests: dict[NodeId, bytes] = {}
         self._queried_s: dict[NodeId, float] = {}
@@ -219,6 +221,7 @@ class ReplicaSupervisor:
         """
         began_s = mastership.survey.began_s if mastership.survey is not None else now.boot_s
         mastership.short_since_s = began_s
+        self._outages.begin(mastership, now)
         for replica in mastership.master_state.replicas if mastership.master_state is not None else ():
             if (
                 self._context.may_run(replica.node, mastership.service)
@@ -300,6 +303,7 @@ class ReplicaSupervisor:
         mastership.wanted = service.replicas
         if mastership.phase is MastershipPhase.INVENTORY and not self._inventory_done(mastership, now):
             return
+        self._outages.observe(mastership, now)
         self._expire(mastership, now)
         if service.unset_secrets:
             # Start nothing, but keep existing replicas running. Notify users once.
@@ -332,7 +336,7 @@ class ReplicaSupervisor:
             if not self._start(mastership, service, number >= decision.starts, now):
                 break
             started += 1
-        self._report_replica_count(mastership, decision, started, now)
+        self._report_replica_count(mastership, service, decision, started, now)
         self._prefetch(mastership, service, decision, now)
 
     def _choose_vacated_node(self, mastership: Mastership, service: Service, now: Instant) -> NodeId | None:
@@ -716,12 +720,12 @@ class ReplicaSupervisor:
                 self._send_stop(mastership, node, now)
 
     def _report_replica_count(
-        self, mastership: Mastership, decision: ReconcilePlan, started: int, now: Instant
+        self, mastership: Mastership, service: Service, decision: ReconcilePlan, started: int, now: Instant
     ) -> None:
         """Publish an event when replicas are missing, and when the desired number is restored."""
         outbox, short_s = self._context.outbox, mastership.short_since_s
         if not decision.missing:
-            mastership.reported_missing = 0
+            mastership.reported_missing = (0, False)
             if short_s is not None:
                 mastership.short_since_s = None
                 wanted = mastership.wanted
@@ -734,13 +738,29 @@ class ReplicaSupervisor:
         if short_s is None:
             mastership.short_since_s = now.boot_s
         missing = decision.starts - started
-        if missing > 0:
-            self._refresh_capacities(mastership, now)
-        if missing > 0 and not mastership.offers and mastership.reported_missing != missing:
-            mastership.reported_missing = missing
-            text = f"{missing} of {mastership.wanted} replicas are missing: no eligible node has capacity"
+        if missing <= 0:
+            return
+        self._refresh_capacities(mastership, now)
+        has_failed = bool(find_blocking_failure(self._context, mastership, service.specification.version))
+        if not mastership.offers and mastership.reported_missing != (missing, has_failed):
+            mastership.reported_missing = (missing, has_failed)
+            why = self._explain_shortage(mastership, now)
+            text = f"{missing} of {mastership.wanted} replicas are missing: {why}"
             self._add_history(mastership, text)
             outbox.notify("missing_replicas", text, service=mastership.service)
+
+    def _explain_shortage(self, mastership: Mastership, now: Instant) -> str:
+        """Return why no node takes a missing replica, as a clause for users."""
+        service = self._context.catalog.service(mastership.service)
+        assert service is not None
+        if service.unset_secrets:
+            return f"these secrets are not set: {', '.join(service.unset_secrets)}"
+        if service.is_held_back:
+            return held_back_message(service)
+        failure = find_blocking_failure(self._context, mastership, service.specification.version)
+        return failure or describe_shortage(
+            self._context, mastership, self._verdicts(mastership, service, now)
+        )
 
     def _refresh_capacities(self, mastership: Mastership, now: Instant) -> None:
         """Query executors for their capacity again, because none could take a replica by the cached
@@ -905,6 +925,7 @@ class ReplicaSupervisor:
             self._record_failed_start(mastership, mastership.replicas.pop(peer), now)
         mastership.failed.pop(peer, None)
         mastership.failed = dict([*mastership.failed.items(), (peer, (replica, now.boot_s))][-FAILURES_MAX:])
+        self._outages.on_failure(mastership, replica)
         detail = replica.detail or "failed"
         self._add_history(mastership, f"failed on {self._context.node_name(peer)}: {detail}")
         mastership.refusals[peer] = OfferRefusal("failed", detail, now.boot_s + FAILED_RETRY_S)

@@ -9,7 +9,7 @@ const PRESENCE_KINDS = ['node_online', 'node_offline', 'node_left']
 // Events of these kinds are shown with the text that the API provides.
 const VERBATIM_KINDS = [
   'created', 'updated', 'renamed', 'activated', 'deactivated', 'scaled', 'service_removed',
-  'service_transferred', 'forced_failover', 'unpersisted_write',
+  'service_transferred', 'forced_failover', 'unpersisted_write', 'service_degraded',
   'joined', 'left', 'role_changed', 'member_removed', 'node_removed',
 ]
 
@@ -62,8 +62,6 @@ function summarize(events) {
     } else if (kind === 'repaired') {
       // A new service also reports `repaired` when it first reaches its replica count.
       if (at_s - (createdAtS[service] || 0) > MERGE_WINDOW_S) add(labels.repaired(service))
-    } else if (kind === 'service_degraded') {
-      add(labels.degraded(service))
     } else if (VERBATIM_KINDS.includes(kind)) {
       if (kind === 'created') createdAtS[service] = at_s
       add(toSentence(event.text))

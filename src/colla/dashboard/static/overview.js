@@ -108,7 +108,8 @@ export function Overview({ status, activity, trash, refresh }) {
   // The upgrade has a notice of its own.
   const warnings = [
     ...status.warnings.filter(text => !status.upgrade?.text || !text.startsWith(status.upgrade.text)),
-    ...(tolerance || []).flatMap(one => [one.volume_warning, one.guarantee_warning, one.platform_warning]),
+    ...(tolerance || []).flatMap(
+      one => [one.volume_warning, one.guarantee_warning, one.platform_warning, one.offline_warning]),
   ]
   const nodes = status.nodes.filter(node => node.status !== 'left' || node.me)
   // If the selected node really fails, the diagram drops the forecast and shows the actual state.

@@ -21,6 +21,8 @@ const hasShell = service => service.can_modify && runsCommands(service)
 export const SERVICE_TABS = [
   { id: '', label: 'Status', file: './service-status.js', readable: true },
   { id: 'logs', label: 'Logs', file: './logs.js' },
+  { id: 'uptime', label: 'Uptime', file: './uptime.js', readable: true },
+  { id: 'usage', label: 'Usage', file: './usage.js' },
   { id: 'terminal', label: 'Terminal', file: './terminal.js', when: hasShell },
   { id: 'variables', label: 'Variables', file: './variables.js', when: runsProgram },
   { id: 'jobs', label: 'Jobs', file: './jobs.js', when: runsCommands, readable: true },
@@ -36,6 +38,7 @@ export const SETTINGS_TABS = [
   { id: '', label: 'This node', file: './this-node.js' },
   { id: 'alerts', label: 'Alerts', file: './alerts.js' },
   { id: 'nodes', label: 'Nodes', file: './nodes.js', readable: true },
+  { id: 'usage', label: 'Usage', file: './usage.js' },
   { id: 'domains', label: 'Domains', file: './domains.js', readable: true },
   { id: 'phone', label: 'Phone', file: './phone.js' },
 ]

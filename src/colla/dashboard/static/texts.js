@@ -148,7 +148,6 @@ export const texts = {
     backOnline: node => `${node} is back online.`,
     running: (service, nodes) => `${service} is running on ${list(nodes)}.`,
     repaired: service => `${service} has all its replicas again.`,
-    degraded: service => `${service} has fewer replicas than desired.`,
   },
   service: {
     running: nodes => `Running on ${list(nodes)}.`,

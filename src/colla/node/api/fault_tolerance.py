@@ -14,10 +14,13 @@ from colla.core.domains.address_records import list_writers
 from colla.core.node import Core
 from colla.core.services.discovery import LocateService
 from colla.core.services.fault_tolerance import (
+    Blocker,
     DomainAccess,
     GroupObservation,
     ServiceForecast,
     forecast_failure,
+    forecast_without_unstable_nodes,
+    list_unstable_nodes,
     list_unsupported_nodes,
 )
 from colla.core.volumes.requests import DescribeVolume
@@ -79,9 +82,10 @@ async def describe_fault_tolerance(
         for forecast in forecast_failure(core.context, observed, node):
             by_service.setdefault(forecast.service, {})[node] = forecast
         await asyncio.sleep(0)  # A large group must not stall the node.
+    fragile = forecast_without_unstable_nodes(core.context, observed)
     reports = await asyncio.gather(
         *(
-            _describe_tolerance(call, observed, service, by_service[service.id])
+            _describe_tolerance(call, observed, service, by_service[service.id], fragile.get(service.id, ""))
             for service in core.catalog.services()
             if service.id in by_service
         )
@@ -147,7 +151,11 @@ def _observe_domains(core: Core) -> dict[ServiceId, tuple[DomainAccess, ...]]:
 
 
 async def _describe_tolerance(
-    call: ApiCall[Any], observed: GroupObservation, service: Service, forecasts: dict[NodeId, ServiceForecast]
+    call: ApiCall[Any],
+    observed: GroupObservation,
+    service: Service,
+    forecasts: dict[NodeId, ServiceForecast],
+    without_unstable: Blocker,
 ) -> types.FaultToleranceInfo:
     name, node_name = call.core.display_name(service), call.core.node_name
     volume = observed.volumes.get(service.id)
@@ -179,10 +187,12 @@ async def _describe_tolerance(
         summary = f"{name} survives the failure of any one node{', but may lose its latest writes' * lossy}."
     unsupported = {node_name(node): one for node, one in list_unsupported_nodes(call.core.context, service)}
     platform_warning = _describe_unsupported(name, service, unsupported) if unsupported else ""
+    unstable = sorted(map(node_name, list_unstable_nodes(call.core.context))) if without_unstable else []
+    offline_warning = _describe_unstable(name, unstable, without_unstable) if unstable else ""
     return types.FaultToleranceInfo(
         name,
         "stops" if critical else "unknown" if uncertain else "survives",
-        f"{summary} {platform_warning}".rstrip(),
+        " ".join(filter(None, (summary, platform_warning, offline_warning))),
         tuple(critical),
         tuple(uncertain),
         infos,
@@ -190,6 +200,18 @@ async def _describe_tolerance(
         await describe_fullness(call, service, volume) if volume else "",
         unsupported_nodes=tuple(sorted(unsupported)),
         platform_warning=platform_warning,
+        often_offline_nodes=tuple(unstable),
+        offline_warning=offline_warning,
+    )
+
+
+def _describe_unstable(display_name: str, nodes: list[str], blocker: Blocker) -> str:
+    """Return sentences that say that the service needs nodes that are often offline, and what would help."""
+    more = f" and {len(nodes) - NODES_NAMED_MAX} more" * (len(nodes) > NODES_NAMED_MAX)
+    named = ", ".join(nodes[:NODES_NAMED_MAX]) + more
+    return (
+        f"{display_name} depends on nodes that are often offline ({named}): "
+        f"without them, {STOP_REASONS[blocker]}. Run `colla invite` to add a node that stays on."
     )
 
 

@@ -54,6 +54,7 @@ from colla.node.links.forwarding import PacketForwarding
 from colla.node.links.port_mapping import PortMapper
 from colla.node.links.relays import RelayManager
 from colla.node.logs import NodeEventLog
+from colla.node.monitoring.service import MonitoringService
 from colla.node.object_service import ObjectService
 from colla.node.object_store import ObjectStore
 from colla.node.operations import ApiOperation, OperationRegistry
@@ -137,6 +138,7 @@ class NodeComponents(Protocol):
     relaying: RelayManager
     forwarding: PacketForwarding
     installer_server: InstallerServer
+    monitoring: MonitoringService
     port_mapper: PortMapper
     replicas: ReplicaManager
     replica_rpc: ReplicaRpc

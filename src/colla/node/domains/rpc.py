@@ -37,9 +37,16 @@ class DomainRpcFrame(msgspec.Struct, frozen=True):
 
 
 class DomainRpc:
-    """The client and the server for requests about domains."""
+    """The client and the server for requests about domains, or for others on their own kind of `stream`."""
 
-    def __init__(self, core: Callable[[], Core], links: Links) -> None:
+    def __init__(
+        self,
+        core: Callable[[], Core],
+        links: Links,
+        stream: str = DOMAIN_STREAM,
+        message_bytes_max: int = MESSAGE_BYTES_MAX,
+    ) -> None:
+        self._stream, self._message_bytes_max = stream, message_bytes_max
         self._core = core
         self._links = links
         self._handlers: dict[str, tuple[type[Any], Callable[[NodeId, Any], Awaitable[object]]]] = {}
@@ -69,10 +76,10 @@ class DomainRpc:
             raise CollaError("unreachable", message, hint) from None
 
     async def _exchange(self, node: NodeId, frame: DomainRpcFrame) -> DomainRpcFrame:
-        stream = await self._links.open_stream(node, DOMAIN_STREAM)
+        stream = await self._links.open_stream(node, self._stream)
         try:
             await stream.write(msgspec.json.encode(frame) + b"\n")
-            return await _read_frame(stream)
+            return await _read_frame(stream, self._message_bytes_max)
         finally:
             await stream.abort()
 
@@ -84,7 +91,8 @@ class DomainRpc:
         try:
             if slot is not None:
                 answer = await self._dispatch(
-                    peer, await asyncio.wait_for(_read_frame(stream), TRANSFER_TIMEOUT_S)
+                    peer,
+                    await asyncio.wait_for(_read_frame(stream, self._message_bytes_max), TRANSFER_TIMEOUT_S),
                 )
                 async with asyncio.timeout(TRANSFER_TIMEOUT_S):
                     await stream.write(msgspec.json.encode(answer) + b"\n")
@@ -110,11 +118,11 @@ def _make_frame(kind: str, body: object) -> DomainRpcFrame:
     return DomainRpcFrame(kind, msgspec.Raw(msgspec.json.encode(body)))
 
 
-async def _read_frame(stream: LinkStream) -> DomainRpcFrame:
+async def _read_frame(stream: LinkStream, bytes_max: int) -> DomainRpcFrame:
     data = bytearray()
     while not data.endswith(b"\n"):
         piece = await stream.read(64 * 1024)
         data += piece
-        if not piece or len(data) > MESSAGE_BYTES_MAX:
+        if not piece or len(data) > bytes_max:
             raise ValueError("the message is incomplete or too long")
     return msgspec.json.decode(bytes(data), type=DomainRpcFrame)

@@ -1,0 +1,332 @@
+"""`colla stats`, `colla incidents` and `colla metrics`: resource usage, availability and Prometheus."""
+
+from __future__ import annotations
+
+import enum
+import math
+import socket
+import time
+from collections.abc import Callable, Sequence
+from typing import Annotated
+
+import typer
+from msgspec.structs import replace
+
+from colla.api.monitoring import (
+    IncidentInfo,
+    MetricsEndpointInfo,
+    NodeUsageInfo,
+    ResourceUsage,
+    ServiceUsageInfo,
+    StatsResponse,
+    UptimeDay,
+    UptimeResponse,
+    UsageSeries,
+)
+from colla.cli.command import CommandContext, ServiceArgument
+from colla.cli.completion import complete_services
+from colla.cli.output import format_count, format_duration, format_list, format_size
+from colla.client import monitoring
+from colla.model.errors import CollaError
+
+BARS = "▁▂▃▄▅▆▇█"
+GRAPH_WIDTH, SMALL_GRAPH_WIDTH = 48, 12
+DEFAULT_LISTEN = "0.0.0.0:9642"
+USAGE_COLUMNS = ("CPU", "MEMORY", "DISK", "REQUESTS", "ERRORS")
+DAYS_PER_LINE = 45
+OBSERVED_SHARE_MIN = 0.95
+"""A day is drawn as up only if the service was observed for this share of it."""
+
+
+class PeriodChoice(enum.StrEnum):
+    """The values of `--period`."""
+
+    HOUR = "hour"
+    DAY = "day"
+    WEEK = "week"
+
+
+def _format_cpu(cores: float) -> str:
+    return f"{100 * cores:.1f}%"
+
+
+def _format_rate(per_s: float) -> str:
+    return f"{per_s:.2f}/s" if per_s < 10 else f"{per_s:.0f}/s"
+
+
+FORMATS: dict[str, Callable[[float], str]] = {
+    "cpu_cores": _format_cpu,
+    "memory_bytes": format_size,
+    "disk_bytes": format_size,
+    "requests_per_s": _format_rate,
+    "errors_per_s": _format_rate,
+}
+"""The formatter of each field of `ResourceUsage`, in the order of `USAGE_COLUMNS`."""
+
+
+async def show_stats(
+    context: CommandContext,
+    name: Annotated[
+        str,
+        typer.Argument(
+            metavar="SERVICE",
+            help="The service. Default: all services and nodes.",
+            autocompletion=complete_services,
+            show_default=False,
+        ),
+    ] = "",
+    node: Annotated[str, typer.Option("--node", metavar="NODE", help="Show the graphs of this node.")] = "",
+    period: Annotated[PeriodChoice, typer.Option(help="The time that graphs cover.")] = PeriodChoice.HOUR,
+) -> None:
+    """Show the CPU, memory, disk and requests of services and nodes, with graphs.
+
+    A CPU value of 100% is one busy core. A node's values are those of its whole computer. Requests count on
+    the node whose gateway received them, and errors are responses with a 5xx status.
+
+    Examples:
+        colla stats
+        colla stats shop --period day
+        colla stats --node attic
+    """
+    async with context.open_client() as client:
+        report = _select_node(await monitoring.get_usage(client, name, period.value), node)
+    if context.out.json:
+        context.out.print_json(report)
+        return
+    if name:
+        (service,) = report.services
+        parts = [one for one in service.nodes if one.current != ResourceUsage()]
+        rows = [(one.name, *_format_usage(one.current)) for one in parts]
+        context.out.print_table(("NODE", *USAGE_COLUMNS), rows)
+        _show_graphs(context, service.usage, period)
+    else:
+        _show_overview(context, report, period)
+        if node:
+            _show_graphs(context, report.nodes[0].usage, period)
+    if partial := [one.usage.name for one in report.services if one.is_partial]:
+        context.out.note(
+            f"For {format_list(partial)}, this is only the part on your own nodes. The owner and "
+            "administrators see all of it."
+        )
+    if report.silent_nodes:
+        context.out.note(f"Not included, because no usage was reported: {format_list(report.silent_nodes)}.")
+
+
+def _select_node(report: StatsResponse, node: str) -> StatsResponse:
+    """Return the part of a report that concerns one node, or all of it if `node` is empty."""
+    if not node:
+        return report
+    nodes = tuple(one for one in report.nodes if one.usage.name == node)
+    if not nodes:
+        is_silent = node in report.silent_nodes
+        raise CollaError(
+            "unreachable" if is_silent else "not_found",
+            f"{node} did not report its usage." if is_silent else f"There is no node named {node!r}.",
+            "Run `colla node ls` to list the nodes.",
+        )
+    services = []
+    for service in report.services:
+        parts = tuple(one for one in service.nodes if one.name == node)
+        usage = parts[0] if parts else UsageSeries("", ResourceUsage())
+        services.append(ServiceUsageInfo(replace(usage, name=service.usage.name), parts, service.is_partial))
+    return replace(report, nodes=nodes, services=tuple(services), silent_nodes=())
+
+
+def _show_overview(context: CommandContext, report: StatsResponse, period: str) -> None:
+    out, graph = context.out, f"CPU, LAST {period.upper()}"
+
+    def make_row(kind: str, usage: UsageSeries, cells: Sequence[str]) -> tuple[str, ...]:
+        if not out.is_terminal:
+            return (kind, usage.name, *_format_usage(usage.current))
+        return (usage.name, *cells, draw_graph([one.cpu_cores for one in usage.history], SMALL_GRAPH_WIDTH))
+
+    if report.services:
+        rows = [make_row("service", one.usage, _format_usage(one.usage.current)) for one in report.services]
+        out.print_table(("SERVICE", *USAGE_COLUMNS, graph), rows)
+        if out.is_terminal:
+            out.print_text("")
+    rows = [make_row("node", one.usage, _format_node_usage(one)) for one in report.nodes]
+    out.print_table(("NODE", *USAGE_COLUMNS[:-1], graph), rows)
+
+
+def _format_usage(usage: ResourceUsage) -> list[str]:
+    values = ((getattr(usage, field), format_value) for field, format_value in FORMATS.items())
+    return ["–" if value is None else format_value(value) for value, format_value in values]
+
+
+def _format_node_usage(node: NodeUsageInfo) -> list[str]:
+    cpu, memory, disk, requests, _ = _format_usage(node.usage.current)
+    return [
+        f"{cpu} of {100 * node.cpu_cores}%",
+        f"{memory} of {format_size(node.memory_bytes)}",
+        f"{disk} of {format_size(node.disk_bytes)}",
+        requests,
+    ]
+
+
+def _show_graphs(context: CommandContext, usage: UsageSeries, period: str) -> None:
+    if not context.out.is_terminal:
+        return
+    context.out.print_text(f"\n{usage.name} in the last {period} (dots: not measured)")
+    for title, (field, format_value) in zip(USAGE_COLUMNS, FORMATS.items(), strict=True):
+        values = [getattr(one, field) for one in usage.history]
+        if measured := [one for one in values if one is not None]:
+            peak = format_value(max(measured))
+            context.out.print_verbatim(f"{title:<9} {draw_graph(values, GRAPH_WIDTH)}  peak {peak}")
+
+
+def draw_graph(values: Sequence[float | None], width: int) -> str:
+    """Return `width` bars that show the highest of their values, from zero to the overall peak.
+
+    A bar without any value is a dot. The result is empty if `values` is.
+    """
+    peak = max((one for one in values if one is not None), default=0.0)
+    bars = []
+    for column in range(width if values else 0):
+        first = column * len(values) // width
+        part = values[first : max(first + 1, (column + 1) * len(values) // width)]
+        highest = max((one for one in part if one is not None), default=None)
+        bars.append("·" if highest is None else BARS[round(highest / (peak or 1) * (len(BARS) - 1))])
+    return "".join(bars)
+
+
+async def show_incidents(
+    context: CommandContext,
+    name: ServiceArgument,
+    limit: Annotated[
+        int, typer.Option("--limit", "-n", metavar="COUNT", min=1, help="How many incidents to list.")
+    ] = 20,
+) -> None:
+    """Show when a service was down in the last 90 days and why, with its uptime on each day.
+
+    Time in which no node observed the service is unknown. It does not count as up, and neither it nor the
+    time in which the service was deactivated is part of the percentage.
+
+    Examples:
+        colla incidents shop
+        colla incidents shop --json | jq '.uptime_ratio'
+    """
+    async with context.open_client() as client:
+        report = await monitoring.get_uptime(client, name)
+    out = context.out
+    if out.json:
+        out.print_json(report)
+        return
+    out.note(describe_uptime(report))
+    for first in range(0, len(report.days) if out.is_terminal else 0, DAYS_PER_LINE):
+        days = report.days[first : first + DAYS_PER_LINE]
+        out.print_verbatim(f"{days[0].date} {''.join(map(draw_day, days))} {days[-1].date}")
+    if out.is_terminal:
+        out.print_text("█ up   ▒ up when observed   ! incident   _ deactivated   · unknown\n", "dim")
+    for incident in report.incidents[:limit]:
+        out.print_quotation(describe_incident(incident))
+    if len(report.incidents) > limit:
+        out.note(f"Run `colla incidents {report.service} --limit {len(report.incidents)}` to list all.")
+    if report.silent_nodes:
+        out.warn(f"{format_list(report.silent_nodes)} did not respond, so recent time may be missing.")
+
+
+def describe_uptime(report: UptimeResponse) -> str:
+    """Return a sentence with the uptime. The percentage is rounded down, so only a perfect one is 100%."""
+    if report.uptime_ratio is None:
+        return f"{report.service} has not been observed running in the last {len(report.days)} days."
+    observed = format_duration(sum(one.up_s + one.down_s for one in report.days))
+    percent = math.floor(report.uptime_ratio * 10_000) / 100
+    incidents = format_count(len(report.incidents), "incident") if report.incidents else "no incident"
+    return f"{report.service} was up for {percent:g}% of the {observed} that were observed, with {incidents}."
+
+
+def draw_day(day: UptimeDay) -> str:
+    """Return the character for one day of the uptime bar."""
+    if day.down_s:
+        return "!"
+    if not day.up_s:
+        return "_" if day.inactive_s else "·"
+    known_s = day.up_s + day.inactive_s
+    return "█" if known_s >= OBSERVED_SHARE_MIN * (known_s + day.unknown_s) else "▒"
+
+
+def describe_incident(incident: IncidentInfo) -> str:
+    """Return a line such as `2027-01-31 down 01:23:10 to 01:24:05 (55 s): it failed on attic: ...`."""
+    start, end = time.localtime(incident.start_s), time.localtime(incident.end_s)
+    since = time.strftime("%H:%M:%S", start)
+    until = time.strftime("%H:%M:%S" if end[:3] == start[:3] else "%Y-%m-%d %H:%M:%S", end)
+    period = {
+        "ongoing": f"since {since}",
+        "resolved": f"{since} to {until}",
+        "deactivated": f"{since} until it was deactivated at {until}",
+        "unknown": f"{since} to at least {until}",
+    }[incident.status]
+    failures = f", {incident.failures} failures" if incident.failures > 1 else ""
+    duration = format_duration(incident.end_s - incident.start_s)
+    cause = incident.cause.replace("\n", " ")
+    return f"{time.strftime('%Y-%m-%d', start)} down {period} ({duration}{failures}): {cause}"
+
+
+async def show_metrics_endpoint(context: CommandContext) -> None:
+    """Show where this node serves its Prometheus metrics, and the configuration that scrapes them.
+
+    Examples:
+        colla metrics show
+    """
+    async with context.open_client() as client:
+        _show_endpoint(context, await monitoring.get_metrics_endpoint(client))
+
+
+async def enable_metrics_endpoint(
+    context: CommandContext,
+    listen: Annotated[
+        str,
+        typer.Option(
+            metavar="ADDRESS:PORT",
+            help=f"Where to listen. Default: as before, or else {DEFAULT_LISTEN}.",
+            show_default=False,
+        ),
+    ] = "",
+    rotate: Annotated[bool, typer.Option("--rotate", help="Replace the token.")] = False,
+) -> None:
+    """Let a Prometheus on another computer, or of another user, scrape this node with a token.
+
+    The port speaks plain HTTP and serves only /metrics. Use it on a LAN or a VPN, or behind a TLS proxy.
+
+    Examples:
+        colla metrics enable
+        colla metrics enable --listen 127.0.0.1:9642
+    """
+    async with context.open_client() as client:
+        listen = listen or (await monitoring.get_metrics_endpoint(client)).listen or DEFAULT_LISTEN
+        _show_endpoint(context, await monitoring.enable_metrics_endpoint(client, listen, rotate=rotate))
+
+
+async def disable_metrics_endpoint(context: CommandContext) -> None:
+    """Close this node's port for Prometheus, and delete its token.
+
+    Examples:
+        colla metrics disable
+    """
+    async with context.open_client() as client:
+        endpoint = await monitoring.disable_metrics_endpoint(client)
+    context.out.print_result(endpoint, f"Only you can read this node's metrics now, at {endpoint.local_url}.")
+
+
+def _show_endpoint(context: CommandContext, endpoint: MetricsEndpointInfo) -> None:
+    out = context.out
+    if endpoint.error:
+        out.warn(f"The port for metrics is not open. {endpoint.error}")
+    if out.json:
+        out.print_json(endpoint)
+    elif not endpoint.listen:
+        out.print_verbatim(endpoint.local_url)
+        out.note("Only your user on this computer can read that. For others, run `colla metrics enable`.")
+    else:
+        address, _, port = endpoint.listen.rpartition(":")
+        target = f"{socket.gethostname() if address in ('0.0.0.0', '[::]') else address}:{port}"
+        out.note("Add this to prometheus.yml. Anyone who has the token can read this node's metrics.")
+        out.print_verbatim(
+            "scrape_configs:\n"
+            f'  - job_name: "colla-{target}"\n'
+            "    authorization:\n"
+            f'      credentials: "{endpoint.token}"\n'
+            "    static_configs:\n"
+            f'      - targets: ["{target}"]'
+        )

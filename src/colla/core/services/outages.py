@@ -1,0 +1,292 @@
+"""The master's record of when a service was up or down, and its explanation of missing replicas.
+
+A service is up while a ready replica runs on a node that responds. The supervisor calls `observe` at each
+reconciliation, and the node collects the resulting spans (`node/monitoring/history.py`).
+
+Invariants: time is recorded as up only until the last contact with a ready replica, and as down only once a
+cause is known. Everything else stays unknown, such as a first start, or a silence after which the same
+replica responds again. Observing has no effects and uses no randomness.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+from msgspec.structs import replace
+
+from colla.core.contract.context import Context
+from colla.core.contract.time import Instant
+from colla.core.contract.views import PresencePhase
+from colla.core.services.mastership import SERVING, Mastership, MastershipPhase, VacancyKind
+from colla.core.services.outage_state import AvailabilityState, OpenOutage
+from colla.core.services.placement import PlacementVerdict
+from colla.core.services.replicas import INACTIVE_REASON, REMOVED_REASON
+from colla.model.availability import CAUSE_CHARS_MAX, AvailabilitySpan
+from colla.model.ids import NodeId
+from colla.model.location import Replica, ReplicaPhase
+
+RECENT_SPANS_MAX = 16
+"""How many spans a master keeps for the node, which collects them every few seconds."""
+OBSERVE_INTERVAL_S = 1.0
+"""While nothing changes, a master extends its latest span at most this often."""
+CLOCK_STEP_S = 2.0
+"""A larger step of the wall clock ends all spans, so that the skipped time is not counted."""
+CRASH_LOOP_MS = 60_000
+"""If a service fails again within this time, both failures and the time between them are one outage."""
+BLOCKED_AFTER_S = 5.0
+"""How long a service must be unable to start before that is a cause. Brief refusals are routine."""
+NODES_NAMED_MAX = 2
+FAILURE_CODES = ("failed", "backing_off")
+_RETRY_NOTE = re.compile(r" \(retrying on this node in \d{1,9} s\)$")
+
+
+def has_majority(context: Context) -> bool:
+    """Return whether this node sees more than half of the group's nodes online."""
+    return 2 * len(context.presence.present()) > len(context.membership.nodes())
+
+
+def find_blocking_failure(context: Context, mastership: Mastership, version: int) -> str:
+    """Return the latest failure because of which a node refuses this version of the service, or ""."""
+    refusing = [node for node, one in mastership.refusals.items() if one.code in FAILURE_CODES]
+    for node, (replica, _) in reversed(mastership.failed.items()):
+        if node in refusing and replica.version == version:
+            return _describe_failure(context, replica)
+    # The failure may have been reported to an earlier master, but the refusal repeats its reason.
+    return next((f"{context.node_name(node)}: {mastership.refusals[node].reason}" for node in refusing), "")
+
+
+def describe_shortage(context: Context, mastership: Mastership, verdicts: Sequence[PlacementVerdict]) -> str:
+    """Return why no further node takes a replica, as a clause for users. `verdicts` cover all executors."""
+    reasons = []
+    for verdict in verdicts:
+        if verdict.node not in mastership.replicas:
+            refusal = mastership.refusals.get(verdict.node)
+            waiting = refusal.reason if refusal else "it has not accepted a replica yet"
+            reasons.append(f"{context.node_name(verdict.node)}: {waiting if verdict.fit else verdict.reason}")
+    if not reasons:
+        return f"no {'further ' * bool(verdicts)}node that runs services is online"
+    more = f"; {len(reasons) - NODES_NAMED_MAX} more nodes" * (len(reasons) > NODES_NAMED_MAX)
+    return f"no node can take a replica ({'; '.join(sorted(reasons)[:NODES_NAMED_MAX])}{more})"
+
+
+def _strip_retry_note(replica: Replica) -> str:
+    return _RETRY_NOTE.sub("", replica.detail) or "no reason was reported"
+
+
+def _describe_failure(context: Context, replica: Replica) -> str:
+    return f"it failed on {context.node_name(replica.node)}: {_strip_retry_note(replica)}"
+
+
+@dataclass(frozen=True, slots=True)
+class OutageObserver:
+    """Keeps `Mastership.availability` up to date.
+
+    Attributes:
+        suspect_at_s: Returns the boot clock time from which a node counts as silent.
+        explain_shortage: Returns why no node takes a replica of the service.
+    """
+
+    context: Context
+    suspect_at_s: Callable[[NodeId, Instant], float]
+    explain_shortage: Callable[[Mastership, Instant], str]
+
+    def begin(self, mastership: Mastership, now: Instant) -> None:
+        """Start observing as the new master, from the moment at which the previous master was lost."""
+        state = mastership.availability = AvailabilityState(now, now.wall_ms)
+        vacancy = mastership.survey.vacancy if mastership.survey is not None else None
+        known = mastership.master_state
+        state.serving = tuple(one for one in known.replicas if one.phase in SERVING) if known else ()
+        if vacancy is not None and vacancy.kind not in (VacancyKind.ACTIVATED, VacancyKind.UNKNOWN):
+            state.verified_ms = now.later(min(0.0, vacancy.since_s - now.boot_s)).wall_ms
+            state.previous_master = vacancy.master
+
+    def on_failure(self, mastership: Mastership, replica: Replica) -> None:
+        """Note a failed replica. It counts if the service is down at the next call of `observe`."""
+        if (state := mastership.availability) is not None:
+            state.failure, state.new_failures = replica, state.new_failures + 1
+
+    def observe(self, mastership: Mastership, now: Instant) -> None:
+        """Record whether the service is up now, and if it is not, why."""
+        state = mastership.availability
+        if state is None or mastership.phase is not MastershipPhase.ACTING:
+            return
+        ready = [one.replica for one in mastership.replicas.values() if one.replica.phase in SERVING]
+        suspect_s = [self.suspect_at_s(one.node, now) for one in ready]
+        serving = tuple(one for one, at_s in zip(ready, suspect_s, strict=True) if at_s > now.boot_s)
+        passed_s = now.boot_s - state.observed.boot_s
+        is_unchanged = serving and serving == state.serving and state.outage is None and state.spans
+        if is_unchanged and passed_s < OBSERVE_INTERVAL_S:
+            state.new_failures = 0
+            return
+        if abs(now.wall_s - state.observed.wall_s - passed_s) > CLOCK_STEP_S:
+            state.verified_ms, state.spans, state.last_outage = now.wall_ms, [], None
+            if state.outage is not None:
+                state.outage.start_ms = now.wall_ms
+        state.observed = now
+        if serving:
+            self._observe_up(state, serving, self._to_contact_ms(max(suspect_s), now), now)
+        else:
+            self._observe_down(mastership, state, now)
+        state.new_failures = 0
+        del state.spans[:-RECENT_SPANS_MAX]
+
+    def _to_contact_ms(self, suspect_s: float, now: Instant) -> int:
+        """Return when a node last responded (Unix time), given the time from which it counts as silent."""
+        silence_s = now.boot_s - suspect_s + self.context.config.supervision.spare_after_s
+        return now.later(-max(0.0, silence_s)).wall_ms
+
+    def _observe_up(
+        self, state: AvailabilityState, serving: tuple[Replica, ...], contact_ms: int, now: Instant
+    ) -> None:
+        outage, state.outage = state.outage, None
+        ids = [one.id for one in serving]
+        if outage is not None:
+            if (
+                outage.is_silent
+                and state.serving
+                and not outage.first_cause
+                and all(one.id not in ids for one in state.serving)
+            ):
+                # A spare took over before the failure detector had decided.
+                outage.first_cause = f"{self.context.node_name(state.serving[0].node)} stopped responding"
+            self._record_outage(state, outage, now)
+        if outage is not None or (not state.spans and all(one.id not in ids for one in state.serving)):
+            state.verified_ms = now.wall_ms
+        end_ms = max(contact_ms, state.verified_ms + 1)
+        _append(state, AvailabilitySpan(state.verified_ms, end_ms, "up", has_majority(self.context)))
+        state.serving, state.verified_ms, state.previous_master = serving, end_ms, NodeId(b"")
+
+    def _observe_down(self, mastership: Mastership, state: AvailabilityState, now: Instant) -> None:
+        outage = state.outage = state.outage or self._open_outage(state, now)
+        outage.is_silent |= any(one.replica.phase in SERVING for one in mastership.replicas.values())
+        if state.failure is not None and state.new_failures:
+            outage.failures += state.new_failures
+            reason = _strip_retry_note(state.failure)
+            if not outage.first_cause:
+                outage.first_cause, outage.first_reason = (
+                    _describe_failure(self.context, state.failure),
+                    reason,
+                )
+            is_same = reason == outage.first_reason
+            outage.latest_cause = "" if is_same else _describe_failure(self.context, state.failure)
+        if not outage.first_cause:
+            if any(self._may_still_serve(one.node) for one in state.serving):
+                outage.start_ms = now.wall_ms
+                return
+            outage.first_cause = self._explain_loss(mastership, state, outage)
+        if not outage.failures and now.boot_s - outage.checked_s >= BLOCKED_AFTER_S:
+            outage.checked_s = now.boot_s
+            blocker = self._explain_blocker(mastership, now)
+            outage.latest_cause = blocker if outage.first_cause and blocker else outage.latest_cause
+            outage.first_cause = outage.first_cause or blocker
+        self._record_outage(state, outage, now)
+
+    def _open_outage(self, state: AvailabilityState, now: Instant) -> OpenOutage:
+        """Return a new outage, or the previous one if the service is in a crash loop."""
+        online = [one.node for one in state.serving if self.context.presence.is_present(one.node)]
+        if online and state.spans:
+            # An executor reports the end of a replica at once, so it served until that report.
+            contact_ms = self._to_contact_ms(max(self.suspect_at_s(node, now) for node in online), now)
+            if contact_ms > state.verified_ms:
+                _append(
+                    state, AvailabilitySpan(state.verified_ms, contact_ms, "up", has_majority(self.context))
+                )
+                state.verified_ms = contact_ms
+        previous = state.last_outage
+        if (
+            state.new_failures
+            and previous is not None
+            and previous.failures
+            and previous.span is not None
+            and now.wall_ms - previous.span.end_ms < CRASH_LOOP_MS
+        ):
+            return previous
+        return OpenOutage(state.verified_ms, now.boot_s, has_majority(self.context))
+
+    def _record_outage(self, state: AvailabilityState, outage: OpenOutage, now: Instant) -> None:
+        if not outage.first_cause:
+            return
+        if outage.has_majority != has_majority(self.context):
+            # The time so far must keep its precedence, or a node that reconnects would overrule the others.
+            outage.has_majority = not outage.has_majority
+            outage.start_ms = outage.span.end_ms if outage.span is not None else outage.start_ms
+        is_repeated = outage.latest_cause in ("", outage.first_cause)
+        cause = outage.first_cause if is_repeated else f"{outage.first_cause}; then {outage.latest_cause}"
+        # The span replaces all earlier ones of the outage, so a long crash loop takes only one.
+        while state.spans and state.spans[-1].start_ms >= outage.start_ms:
+            state.spans.pop()
+        span = AvailabilitySpan(
+            outage.start_ms,
+            now.wall_ms,
+            "down",
+            outage.has_majority,
+            cause[:CAUSE_CHARS_MAX],
+            outage.failures,
+        )
+        if (before := outage.span) is not None:
+            is_new = (span.cause, span.failures) != (before.cause, before.failures)
+            span = replace(span, revision=before.revision + is_new)
+        state.spans.append(span)
+        outage.span, state.last_outage = span, outage
+
+    def _may_still_serve(self, node: NodeId) -> bool:
+        """Return whether the node is online but cannot report its replica, which may well be running."""
+        context = self.context
+        return context.presence.is_present(node) and (context.disk_full(node) or not context.can_reach(node))
+
+    def _explain_loss(self, mastership: Mastership, state: AvailabilityState, outage: OpenOutage) -> str:
+        """Return what happened to the replicas that served last, or "" if that is unknown or intended."""
+        # The news of a deactivation can reach an executor before it reaches the master.
+        details = [one.replica.detail for one in mastership.replicas.values()]
+        outage.is_intended |= INACTIVE_REASON in details or REMOVED_REASON in details
+        if outage.is_intended:
+            return ""
+        causes = [self._explain_lost_replica(mastership, one) for one in state.serving]
+        if causes:
+            return "; ".join(causes[:NODES_NAMED_MAX]) if all(causes) else ""
+        if not state.previous_master:
+            return ""
+        replaced = f"{self.context.node_name(state.previous_master)} was replaced as its master"
+        return f"no replica was running after {self._describe_departure(state.previous_master) or replaced}"
+
+    def _explain_lost_replica(self, mastership: Mastership, lost: Replica) -> str:
+        name, reported = self.context.node_name(lost.node), mastership.replicas.get(lost.node)
+        if departure := self._describe_departure(lost.node):
+            return departure
+        if not self.context.is_allowed_node(lost.service, lost.node):
+            return f"{name} is no longer allowed to run it"
+        if reported is None or reported.replica.id != lost.id:
+            return f"its replica on {name} stopped"
+        replica = reported.replica
+        if replica.phase is ReplicaPhase.UNHEALTHY:
+            return f"it failed its health check on {name}: {replica.detail}".removesuffix(": ")
+        if replica.phase is not ReplicaPhase.STOPPING:
+            return ""
+        service = self.context.catalog.service(lost.service)
+        if service is not None and service.specification.version != replica.version:
+            return f"it was stopped on {name} to start version {service.specification.version}"
+        return f"it was stopped on {name}: {replica.detail}".removesuffix(": ")
+
+    def _describe_departure(self, node: NodeId) -> str:
+        if self.context.presence.is_present(node):
+            return ""
+        entry = self.context.presence.entry(node)
+        has_left = entry is not None and entry.phase is PresencePhase.LEFT
+        return f"{self.context.node_name(node)} {'shut down' if has_left else 'went offline'}"
+
+    def _explain_blocker(self, mastership: Mastership, now: Instant) -> str:
+        """Return what keeps a new replica from starting, or "" if one is on its way."""
+        for node, reported in mastership.replicas.items():
+            if reported.replica.phase is ReplicaPhase.PREPARING and reported.replica.detail:
+                return f"it is waiting on {self.context.node_name(node)}: {reported.replica.detail}"
+        return "" if mastership.replicas else self.explain_shortage(mastership, now)
+
+
+def _append(state: AvailabilityState, span: AvailabilitySpan) -> None:
+    last = state.spans[-1] if state.spans else None
+    if last is not None and last.end_ms == span.start_ms and last.precedence == span.precedence:
+        state.spans[-1] = replace(last, end_ms=span.end_ms)
+    else:
+        state.spans.append(span)

@@ -1,0 +1,109 @@
+// The Usage tab: graphs of CPU, memory, disk and requests, for one service or for each node of the group.
+
+import { encode } from './api.js'
+import { Card, Field, Loaded, serviceHref, usePoll } from './components.js'
+import { formatDateTime, formatSize, list } from './texts.js'
+import { html, useState } from './vendor/preact-htm.js'
+
+const POLL_INTERVAL_MS = 5000
+const HEIGHT = 100
+
+const labels = {
+  period: 'Period',
+  periods: [['hour', 'Last hour'], ['day', 'Last 24 hours'], ['week', 'Last 7 days']],
+  total: 'All nodes',
+  byNode: 'Now, by node',
+  services: 'Services',
+  node: 'Node',
+  service: 'Service',
+  of: total => ` of ${total}`,
+  peak: value => `Peak ${value}`,
+  unmeasured: 'Not measured',
+  explanation: '100% CPU is one busy core. Requests count on the node whose gateway received them, and errors '
+    + 'are responses with a 5xx status.',
+  wholeComputer: 'The values of a node are those of its whole computer.',
+  partial: names => `For ${list(names)}, this is only the part on your own nodes.`,
+  silent: nodes => `Not included, because no usage was reported: ${list(nodes)}.`,
+}
+
+const formatCpu = cores => `${Math.round(cores * 1000) / 10}%`
+const formatRate = perS => `${perS.toFixed(perS < 10 ? 2 : 0)}/s`
+const MEASURES = [
+  { field: 'cpu_cores', label: 'CPU', format: formatCpu },
+  { field: 'memory_bytes', label: 'Memory', format: formatSize },
+  { field: 'disk_bytes', label: 'Disk', format: formatSize },
+  { field: 'requests_per_s', label: 'Requests', format: formatRate },
+  { field: 'errors_per_s', label: 'Errors', format: formatRate },
+]
+const formatValue = (format, value) => value === null ? '–' : format(value)
+
+export default function Usage({ service }) {
+  const [period, setPeriod] = useState('hour')
+  const [report] = usePoll(`stats?period=${period}&service=${encode(service?.name || '')}`, POLL_INTERVAL_MS)
+  return html`
+    <div class="usage-period"><${Field} label=${labels.period} options=${labels.periods}
+      onChange=${event => setPeriod(event.target.value)} /></div>
+    <${Loaded} value=${report}>${loaded => html`
+      <${service ? ServiceUsage : GroupUsage} report=${loaded} /><${Notes} report=${loaded} isGroup=${!service} />`}
+    <//>`
+}
+
+const ServiceUsage = ({ report }) => html`
+  <${Card} title=${labels.total}><${Graphs} usage=${report.services[0].usage} report=${report} /><//>
+  <${UsageTable} title=${labels.byNode} column=${labels.node} rows=${report.services[0].nodes} />`
+
+const GroupUsage = ({ report }) => html`
+  ${report.services.length > 0 && html`<${UsageTable} title=${labels.services} column=${labels.service}
+    rows=${report.services.map(one => one.usage)} href=${name => `${serviceHref(name)}/usage`} />`}
+  ${report.nodes.map(node => html`<${Card} key=${node.usage.name} title=${node.usage.name}>
+    <${Graphs} usage=${node.usage} totals=${node} report=${report} /><//>`)}`
+
+function Notes({ report, isGroup }) {
+  const partial = report.services.filter(one => one.is_partial).map(one => one.usage.name)
+  const notes = [
+    report.silent_nodes.length > 0 && labels.silent(report.silent_nodes),
+    partial.length > 0 && labels.partial(partial), isGroup && labels.wholeComputer, labels.explanation,
+  ]
+  return html`<p class="muted">${notes.filter(Boolean).join(' ')}</p>`
+}
+
+const UsageTable = ({ title, column, rows, href }) => html`<${Card} title=${title}>
+  <div class="usage-table" role="region" tabindex="0" aria-label=${title}><table>
+    <thead><tr>${[column, ...MEASURES.map(one => one.label)].map(label => html`<th scope="col">${label}</th>`)}
+    </tr></thead>
+    <tbody>${rows.map(({ name, current }) => html`<tr key=${name}>
+      <th scope="row">${href ? html`<a href=${href(name)}>${name}</a>` : name}</th>
+      ${MEASURES.map(({ field, format }) => html`<td>${formatValue(format, current[field])}</td>`)}
+    </tr>`)}</tbody>
+  </table></div>
+<//>`
+
+const Graphs = ({ usage, totals, report }) => html`<div class="graphs">${MEASURES.map(measure => html`
+  <${Graph} key=${measure.field} ...${measure} report=${report} current=${usage.current[measure.field]}
+    values=${usage.history.map(step => step[measure.field])} total=${totals?.[measure.field]} />`)}</div>`
+
+/** A bar for each step, up to `total` or else to the peak. A step that was not measured has no bar. */
+function Graph({ label, format, values, current, total, report }) {
+  const [hovered, hover] = useState(null)
+  const measured = values.filter(value => value !== null)
+  const peak = Math.max(0, ...measured)
+  const top = Math.max(total || 0, peak * 1.1) || 1
+  const path = values.map((value, step) =>
+    value === null ? '' : `M${step} ${HEIGHT}v${-Math.max(2, value / top * HEIGHT)}h1V${HEIGHT}Z`).join('')
+  const summary = measured.length ? labels.peak(format(peak)) : labels.unmeasured
+  const onPointerMove = ({ clientX, currentTarget }) => {
+    const { left, width } = currentTarget.getBoundingClientRect()
+    hover(Math.max(0, Math.min(values.length - 1, Math.floor((clientX - left) / width * values.length))))
+  }
+  return html`<figure>
+    <figcaption>${label} <b>${formatValue(format, current)}</b>
+      ${total > 0 && html`<small>${labels.of(format(total))}</small>`}</figcaption>
+    <svg viewBox=${`0 0 ${values.length || 1} ${HEIGHT}`} preserveAspectRatio="none" role="img"
+      aria-label=${`${label}: ${summary}`} onPointerMove=${onPointerMove} onPointerLeave=${() => hover(null)}>
+      <path d=${path} />
+    </svg>
+    <small>${hovered === null || !values.length ? summary
+      : `${formatDateTime(report.start_s + hovered * report.step_s)}: ${formatValue(format, values[hovered])}`}
+    </small>
+  </figure>`
+}

@@ -1,0 +1,98 @@
+"""The availability timeline of a service: when it was observed to be up, down or deactivated.
+
+A timeline is a state-based CRDT. For each moment, a merge keeps the observation with the highest
+`precedence`, so nodes that have received the same observations hold the same timeline, in whatever order and
+however often they received them. Only the limit on a timeline's length, which drops the oldest spans, can
+break that rule.
+
+Invariants: the spans of a timeline are sorted and do not overlap. Time that no span covers is unknown.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from typing import Annotated, Final, Literal
+
+import msgspec
+from msgspec import Meta
+from msgspec.structs import replace
+
+CAUSE_CHARS_MAX: Final = 500
+SPANS_MAX: Final = 1000
+"""The length of a timeline. An incident takes about three spans."""
+
+Availability = Literal["up", "down", "inactive"]
+_Count = Annotated[int, Meta(ge=0, le=2**53)]
+_STATE_ORDER: Final = {"down": 0, "inactive": 1, "up": 2}
+_CRASH_LOOP_ORDER: Final = 3
+
+
+class AvailabilitySpan(msgspec.Struct, frozen=True, array_like=True):
+    """The observation that a service was in one state from `start_ms` until just before `end_ms` (Unix time).
+
+    Attributes:
+        has_majority: Whether the observer saw more than half of the group's nodes online.
+        cause: Why the service was down, as a clause for users.
+        failures: How many replicas have failed during the outage.
+        revision: Grows each time the observer learns more about the same outage.
+        is_trusted: Whether the observation came from nodes that may be the service's master.
+    """
+
+    start_ms: _Count
+    end_ms: _Count
+    state: Availability
+    has_majority: bool = True
+    cause: Annotated[str, Meta(max_length=CAUSE_CHARS_MAX)] = ""
+    failures: _Count = 0
+    revision: _Count = 0
+    is_trusted: bool = True
+
+    @property
+    def precedence(self) -> tuple[bool, bool, int, int, int, str]:
+        """The key that decides between two observations of the same moment. The higher one wins.
+
+        The larger side of a partition wins. Otherwise `up` wins, because the node that saw the service down
+        may have been cut off from it. The exception is a crash loop, which includes the short periods between
+        two crashes that had been recorded as `up`.
+        """
+        order = _CRASH_LOOP_ORDER if self.state == "down" and self.failures > 1 else _STATE_ORDER[self.state]
+        return self.is_trusted, self.has_majority, order, self.revision, self.failures, self.cause
+
+
+def merge_span(timeline: list[AvailabilitySpan], new: AvailabilitySpan) -> bool:
+    """Add an observation to `timeline` in place, and return whether that changed anything."""
+    if new.end_ms <= new.start_ms:
+        return False
+    # The range includes the spans that only touch the new one, so that equal neighbors are joined.
+    first = bisect_left(timeline, new.start_ms, key=lambda span: span.end_ms)
+    last = bisect_right(timeline, new.end_ms, key=lambda span: span.start_ms)
+    merged: list[AvailabilitySpan] = []
+
+    def append(span: AvailabilitySpan, start_ms: int, end_ms: int) -> None:
+        if start_ms >= end_ms:
+            return
+        if merged and merged[-1].end_ms == start_ms and merged[-1].precedence == span.precedence:
+            start_ms = merged.pop().start_ms
+        merged.append(replace(span, start_ms=start_ms, end_ms=end_ms))
+
+    at_ms = new.start_ms
+    for old in timeline[first:last]:
+        append(old, old.start_ms, new.start_ms)
+        append(new, at_ms, old.start_ms)
+        winner = new if new.precedence > old.precedence else old
+        at_ms = min(old.end_ms, new.end_ms)
+        append(winner, max(old.start_ms, new.start_ms), at_ms)
+        append(old, new.end_ms, old.end_ms)
+    append(new, at_ms, new.end_ms)
+    if merged == timeline[first:last]:
+        return False
+    timeline[first:last] = merged
+    while len(timeline) > SPANS_MAX:
+        _evict_span(timeline)
+    return True
+
+
+def _evict_span(timeline: list[AvailabilitySpan]) -> None:
+    """Drop the oldest span. Untrusted spans cannot push out others beyond a quarter of the timeline."""
+    untrusted = [place for place, span in enumerate(timeline) if not span.is_trusted]
+    del timeline[untrusted[0] if len(untrusted) > SPANS_MAX // 4 else 0]

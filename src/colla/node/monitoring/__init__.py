@@ -1,0 +1,13 @@
+"""Incidents, resource usage and Prometheus metrics.
+
+- `service`: the component that the daemon starts, which owns the others.
+- `history`: stores the availability timelines and exchanges them with other nodes.
+- `usage`: samples this node's resource usage and keeps a bounded history of it.
+
+These are imported only when they are used:
+
+- `uptime`: turns a timeline into incidents and days.
+- `usage_report`: collects and sums the usage of the group's nodes.
+- `exporter`: renders `/metrics` with `prometheus_client`.
+- `endpoint`: serves `/metrics` to other computers.
+"""

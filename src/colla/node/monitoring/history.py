@@ -1,0 +1,313 @@
+"""Stores the availability timeline of each service, and keeps it equal to those of the other nodes.
+
+The observations come from the service's master (`core/services/outages.py`). Any node also records that a
+service is deactivated, or that no node that may run it is online. A master pushes its observations to all
+online nodes. A node pulls whole timelines from a peer after either was offline, periodically, and before it
+responds to a user. Merging is idempotent (`model/availability.py`), so a lost message only causes a delay.
+
+Invariants:
+- A node that may not be a service's master can only fill time about which nothing else is known, and a
+  guest's node cannot add anything.
+- No received observation extends more than `CLOCK_SKEW_MS` into this node's future.
+- A change to an incident is written to disk at the next collection, and anything else within `SAVE_S`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from bisect import bisect_right
+from collections.abc import Callable, Sequence
+from math import inf
+from pathlib import Path
+from random import SystemRandom
+from typing import Annotated, Final
+
+import msgspec
+from msgspec import Meta
+from msgspec.structs import replace
+
+from colla.core.contract.time import Instant
+from colla.core.node import Core
+from colla.core.services.outages import CLOCK_STEP_S, has_majority
+from colla.model.availability import SPANS_MAX, AvailabilitySpan, merge_span
+from colla.model.contribution import AgentKind
+from colla.model.errors import DECODE_ERRORS, CollaError
+from colla.model.formats import FormatHeader, check_format_version
+from colla.model.ids import NodeId, ServiceId, digest
+from colla.model.service import Service
+from colla.node.domains.rpc import DomainRpc
+from colla.node.durable_files import replace_file, translate_disk_errors
+
+log = logging.getLogger(__name__)
+
+FORMAT_VERSION: Final = 1
+COLLECT_S, PUSH_S, SAVE_S, PULL_S = 2.0, 30.0, 300.0, 3600.0
+SETTLE_S: Final = 10.0
+"""After a start or a sleep, a node needs this long to learn who is online and what has changed."""
+CLOCK_SKEW_MS: Final = 5000
+RPC_TIMEOUT_S: Final = 3.0
+PEERS_ASKED_MAX: Final = 16
+PUSH_SPANS_MAX: Final = 256
+RECENT_MS: Final = 3_600_000
+"""A pull always transfers the spans of this much recent time, and older ones only if they differ."""
+NO_EXECUTOR_CAUSE: Final = "no node that may run it was online"
+
+Timeline = Annotated[list[AvailabilitySpan], Meta(max_length=SPANS_MAX)]
+
+
+class StoredTimeline(msgspec.Struct):
+    """The contents of a service's file, in MessagePack."""
+
+    format_version: int
+    spans: Timeline
+
+
+class TimelinePush(msgspec.Struct, frozen=True):
+    """A master's latest observations. The response is empty."""
+
+    spans: Annotated[list[tuple[ServiceId, AvailabilitySpan]], Meta(max_length=PUSH_SPANS_MAX)]
+
+
+class TimelineQuery(msgspec.Struct, frozen=True):
+    """A request for a service's timeline, whose response is a list of spans.
+
+    If the part before `since_ms` has the hash `earlier`, the response leaves it out.
+    """
+
+    service: ServiceId
+    since_ms: int
+    earlier: bytes
+
+
+class AvailabilityHistory:
+    """The timelines of all services, with one file each in `directory`. Call `run` to keep them current."""
+
+    def __init__(
+        self, directory: Path, core: Callable[[], Core], rpc: DomainRpc, clock: Callable[[], Instant]
+    ) -> None:
+        self._directory, self._core, self._rpc, self._clock = directory, core, rpc, clock
+        self._timelines: dict[ServiceId, list[AvailabilitySpan]] = {}
+        self._unsaved: dict[ServiceId, bool] = {}
+        """The timelines that differ from their files, and whether an incident is among the differences."""
+        self._unreadable: set[ServiceId] = set()
+        """The services whose file must be left alone, because it is too new or failed to open."""
+        self._unpushed: dict[ServiceId, list[AvailabilitySpan]] = {}
+        self._collected: dict[ServiceId, tuple[AvailabilitySpan, ...]] = {}
+        self._last = clock()
+        self._awake_s = self._last.boot_s
+        self._push_due_s = self._save_due_s = -inf
+        self._saving = asyncio.Lock()
+        rpc.register(TimelinePush, self._on_push)
+        rpc.register(TimelineQuery, self._on_query)
+
+    def get_timeline(self, service: ServiceId) -> list[AvailabilitySpan]:
+        """Return this node's timeline of a service. The caller must not change it."""
+        return self._timelines.get(service, [])
+
+    # Observing.
+
+    def collect(self) -> None:
+        """Add what this node has observed since the last call."""
+        core, before, now = self._core(), self._last, self._clock()
+        self._last, passed_s = now, now.boot_s - before.boot_s
+        if passed_s > SETTLE_S or abs(now.wall_s - before.wall_s - passed_s) > CLOCK_STEP_S:
+            self._awake_s = now.boot_s
+        is_witness = before.boot_s - self._awake_s >= SETTLE_S and self._may_contribute(core.identity.node)
+        collected, self._collected = self._collected, {}
+        for service in core.catalog.services():
+            if spans := core.dispatcher.list_observations(service.id):
+                self._collected[service.id] = spans
+                known = collected.get(service.id, ())
+                self._add_own(service.id, [one for one in spans if one not in known], known)
+            elif is_witness and (span := self._observe_without_master(service, before, now)):
+                self._merge(service.id, core.identity.node, [span])
+
+    def _add_own(
+        self, service: ServiceId, spans: list[AvailabilitySpan], known: Sequence[AvailabilitySpan]
+    ) -> None:
+        self._merge(service, self._core().identity.node, spans)
+        for span in spans:
+            merge_span(self._unpushed.setdefault(service, []), span)
+            if not any((one.start_ms, one.precedence) == (span.start_ms, span.precedence) for one in known):
+                self._push_due_s = -inf  # This is news, and not just more of the same state.
+
+    def _observe_without_master(
+        self, service: Service, since: Instant, now: Instant
+    ) -> AvailabilitySpan | None:
+        context = self._core().context
+        span = AvailabilitySpan(since.wall_ms, now.wall_ms, "inactive", has_majority(context))
+        if not service.active:
+            return span
+        if context.dispatchers_for(service.id) or context.executors_for(service.id):
+            return None
+        if any(context.may_run(node, service.id, stranded=True) for node in context.presence.present()):
+            return None  # A node with a full disk announces no agents, but its replicas keep serving.
+        return replace(span, state="down", cause=NO_EXECUTOR_CAUSE)
+
+    def _may_contribute(self, node: NodeId) -> bool:
+        role = self._core().membership.role_of(node)
+        return role is not None and role.allows_agent(AgentKind.DISPATCHER)
+
+    def _merge(self, service: ServiceId, source: NodeId, spans: Sequence[AvailabilitySpan]) -> None:
+        core, last_ms = self._core(), self._clock().wall_ms + CLOCK_SKEW_MS
+        if core.catalog.service(service) is None or not self._may_contribute(source):
+            return
+        is_trusted = core.context.may_master(service, source)
+        timeline = self._timelines.setdefault(service, [])
+        before, is_changed = _identify_incidents(timeline), False
+        for span in spans:
+            span = replace(span, end_ms=min(span.end_ms, last_ms), is_trusted=span.is_trusted and is_trusted)
+            is_changed |= merge_span(timeline, span)
+        if is_changed:
+            self._unsaved[service] = self._unsaved.get(service) or before != _identify_incidents(timeline)
+
+    # Exchanging.
+
+    async def run(self) -> None:
+        """Collect, push and save observations until canceled."""
+        while True:
+            await asyncio.sleep(COLLECT_S)
+            self.collect()
+            now_s = self._clock().boot_s
+            is_due = now_s >= self._save_due_s
+            self._save_due_s = now_s + SAVE_S if is_due else self._save_due_s
+            await self.save(only_incidents=not is_due)
+            if now_s >= self._push_due_s:
+                self._push_due_s = now_s + PUSH_S
+                await self.push()
+
+    async def push(self) -> None:
+        """Send the observations since the last push to all online nodes. Those that miss them pull later."""
+        unpushed, self._unpushed = self._unpushed, {}
+        spans = [(service, one) for service, timeline in unpushed.items() for one in timeline]
+        for first in range(0, len(spans), PUSH_SPANS_MAX):
+            request = TimelinePush(spans[first : first + PUSH_SPANS_MAX])
+            await asyncio.gather(
+                *(self._push_to(node, request) for node in self._core().context.online_peers())
+            )
+
+    async def _push_to(self, node: NodeId, request: TimelinePush) -> None:
+        try:
+            await self._rpc.call(node, request, bool, RPC_TIMEOUT_S)
+        except CollaError as error:
+            log.debug("could not send availability observations: %s", error)
+
+    async def _on_push(self, peer: NodeId, request: TimelinePush) -> bool:
+        for service, span in request.spans:
+            self._merge(service, peer, [span])
+        return True
+
+    async def repair_periodically(self) -> None:
+        """Pull all timelines from each node that comes online, and hourly from a random one."""
+        seen: set[tuple[NodeId, int]] = set()
+        due_s = self._clock().boot_s + PULL_S
+        while True:
+            await asyncio.sleep(SETTLE_S)
+            context = self._core().context
+            online = {(node, context.start_number_of(node)) for node in context.online_peers()}
+            peers, seen = [node for node, _ in online - seen], online
+            if online and self._clock().boot_s >= due_s:
+                due_s = self._clock().boot_s + PULL_S
+                peers.append(SystemRandom().choice(context.online_peers()))
+            for peer in peers[:PEERS_ASKED_MAX]:
+                for service in context.catalog.services():
+                    if not await self._pull_from(peer, service.id):
+                        break
+
+    async def pull(self, service: ServiceId) -> list[NodeId]:
+        """Merge the timelines that the online nodes have of a service, and return those that did not respond.
+
+        In a large group, only the master and the nodes with the lowest IDs are asked.
+        """
+        self.collect()
+        core = self._core()
+        master = core.dispatcher.master_of(service, self._clock()) or core.user.master_of(service)
+        peers = sorted(
+            filter(self._may_contribute, core.context.online_peers()), key=lambda one: one != master
+        )
+        results = await asyncio.gather(*(self._pull_from(one, service) for one in peers[:PEERS_ASKED_MAX]))
+        return [node for node, has_responded in zip(peers, results, strict=False) if not has_responded]
+
+    async def _pull_from(self, peer: NodeId, service: ServiceId) -> bool:
+        since_ms = self._clock().wall_ms - RECENT_MS
+        query = TimelineQuery(service, since_ms, _hash_before(self.get_timeline(service), since_ms))
+        try:
+            spans = await self._rpc.call(peer, query, list[AvailabilitySpan], RPC_TIMEOUT_S)
+        except CollaError as error:
+            log.debug("could not fetch an availability timeline: %s", error)
+            return False
+        self._merge(service, peer, spans[-SPANS_MAX:])
+        return True
+
+    async def _on_query(self, peer: NodeId, query: TimelineQuery) -> list[AvailabilitySpan]:
+        if self._core().membership.owner_of(peer) is None:
+            raise CollaError("not_allowed", "Only members may read a service's history.", "Join the group.")
+        if query.service in self._collected:
+            self.collect()
+        timeline = self.get_timeline(query.service)
+        if _hash_before(timeline, query.since_ms) != query.earlier:
+            return timeline
+        return timeline[bisect_right(timeline, query.since_ms, key=lambda span: span.end_ms) :]
+
+    # Storing.
+
+    async def load(self) -> None:
+        """Read the stored timelines. A corrupt one is rebuilt from the other nodes."""
+        for service, spans in (await asyncio.to_thread(self._read_files)).items():
+            for span in spans:
+                merge_span(self._timelines.setdefault(service, []), span)
+
+    def _read_files(self) -> dict[ServiceId, list[AvailabilitySpan]]:
+        found = {}
+        for path in self._directory.glob("[0-9a-f]" * 32):
+            service = ServiceId(bytes.fromhex(path.name))
+            try:
+                data = path.read_bytes()
+                header = msgspec.msgpack.decode(data, type=FormatHeader)
+                check_format_version(path, header.format_version, FORMAT_VERSION)
+                found[service] = msgspec.msgpack.decode(data, type=StoredTimeline).spans
+            except (CollaError, OSError) as error:
+                log.warning("the incidents in %s cannot be read, and new ones are not saved: %s", path, error)
+                self._unreadable.add(service)
+            except DECODE_ERRORS as error:
+                log.warning("%s is corrupt, and is rebuilt from the other nodes: %s", path, error)
+        return found
+
+    async def save(self, *, only_incidents: bool = False) -> None:
+        """Write the changed timelines and delete those of removed services. A failed write is retried."""
+        async with self._saving:
+            catalog = self._core().catalog
+            removed = [] if only_incidents else [one for one in self._timelines if catalog.is_removed(one)]
+            changed = [one for one, is_urgent in self._unsaved.items() if is_urgent or not only_incidents]
+            for service in removed:
+                del self._timelines[service]
+            for service in dict.fromkeys((*changed, *removed)):
+                self._unsaved.pop(service, None)
+                if service in self._unreadable:
+                    continue
+                spans = self._timelines.get(service)
+                data = msgspec.msgpack.encode(StoredTimeline(FORMAT_VERSION, spans)) if spans else b""
+                try:
+                    await asyncio.to_thread(self._write_file, self._directory / service.hex(), data)
+                except CollaError as error:
+                    log.warning("the incidents of a service could not be saved: %s", error)
+                    self._unsaved[service] = False
+
+    def _write_file(self, path: Path, data: bytes) -> None:
+        with translate_disk_errors(path):
+            self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+            if data:
+                replace_file(path, data)
+            else:
+                path.unlink(missing_ok=True)
+
+
+def _identify_incidents(timeline: list[AvailabilitySpan]) -> list[tuple[int, int, bool]]:
+    """Return a value that changes when an incident begins, gets a new cause or ends."""
+    return [(one.start_ms, one.revision, one is timeline[-1]) for one in timeline if one.state == "down"]
+
+
+def _hash_before(timeline: list[AvailabilitySpan], until_ms: int) -> bytes:
+    spans = [replace(one, end_ms=min(one.end_ms, until_ms)) for one in timeline if one.start_ms < until_ms]
+    return digest(msgspec.msgpack.encode(spans))

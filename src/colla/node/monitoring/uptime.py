@@ -1,0 +1,76 @@
+"""Turns an availability timeline into the incidents and days that users see. The functions are pure.
+
+Invariant: time that no node observed counts as unknown, and never as up.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Sequence
+from datetime import date, datetime, time, timedelta
+from typing import Final, Literal
+
+from colla.api.monitoring import IncidentInfo, UptimeDay, UptimeResponse
+from colla.model.availability import AvailabilitySpan
+
+DAYS: Final = 90
+GAP_MS: Final = 45_000
+"""Observations that are this close follow each other. It covers a push interval and a master election."""
+CAUSES_MAX: Final = 3
+
+
+def summarize_timeline(
+    name: str, timeline: Sequence[AvailabilitySpan], now_ms: int, *, is_active: bool
+) -> UptimeResponse:
+    """Return the days and incidents of the service `name` in the `DAYS` local days that end at `now_ms`."""
+    today = datetime.fromtimestamp(now_ms / 1000).date()
+    dates = [today - timedelta(days=ago) for ago in range(DAYS - 1, -1, -1)]
+    starts = [int(datetime.combine(one, time()).timestamp() * 1000) for one in dates]
+    days = tuple(map(_summarize_day, [timeline] * DAYS, dates, starts, [*starts[1:], now_ms]))
+    up_s, down_s = sum(one.up_s for one in days), sum(one.down_s for one in days)
+    incidents = list_incidents(timeline, now_ms, is_active=is_active)
+    recent = tuple(one for one in incidents if one.end_s * 1000 > starts[0])
+    return UptimeResponse(name, up_s / (up_s + down_s) if up_s + down_s else None, days, recent)
+
+
+def _summarize_day(timeline: Sequence[AvailabilitySpan], day: date, start_ms: int, end_ms: int) -> UptimeDay:
+    spent_ms = {"up": 0, "down": 0, "inactive": 0}
+    for span in timeline[bisect_right(timeline, start_ms, key=lambda span: span.end_ms) :]:
+        if span.start_ms >= end_ms:
+            break
+        spent_ms[span.state] += min(span.end_ms, end_ms) - max(span.start_ms, start_ms)
+    unknown_ms = end_ms - start_ms - sum(spent_ms.values())
+    return UptimeDay(day.isoformat(), *(one / 1000 for one in (*spent_ms.values(), unknown_ms)))
+
+
+def list_incidents(
+    timeline: Sequence[AvailabilitySpan], now_ms: int, *, is_active: bool
+) -> list[IncidentInfo]:
+    """Return the incidents in a timeline, newest first. Consecutive spans of downtime are one incident."""
+    incidents: list[IncidentInfo] = []
+    spans: list[AvailabilitySpan] = []
+    past = [one for one in timeline if one.start_ms <= now_ms]
+    for span, after in zip(past, [*past[1:], None], strict=False):
+        if span.state != "down":
+            continue
+        spans.append(span)
+        status: Literal["ongoing", "resolved", "deactivated", "unknown"]
+        if (now_ms if after is None else after.start_ms) - span.end_ms > GAP_MS:
+            status = "unknown"
+        elif after is None:
+            status = "ongoing" if is_active else "deactivated"
+        elif after.state == "down":
+            continue
+        else:
+            status = "resolved" if after.state == "up" else "deactivated"
+        failures = max(one.failures for one in spans)
+        incidents.append(
+            IncidentInfo(spans[0].start_ms / 1000, span.end_ms / 1000, status, _join_causes(spans), failures)
+        )
+        spans = []
+    return incidents[::-1]
+
+
+def _join_causes(spans: Sequence[AvailabilitySpan]) -> str:
+    causes = list(dict.fromkeys(part for one in spans for part in one.cause.split("; then ")))
+    return "; then ".join(causes if len(causes) <= CAUSES_MAX else [*causes[: CAUSES_MAX - 1], causes[-1]])

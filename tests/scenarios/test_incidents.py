@@ -1,0 +1,246 @@
+"""Every node ends up with the same incidents, with their true causes, whichever nodes fail.
+
+The simulated cores observe, and each has the real `AvailabilityHistory` with a transport that is in memory.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+from sim_groups import EffectRecorder
+
+from colla.api.monitoring import IncidentInfo, UptimeResponse
+from colla.core.contract.effects import Notify
+from colla.core.services.discovery import ExplainService
+from colla.core.services.requests import SetAllowedNodes
+from colla.model.availability import AvailabilitySpan
+from colla.model.errors import CollaError
+from colla.model.ids import NodeId
+from colla.model.service import AllowedNodes, VolumeSpec
+from colla.node.monitoring.history import (
+    CLOCK_SKEW_MS,
+    COLLECT_S,
+    NO_EXECUTOR_CAUSE,
+    AvailabilityHistory,
+    TimelinePush,
+)
+from colla.node.monitoring.uptime import summarize_timeline
+from sim.environment import CRASHES, WELL_BEHAVED, ReplicaBehavior
+from sim.host import SimHost
+
+
+class MemoryRpc:
+    """The transport of one host, which reaches the hosts that it sees online."""
+
+    def __init__(self, observed: ObservedGroup, host: SimHost) -> None:
+        self.observed, self.host = observed, host
+        self.handlers: dict[type, Any] = {}
+
+    def register(self, kind: type, handle: Any) -> None:
+        self.handlers[kind] = handle
+
+    async def call(self, node: NodeId, request: Any, response: Any, timeout_s: float) -> Any:
+        if not self.observed.group.get_host(node).is_up:
+            raise CollaError("unreachable", "The node is off.")
+        handle = self.observed.rpcs[node].handlers[type(request)]
+        answer = await handle(
+            self.host.node, msgspec.json.decode(msgspec.json.encode(request), type=type(request))
+        )
+        return msgspec.json.decode(msgspec.json.encode(answer), type=response)
+
+
+class ObservedGroup:
+    """A simulated group that runs `web` with one replica, and the history of each host."""
+
+    def __init__(self, scenario: Any, directory: Path, volume: VolumeSpec | None = None) -> None:
+        self.group, self.directory = scenario.group, directory
+        self.rpcs: dict[NodeId, MemoryRpc] = {}
+        self.histories: dict[NodeId, AvailabilityHistory] = {}
+        self.web = self.group.deploy("web", 1, volume=volume)
+
+    async def open(self, *hosts: SimHost) -> None:
+        """Give each host a history that knows only what is on its disk."""
+        for host in hosts:
+            rpc = self.rpcs[host.node] = MemoryRpc(self, host)
+            history = AvailabilityHistory(
+                self.directory / host.name, lambda at=host: at.core, rpc, host.clock.now
+            )
+            self.histories[host.node] = history
+            await history.load()
+
+    async def run(self, seconds: float) -> None:
+        for _ in range(int(seconds / COLLECT_S)):
+            self.group.run(COLLECT_S)
+            for host in self.group.get_up_hosts():
+                history = self.histories[host.node]
+                history.collect()
+                await history.push()
+                await history.save(only_incidents=True)
+
+    async def report(self) -> UptimeResponse:
+        """Return what every running host reports, which must be the same."""
+        reports = []
+        for host in self.group.get_up_hosts():
+            await self.histories[host.node].pull(self.web)
+        for host in self.group.get_up_hosts():
+            timeline, service = (
+                self.histories[host.node].get_timeline(self.web),
+                host.core.catalog.service(self.web),
+            )
+            reports.append(summarize_timeline("web", timeline, self.now_ms, is_active=service.active))
+        assert all(one.incidents == reports[0].incidents for one in reports)
+        return reports[0]
+
+    async def only_incident(self) -> IncidentInfo:
+        (incident,) = (await self.report()).incidents
+        return incident
+
+    @property
+    def now_ms(self) -> int:
+        return max(host.clock.now().wall_ms for host in self.group.get_up_hosts())
+
+    def set_behavior(self, behavior: ReplicaBehavior) -> None:
+        for host in self.group.hosts:
+            host.environment.behavior = behavior
+
+
+@pytest.fixture
+async def observed(new_scenario: Any, tmp_path: Path, request: pytest.FixtureRequest) -> ObservedGroup:
+    found = ObservedGroup(new_scenario(3, replicas=0), tmp_path, getattr(request, "param", None))
+    await found.open(*found.group.hosts)
+    await found.run(12.0)
+    report = await found.report()
+    assert report.incidents == () and report.uptime_ratio == 1.0, "a first start is no incident"
+    return found
+
+
+async def test_crash_loop_is_one_incident_with_the_reason_of_the_crash(observed: ObservedGroup) -> None:
+    group, events = observed.group, EffectRecorder(observed.group)
+    observed.set_behavior(ReplicaBehavior(launch_error="no such file"))
+    group.get_serving_hosts(observed.web)[0].environment.crash(observed.web)
+    await observed.run(20.0)
+    incident = await observed.only_incident()
+    assert incident.status == "ongoing" and incident.failures > 3 and "no such file" in incident.cause
+    missing = [one.notice.text for _, one in events.get_host(Notify) if one.notice.kind == "missing_replicas"]
+    assert missing and all("no such file" in text for text in missing)
+
+    # A new master has seen none of the failures, and learns the reason from the refusals.
+    group.crash(group.get_master(observed.web))
+    await observed.run(8.0)
+    why = group.call(group.get_first_up_host(), ExplainService(observed.web))
+    assert all("no such file" in line.reason for line in why.lines if line.verdict == "refused")
+    assert (await observed.only_incident()).start_s == incident.start_s
+
+    observed.set_behavior(WELL_BEHAVED)
+    await observed.run(40.0)
+    assert (await observed.only_incident()).status == "resolved"
+
+
+@pytest.mark.extended
+async def test_replica_that_crashes_soon_after_each_start_makes_one_incident(observed: ObservedGroup) -> None:
+    observed.set_behavior(CRASHES)
+    observed.group.get_serving_hosts(observed.web)[0].environment.crash(observed.web)
+    await observed.run(20.0)
+    incident = await observed.only_incident()
+    assert incident.failures > 3 and incident.end_s - incident.start_s > 12
+    assert len(observed.histories[observed.group[0].node].get_timeline(observed.web)) <= 4
+
+
+@pytest.mark.parametrize(
+    "observed", [None, pytest.param(VolumeSpec(), marks=pytest.mark.extended)], indirect=True
+)
+async def test_incident_of_each_lost_node_survives_the_loss_of_the_next(observed: ObservedGroup) -> None:
+    group, victims = observed.group, []
+    for _ in range(3):
+        (victim,) = group.get_serving_hosts(observed.web)
+        victims.append((victim.name, sorted(host.clock.now().wall_s for host in group.hosts)))
+        group.crash(victim)
+        await observed.run(16.0)
+        group.restart(victim)
+        await observed.open(victim)
+        await observed.run(8.0)
+        await observed.report()
+        await observed.run(4.0)
+    group.crash(*group.hosts)
+    group.restart(group[0])
+    await observed.open(group[0])
+    incidents = (await observed.report()).incidents[::-1]
+    assert len(incidents) == 3
+    for incident, (name, clocks_s) in zip(incidents, victims, strict=True):
+        assert incident.cause.startswith((f"{name} went offline", f"{name} stopped responding"))
+        assert clocks_s[0] - 2 < incident.start_s < clocks_s[-1] + 2
+        assert 1 < incident.end_s - incident.start_s < 16
+
+
+@pytest.mark.extended
+async def test_deactivation_and_loss_of_only_the_master_are_no_incidents(observed: ObservedGroup) -> None:
+    group = observed.group
+    for _ in range(3):
+        group.set_active(observed.web, False)
+        await observed.run(8.0)
+        group.set_active(observed.web, True)
+        await observed.run(4.0)
+    group.scale(observed.web, 2)
+    await observed.run(4.0)
+    group.crash(group.get_master(observed.web))
+    await observed.run(12.0)
+    report = await observed.report()
+    assert report.incidents == () and sum(day.inactive_s for day in report.days) >= 12
+
+
+@pytest.mark.extended
+async def test_time_in_which_all_nodes_were_off_is_unknown(observed: ObservedGroup) -> None:
+    group = observed.group
+    for history in observed.histories.values():
+        await history.save()
+    before_s = sum(day.up_s for day in (await observed.report()).days)
+    group.crash(*group.hosts)
+    group.run(3600.0)
+    group.restart(*group.hosts)
+    await observed.open(*group.hosts)
+    await observed.run(20.0)
+    report = await observed.report()
+    assert before_s < sum(day.up_s for day in report.days) < before_s + 22
+    assert sum(day.down_s for day in report.days) == 0
+
+
+@pytest.mark.extended
+async def test_isolated_node_does_not_add_an_incident(observed: ObservedGroup) -> None:
+    group = observed.group
+    alone = next(host for host in group.hosts if host not in group.get_serving_hosts(observed.web))
+    alone.environment.behavior = ReplicaBehavior(launch_error="it does not run here")
+    group.partition([alone], [host for host in group.hosts if host is not alone])
+    await observed.run(24.0)
+    assert observed.histories[alone.node].get_timeline(observed.web)[-1].state == "down"
+    group.heal()
+    await observed.run(16.0)
+    assert (await observed.report()).incidents == ()
+
+
+@pytest.mark.extended
+async def test_other_nodes_record_the_loss_of_the_only_allowed_one_and_cannot_erase_it(
+    observed: ObservedGroup,
+) -> None:
+    group = observed.group
+    group.call(group[0], SetAllowedNodes(observed.web, AllowedNodes((), (group[0].node.hex(),))))
+    await observed.run(12.0)
+    group[0].environment.crash(observed.web)
+    await observed.run(8.0)
+    before = await observed.report()
+    assert "it failed on n0" in before.incidents[0].cause
+    group.crash(group[0])
+    await observed.run(20.0)
+    latest = (await observed.report()).incidents[0]
+    assert (latest.status, latest.cause) == ("ongoing", NO_EXECUTOR_CAUSE)
+
+    lie = AvailabilitySpan(int(before.incidents[0].start_s * 1000), observed.now_ms + 10**9, "up")
+    await observed.rpcs[group[1].node].call(group[2].node, TimelinePush([(observed.web, lie)]), bool, 1.0)
+    timeline = observed.histories[group[2].node].get_timeline(observed.web)
+    assert timeline[-1].end_ms <= observed.now_ms + CLOCK_SKEW_MS
+    assert (
+        summarize_timeline("web", timeline, observed.now_ms, is_active=True).incidents[0]
+        == before.incidents[0]
+    )
