@@ -120,7 +120,8 @@ def find_upgrading_node(directory: Path) -> ProcessIdentity | None:
 
 
 def _is_process_alive(directory: Path) -> bool:
-    return (process := read_node_identity(directory)) is not None and process.is_alive()
+    # On Windows, the process records its successor and exits, which may happen between reading and checking.
+    return any((one := read_node_identity(directory)) is not None and one.is_alive() for _ in range(2))
 
 
 async def _set_policy(context: CommandContext, policy: UpgradePolicyName, yes: bool) -> None:
@@ -162,7 +163,7 @@ async def _wait_until_upgraded(
             try:
                 status = await _fetch_status(context)
             except CollaError as error:
-                # The process keeps its identity across the restart, so its end means that it was stopped.
+                # The recorded process lives through the restart, so its end means that it was stopped.
                 if error.code not in ("not_running", "not_allowed", "timeout") or not _is_process_alive(
                     directory
                 ):

@@ -54,9 +54,9 @@ def main() -> int:
         if is_start_check():
             disable_restarting_tasks()
         elif python := choose_program(directory, upgrade=options.upgrade):
-            execute_node(python, sys.argv[1:])
+            execute_node(directory, python, sys.argv[1:])
         arguments = [*(word for word in sys.argv[1:] if word != UPGRADE_OPTION), UPGRADE_OPTION]
-        restart = partial(execute_node, sys.executable, arguments)
+        restart = partial(execute_node, directory, sys.executable, arguments)
         return asyncio.run(run_node(directory, restart, after_upgrade=options.upgrade))
     except CollaError as error:
         failure = error

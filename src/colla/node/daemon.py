@@ -21,6 +21,7 @@ from random import SystemRandom
 import msgspec
 
 from colla.api.paths import IDENTITY_NAME, PID_NAME, VOLUMES_NAME
+from colla.atomic_file import write_atomically
 from colla.client.service_platforms import get_node_platform
 from colla.core.contract.codec import UnknownMessageError
 from colla.core.contract.config import CoreConfig
@@ -857,7 +858,7 @@ async def run_node(directory: Path, restart: Callable[[], object], *, after_upgr
     stop_waiter.add_done_callback(lambda _: shutdown.schedule_forced_exit(directory, restart_if_upgrading))
     with ignore_disk_full():
         (directory / IDENTITY_NAME).parent.mkdir(mode=0o700, exist_ok=True)
-        (directory / IDENTITY_NAME).write_bytes(msgspec.json.encode(ProcessIdentity.of(os.getpid())))
+        write_atomically(directory / IDENTITY_NAME, msgspec.json.encode(ProcessIdentity.of(os.getpid())))
         (directory / PID_NAME).write_text(f"{os.getpid()}\n")
     try:
         await node.run()

@@ -122,7 +122,9 @@ def lock_exclusively(descriptor: int) -> None:
         os.lseek(descriptor, LOCK_OFFSET, os.SEEK_SET)
         try:
             msvcrt.locking(descriptor, msvcrt.LK_NBLCK, 1)
-        except PermissionError:
+        except OSError as error:
+            if error.errno not in (errno.EACCES, 0):  # Wine sets no error number.
+                raise
             raise BlockingIOError(errno.EAGAIN, "the file is locked") from None
         finally:
             os.lseek(descriptor, position, os.SEEK_SET)

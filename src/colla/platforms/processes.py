@@ -58,17 +58,21 @@ def start_detached(command: Sequence[str], **options: Any) -> subprocess.Popen[b
     return subprocess.Popen(command, start_new_session=True, **options)
 
 
-def replace_process(command: Sequence[str], *, is_watched: bool = True) -> NoReturn:
+def replace_process(
+    command: Sequence[str], *, is_watched: bool = True, on_new_pid: Callable[[int], object] = lambda pid: None
+) -> NoReturn:
     """Run `command` instead of this process. Windows cannot, and starts it as a child.
 
     Args:
         is_watched: Whether this process then waits and passes on the child's status, or exits at once.
+        on_new_pid: Called with the child's pid, before this process can exit. It is called only on Windows.
     """
     if sys.platform == "win32":
         import logging
 
         logging.shutdown()  # The child could not rotate a log file that is open here.
         child = subprocess.Popen(command, env={**os.environ, "PYTHONUTF8": "1"})
+        on_new_pid(child.pid)
         if not is_watched:
             os._exit(0)
         signal.signal(signal.SIGINT, lambda *_: None)  # The child receives Ctrl-C too, and handles it.

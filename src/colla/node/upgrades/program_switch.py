@@ -27,7 +27,8 @@ from typing import NoReturn
 import msgspec
 from msgspec.structs import replace
 
-from colla.api.paths import START_CHECK_LOG_NAME
+from colla.api.paths import IDENTITY_NAME, START_CHECK_LOG_NAME
+from colla.atomic_file import write_atomically
 from colla.installation import (
     CURRENT,
     Installation,
@@ -96,13 +97,22 @@ def choose_program(directory: Path, *, upgrade: bool) -> Path | None:
     return None
 
 
-def execute_node(python: Path | str, arguments: Sequence[str]) -> NoReturn:
-    """Replace this process with a node that runs on the given interpreter."""
+def execute_node(directory: Path, python: Path | str, arguments: Sequence[str]) -> NoReturn:
+    """Replace this process with the node of a group directory, running on the given interpreter."""
+
+    def record_process(pid: int) -> None:
+        # `colla upgrade` takes the end of the recorded process to mean that the node was stopped.
+        with ignore_disk_full():
+            (directory / IDENTITY_NAME).parent.mkdir(mode=0o700, exist_ok=True)
+            write_atomically(directory / IDENTITY_NAME, msgspec.json.encode(ProcessIdentity.of(pid)))
+
     if python != sys.executable:
         for name in ("PYTHONHOME", "PYTHONPATH"):
             os.environ.pop(name, None)
     replace_process(
-        [str(python), "-P", "-m", "colla.node", *arguments], is_watched=UPGRADE_OPTION not in arguments
+        [str(python), "-P", "-m", "colla.node", *arguments],
+        is_watched=UPGRADE_OPTION not in arguments,
+        on_new_pid=record_process,
     )
 
 
