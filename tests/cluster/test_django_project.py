@@ -122,7 +122,7 @@ def home(tmp_path: Path) -> Iterator[HomeNetwork]:
             "aiosmtpd",
             "-n",
             "-l",
-            ":587",
+            "0.0.0.0:587",
             "-c",
             "aiosmtpd.handlers.Mailbox",
             str(tmp_path / "mail"),

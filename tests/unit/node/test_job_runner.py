@@ -34,6 +34,7 @@ class FakeJobHost:
         self.failures: list[str] = []
         specification = SimpleNamespace(jobs={"tick": JobSpec("* * * * *", ("x",))})
         service = SimpleNamespace(id=SERVICE, name="it", active=True, replicas=1, specification=specification)
+        service.is_held_back = False
         self.core = SimpleNamespace(
             identity=SimpleNamespace(node=ME),
             catalog=SimpleNamespace(services=lambda: [service], service=lambda _: service),
@@ -134,6 +135,13 @@ async def unreplicated_writes_are_a_failure(host: FakeJobHost) -> None:
     assert host.states == ["failed"] and "may not have been replicated" in host.failures[0]
 
 
+async def a_job_of_an_unreleased_version_waits(host: FakeJobHost) -> None:
+    host.core.catalog.previous_specification = lambda _: SimpleNamespace(jobs={})
+    host.core.catalog.service(SERVICE).is_held_back = True
+    await host.tick(5)
+    assert not host.events and not host.failures
+
+
 @pytest.mark.parametrize(
     "case",
     [
@@ -144,6 +152,7 @@ async def unreplicated_writes_are_a_failure(host: FakeJobHost) -> None:
         a_claim_whose_response_was_lost_runs_once,
         nothing_runs_without_a_quorum,
         unreplicated_writes_are_a_failure,
+        a_job_of_an_unreleased_version_waits,
     ],
 )
 def test_job_runner(case: Callable[[FakeJobHost], Awaitable[None]], monkeypatch: pytest.MonkeyPatch) -> None:

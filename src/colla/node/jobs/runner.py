@@ -35,7 +35,7 @@ from colla.model.ids import ReplicaId, ServiceId
 from colla.model.job_ledger import RUN_LEASE_S, RUN_RENEW_S, JobHistory, JobLedger, JobRun, to_detail
 from colla.model.location import ReplicaPhase
 from colla.model.processes import JOB_LOG_PREFIX
-from colla.model.service import JobSpec
+from colla.model.service import JobSpec, Service
 from colla.node.background import BackgroundTasks
 from colla.node.logs import NodeEventLog
 from colla.node.replicas import ReplicaManager
@@ -82,7 +82,7 @@ class JobRunner:
         """Begin to compete for each job's latest time in `(after_s, now_s]`, in Unix seconds."""
         reported, self._reported_lost = self._reported_lost, {}
         for service in self._node.core.catalog.services():
-            for name, job in service.specification.jobs.items() if service.active else ():
+            for name, job in self._list_jobs(service).items():
                 history = self._get_history(service.id, name)
                 self._report_lost_run(service.id, history, reported)
                 since_s = max(after_s, now_s - (START_DEADLINE_S if history.runs else FIRST_RUN_LATE_S))
@@ -269,7 +269,14 @@ class JobRunner:
 
     def _get_job(self, service: ServiceId, name: str) -> JobSpec | None:
         known = self._node.core.catalog.service(service)
-        return known.specification.jobs.get(name) if known and known.active else None
+        return self._list_jobs(known).get(name) if known else None
+
+    def _list_jobs(self, service: Service) -> dict[str, JobSpec]:
+        """Return the jobs to run, which are those of the old replicas until a release has passed."""
+        specification = service.specification
+        if service.is_held_back:
+            specification = self._node.core.catalog.previous_specification(service.id) or specification
+        return specification.jobs if service.active else {}
 
     def _get_history(self, service: ServiceId, name: str) -> JobHistory:
         found = self._node.core.jobs.replicas.get(service)
