@@ -6,6 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from colla.core.contract.effects import RequestRefusal
+from colla.core.contract.events import EnvironmentsChanged
 from colla.core.contract.roles import Role
 from colla.core.members.requests import RemoveMember, SetMemberRole
 from colla.core.records.topic import COUNTER_MAX, NUMBER_MAX, WALL_MS_MAX
@@ -225,3 +226,15 @@ def test_change_that_a_forged_record_outranks_is_not_reported_as_done(group: Sim
     assert getattr(group.call(owner, SetReplicas(shop, 2)), "code", "done") == "no_effect"
     group.call(owner, SetDelegates(shop, ()))
     assert isinstance(group.call(owner, SetReplicas(shop, 3)), ServiceWritten)
+
+
+def test_a_transferred_service_loses_host_root_on_its_creators_node(group: SimGroup) -> None:
+    creator, kinds = group[1], group[1].core.context.own.environments
+    creator.post(EnvironmentsChanged(kinds, tuple((kind, "root-container") for kind in kinds)))
+    shop = group.deploy("shop", 4, at=creator)
+    group.run_until(lambda: bool(creator.environment.get_replicas(shop)), 30.0, "the creator's node runs it")
+    group.call(creator, TransferService(shop, get_member(group, group[2])))
+    group.run(5.0)
+    launches = creator.environment.launches
+    group.run(120.0)
+    assert (creator.environment.get_replicas(shop), creator.environment.launches) == ([], launches)

@@ -82,7 +82,13 @@ from colla.core.contract.time import TIMER_SLACK_S, Instant
 from colla.core.services.deadlines import start_deadline_s
 from colla.core.services.messages import NODE_NOT_ALLOWED, ExecutorCapacity, PrefetchHint
 from colla.core.services.secrets import LocalSecrets
-from colla.model.contribution import AgentKind, Contribution, check_policy, check_unbounded_policy
+from colla.model.contribution import (
+    HOST_ROOT_ISOLATION,
+    AgentKind,
+    Contribution,
+    check_policy,
+    check_unbounded_policy,
+)
 from colla.model.ids import MemberId, NodeId, ObjectId, ReplicaId, ServiceId, random_id
 from colla.model.kubernetes import KUBERNETES, choose_environment, find_kubernetes_obstacle
 from colla.model.location import Replica, ReplicaPhase
@@ -496,6 +502,7 @@ class ReplicaLifecycle:
             contribution = msgspec.structs.replace(owner.contribution, draining=False)
             owner = msgspec.structs.replace(owner, contribution=contribution)
         refusal = check_capacity(owner, specification, name, self.capacity(), holds)
+        refusal = refusal or check_transfer(owner, self._context.catalog.service(service))
         return refusal or self._check_member_share(service, specification)
 
     def check_release_command(self, service: Service, capacity: ExecutorCapacity) -> AdmissionRefusal | None:
@@ -505,6 +512,7 @@ class ReplicaLifecycle:
         wanted = service.specification
         name, holds = self._member_name(wanted), self.holds(wanted.object)
         refusal = check_capacity(self._owner(), wanted, name, capacity, holds)
+        refusal = refusal or check_transfer(self._owner(), service)
         return refusal or self._check_member_share(service.id, wanted)
 
     def _check_member_share(self, service: ServiceId, wanted: SignedSpecification) -> AdmissionRefusal | None:
@@ -782,6 +790,7 @@ class ReplicaLifecycle:
                 continue
             service = self._context.catalog.service(local.service)
             refusal = check_owner_policy(owner, local.specification, self._member_name(local.specification))
+            refusal = refusal or check_transfer(owner, service)
             if service is None:
                 self.stop(local, 0.0, REMOVED_REASON, now)
             elif not service.active:
@@ -1286,6 +1295,18 @@ def check_owner_policy(
     if refused is None and environment in owner.unbounded:
         refused = check_unbounded_policy(contribution, owner.member, specification.owner)
     return AdmissionRefusal(refused.code, refused.reason) if refused is not None else None
+
+
+def check_transfer(owner: OwnerPolicy, service: Service | None) -> AdmissionRefusal | None:
+    """Return a refusal if another member now owns a service that would get the host's root on this node.
+
+    `check_owner_policy` cannot tell, because a specification names the creator even after a transfer.
+    """
+    if service is None or service.owner == owner.member or owner.contribution.root_containers is True:
+        return None
+    if dict(owner.isolation).get(owner.get_environment(service.specification)) != HOST_ROOT_ISOLATION:
+        return None
+    return AdmissionRefusal("root_containers", "it would get the host's root, and another member now owns it")
 
 
 def check_capacity(
