@@ -70,7 +70,7 @@ async def test_leaving_says_when_no_other_node_can_hear_it(tmp_path: Path) -> No
     try:
         await first.stop()
         await eventually(lambda: sees_nodes(second, 1), "the first node is offline")
-        command = [sys.executable, "-m", "colla", "leave", "--yes", "--home", second.home]
+        command = [sys.executable, "-m", "colla", "group", "leave", "--yes", "--home", second.home]
         done = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True)
         assert done.returncode == 0, done.stderr
         assert "the group may not learn that home2 has left" in " ".join(done.stderr.split())

@@ -115,7 +115,7 @@ async def test_exec_is_killed_on_timeout_or_disconnect(site) -> None:
     heard = site.exec(ReplicaExecRequest(command=("/bin/sh", "-c", script), timeout_s=600.0))
     async with aclosing(heard):
         assert (await anext(heard)).text == "on\n"
-        assert sleeping()
+        await eventually(sleeping, "the shell has started its commands")
     assert not sleeping()
     assert (await run(site, "true"))[1] == 0, "the container goes on"
 

@@ -113,6 +113,8 @@ async def test_owner_can_measure_keep_and_delete_what_containers_wrote(host: Con
         for inner in (parent / "volume/live/db/rows", parent / "volume/live/db", parent / "volume/live"):
             os.chown(inner, host.first_id + 999, host.first_id + 999)
             inner.chmod(0o700)
+        # A rootless container cannot create a file of the host's root, nor change its owner.
+        os.lchown(parent / "volume/live/link", host.first_id + 999, host.first_id + 999)
         module = function.rpartition(".")[0]
         code, output = await run_python(
             host, "-c", f"import pathlib, {module}; print({function}(pathlib.Path('{path}')))"
