@@ -18,7 +18,7 @@ from colla.environments.container.engine import container_name
 from colla.environments.container.plan import read_report
 from colla.environments.container.processes import set_frozen
 from colla.environments.protocol import EnvironmentCallError
-from colla.environments.runtime import ReplicaPaths
+from colla.environments.runtime import ReplicaPaths, make_error
 from colla.model.service import HealthCheck
 
 pytestmark = [
@@ -98,6 +98,27 @@ async def test_container_is_removed_when_its_runner_is_killed(bench: ContainerHa
     assert (
         not bench.driver._engine.list_containers(spec.replica) and not report.init_processes["app"].is_alive()
     )
+
+
+@pytest.mark.extended
+async def test_abandoned_container_is_removed_although_the_engine_is_busy(
+    bench: ContainerHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """While an engine cleans up after a killed container, it may refuse a removal or return too early."""
+    spec = bench.make_spec(SITE)
+    _, place = await bench.start_until_ready(spec)
+    engine = bench.driver._engine
+    remove, responses = engine.remove, ["refused", "in progress", "in progress"]
+
+    def remove_reluctantly(container: str) -> None:
+        if not responses:
+            remove(container)
+        elif responses.pop(0) == "refused":
+            raise make_error("engine_refused", "container state improper", "Try again.")
+
+    monkeypatch.setattr(engine, "remove", remove_reluctantly)
+    await bench.driver.abandon(place)
+    assert not responses and not engine.list_containers(spec.replica)
 
 
 async def test_unrunnable_images_are_rejected(bench: ContainerHarness) -> None:

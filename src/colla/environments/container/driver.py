@@ -185,24 +185,9 @@ class ContainerReplica:
 
     async def wait_for_exit(self) -> ReplicaExit:
         exit = await self._inner.wait_for_exit()
-        await self._remove()
+        await _remove_with_retries(self._engine, self._paths)
         reported = read_report(self._paths.path).exit
         return exit if reported is None or exit.reason == "stopped" else reported
-
-    async def _remove(self) -> None:
-        """Remove the containers, retrying while the engine is unavailable (for example, during an update)."""
-        deadline_s = time.monotonic() + REMOVE_TIMEOUT_S
-        while True:
-            try:
-                await asyncio.to_thread(_remove_containers, self._engine, self._paths)
-                return
-            except EnvironmentCallError as error:
-                if time.monotonic() > deadline_s:
-                    log_warning(
-                        f"cannot remove the containers of replica {self._spec.replica}: {error.message}"
-                    )
-                    return
-            await asyncio.sleep(REMOVE_RETRY_S)
 
     async def signal(self, signal: ReplicaSignal) -> None:
         await self._inner.signal(signal)
@@ -221,7 +206,7 @@ class ContainerReplica:
                 await asyncio.to_thread(self._kill_container, program, init_process)
             await asyncio.wait([stopping], timeout=REMOVE_RETRY_S)
         await stopping
-        await self._remove()
+        await _remove_with_retries(self._engine, self._paths)
 
     def _kill_container(self, program: str, init_process: ProcessIdentity) -> None:
         try:
@@ -326,6 +311,24 @@ class ContainerReplica:
         )
 
 
+async def _remove_with_retries(engine: ContainerEngine, paths: ReplicaPaths) -> None:
+    """Remove a replica's containers, and log a warning if that still fails after `REMOVE_TIMEOUT_S`.
+
+    The engine may be unavailable, for example during an update. It may also refuse, or not have finished,
+    while it is cleaning up after a container that has just been killed.
+    """
+    deadline_s = time.monotonic() + REMOVE_TIMEOUT_S
+    while True:
+        try:
+            await asyncio.to_thread(_remove_containers, engine, paths)
+            return
+        except EnvironmentCallError as error:
+            if time.monotonic() > deadline_s:
+                log_warning(f"cannot remove the containers of replica {paths.path.name}: {error.message}")
+                return
+        await asyncio.sleep(REMOVE_RETRY_S)
+
+
 def _remove_containers(engine: ContainerEngine, paths: ReplicaPaths) -> None:
     """Kill and remove the containers that the pod runner left behind. Raises `EnvironmentCallError`."""
     report = read_report(paths.path)
@@ -343,6 +346,11 @@ def _remove_containers(engine: ContainerEngine, paths: ReplicaPaths) -> None:
     for _ in range(2):
         for container in engine.list_containers(paths.path.name):
             engine.remove(container)
+    # The engine also reports success for a removal that is still in progress.
+    if engine.list_containers(paths.path.name) or any(
+        one.is_alive() for one in report.init_processes.values()
+    ):
+        raise make_error("engine_failed", "The containers still exist.", "Check the engine.", retryable=True)
 
 
 def _remove_root_engines_files(volume_dir: Path) -> None:
@@ -595,10 +603,7 @@ class ContainerDriver:
 
     async def abandon(self, paths: ReplicaPaths) -> None:
         await self._processes.abandon(paths)
-        try:
-            await asyncio.to_thread(_remove_containers, self._engine, paths)
-        except EnvironmentCallError as error:
-            log_warning(f"cannot remove the containers of replica {paths.path.name}: {error.message}")
+        await _remove_with_retries(self._engine, paths)
 
     async def close(self) -> None:
         """Stop the `podman system service` process that colla started, if any, when the server shuts down.

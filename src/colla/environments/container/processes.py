@@ -5,6 +5,7 @@ This bypasses the engine, because each of its API calls takes longer than a whol
 
 from __future__ import annotations
 
+import errno
 import os
 import socket
 import subprocess
@@ -133,7 +134,8 @@ def set_frozen(freezer: Path, frozen: bool) -> bool:
     try:
         freezer.write_text(on if frozen else off)
         return frozen_marker in freezer.with_name(names[2]).read_text()
-    except OSError:
-        if freezer.exists():
+    except OSError as error:
+        # The files of a cgroup that is being removed still exist, but give ENODEV.
+        if error.errno != errno.ENODEV and freezer.exists():
             raise
         return True
