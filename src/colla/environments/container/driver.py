@@ -57,6 +57,7 @@ from colla.environments.process import (
     PROXY_VARIABLES,
     ProcessDriver,
     ProcessReplica,
+    build_direct_egress_config,
     make_runner_spec,
     validate_command,
 )
@@ -564,6 +565,12 @@ class ContainerDriver:
         routes = list_outbound_routes(spec)
         for number, (_, variables) in enumerate(routes, FIRST_OUTBOUND_PORT):
             node_variables |= {name: text.format(number) for name, text in variables.items()}
+        proxy_variables = {
+            name: node_variables.pop(name) for name in PROXY_VARIABLES if name in node_variables
+        }
+        direct_egress = {}
+        if proxy_variables and spec.workload_api is not None:
+            direct_egress = build_direct_egress_config(spec.workload_api, spec.workload_api.egress_socket)
         plan = PodPlan(
             spec=spec,
             engine=self._engine.url,
@@ -575,6 +582,8 @@ class ContainerDriver:
             written_bytes_max=WRITTEN_BYTES_MAX,
             outbound_preambles=tuple(line for line, _ in routes),
             helper_image=helper_image,
+            direct_egress=direct_egress,
+            proxy_variables=proxy_variables,
         )
         # The plan may be too long for a variable and contains secrets, so it goes in a file in memory.
         path = make_private_directory(get_secrets_dir(spec.replica)) / "plan.json"

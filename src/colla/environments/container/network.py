@@ -4,7 +4,8 @@ The pod runner has its own network namespace, with one Linux bridge per Compose 
 container is connected to its bridges before its program starts (rtnetlink(7), veth(4)).
 
 Invariant: no interface leads to the host, so isolation does not depend on a firewall. The runner relays all
-traffic between a Unix socket and a socket that it creates in a container's namespace.
+traffic between a Unix socket and a socket that it creates in a container's namespace. That includes
+connections to the Internet, which `shim.interception` delivers to such a socket.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import ipaddress
 import os
+import selectors
 import socket
 import struct
 from collections.abc import Awaitable, Callable, Iterator, Sequence
@@ -20,21 +22,26 @@ from pathlib import Path
 from typing import Final
 
 from colla.environments.container.jail import NAMESPACES, system_call
+from colla.environments.runtime import log_warning
+from colla.environments.shim import interception
+from colla.environments.shim.direct_egress import DirectEgress
+from colla.environments.shim.interception import ACK, RESOLVER
+from colla.environments.shim.interception import encode_attribute as _attribute
 from colla.model.service import ContainerSpec
 
 PREFIX: Final = "172.29"
 """The address prefix. It lies in Docker's range, which the configurations of many images trust."""
-RESOLVER: Final = "127.0.0.11"
-"""The address of Docker's embedded DNS server, which nginx configurations often hard-code."""
 BLOCK_BYTES: Final = 64 << 10
 INBOUND_CONNECTIONS_MAX: Final = 4096
 """The node admits fewer than this, because only the node can tell the callers apart."""
 OUTBOUND_CONNECTIONS_MAX: Final = 512
 NEW_LINK, DELETE_LINK, NEW_ADDRESS = 16, 17, 20
-REQUEST_WITH_ACK, CREATE = 0x5, 0x600
+CREATE = 0x600
 HARDWARE_ADDRESS, NAME, MASTER, LINK_INFO, NAMESPACE = 1, 3, 10, 18, 28
 
 StreamPair = tuple[asyncio.StreamReader, asyncio.StreamWriter]
+SocketHandover = Callable[[socket.socket, socket.socket], None]
+"""Takes over a container's connection and one to the node, and copies data between them."""
 
 
 def list_hostnames(program: ContainerSpec) -> list[str]:
@@ -107,24 +114,27 @@ def answer_dns_query(query: bytes, known: dict[str, str]) -> bytes:
 # -- netlink --
 
 
-def _attribute(kind: int, value: bytes) -> bytes:
-    return struct.pack("HH", 4 + len(value), kind) + value + bytes(-len(value) % 4)
-
-
 def _link(name: str, up: bool = True) -> bytes:
     return struct.pack("BxHiII", 0, 0, 0, up, up) + _attribute(NAME, name.encode() + b"\0")
 
 
 def _send_netlink_request(kind: int, flags: int, body: bytes) -> None:
-    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE) as kernel:
-        kernel.send(struct.pack("IHHII", 16 + len(body), kind, REQUEST_WITH_ACK | flags, 1, 0) + body)
-        (error,) = struct.unpack_from("i", kernel.recv(BLOCK_BYTES), 16)
-    if error:
+    try:
+        interception.send_netlink(socket.NETLINK_ROUTE, [(kind, ACK | flags, body)])
+    except OSError as error:
         raise OSError(
-            -error,
+            error.errno,
             "cannot set up the pod's network (the kernel needs `bridge` and `veth` support): "
-            f"{os.strerror(-error)}",
-        )
+            f"{error.strerror}",
+        ) from None
+
+
+def probe_direct_egress() -> None:
+    """Set up direct egress in a new network namespace, in which this thread stays. Raises `OSError`."""
+    system_call("unshare", NAMESPACES["net"])
+    _send_netlink_request(NEW_LINK, 0, _link("lo"))
+    for one in interception.intercept_connections():
+        one.close()
 
 
 def create_pod_network(networks: int) -> None:
@@ -134,6 +144,43 @@ def create_pod_network(networks: int) -> None:
         _send_netlink_request(
             NEW_LINK, CREATE, _link(f"net{at}") + _attribute(LINK_INFO, _attribute(1, b"bridge"))
         )
+
+
+class PodEgress:
+    """Runs one container's `DirectEgress` in the asyncio event loop, by watching that object's selector."""
+
+    def __init__(
+        self,
+        sockets: list[socket.socket],
+        config: dict[str, str],
+        known: dict[str, str],
+        relay: SocketHandover,
+    ) -> None:
+        def answer_locally(query: bytes) -> bytes:
+            answer = answer_dns_query(query, known)
+            return b"" if not answer or answer[3] & 0xF else answer  # The node looks up unknown names.
+
+        self._selector, self._loop = selectors.EpollSelector(), asyncio.get_running_loop()
+        self._egress = DirectEgress(self._selector, sockets, config, relay, log_warning, answer_locally)
+        self._timer: asyncio.TimerHandle | None = None
+        self._loop.add_reader(self._selector.fileno(), self._serve)
+
+    def _serve(self) -> None:
+        for key, mask in self._selector.select(0):
+            if self._selector.get_map().get(key.fd) is key:  # An earlier callback may have closed it.
+                key.data(key.fileobj, mask)
+        if self._timer is not None:
+            self._timer.cancel()
+        wait_s = self._egress.step()
+        self._timer = None if wait_s is None else self._loop.call_later(wait_s, self._serve)
+
+    def close(self) -> None:
+        """Close the sockets, but not the connections that are being relayed."""
+        if self._timer is not None:
+            self._timer.cancel()
+        self._loop.remove_reader(self._selector.fileno())
+        self._egress.close()
+        self._selector.close()
 
 
 class ContainerNetwork:
@@ -151,6 +198,7 @@ class ContainerNetwork:
         self._servers: list[asyncio.Server] = []
         self._resolver: socket.socket | None = None
         self._own_ports: set[int] = set()
+        self._egress: PodEgress | None = None
 
     @contextmanager
     def _enter_namespace(self) -> Iterator[None]:
@@ -194,6 +242,23 @@ class ContainerNetwork:
                     resolver.sendto(answer, client_address)
 
         asyncio.get_running_loop().add_reader(resolver, on_query)
+
+    def serve_egress(
+        self, config: dict[str, str], known: dict[str, str] | None, relay: SocketHandover
+    ) -> None:
+        """Carry the container's outgoing connections to the node, and serve DNS instead of `serve_dns`.
+
+        Args:
+            config: See `DirectEgress`.
+            known: The pod's own names, or None if the container needs port 53 itself.
+        """
+        with self._enter_namespace():
+            with suppress(OSError):  # Docker turns IPv6 off. If it stays off, the container has only IPv4.
+                Path("/proc/sys/net/ipv6/conf/lo/disable_ipv6").write_text("0")
+            sockets = interception.intercept_connections()
+            sockets += [] if known is None else interception.open_resolver()
+        self._own_ports |= {interception.LISTENER_PORT, *([] if known is None else [interception.DNS_PORT])}
+        self._egress = PodEgress(sockets, config, known or {}, relay)
 
     async def serve(self, port: int, accepted: Callable[..., Awaitable[None]]) -> None:
         """Listen on a loopback port inside the container, and pass each connection to `accepted`."""
@@ -253,6 +318,8 @@ class ContainerNetwork:
         """Stop the listeners inside the container, and delete its veth pairs."""
         for server in self._servers:
             server.close()
+        if self._egress is not None:
+            self._egress.close()
         if self._resolver is not None:
             asyncio.get_running_loop().remove_reader(self._resolver)
             self._resolver.close()
@@ -312,6 +379,13 @@ class PodConnectionLimiter:
             await relay_streams((reader, writer), upstream)
 
         return self.limit(serve)
+
+    async def relay_sockets(self, client: socket.socket, upstream: socket.socket) -> None:
+        """Copy data between a container's connection and one to the node, within this object's limit."""
+        outside = await asyncio.open_unix_connection(sock=upstream, limit=BLOCK_BYTES)
+        with closing(outside[1]):
+            inside = await asyncio.open_connection(sock=client, limit=BLOCK_BYTES)
+            await self.limit(lambda *pair: relay_streams(pair, outside))(*inside)
 
 
 async def relay_streams(client: StreamPair, upstream: StreamPair) -> None:

@@ -99,6 +99,10 @@ class PodPlan(msgspec.Struct, frozen=True, kw_only=True):
     """The line that opens each outbound route's connections, in the order of the routes' ports."""
     helper_image: str = ""
     """On Docker, the ID of the image of colla's own containers."""
+    direct_egress: dict[str, str] = {}
+    """The `config` of each container's `DirectEgress`, or empty if the service has no egress."""
+    proxy_variables: dict[str, str] = {}
+    """The variables that announce the egress proxy. The runner adds them only if direct egress fails."""
 
 
 class PodReport(msgspec.Struct):

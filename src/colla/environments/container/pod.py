@@ -62,6 +62,7 @@ from colla.environments.runtime import (
     remove_tree,
     wait_for_process_exit,
 )
+from colla.environments.shim.direct_egress import describe_fallback
 from colla.model.service import VOLUMES, Condition, ContainerPort, ContainerSpec, HealthCheck, VolumeSpec
 from colla.model.volume import add_reserve
 from colla.platforms.local_sockets import listen_on
@@ -195,11 +196,14 @@ class PodContainer:
         self._cleanup.callback(self.network.close)
         if not self.program.network_of:
             self.network.attach_interfaces()
-            if self.program.networks and 53 not in (
-                *self.image.ports,
-                *(port.number for port in pod.ports),
-            ):
-                self.network.serve_dns(pod.addresses.resolvable_hosts(self.program))
+            known = pod.addresses.resolvable_hosts(self.program)
+            has_own_dns = 53 in (*self.image.ports, *(port.number for port in pod.ports))
+            if pod.has_direct_egress:
+                self.network.serve_egress(
+                    pod.plan.direct_egress, None if has_own_dns else known, pod.relay_egress
+                )
+            elif self.program.networks and not has_own_dns:
+                self.network.serve_dns(known)
             for port, handler in enumerate(pod.outbound_handlers, plan.FIRST_OUTBOUND_PORT):
                 await self.network.serve(port, handler)
 
@@ -538,6 +542,7 @@ class Pod:
             for line in pod_plan.outbound_preambles
             if pod_plan.spec.workload_api
         ]
+        self.has_direct_egress = False
         self.written_bytes_max = pod_plan.written_bytes_max
         self.ending = asyncio.Event()
         self._report = plan.PodReport()
@@ -699,6 +704,8 @@ class Pod:
         return f"nothing in the container {self._primary_port.container} listens{where}"
 
     async def _start_pod(self) -> None:
+        if self.plan.direct_egress:
+            self._choose_egress()
         network.create_pod_network(len(self.addresses.networks))
         if self.spec.volume_dir:
             self._supervisor = supervisor = self._start_capture(
@@ -785,6 +792,20 @@ class Pod:
         self.publish_report()
 
     # --- inbound and outbound connections ---
+
+    def _choose_egress(self) -> None:
+        """Use direct egress if the kernel allows it, or else announce the proxy to the future containers."""
+        try:
+            network.probe_direct_egress()
+        except OSError as error:
+            log_warning(describe_fallback(error))
+            self.plan.node_variables.update(self.plan.proxy_variables)
+        else:
+            self.has_direct_egress = True
+
+    def relay_egress(self, client: socket.socket, upstream: socket.socket) -> None:
+        """Start to copy data between a container's connection to the Internet and one to the node."""
+        self.spawn(self._outbound.relay_sockets(client, upstream))
 
     async def _open_listeners(self) -> Path | None:
         """Start the pod's listeners, and return the directory with the containers' workload API socket.

@@ -41,7 +41,7 @@ CHANNEL_VARIABLE: Final = "COLLA_RUNNER_CHANNEL"
 """The environment variable with the socket's path. It is set only in the runner's container."""
 RUNNER_ROLE: Final = "runner"
 RUNNER_CAPABILITIES: Final = (
-    "SYS_ADMIN", "SYS_CHROOT", "SYS_PTRACE", "NET_ADMIN", "NET_BIND_SERVICE", "KILL",
+    "SYS_ADMIN", "SYS_CHROOT", "SYS_PTRACE", "NET_ADMIN", "NET_BIND_SERVICE", "NET_RAW", "KILL",
     "CHOWN", "DAC_OVERRIDE", "FOWNER", "FSETID", "MKNOD", "LEASE", "SETUID", "SETGID", "SETPCAP", "SETFCAP",
 )  # fmt: skip
 """What it takes to enter namespaces, build the network, prepare volumes and confine the capture sidecar."""
