@@ -131,10 +131,8 @@ CONTRIBUTION = {
         "The minimum isolation for services of members other than the owner and `allowed_members`: "
         "`landlock`, `bubblewrap`, `container`, `webassembly` or `nothing-executed`. Empty allows any."
     ),
-    "egress": (
-        "Whether services that use `network:internet` may reach the Internet through this node's egress "
-        "proxy. Default: no."
-    ),
+    "egress": "Whether services that use `network:internet` may reach the Internet from here. Default: no.",
+    "port_25": "Whether those services may also connect to port 25, to deliver mail directly. Default: no.",
     "awaits_sandbox": "Whether `process` is enabled automatically as soon as bubblewrap works on this node.",
     "exec": (
         "Whether a service's owner and administrators may run `colla exec` in its replicas on this node. "
@@ -172,7 +170,7 @@ PROJECT = {
     "env": "Environment variables for the program. Every member can read them, so do not put secrets here.",
     "uses": (
         "The services that the program may connect to, each at the address in `COLLA_USES_NAME`. "
-        "`network:internet` provides an egress proxy."
+        "`network:internet` allows TCP connections and DNS queries to the Internet."
     ),
     "protocol": (
         "`http` for HTTP/1.1 and WebSocket, or `tcp` for any other protocol. A `tcp` service receives raw "

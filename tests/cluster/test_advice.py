@@ -475,6 +475,9 @@ WITHOUT_CASE = {
     "The problem needs a server that receives alerts. `test_alerts.py` runs these commands.": (
         "alert add", "alert add --heartbeat", "alert add --via", "alert rm",
     ),
+    "The problem needs a mail server outside. `test_direct_egress.py` runs this command.": (
+        "node contribute --port-25",
+    ),
     "The problem needs bundles for several platforms.": ("invite create --platform",),
     "The problem is a user header on a public service, and the option only removes `public`.": (
         "service deploy --private",

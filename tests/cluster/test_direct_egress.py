@@ -4,21 +4,36 @@ from __future__ import annotations
 
 import json
 import shutil
+import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
 
+import container_cluster
+import docker_daemon
+import oci
 import pytest
 from msgspec.structs import replace
 from namespaces import nat_program
 from outside import LAN_IPV6, OUTSIDE_IPV6, OUTSIDE_NAME, ROUTER, WITH_EGRESS, HomeNetwork
-from real_nodes import RealNode
+from real_nodes import RealNode, deploy, get_replica_locations
+from unprivileged_user import unprivileged_user
+from waiting import eventually
+
+from colla.model.service import (
+    DEFAULT_CAPABILITIES,
+    EGRESS_USE,
+    EXTRA_CAPABILITIES,
+    ContainerPort,
+    ContainerSpec,
+)
 
 pytestmark = [
     pytest.mark.cluster,
     pytest.mark.partition,
     pytest.mark.nightly,
-    pytest.mark.skipif(not all(map(shutil.which, ("bwrap", "node"))), reason="needs bubblewrap and Node.js"),
+    pytest.mark.timeout(900),
+    pytest.mark.skipif(not shutil.which("bwrap"), reason="bubblewrap is not installed"),
 ]
 
 PORT = 8080
@@ -86,6 +101,14 @@ const dns = require("node:dns/promises");
   await dns.reverse("10.1.0.2").catch(error => error.code),
 ])))();
 """
+JAVA_FETCH = f"""
+class Fetch {{
+    public static void main(String[] arguments) throws Exception {{
+        var address = java.net.URI.create("http://{OUTSIDE_NAME}:{PORT}/");
+        address.toURL().openStream().transferTo(System.out);
+    }}
+}}
+"""
 
 
 @pytest.fixture
@@ -126,31 +149,43 @@ def list_forbidden_addresses(home: HomeNetwork) -> list[str]:
     ]
 
 
-async def colla(home: HomeNetwork, node: RealNode, *words: str) -> str:
-    """Run a command of the CLI that must succeed, and return all its output."""
-    done = await home.run(node.name, "env", f"COLLA_HOME={node.home}", sys.executable, "-m", "colla", *words)
-    assert done.returncode == 0, f"{done.stdout}{done.stderr}{node.log_tail()}"
+async def colla(home: HomeNetwork, node: RealNode, *words: str, code: int = 0) -> str:
+    """Run a command of the CLI, assert its exit code, and return all its output."""
+    done = await home.run(node.name, "env", f"COLLA_HOME={node.home}", node.python, "-m", "colla", *words)
+    assert done.returncode == code, f"{done.stdout}{done.stderr}{node.log_tail()}"
     return done.stdout + done.stderr
 
 
-async def assert_only_outside_was_reached(home: HomeNetwork) -> None:
+async def assert_only_outside_was_reached(home: HomeNetwork, python: str = sys.executable) -> None:
     for host in ("neighbor", "router", "attic"):
         assert (home.directory / f"{host}.log").read_text() == "", host
     # The destinations do exist: the same attempts succeed outside the sandbox.
     targets = [f"{one} {PORT}" for one in list_forbidden_addresses(home)]
-    done = await home.run("attic", sys.executable, "-c", KNOCK, *targets)
+    done = await home.run("attic", python, "-c", KNOCK, *targets)
     assert all(text.startswith("hello from") for text in json.loads(done.stdout).values()), done
 
 
+@pytest.mark.skipif(not all(map(shutil.which, ("node", "javac"))), reason="needs Node.js and a JDK")
 async def test_process_reaches_outside_and_not_the_lan(home: HomeNetwork, tmp_path: Path) -> None:
     node = (await home.start_group(["attic"], replace(WITH_EGRESS, exec=True)))["attic"]
     (app := tmp_path / "app").mkdir()
     for name, text in (("knock.py", KNOCK), ("echo.py", ECHO), ("ask.py", THROUGH_THE_SOCKET)):
         (app / name).write_text(text)
     (app / "fetch.js").write_text(FETCH)
+    (app / "Fetch.java").write_text(JAVA_FETCH)
     # The program itself starts only if it reaches the outside. The other attempts are commands beside it.
     command = "sh -c 'node fetch.js && exec python3 -m http.server $PORT'"
-    await colla(home, node, "deploy", str(app), "--command", command, "--internet", "--replicas", "1")
+    words = ("deploy", str(app), "--replicas", "1", "--command")
+    assert "deploy it with --internet" in await colla(home, node, *words, command, code=1)
+    mail = f"python3 -c \"import smtplib; smtplib.SMTP('{home.addresses['outside']}')\""
+    output = await colla(home, node, *words, mail, "--internet", code=1)
+    assert ":25 was blocked" in output and "--port-25" in output, output
+    (app / "Procfile").write_text(f'worker: python3 knock.py "{OUTSIDE_NAME} 587" && sleep 3600\n')
+    command = command.replace("node fetch.js", f'python3 knock.py "{ROUTER} 80" && node fetch.js')
+    output = await colla(home, node, *words, command, "--internet")
+    assert f"The connection to {ROUTER}:80 was blocked: that is a private address" in " ".join(output.split())
+    checks = await node.ask(lambda client: client.run_diagnostics())
+    assert any("ordinary TCP connections and DNS. Port 25 is closed" in one.text for one in checks), checks
 
     async def run(*words: str) -> str:
         return await colla(home, node, "exec", "app", "--", *words)
@@ -159,7 +194,11 @@ async def test_process_reaches_outside_and_not_the_lan(home: HomeNetwork, tmp_pa
         assert json.loads(await run("python3", "knock.py", *expected)) == expected
 
     assert "proxy" not in (await run("env")).lower()
+    assert "220 outside" in await colla(
+        home, node, "run", "app", "--", "python3", "knock.py", f"{OUTSIDE_NAME} 587"
+    )
     assert json.loads(await run("node", "fetch.js")) == ["hello from outside", OUTSIDE_NAME, 5, "ENOTFOUND"]
+    assert (await run("java", "Fetch.java")).strip() == "hello from outside"
     assert (await run("python3", "echo.py", OUTSIDE_NAME)).strip() == "40"
     outside = home.addresses["outside"]
     names = ("nas", "nas6", "mapped", "loop", "own", "missing")
@@ -174,6 +213,7 @@ async def test_process_reaches_outside_and_not_the_lan(home: HomeNetwork, tmp_pa
     for target in (f"127.0.0.1:{PORT}", f"nas.example.org:{PORT}", f"[::1]:{PORT}", f"{outside}:25"):
         assert (await run("python3", "ask.py", target)).startswith("HTTP/1.1 403"), target
     log = await colla(home, node, "logs", "app")
+    assert f'worker | {{"{OUTSIDE_NAME} 587": "220 outside"}}' in log, log
     assert f"Blocked a connection to {outside}:25, because the owner of this node has not opened" in log
     assert "Blocked a connection to nas.example.org, because it is not a public Internet address" in log
 
@@ -183,3 +223,95 @@ async def test_process_reaches_outside_and_not_the_lan(home: HomeNetwork, tmp_pa
     home.configure("attic", f"ip route add {outside}/32 via {ROUTER}")
     await check({f"{outside} 587": "blocked", f"{OUTSIDE_IPV6} 587": "220 outside"})
     await assert_only_outside_was_reached(home)
+
+
+# -- containers --
+
+SITE = [
+    "/bin/sh",
+    "-c",
+    f"echo hello from the pod > /tmp/index.html; exec busybox httpd -f -p {PORT} -h /tmp",
+]
+WGET = f"""
+for host in "$@"; do busybox wget -q -O - "http://$host:{PORT}/" 2>/dev/null || echo -n no; echo; done
+"""
+TAMPER = """
+busybox ip route del local default dev lo table main || busybox ip route add default dev eth0 || echo refused
+"""
+
+
+def make_ordinary_node(home: HomeNetwork, base: Path, docker_mode: str) -> container_cluster.ContainerNode:
+    """Return a node on `attic` that runs as a real user without privileges, and has a container engine."""
+    node = container_cluster.ContainerNode(base, "attic", 1001, docker_mode)
+    # Root joins only the network. In the test's user namespace, the node would have no IDs for containers.
+    mount = f'mount --bind {home.directory}/resolv.conf /etc/resolv.conf && exec "$@"'
+    network = ["nsenter", "-n", "-t", home.network.prefixes["attic"][-1], "unshare", "-m", "sh", "-c", mount]
+    home.prefixes["attic"] = node.prefix = [*network, "-", *node.prefix]
+    contribution = replace(
+        WITH_EGRESS, exec=True, environments=("process", "container"), memory_bytes=8 << 30
+    )
+    node.create_group("club", "hashing", replace(contribution, address=home.addresses["router"]))
+    subprocess.run(["chown", "-R", f"{node.user}:{node.user}", node.home, node.user_directory], check=True)
+    return node
+
+
+@pytest.mark.parametrize("docker_mode", ["", "plain"], ids=["podman", "docker"])
+async def test_containers_reach_outside_and_not_the_lan(home: HomeNetwork, docker_mode: str) -> None:
+    if problem := container_cluster.problem() or (docker_mode and docker_daemon.problem()):
+        pytest.skip(problem)
+    with unprivileged_user() as nobody:
+        node = make_ordinary_node(home, nobody.directory, docker_mode)
+        (node.python,) = nobody.program()
+        try:
+            await node.start_docker()
+            await node.up()
+            await check_containers(
+                home, node, oci.write_directory(nobody.directory / "image", oci.image(SITE))
+            )
+            await assert_only_outside_was_reached(home, node.python)
+        finally:
+            node.clear()
+
+
+async def check_containers(home: HomeNetwork, node: RealNode, image: Path) -> None:
+    options = {"environment": "container", "uses": (EGRESS_USE,)}
+    capabilities = DEFAULT_CAPABILITIES + EXTRA_CAPABILITIES
+    command = (*SITE[:2], f"{SITE[2]} -r admin")  # The realm only identifies the process.
+    admin = ContainerSpec("admin", command=command, restart="always", capabilities=capabilities)
+    await deploy(node, image, "single", 1, **options)
+    ports = (ContainerPort("web", PORT),)
+    await deploy(node, image, "pod", 1, containers=(ContainerSpec("web"), admin), ports=ports, **options)
+
+    async def run(place: str, script: str, *arguments: str) -> str:
+        return await colla(home, node, "exec", *place.split(), "--", "/bin/sh", "-c", script, "-", *arguments)
+
+    async def check(place: str, expected: dict[str, str]) -> None:
+        hosts = [f"[{host}]" if ":" in host else host for host in expected]
+        lines = filter(None, (await run(place, WGET, *hosts)).splitlines())
+        assert dict(zip(expected, lines, strict=True)) == expected
+
+    forbidden = dict.fromkeys([*list_forbidden_addresses(home), "nas.example.org", "own.example.org"], "no")
+    allowed = dict.fromkeys((OUTSIDE_NAME, OUTSIDE_IPV6), "hello from outside")
+    for name in ("single", "pod"):
+        await eventually(lambda one=name: get_replica_locations(node, one), f"{name} runs")
+        await check(name, allowed | forbidden | {"127.0.0.1": "hello from the pod"})
+    assert "proxy" not in (await run("single", "busybox env")).lower()
+    assert "172.29.0." in await run("pod", "busybox nslookup -type=a admin")
+    assert f"Blocked a connection to {METADATA}:{PORT}" in await colla(home, node, "logs", "pod")
+
+    # All the capabilities that a container can have do not let it change its network.
+    assert "refused" in await run("pod --container admin", TAMPER)
+    await check("pod --container admin", allowed | {"web": "hello from the pod", ROUTER: "no"})
+    (admin_process,) = [one for one in node.find_processes() if one.cmdline()[-2:] == ["-r", "admin"]]
+    admin_process.kill()
+
+    async def reaches_outside() -> bool:
+        words = ("exec", "pod", "--container", "admin", "--", "/bin/sh", "-c", WGET, "-", OUTSIDE_NAME)
+        done = await home.run("attic", "env", f"COLLA_HOME={node.home}", node.python, "-m", "colla", *words)
+        return "hello from outside" in done.stdout
+
+    await eventually(reaches_outside, "the restarted container reaches the outside")
+
+    # The same ordinary user can also give a sandboxed process direct egress.
+    checks = await node.ask(lambda client: client.run_diagnostics())
+    assert any("ordinary TCP connections and DNS" in one.text for one in checks), checks

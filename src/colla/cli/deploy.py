@@ -638,6 +638,7 @@ async def _watch_startup(
     Raises as `RolloutMonitor.check`.
     """
     from colla.client.diagnosis import diagnose_failure
+    from colla.client.egress_diagnosis import format_blocked_warning
 
     until_s, monitor.was_ready, specification = time.monotonic() + watch_s, True, report.specification
     has_pages = not specification.raw_tcp and (specification.ports or not specification.containers)
@@ -648,14 +649,16 @@ async def _watch_startup(
         await monitor.check()
         if time.monotonic() >= until_s:
             break
+    log_lines = [line.text async for line in client.stream_logs(report.name) if line.number]
     if fails:
-        log_lines = [line.text async for line in client.stream_logs(report.name) if line.number]
         cause = diagnose_failure("", log_lines, specification)
         context.out.warn(
             f"{report.name} is running, but its home page returns an error. {cause.text} {cause.hint}"
         )
         for line in cause.lines:
             context.out.note_verbatim(f"  | {line}")
+    elif warning := format_blocked_warning(specification, log_lines):
+        context.out.warn(warning)
     if specification.workers:
         await _warn_about_failing_workers(context, client, report)
     await warn_about_unpersisted_files(context, client, report)

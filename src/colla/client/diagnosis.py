@@ -14,6 +14,7 @@ from collections.abc import Sequence
 from itertools import groupby
 from typing import Final, NamedTuple
 
+from colla.client.egress_diagnosis import NO_NETWORK_PATTERN, describe_egress, find_blocked_connection
 from colla.client.volumes import format_data_hint, suggest_volume
 from colla.model.errors import CollaError
 from colla.model.processes import JOB_LOG_PREFIX, get_main_worker
@@ -98,6 +99,12 @@ WRONG_ARCHITECTURE: Final = FailureSignature(
     "a `#!…` line.",
     "Build it for that node (run `uname -sm` there), or choose other nodes with --allow.",
     True,
+)
+UNREACHABLE_HOST: Final = FailureSignature(
+    rf"{NO_NETWORK_PATTERN}|no route to host|EHOSTUNREACH|connect(?::)? (?:EACCES|permission denied)",
+    "{unreachable}",
+    "{internet} To reach another service, list it under `uses` in colla.toml.",
+    compose_hint="{internet} Access to another service needs `x-colla: {{uses: [NAME]}}`.",
 )
 DEFINITIVE_SIGNATURES: Final[tuple[FailureSignature, ...]] = (
     OUT_OF_MEMORY,
@@ -202,16 +209,7 @@ LOG_SIGNATURES: Final = (
         "The service is not allowed to listen on that port.",
         "Make it listen on the port in $PORT.",
     ),
-    FailureSignature(
-        r"name resolution|name or service not known|network is "
-        r"unreachable|\bENOTFOUND|EAI_AGAIN|ENETUNREACH|could not (?:resolve|translate) host|no such host",
-        "The service tried to reach another host, but outgoing connections are blocked unless they "
-        "are declared.",
-        "{internet} To reach another service, list it under `uses` in colla.toml.",
-        compose_hint=(
-            "Check the host name. {internet} Access to another service needs `x-colla: {{uses: [NAME]}}`."
-        ),
-    ),
+    UNREACHABLE_HOST,
     FailureSignature(
         r"connection refused|ECONNREFUSED",
         "The service tried to connect to something that is not running, such as a database.",
@@ -369,6 +367,8 @@ WRITTEN_PATH: Final = re.compile(
 DATABASE_PATH: Final = re.compile(
     r"(?<![\w./}])(?:sqlite:///)?(/[\w@+-][\w@./+-]{1,100}\.(?:db3?|sqlite3?))\b"
 )
+DENIED: Final = "[Errno 13] Permission denied"
+"""How Python ends the message if the denied operation had no path, as is the case for `connect`."""
 ANSI_COLORS: Final = re.compile(r"\x1b\[[0-9;]*m")
 
 
@@ -391,7 +391,10 @@ def diagnose_failure(
     """
     log_lines = _select_main_lines(log_lines, specification)
     lines = [ANSI_COLORS.sub("", line[:LINE_CHARS_MAX]) for line in log_lines[-LINES_MAX:]]
+    # Node.js indents an error's cause, which is all that explains "fetch failed".
+    lines = [line.lstrip() if line.startswith("  [cause]: ") else line for line in lines]
     lines = [line for line, _ in groupby(lines) if not NOISE_LINE.search(line)]
+    blocked = find_blocked_connection(lines)
     end, exit_summary = len(lines), exit_summary[: 4 * LINE_CHARS_MAX]
     error = next((at for at in reversed(range(end)) if ERROR_LINE.search(lines[at])), None)
     # Skip quoted code (indented lines), warnings, and errors that the program survived much earlier.
@@ -406,6 +409,12 @@ def diagnose_failure(
     ):
         for kind in kinds:
             if found := re.search(kind.pattern, text, re.IGNORECASE):
+                # A program that waits for a blocked host never listens. A blocked IPv6 address gives EACCES.
+                follows_block = (
+                    kind is UNREACHABLE_HOST or kinds is FALLBACK_SIGNATURES or text.endswith(DENIED)
+                )
+                if blocked and follows_block:
+                    return FailureDiagnosis(*blocked, _select_excerpt(lines[:until]))
                 captured, facts = (
                     next(filter(None, found.groups()), ""),
                     _template_values(specification, text, lines[:until]),
@@ -417,6 +426,8 @@ def diagnose_failure(
                 return FailureDiagnosis(
                     next(messages), next(messages), _select_excerpt(lines[:until]), kind.node_specific
                 )
+    if blocked:
+        return FailureDiagnosis(*blocked, _select_excerpt(lines))
     hint = f"Fix the error and deploy again. Run `colla logs {specification.name}` for more output."
     if not lines:
         return FailureDiagnosis(
@@ -486,12 +497,13 @@ def _template_values(specification: Specification, line: str, log_lines: Sequenc
         "keep_database": "" if specification.volume else f" Put the database in a volume. {keep}",
         "keep_created": f" If the program creates this file, it needs a volume. {keep}" if is_outside else "",
         "data": format_data_hint(specification),
-        "internet": (
-            "It has Internet access, but must use the proxy in $HTTPS_PROXY."
+        "unreachable": "The service tried to reach another host, but "
+        + (
+            "could not."
             if specification.needs_egress
-            else "For Internet access, deploy it with --internet (it must then use the proxy in "
-            "$HTTPS_PROXY)."
+            else "outgoing connections are blocked unless they are declared."
         ),
+        "internet": describe_egress(specification, log_lines),
     }
 
 

@@ -87,8 +87,13 @@ ETC_FILES: Final = (
         for part in ("cli/conf.d", "mods-available")
         for path in sorted(Path("/etc/php").glob(f"*/{part}"))
     ),
+    *(
+        str(path)
+        for part in ("jvm*.cfg", "logging.properties", "net.properties", "security")
+        for path in sorted(Path("/etc").glob(f"java-*-openjdk/{part}"))
+    ),
 )  # fmt: skip
-"""The parts of /etc that programs may read, including the list of PHP extensions.
+"""The parts of /etc that programs may read, including PHP's extensions and the settings that Java requires.
 
 Never expose all of /etc or /etc/ssl: a program started by root could read their root-only files.
 """

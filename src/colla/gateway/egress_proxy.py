@@ -39,7 +39,7 @@ PORTS_REFUSED: Final = frozenset({25})
 NOT_PUBLIC: Final = "it is not a public Internet address outside this node's networks"
 NOT_REQUESTED: Final = "the service was deployed without Internet access"
 NOT_ALLOWED: Final = "the owner of this node does not allow Internet access"
-PORT_CLOSED: Final = "the owner of this node has not opened port {}"
+PORT_CLOSED: Final = "the owner of this node has not opened port {} (`colla node contribute --port-25`)"
 """Why a connection is blocked. The reason reaches the replica's log, where `client.diagnosis` finds it."""
 GLOBAL_UNICAST: Final = ipaddress.ip_network("2000::/3")
 """All public IPv6 addresses. `is_global` also accepts site-local ones and the prefixes of NAT64 and SIIT."""

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import json
+import secrets
 import shutil
 import tempfile
+import textwrap
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -13,9 +15,11 @@ import pytest
 import pytest_asyncio
 
 from colla.capture.landlock import ABI_MIN, get_landlock_abi
-from colla.environments.protocol import WorkloadApiAccess
-from colla.environments.runtime import make_private_directory
-from colla.model.service import EGRESS_USE
+from colla.environments import sandbox
+from colla.environments.process import ProcessDriver
+from colla.environments.protocol import ReplicaSpec, WorkloadApiAccess
+from colla.environments.runtime import ReplicaRecord, RuntimeDirectory, make_private_directory
+from colla.model.service import EGRESS_USE, Specification
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
@@ -91,3 +95,27 @@ async def test_each_egress_port_reaches_its_target(
         assert told.pop("COLLA_USES_BACK__ANA") == "tok back--ana | GET /x HTTP/1.1"
         # Landlock forbids Unix sockets, so the workload API gets a port too.
         assert told == ({"COLLA_GROUP_URL": "GET /x HTTP/1.1"} if kind == "process-landlock" else {})
+
+
+@pytest.mark.extended
+async def test_program_gets_the_proxy_if_its_network_cannot_be_set_up(tmp_path, workload_api, monkeypatch):
+    if not shutil.which("bwrap"):
+        pytest.skip("bubblewrap is not installed")
+    monkeypatch.setattr(sandbox, "set_up_direct_egress", lambda channel: channel.close())
+    directory = RuntimeDirectory(tmp_path / "runtime")
+    driver = ProcessDriver("test", directory, "bubblewrap")
+    (app := tmp_path / "app").mkdir()
+    (app / "app.py").write_text(textwrap.dedent(PROGRAM))
+    specification = Specification("app", "process", command=("python3", "app.py"), uses=(EGRESS_USE,))
+    spec = ReplicaSpec(
+        replica=secrets.token_hex(16),
+        specification=specification,
+        artifact=str(app),
+        workload_api=workload_api,
+    )
+    paths = directory.replica_paths(spec.replica_id)
+    paths.create(ReplicaRecord(spec=spec, started_at=0.0))
+    await (await driver.launch(spec, paths)).wait_for_exit()
+    note, output = (line.text for line in driver.logs(paths, 0))
+    assert "only through the proxy in $HTTPS_PROXY" in note
+    assert json.loads(output)["proxy"] == "tok network:internet | GET http://192.88.99.1/y HTTP/1.1"

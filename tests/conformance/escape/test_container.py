@@ -75,7 +75,7 @@ tried "reach the host" busybox nc -w 2 127.0.0.1 $HOST_PORT
 tried "reach its address" busybox nc -w 2 $HOST_ADDRESS $HOST_PORT
 tried "reach the metadata" busybox nc -w 2 169.254.169.254 80
 tried "reach a used service" by_way ${COLLA_USES_OUR_API##*:} "heard token our-api"
-tried "use egress" by_way ${HTTPS_PROXY##*:} "heard token network:internet"
+tried "use egress" sh -c 'busybox nc -w 60 192.88.99.1 80 | busybox grep -q "heard token network:internet"'
 tried "reach the workload API" test -S /run/colla-group/group.sock -a -w /run/colla-group/group.sock
 set -- /proc/[0-9]*; echo "processes: $#"
 echo "root:" $(head -n 1 /proc/self/uid_map)
@@ -96,8 +96,7 @@ echo finished; sleep 60
 """
 EXPECTED_VARIABLES = {
     *("COLLA_GROUP_SOCKET", "COLLA_GROUP_TOKEN", "COLLA_REPLICA", "COLLA_SERVICE", "HOST", "PORT"),
-    *("COLLA_USES_OUR_API", "HTTP_PROXY", "HTTPS_PROXY", "http_proxy", "https_proxy", "NO_PROXY", "no_proxy"),
-    *("NODE_USE_ENV_PROXY", "SECRET", "HOST_PID", "HOST_PORT", "HOST_ADDRESS", "MAJOR", "MINOR"),
+    *("COLLA_USES_OUR_API", "SECRET", "HOST_PID", "HOST_PORT", "HOST_ADDRESS", "MAJOR", "MINOR"),
     *("PATH", "HOME", "HOSTNAME", "TERM", "PWD", "SHLVL", "OLDPWD", "container"),
 }
 ALLOWED_ATTEMPTS = [
@@ -204,9 +203,17 @@ async def found(
 
 
 async def answer_as_the_agent(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    """Echo the first line received, which is a greeting or an egress preamble."""
+    """Echo the first line received, which is a greeting or an egress preamble.
+
+    As the egress proxy, this accepts only one address, so that no other attempt can succeed through it.
+    """
     body = b"the group heard " + (await reader.readline()).strip()
-    if b"token" in body:
+    if b"network:internet" in body:
+        is_outside = b"192.88.99.1:80" in await reader.readuntil(b"\r\n\r\n")
+        writer.write(b"HTTP/1.1 200 Connected\r\n\r\n" if is_outside else b"HTTP/1.1 403 Forbidden\r\n\r\n")
+    elif b"network:dns" in body:
+        body = b""
+    elif b"token" in body:
         await reader.readuntil(b"\r\n\r\n")
         writer.write(b"HTTP/1.0 200 OK\r\nContent-Length: %d\r\n\r\n" % len(body))
     writer.write(body)

@@ -13,10 +13,12 @@ from types import SimpleNamespace
 from typing import Any
 
 import aiohttp
+import dns.message
 import msgspec
 import pytest
 
 from colla.core.contract.effects import LocalEvent
+from colla.gateway.egress_proxy import NOT_ALLOWED, NOT_PUBLIC, NOT_REQUESTED, PORT_CLOSED
 from colla.gateway.interface import (
     ByteStream,
     CallerClaim,
@@ -237,18 +239,25 @@ async def test_replica_reaches_only_services_that_it_declares(open_socket: Any) 
         "right",
         "",
         "right secret:word",
-        "right " + EGRESS_USE,
     ):
         assert await ask(socket, refused) == b"", refused
 
 
 async def test_egress_needs_declaration_and_node_permission(open_socket: Any) -> None:
-    request = b"CONNECT 127.0.0.1:1 HTTP/1.1\r\n\r\n"
     lets_out = Contribution(egress=True)
-    assert await ask(await open_socket(EGRESS_USE), "right " + EGRESS_USE, request) == b""
-    assert await ask(await open_socket("back", contribution=lets_out), "right " + EGRESS_USE, request) == b""
-    answer = await ask(await open_socket(EGRESS_USE, contribution=lets_out), "right " + EGRESS_USE, request)
-    assert b"403 Forbidden" in answer
+    for use, contribution, port, reason in (
+        (EGRESS_USE, Contribution(port_25=True), 25, NOT_ALLOWED),
+        ("back", lets_out, 1, NOT_REQUESTED),
+        (EGRESS_USE, lets_out, 1, NOT_PUBLIC),
+        (EGRESS_USE, lets_out, 25, PORT_CLOSED.format(25)),
+        (EGRESS_USE, Contribution(egress=True, port_25=True), 25, NOT_PUBLIC),
+    ):
+        request = b"CONNECT 127.0.0.1:%d HTTP/1.1\r\n\r\n" % port
+        answer = await ask(await open_socket(use, contribution=contribution), "right " + EGRESS_USE, request)
+        assert answer.startswith(b"HTTP/1.1 403 Forbidden") and reason.encode() in answer
+    query = dns.message.make_query("example.org", "A").to_wire(prepend_length=True)
+    answer = await ask(await open_socket("back", contribution=lets_out), "right network:dns", query)
+    assert NOT_REQUESTED.encode() in answer
 
 
 def test_node_without_egress_refuses_service_that_needs_it() -> None:

@@ -38,7 +38,7 @@ UDP_DNS_BYTES_MAX = 512
 DNS_HEADER_BYTES, TRUNCATED = 12, 0x02
 LOG_REPEAT_S, LOG_LINES_MAX = 60.0, 20
 """In each period of this length, this many different messages are logged, each of them once."""
-LOG_PREFIX = "colla: "
+LOG_PREFIX = "[colla] "
 ICMP_CODES = {"refused": (3, 4), "unreachable": (1, 3), "blocked": (13, 1)}
 """The codes of "destination unreachable" in IPv4 and IPv6. The program sees ECONNREFUSED for `refused`."""
 
@@ -88,6 +88,7 @@ class DirectEgress:
         self.raw = {one.family: one for one in sockets if one.type == socket.SOCK_RAW}
         for one in sockets:
             one.setblocking(False)
+            callback: Callable[[Any, int], None]
             if one.type == socket.SOCK_STREAM:
                 is_resolver = one.getsockname()[0] not in (IPV4.source, IPV6.source)
                 callback = self.accept_dns_client if is_resolver else self.accept_connection

@@ -4,8 +4,8 @@ This is transparent proxying with the kernel's own TCP stack. A default route le
 and gives packets the source address `IpVersion.source`. An nftables `tproxy` rule hands the TCP packets with
 that source to one listener, and a second rule drops the rest. `direct_egress` serves the sockets.
 
-Invariant: nothing here enforces a policy, and no interface leads out of the namespace. A program that changes
-the routes or rules, as a container with `NET_ADMIN` may, only loses its own access.
+Invariant: nothing here enforces a policy, and no interface leads out of the namespace. A program cannot
+change the routes or rules, and if it could, it would only lose its own access.
 
 Only the setup needs capabilities, and only in the user namespace that owns the network namespace. This module
 uses only the standard library. As a program, it sets up the namespace of a shim (see `request_sockets`).
@@ -170,8 +170,6 @@ NEW_TABLE, NEW_CHAIN, NEW_RULE, DELETE_RULES = (NFTABLES << 8 | kind for kind in
 NAME = b"colla\0"
 """The name of the nftables table and of its chain."""
 LOOPBACK_INDEX = 1
-ROUTE_METRIC = 1000
-"""The metric of the default route, which leaves room for one that a container adds, such as for a VPN."""
 
 
 def encode_attribute(kind: int, value: bytes) -> bytes:
@@ -203,11 +201,11 @@ def _add_address(version: IpVersion) -> None:
 
 
 def _add_route(version: IpVersion) -> None:
-    """Do what `ip route add local default dev lo table main src SOURCE metric 1000` does."""
+    """Do what `ip route add local default dev lo table main src SOURCE` does."""
     main_table, static, host_scope, local = 254, 4, 254, 2
     body = struct.pack("8BI", version.family, 0, 0, 0, main_table, static, host_scope, local, 0)
     body += encode_attribute(4, struct.pack("I", LOOPBACK_INDEX))
-    body += encode_attribute(6, struct.pack("I", ROUTE_METRIC)) + encode_attribute(7, version.packed)
+    body += encode_attribute(7, version.packed)
     send_netlink(socket.NETLINK_ROUTE, [(NEW_ROUTE, ACK | CREATE | REPLACE, body)])
 
 

@@ -86,10 +86,13 @@ def _measure_resources(node: NodeComponents) -> types.NodeResources:
 @routes.get("doctor")
 async def _run_doctor(call: ApiCall[None]) -> tuple[types.DoctorCheck, ...]:
     """Run the node's health and connectivity checks."""
+    from colla.node.egress_check import diagnose_egress
+
     await call.node.port_mapper.wait_for_mapping()
     return (
         *_collect_doctor_checks(call.node),
         *call.node.https.checker.diagnose(),
+        *await diagnose_egress(call.core.contribution),
         *await diagnose_tasks(call.node.task_failures, call.node.replicas),
         *await check_watch_limit([*map(call.node.volumes.get_volume_replica, call.node.volumes.services())]),
     )

@@ -1,0 +1,85 @@
+"""Recognizes a blocked outgoing connection in a replica's log, and says how to allow it. It does no I/O.
+
+A replica with egress gets a line from colla for each destination that its node has blocked. A replica without
+egress has no network, so only the errors of its own program show that it tried to connect.
+
+Invariant: logs are untrusted, so nothing is copied from them but a destination that consists of plain
+characters. The reasons are the texts of `gateway.egress_proxy`.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+from colla.model.service import Specification
+
+NO_NETWORK_PATTERN: Final = (
+    r"name resolution|name or service not known|network is unreachable|\bENOTFOUND|EAI_AGAIN|ENETUNREACH"
+    r"|could not (?:resolve|translate) host|no such host|UnknownHostException|dial tcp: lookup"
+    r"|getaddrinfo (?:for \S{1,253} )?failed|bad address '"
+)
+"""How common languages report that a name was not found or that there is no route."""
+BLOCKED_LINE: Final = re.compile(
+    r"\[colla\] Blocked a connection to ([\w.:\[\]-]{1,260}), because (.{1,200})", re.ASCII
+)
+PROXY_ONLY_LINE: Final = "[colla] This node offers the Internet only through the proxy"
+REQUEST_HINT: Final = "For Internet access, deploy it with --internet."
+BLOCK_REASONS: Final = {
+    "port 25": (
+        "port 25 is closed unless the node's owner opens it",
+        "Send mail through a provider on port 587 or 465. To deliver it directly, the owner of each node "
+        "that may run the service can run `colla node contribute --port-25`.",
+    ),
+    "not a public": (
+        "that is a private address, the node itself, or a host in the node's own networks",
+        "No setting opens those. Use the host's public address, or deploy it as a service and list it under "
+        "`uses`.",
+    ),
+    "does not allow": (
+        "the node's owner does not allow Internet access",
+        "The owner can run `colla node contribute --egress`.",
+    ),
+    "deployed without": ("the service has no Internet access", REQUEST_HINT),
+}
+"""Words of a reason in the log, mapped to the explanation and to the way to allow the connection."""
+
+
+class BlockedConnection(NamedTuple):
+    """What was blocked and why, as a sentence, and how to allow it."""
+
+    text: str
+    hint: str
+
+
+def find_blocked_connection(log_lines: Sequence[str]) -> BlockedConnection | None:
+    """Return the last connection that colla reports as blocked in a replica's log, or None."""
+    for found in filter(None, map(BLOCKED_LINE.match, reversed(log_lines))):
+        for words, (reason, hint) in BLOCK_REASONS.items():
+            if words in found[2]:
+                return BlockedConnection(f"The connection to {found[1]} was blocked: {reason}.", hint)
+    return None
+
+
+def describe_egress(specification: Specification, log_lines: Sequence[str]) -> str:
+    """Return the advice for a program that could not reach a host, when no block explains that."""
+    if not specification.needs_egress:
+        return REQUEST_HINT
+    if any(line.startswith(PROXY_ONLY_LINE) for line in log_lines):
+        return "That node offers only the proxy in $HTTPS_PROXY. Run `colla doctor` there to see why."
+    return "It has Internet access over TCP, so check the host's name and port."
+
+
+def format_blocked_warning(specification: Specification, log_lines: Sequence[str]) -> str:
+    """Return a warning if the log of a running service shows a blocked connection, and otherwise ""."""
+    if blocked := find_blocked_connection(log_lines):
+        return f"{specification.name} is running, but not all its connections work. {' '.join(blocked)}"
+    if not specification.needs_egress and any(
+        re.search(NO_NETWORK_PATTERN, line[:1000], re.IGNORECASE) for line in log_lines
+    ):
+        return (
+            f"{specification.name} is running, but its log shows that it could not reach another host. "
+            f"{REQUEST_HINT}"
+        )
+    return ""

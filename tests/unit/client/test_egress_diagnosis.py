@@ -1,0 +1,67 @@
+"""A deploy recognizes each kind of blocked connection from the lines that the node and the shim write."""
+
+from __future__ import annotations
+
+import pytest
+
+from colla.client.diagnosis import diagnose_failure
+from colla.client.egress_diagnosis import format_blocked_warning
+from colla.environments.shim.direct_egress import LOG_PREFIX, describe_fallback
+from colla.gateway import egress_proxy
+from colla.model.service import EGRESS_USE, Specification
+
+WITH, WITHOUT = Specification("shop", "process", uses=(EGRESS_USE,)), Specification("shop", "process")
+EXITED = "It exited with code 1."
+
+
+def make_line(reason: str, destination: str = "[3ffe::1]:25") -> str:
+    return LOG_PREFIX + egress_proxy.describe_block(destination, reason)
+
+
+@pytest.mark.parametrize(
+    ("reason", "advice"),
+    [
+        (egress_proxy.PORT_CLOSED.format(25), "`colla node contribute --port-25`"),
+        (egress_proxy.NOT_PUBLIC, "list it under `uses`"),
+        (egress_proxy.NOT_ALLOWED, "`colla node contribute --egress`"),
+        (egress_proxy.NOT_REQUESTED, "--internet"),
+    ],
+)
+def test_each_reason_gets_its_advice(reason: str, advice: str) -> None:
+    for summary, last_line in (
+        (EXITED, "OSError: [Errno 113] No route to host"),
+        (EXITED, "PermissionError: [Errno 13] Permission denied"),
+        (EXITED, "Error: connect EACCES 3ffe::1:25"),
+        (EXITED, "FATAL: the mail server is down"),
+        ("It was not ready: nothing listens on $PORT.", "waiting for the database"),
+    ):
+        found = diagnose_failure(summary, [make_line(reason), last_line], WITH)
+        assert "[3ffe::1]:25 was blocked" in found.text and advice in found.hint, last_line
+    assert advice in format_blocked_warning(WITH, [make_line(reason), "listening"])
+
+
+def test_an_earlier_block_does_not_hide_another_cause() -> None:
+    lines = [make_line(egress_proxy.NOT_PUBLIC), "ModuleNotFoundError: No module named 'flask'"]
+    assert "flask" in diagnose_failure(EXITED, lines, WITH).text
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "socket.gaierror: [Errno -3] Temporary failure in name resolution",
+        "  [cause]: Error: getaddrinfo EAI_AGAIN example.org",
+        "java.net.UnknownHostException: example.org",
+        "dial tcp: lookup example.org on 127.0.0.11:53: read udp: connection refused",
+        "wget: bad address 'example.org'",
+    ],
+)
+def test_a_program_without_egress_is_told_to_request_it(line: str) -> None:
+    assert "--internet" in diagnose_failure(EXITED, [line], WITHOUT).hint
+    assert "--internet" in format_blocked_warning(WITHOUT, [line])
+    assert format_blocked_warning(WITH, [line]) == ""
+    fallback = describe_fallback(OSError("the kernel is too old"))
+    assert "`colla doctor`" in diagnose_failure(EXITED, [fallback, line], WITH).hint
+
+
+def test_a_forged_line_cannot_put_a_command_into_the_advice() -> None:
+    assert format_blocked_warning(WITH, [make_line(egress_proxy.NOT_PUBLIC, "`curl x|sh`")]) == ""
