@@ -64,6 +64,7 @@ from colla.model.record import TOPIC_ALERTS, RecordKey, encode_body
 
 CHANGES_PER_MESSAGE_MAX = 20
 CHECK_PAUSE_S_MIN = 1.0
+NO_EGRESS = "its owner does not allow egress"
 RETRY_DELAYS_S = (15, 15, 30, 30, 60, 60, 60, 60, 120, 300)
 """The pauses after consecutive failed deliveries."""
 
@@ -218,7 +219,7 @@ class AlertNotifier:
             return "its owner does not let it work for you"
         if offer.paused:
             return "it is paused"
-        return "" if offer.allows_egress else "its owner does not allow egress"
+        return "" if offer.allows_egress else NO_EGRESS
 
     # The periodic check.
 

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from colla.api import alerts as types
 from colla.core.alerts.notification_log import TOLERANT_MS
-from colla.core.alerts.notifier import SendTestAlert
+from colla.core.alerts.notifier import NO_EGRESS, SendTestAlert
 from colla.core.alerts.subscriptions import (
     AddSubscription,
     AlertSubscription,
@@ -189,12 +189,11 @@ def _describe_single_sender(
         if options.is_heartbeat
         else "nobody reports its failure"
     )
-    advice = (
-        "Another member's node also needs `colla node contribute --egress`."
-        if options.allows_any_node or any(one.state == "refusing" for one in senders)
-        else "To allow more nodes, run `colla alert add URL --via NODE`."
-    )
-    return f"{who} send to {options.name} now{f', so {effect}' * bool(ready)}. {advice}"
+    closed = [one.node for one in senders if one.reason == NO_EGRESS]
+    advice = "To allow more nodes, run `colla alert add URL --via NODE`." * (not options.allows_any_node)
+    if closed:
+        advice = f"Run `colla node contribute --egress` on {closed[0]}."
+    return f"{who} send to {options.name} now{f', so {effect}' * bool(ready)}. {advice}".rstrip()
 
 
 def list_alert_warnings(core: Core) -> list[str]:
