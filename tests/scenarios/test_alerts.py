@@ -27,13 +27,19 @@ from colla.core.objects.requests import PlaceObject
 from colla.core.records.topic import WALL_MS_MAX
 from colla.core.services.requests import CreateService
 from colla.model.ids import ServiceId
+from colla.model.processes import PROCESSES_LABEL, PROCESSES_VALUE
 from colla.model.record import TOPIC_ALERTS, RecordKey, encode_body
 from colla.model.service import AllowedNodes, JobSpec, SecretText, VolumeSpec
 from sim.group import DEFAULT_CONTRIBUTION, SimGroup
 from sim.host import SimHost
 
 URL = "ntfys://ntfy.example.org/a-secret-topic"
-WITH_EGRESS = replace(DEFAULT_CONTRIBUTION, egress=True)
+WITH_EGRESS = replace(
+    DEFAULT_CONTRIBUTION,
+    egress=True,
+    environments=("process", "static"),
+    labels=((PROCESSES_LABEL, PROCESSES_VALUE),),
+)
 BOUND_S = 120.0
 DOWN, UP = "Alert: {} is down", "Resolved: {} is up again"
 AT_RISK, SAFE = "Alert: {} no longer tolerates a node failure", "Resolved: {} tolerates a node failure again"
@@ -69,7 +75,7 @@ def deploy_on(group: SimGroup, name: str, owner: SimHost, *others: SimHost) -> S
 def deploy_with_job(group: SimGroup, name: str, owner: SimHost) -> ServiceId:
     """Deploy a service that has the job `cleanup`. The simulator never runs it."""
     jobs = {"cleanup": JobSpec(schedule="0 0 1 1 *", command=("true",))}
-    specification = replace(group.make_specification(name, owner), jobs=jobs)
+    specification = replace(group.make_specification(name, owner), environment="process", jobs=jobs)
     owner.put_object(specification.object, specification.object_bytes)
     return group.call(owner, CreateService(specification, 1, True)).service
 
