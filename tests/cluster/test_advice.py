@@ -427,7 +427,7 @@ READ_ONLY = (
 """The commands that change nothing in the group, so they cannot claim to fix a problem."""
 WITHOUT_CASE = {
     "It is the next step of a task, and fixes no problem.": (
-        "app catalog add", "environment add", "group create", "group join", "invite create",
+        "app catalog add", "app install --name", "environment add", "group create", "group join", "invite create",
         "invite create --file", "invite create --my-node", "node contribute", "object put", "service deploy",
         "service deploy --inactive", "service deploy --secrets", "service exec", "snapshot clone",
         "token create", "up --verbose",

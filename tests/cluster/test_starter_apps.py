@@ -36,12 +36,12 @@ EVENT = (
 ANONYMOUS_REQUEST = """
 import http.client, sys
 for port in {int(line.split()[1][-4:], 16) for line in open("/proc/net/tcp") if " 0A " in line}:
-    connection = http.client.HTTPConnection("127.0.0.1", port)
-    connection.request("GET", sys.argv[1], headers={"Authorization": "Basic Z3JvdXA6eA=="})
+    connection = http.client.HTTPConnection("127.0.0.1", port, timeout=30)
     try:
+        connection.request("GET", sys.argv[1], headers={"Authorization": "Basic Z3JvdXA6eA=="})
         print(connection.getresponse().status)
-    except OSError:
-        pass
+    except (OSError, http.client.HTTPException):
+        print('not-http')
 """
 """Sends a request that names no user to each port in the sandbox, as another service's request arrives."""
 
