@@ -73,6 +73,9 @@ def require_upgradable(service: ServiceInfo, member: str) -> AppOrigin:
     if not service.active:
         text = f"{name} is not active, so the health of a new version could not be checked."
         raise CollaError("inactive", text, f"Run `colla activate {name}` first.")
+    if service.secrets_missing or service.dispatcher_missing:
+        text = f"{name} cannot start at the moment, so the health of a new version could not be checked."
+        raise CollaError("inactive", text, "Run `colla status` to see why.")
     return service.origins.app
 
 

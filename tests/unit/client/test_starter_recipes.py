@@ -111,6 +111,7 @@ def test_only_the_owner_upgrades_an_active_app() -> None:
     for change, code in (
         ({"owner": "ben"}, "not_owner"),
         ({"active": False}, "inactive"),
+        ({"dispatcher_missing": True}, "inactive"),
         ({"name": "files--anna"}, "name_taken"),
         ({"origins": replace(service.origins, app=None)}, "not_found"),
     ):
