@@ -14,6 +14,7 @@ from typing import Any, cast
 from msgspec.structs import replace
 
 from colla.api import types
+from colla.api.jobs import JobListResponse
 from colla.model.errors import CollaError
 from colla.node.api.routes import ApiCall, ApiRoute
 
@@ -56,6 +57,9 @@ def _redact(response: object) -> object:
         case types.WhyResponse():
             # Failures quote the service's logs, and warnings name files in its volume.
             return replace(response, failures=(), volume_warnings=())
+        case JobListResponse():
+            jobs = (replace(one, job=replace(one.job, command=one.job.command[:1])) for one in response.jobs)
+            return replace(response, jobs=tuple(jobs))
         case types.VolumeStatusResponse():
             return replace(response, capture_mode="", capture_reason="", advice=())
     return response
