@@ -19,15 +19,23 @@ import psutil
 import pytest
 import pytest_asyncio
 from dashboard_browser import ACTION_TIMEOUT_MS, needs_browser
-from dashboard_group import GUESTBOOK, DashboardGroup, dashboard_group, deploy_guestbook, sign_guestbook
+from dashboard_group import (
+    GUESTBOOK,
+    DashboardGroup,
+    dashboard_group,
+    deploy_guestbook,
+    make_site,
+    sign_guestbook,
+)
 from msgspec.structs import replace
-from playwright.async_api import Locator
-from real_nodes import everything, fetch_front_page, get_replica_locations
+from playwright.async_api import Locator, Route
+from real_nodes import deploy, everything, fetch_front_page, get_replica_locations
 from waiting import eventually
 
 from colla.api import types
 from colla.client.client import Client
 from colla.model.service import VolumeSpec
+from colla.model.volume import nearly_full_warning
 
 pytestmark = [
     pytest.mark.cluster,
@@ -68,6 +76,21 @@ async def wait_for_api(
         return holds(await club.nodes[at].ask(ask))
 
     return await eventually(probe)
+
+
+@contextlib.asynccontextmanager
+async def show_warnings(club: DashboardGroup, *texts: str) -> AsyncIterator[None]:
+    """Open the Overview with warnings that are hard to provoke. Their buttons act on the real group."""
+
+    async def replace_warnings(route: Route) -> None:
+        await route.fulfill(json=await (await route.fetch()).json() | {"warnings": texts})
+
+    await club.visit("")
+    await club.tab.route("**/api/status", replace_warnings)
+    try:
+        yield
+    finally:
+        await club.tab.unroute_all(behavior="wait")
 
 
 def find_warning(club: DashboardGroup, text: str) -> Locator:
@@ -291,13 +314,33 @@ async def test_a_volume_is_backed_up_restored_and_rolled_back(club: DashboardGro
     await attic.ask(lambda client: client.remove_service("diary", purge=True))
 
 
-async def test_domains_and_addresses_are_added_and_removed(club: DashboardGroup) -> None:
+async def test_a_full_volume_is_enlarged(club: DashboardGroup, tmp_path: Path) -> None:
+    volume = VolumeSpec(replicas=1, max_size_bytes=64 << 20)
+    await deploy_guestbook(club, tmp_path / "first", "first", "album", volume=volume)
+    async with show_warnings(club, f"album: {nearly_full_warning(0.9, 'album')}."):
+        await club.confirm("Double its size")
+        await wait_for_api(
+            club,
+            lambda client: client.get_service("album"),
+            lambda one: one.specification.volume.max_size_bytes == 128 << 20,
+        )
+    await club.nodes["attic"].ask(lambda client: client.remove_service("album", purge=True))
+
+
+async def test_domains_and_addresses_are_added_and_removed(club: DashboardGroup, tmp_path: Path) -> None:
     tab, domains = club.tab, Client.list_domains
     await club.visit("service/books/domains")
     await tab.get_by_role("link", name="Add a domain").click()
     await club.fill({"Domain name": "club.example"})
     await club.button("Add domain").click()
     await club.button("Allow HTTPS").wait_for()  # Pressing it would open this machine's ports.
+    await tab.get_by_role("link", name="Phone").click()
+    await club.fill({"Device name": "my tablet"})
+    await tab.get_by_label("Allow changes from this phone").check()
+    await club.button("Create link").click()
+    await club.wait_for_text("Whoever has this link can act as you.")
+    await wait_for_api(club, Client.list_tokens, lambda found: found[0].operator_domain == "club.example")
+    await tab.get_by_role("link", name="Check the domain").click()
     await tab.get_by_label("Further gateway").select_option("cellar")
     await club.button("Add gateway").click()
     await club.button("Ask ben").wait_for()
@@ -322,6 +365,17 @@ async def test_domains_and_addresses_are_added_and_removed(club: DashboardGroup)
     await club.check_accessibility("service-domains")
     await club.confirm("Remove books.club.example")
     await wait_for_api(club, domains, lambda found: not found[0].hosts)
+
+    await deploy(club.nodes["cellar"], make_site(tmp_path, "shop"), "shop", 1, domains=("shop.club.example",))
+    await club.visit("service/shop/domains")
+    await club.confirm("Allow the name")
+    await wait_for_api(club, domains, lambda found: found[0].hosts == {"shop.club.example": "shop"})
+    async with show_warnings(club, "Run `colla service release shop shop.club.example`."):
+        await club.confirm("Give up the name")
+        await wait_for_api(
+            club, lambda client: client.get_service("shop"), lambda one: not one.specification.domains
+        )
+    await club.nodes["cellar"].ask(lambda client: client.remove_service("shop"))
 
     await club.visit("settings/domains")
     for left, name in enumerate(("cellar", "attic")):
@@ -397,7 +451,6 @@ async def test_every_warning_has_a_button(club: DashboardGroup) -> None:
     await wait_for_api(club, Client.list_invites, lambda found: any(one.member == "anna" for one in found))
     await club.check_accessibility("warnings")
 
-    # These problems are hard to provoke, so the browser is given their real texts.
     samples = {
         "books is waiting for secrets. Run `colla secret set books KEY`.": "Set secrets",
         "books: 2 scheduled backups were missed. Run `colla backup run books`.": "Open backups",
@@ -407,26 +460,30 @@ async def test_every_warning_has_a_button(club: DashboardGroup) -> None:
         "A clock is wrong. Run `colla doctor` on kitchen-pi.": "Ask cleo",
         "A clock is wrong. Run `colla doctor`.": "Copy the command",
         "books has a problem that this dashboard has never heard of.": "Open books",
+        "cellar runs a newer version of colla that is incompatible.": "Show the command for attic",
+        "Run `colla node contribute --https` on attic.": "Allow HTTPS",
         "So has the group.": "Show nodes",
         "If an older version of colla started it, run `colla restart books`.": "Restart",
     }
-
-    async def add_samples(route: Any) -> None:
-        await route.fulfill(json=await (await route.fetch()).json() | {"warnings": list(samples)})
-
-    await tab.route("**/api/status", add_samples)
-    await tab.get_by_text("more warnings").click()
-    for text, label in samples.items():
-        await find_warning(club, text.replace("`", "")).get_by_text(label, exact=True).wait_for()
     before = await get_replica_locations(attic, "books")
-    await club.confirm("Restart")
+    async with show_warnings(club, *samples):
+        await tab.get_by_text("more warnings").click()
+        for text, label in samples.items():
+            await find_warning(club, text.replace("`", "")).get_by_text(label, exact=True).wait_for()
+        await club.button("Copy the command").click()
+        await club.wait_for_text("Copied: colla doctor")
+        await club.button("Show the command for attic").click()
+        await tab.locator("code", has_text="colla upgrade").wait_for()
+        await club.confirm("Allow HTTPS")  # No port opens, because the group has no domain.
+        await wait_for_api(club, Client.get_node, lambda node: node.contribution.https is True)
+        await attic.ask(lambda client: client.contribute(replace(everything(), https=False)))
+        await club.confirm("Restart")
 
     async def has_restarted() -> bool:
         now = await get_replica_locations(attic, "books")
         return len(now) == 2 and not set(now.values()) & set(before.values())
 
     await eventually(has_restarted)
-    await tab.unroute_all(behavior="wait")
 
 
 async def test_roles_change_and_members_and_nodes_are_removed(club: DashboardGroup) -> None:
@@ -440,6 +497,12 @@ async def test_roles_change_and_members_and_nodes_are_removed(club: DashboardGro
     await wait_for_api(club, members, lambda found: [one.role for one in found].count("administrator") == 2)
     await club.button("Remove ben").wait_for()
     await club.check_accessibility("members")
+
+    # As an administrator, ben may now open a terminal in anna's service on his own node.
+    await club.visit(f"service/{GUESTBOOK}/terminal", "cellar")
+    await club.confirm("Allow commands on this node")
+    await club.button("Open terminal").click()
+    await club.wait_for_text("Connected to cellar.")
 
     await club.visit("settings/nodes")
     version = (await club.nodes["cellar"].ask(lambda client: client.get_node())).version

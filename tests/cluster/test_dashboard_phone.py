@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from dashboard_browser import DashboardBrowser
-from dashboard_group import GUESTBOOK, DashboardGroup, deploy_guestbook
+from dashboard_browser import ACTION_TIMEOUT_MS, DashboardBrowser
+from dashboard_group import GUESTBOOK, publish_guestbook
 from internet import DOMAIN, GATEWAY, SmallInternet, needs_internet, open_phone
 from msgspec.structs import replace
 from waiting import eventually
@@ -16,6 +16,10 @@ from colla.api import types
 pytestmark = [pytest.mark.cluster, pytest.mark.partition, pytest.mark.nightly, needs_internet]
 
 LOGIN = f"https://login.{DOMAIN}"
+READ_ONLY_PLACES = (
+    *("", "members", "settings/nodes", "settings/domains"),
+    *(f"service/{GUESTBOOK}/{tab}" for tab in ("versions", "domains", "jobs", "uptime")),
+)
 SEND = """([method, path]) => fetch('api/' + path, {method, headers: {'X-Colla-Dashboard': '1'}})
     .then(async response => [response.status, await response.text()])"""
 
@@ -44,8 +48,9 @@ async def test_a_phone_operates_only_through_its_members_own_gateways(tmp_path: 
             return (await attic.ask(lambda client: client.create_token(request))).link
 
         async with open_phone(internet, tmp_path / "phone") as tab:
-            phone = DashboardGroup(internet.nodes, tab)
-            await deploy_guestbook(phone, tmp_path / "first", "first")
+            phone = DashboardBrowser(tab)
+            tab.set_default_timeout(ACTION_TIMEOUT_MS)
+            await publish_guestbook(attic, tmp_path / "first", "first", GUESTBOOK)
             await eventually(is_served, "attic has a certificate")
             await sign_in(phone, await create_link("viewer"))
             await phone.wait_for_text("read-only")
@@ -54,13 +59,7 @@ async def test_a_phone_operates_only_through_its_members_own_gateways(tmp_path: 
                 assert (await tab.evaluate(SEND, [method, f"services/{GUESTBOOK}/{call}"]))[0] == 403
             status, text = await tab.evaluate(SEND, ["GET", "status"])
             assert status == 200 and GUESTBOOK in text and "GREETING" not in text
-            for place in (
-                "",
-                "members",
-                "settings/nodes",
-                "settings/domains",
-                f"service/{GUESTBOOK}/versions",
-            ):
+            for place in READ_ONLY_PLACES:
                 await tab.goto("about:blank")
                 await tab.goto(f"{LOGIN}/dashboard/#/{place}")
                 await tab.locator(".card").first.wait_for()

@@ -87,15 +87,19 @@ def make_site(base: Path, name: str) -> Path:
     return base / name
 
 
-async def deploy_guestbook(
-    club: DashboardGroup, directory: Path, edition: str, name: str = GUESTBOOK, **more: Any
-) -> None:
-    """Deploy `GUESTBOOK_PROGRAM` as anna from a new directory, and wait until this `edition` responds."""
-    attic = club.nodes["attic"]
+async def publish_guestbook(attic: RealNode, directory: Path, edition: str, name: str, **more: Any) -> None:
+    """Deploy `GUESTBOOK_PROGRAM` from a new directory, with `more` fields of its specification."""
     await asyncio.to_thread(directory.mkdir)
     (directory / "guestbook.py").write_text(f"EDITION = {edition!r}\n{GUESTBOOK_PROGRAM}")
     command, env = ("python3", "guestbook.py"), {"GREETING": "hello"}
     await deploy(attic, directory, name, 1, environment="process", command=command, env=env, **more)
+
+
+async def deploy_guestbook(
+    club: DashboardGroup, directory: Path, edition: str, name: str = GUESTBOOK, **more: Any
+) -> None:
+    """Deploy the guestbook as anna, and wait until this `edition` responds."""
+    await publish_guestbook(attic := club.nodes["attic"], directory, edition, name, **more)
 
     async def responds() -> bool:
         return f'"edition": "{edition}"' in (await fetch_front_page(attic, name) or "")

@@ -71,4 +71,4 @@ def _redact_service(service: types.ServiceInfo) -> types.ServiceInfo:
     kept = types.Specification(
         full.name, full.environment, public=full.public, domains=full.domains, volume=full.volume
     )
-    return replace(service, specification=kept, can_modify=False)
+    return replace(service, specification=kept, can_modify=False, release_notice="")

@@ -33,7 +33,8 @@ from colla.node.links import LinkError, LinkStream
 from colla.node.replica_rpc import LINE_BYTES_MAX, RESPONSE_TIMEOUT_S, TERMINAL_STREAM, read_lines
 from colla.tasks import spawn_awaited
 
-SHELL: Final = ("sh", "-c", "if command -v bash >/dev/null; then exec bash; else exec sh; fi")
+SHELL: Final = ("sh", "-c", "export HISTFILE=/dev/null; command -v bash >/dev/null && exec bash; exec sh")
+"""A history file would store typed passwords in the volume, or be reported as a write outside it."""
 SESSION_S_MAX: Final = 3600.0
 RECHECK_S: Final = 2.0
 

@@ -118,7 +118,8 @@ async def test_api_accepts_only_same_origin_requests_to_allowed_routes(ask: Ask)
 def test_allowed_routes_exist_and_take_no_commands_or_paths() -> None:
     there = {f"{route.method} {route.path}": route for route in ROUTES}
     assert set(there) >= ALLOWED_ROUTES
-    for name in ALLOWED_ROUTES:
+    # The command of a job runs in the sandbox of its service.
+    for name in ALLOWED_ROUTES - {"POST services/{name}/jobs/{job}"}:
         fields = getattr(there[name].request_type, "__struct_fields__", ())
         assert not {"command", "path", "target"}.intersection(fields), name
 

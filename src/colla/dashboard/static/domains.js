@@ -100,6 +100,7 @@ function Domain({ domain, status, refresh }) {
     ${!domain.gateways.length && html`<${Warning} text=${labels.noGateway(domain.name)}>
       <${ActionButton} label=${labels.useThisNode} refresh=${refresh}
         action=${() => change({ gateways: [status.node.name] })} /><//>`}
+    ${domain.gateways.length > 0 && html`<h3 class="list-title">${labels.gateways}</h3>`}
     <ul class="list divided" aria-label=${labels.gateways}>${domain.gateways.map(renderGateway)}</ul>
     ${spare.length > 0 && html`<${Form} class="inline" submit=${labels.addGateway} refresh=${refresh}
       action=${({ node }) => change({ gateways: [node] })}>

@@ -27,7 +27,6 @@ export const SERVICE_TABS = [
   { id: 'variables', label: 'Variables', file: './variables.js', when: runsProgram },
   { id: 'jobs', label: 'Jobs', file: './jobs.js', when: runsCommands, readable: true },
   { id: 'upgrade', label: 'Upgrade', file: './app-upgrade.js', when: service => !!service.origins.app },
-
   { id: 'release', label: 'Release', file: './release.js', when: hasRelease },
   { id: 'versions', label: 'Versions', file: './versions.js', readable: true },
   { id: 'domains', label: 'Domains', file: './service-domains.js', readable: true },

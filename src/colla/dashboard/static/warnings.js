@@ -126,12 +126,11 @@ export function Fixes({ text, status, refresh, fallback }) {
   const commands = [...text.matchAll(/`(colla [^`]+)`(?: on ([\w-]+))?/g)].map(([, command, name]) =>
     ({ command, node: status.nodes.find(node => name ? node.name === name : node.me) }))
   const context = { text, status, ask }
-  const fixes = [
-    ...PHRASES.map(([pattern, fix]) => pattern.test(text) && fix(pattern.exec(text), context)),
-    ...commands.map(({ command, node }) => node && !node.me
-      ? html`<${AskMember} ...${{ node, status, command }} text=${text.replaceAll('`', '')} />`
-      : fixCommand(command, { ...context, node })),
-  ].filter(Boolean)
+  const byCommand = commands.map(({ command, node }) => node && !node.me
+    ? html`<${AskMember} ...${{ node, status, command }} text=${text.replaceAll('`', '')} />`
+    : fixCommand(command, { ...context, node })).filter(Boolean)
+  const byPhrase = PHRASES.map(([pattern, fix]) => pattern.test(text) && fix(pattern.exec(text), context))
+  const fixes = byCommand.length ? byCommand : byPhrase.filter(Boolean)
   if (fixes.length) return fixes
   const service = status.services.find(({ name }) => text.split(/[ :]/)[0] === name)
   if (commands.length && !fallback) {
