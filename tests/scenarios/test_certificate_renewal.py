@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
 from random import Random
+from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
@@ -21,6 +22,7 @@ from colla.core.domains.registry import GatewayBody, IssuedCertificate, PublishG
 from colla.core.domains.renewal import DAY_S, HOUR_S, WEEK_S
 from colla.core.node import SetContribution
 from colla.model.domains import DomainSettings, GroupDomain, HostBinding
+from colla.node.alerts.service import AlertService
 from colla.node.domains.acme_jobs import AcmeChallenge, AcmeChallenges, AcmeJob, AcmeResult
 from colla.node.domains.certificate_store import CertificateStore
 from colla.node.domains.certificates import CertificateManager
@@ -286,14 +288,16 @@ async def test_an_interrupted_order_is_completed_and_an_early_suggestion_is_foll
 async def test_a_failed_renewal_is_a_cause_for_an_alert_until_one_succeeds(tmp_path: Path) -> None:
     gateways = SimGateways(tmp_path, 1, 1)
     manager, authority, name = gateways.managers["n0"], gateways.authority, gateways.domain.login_host
+    node = SimpleNamespace(core=gateways.group[0].core, https=SimpleNamespace(certificates=manager))
     await gateways.step()
-    assert manager.find_failure(name) == ""
+    assert not list(AlertService(node)._inspect_certificates())
     authority.now_s += LIFETIME_S * 0.8
     authority.down_until_s = authority.now_s + 1
     await gateways.step()
-    assert manager.find_failure(name) == "the authority cannot be reached"
+    ((cause, host, text),) = AlertService(node)._inspect_certificates()
+    assert (cause, host) == ("certificate", name) and "the authority cannot be reached" in text
     await gateways.run(HOUR_S)
-    assert manager.find_failure(name) == ""
+    assert not list(AlertService(node)._inspect_certificates())
 
 
 async def test_the_others_revoke_the_certificates_of_a_gateway_that_was_removed_while_offline(

@@ -24,6 +24,7 @@ const labels = {
   why: 'Find out why',
   setSecrets: 'Set secrets',
   backups: 'Open backups',
+  alerts: 'Open alerts',
   roles: 'Choose another administrator',
   domains: 'Open domains',
   nodes: 'Show nodes',
@@ -74,6 +75,7 @@ const COMMANDS = {
   'logs': (_, { service }) => service && link(serviceHref(service.name, 'logs'), texts.service.showLogs),
   'secret set': (_, { service }) => service && link(serviceHref(service.name, 'variables'), labels.setSecrets),
   'backup': (_, { service }) => service && link(serviceHref(service.name, 'backups'), labels.backups),
+  'alert': () => link('#/settings/alerts', labels.alerts),
   'deploy': () => link('#/deploy', labels.redeploy),
   'invite': words => html`<${InviteButton} ownNode=${words.includes('--my-node')} />`,
   'member role': (_, { status, text }) => text.includes(`administrator, ${status.node.member_name}.`) && html`

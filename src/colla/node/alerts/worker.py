@@ -17,7 +17,6 @@ import contextlib
 import logging
 import mimetypes
 import os
-import signal
 import smtplib
 import socket
 import ssl
@@ -34,6 +33,7 @@ import requests
 from colla.gateway.egress_proxy import is_external_address, resolve_to_networks
 from colla.gateway.local_networks import Network, list_local_networks
 from colla.node.alerts.delivery import DELIVERY_TIMEOUT_S, DeliveryJob, DeliveryResult
+from colla.platforms.processes import limit_own_resources
 
 HTTP_TIMEOUT_S: Final = 10.0
 MEMORY_BYTES_MAX: Final = 1 << 30
@@ -214,13 +214,8 @@ def run(job: DeliveryJob) -> DeliveryResult:
 
 def main() -> None:
     """Read one job from standard input, and write its result to standard output."""
-    if sys.platform != "win32":
-        signal.alarm(int(DELIVERY_TIMEOUT_S) + 1)  # The node that would end this process may have died.
-    if sys.platform == "linux":
-        import resource
-
-        with contextlib.suppress(ValueError):  # A lower limit is in force already.
-            resource.setrlimit(resource.RLIMIT_DATA, (MEMORY_BYTES_MAX, MEMORY_BYTES_MAX))
+    limit_s = int(DELIVERY_TIMEOUT_S) + 1  # The node that would end this process may have died.
+    limit_own_resources(limit_s, MEMORY_BYTES_MAX, limit_s)
     job = msgspec.json.decode(sys.stdin.buffer.read(), type=DeliveryJob)
     with contextlib.redirect_stdout(sys.stderr):
         result = run(job)

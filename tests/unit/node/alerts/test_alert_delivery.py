@@ -5,15 +5,18 @@ from __future__ import annotations
 import ipaddress
 from collections.abc import AsyncIterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 from alert_servers import AlertServers, serve_alerts
 
+from colla.core.contract.events import NodeInspected
 from colla.model.service import SecretText
 from colla.node.alerts.delivery import DeliveryJob, DeliveryResult, run_delivery
-from colla.node.alerts.service import is_filling
+from colla.node.alerts.service import AlertService, is_filling
 from colla.node.alerts.worker import DeliveryGuard
+from sim.group import SimGroup
 
 GIB = 2**30
 NOT_PUBLIC = "the address is not on the public Internet, so only your own nodes may use it"
@@ -110,3 +113,13 @@ def test_disk_threshold_has_hysteresis(
     total_gib: int, free_gib: int, was_filling: bool, expected: bool
 ) -> None:
     assert is_filling(total_gib * GIB, free_gib * GIB, was_filling) == expected
+
+
+def test_disk_stays_a_problem_until_it_is_clearly_below_the_threshold() -> None:
+    group = SimGroup()
+    service, texts = AlertService(SimpleNamespace(core=group[0].core)), []
+    for free_gib in (12, 5, 12, 20):
+        group[0].post(NodeInspected(tuple(service._inspect_disk(100 * GIB, free_gib * GIB))))
+        group.run(6.0)
+        texts.append([one.text[:15] for one in group[0].core.problems.list_open()])
+    assert texts == [[], ["It is 95% full,"], ["It is 95% full,"], []]
