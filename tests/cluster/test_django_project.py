@@ -208,6 +208,10 @@ async def test_django_project_keeps_working_after_its_node_is_killed(
     project, shop = await make_project(tmp_path / "shop"), Shop(home, tmp_path / "mail")
     nodes = await home.start_group(["attic", "cellar", "loft"])
     owner = nodes["attic"]
+    for name in ("cellar", "loft"):
+        # These nodes have no cgroup, so they run only the services of members whom their owners trust.
+        allowed = await home.run_colla(nodes[name], "node", "contribute", "--allow-member", "anna")
+        assert allowed.returncode == 0, allowed.stderr
 
     async def colla(*words: str) -> str:
         return await run(project, sys.executable, "-m", "colla", *words, "--home", owner.home)

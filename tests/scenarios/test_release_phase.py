@@ -10,6 +10,7 @@ from colla.core.contract.views import ElectionKind
 from colla.core.objects.requests import PlaceObject
 from colla.core.services.release_phase import ReportReleasePhase
 from colla.core.services.release_records import KIND_RELEASE, ReleaseReportBody
+from colla.core.services.replicas import AdmissionRefusal
 from colla.core.services.requests import (
     ModifyService,
     ServiceWritten,
@@ -118,6 +119,27 @@ def test_failed_command_leaves_the_old_replicas_alone_and_lost_ones_are_replaced
     group.run(10.0)
     assert deploy(group, service, "true").specification.version == 3, "the failed number is not reused"
     group.run_until(lambda: list_versions(group, service) == [3, 3], 60.0, "the corrected version serves")
+
+
+@pytest.mark.parametrize("willing", [1, 0])
+def test_nodes_may_decline_for_reasons_that_the_master_cannot_see(willing):
+    group, service = start_shop()
+    for host in group.hosts[1 : 4 - willing]:
+        host.core.release_phases._check_admission = lambda _: AdmissionRefusal(
+            "unbounded", "it has no cgroup"
+        )
+    for host in group.hosts:  # The one that is willing is asked last.
+        rank = host.core.release_phases._rank_nodes
+        host.core.release_phases._rank_nodes = lambda *given, rank=rank: sorted(
+            rank(*given), key=group[3].node.__eq__
+        )
+    deploy(group, service, "true")
+    group.run_until(
+        lambda: group[0].core.catalog.service(service).release.state != "pending", 20.0, "it ends"
+    )
+    phase = group[0].core.catalog.service(service).release
+    assert list_runners(group) == [group[3]] * willing
+    assert phase.state == "passed" if willing else phase.reverted and "it has no cgroup" in phase.reason
 
 
 def test_outcome_is_final_and_only_allowed_nodes_report():

@@ -45,7 +45,7 @@ async def wait_for_release(
         if phase.id != change.release:
             message = f"Another change to {change.name} has replaced this deploy."
             raise CollaError("superseded", message, f"Run `colla inspect {change.name}` to see its version.")
-        if 0 < attempt < phase.attempt:
+        if after and attempt < phase.attempt and phase.state != "failed":
             on_line(f"The release was interrupted, and starts again on {phase.node}.")
         has_moved, attempt, node = after > 0 and phase.node != node, phase.attempt, phase.node
         if has_moved:

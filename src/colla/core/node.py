@@ -366,7 +366,11 @@ class Core:
         self.jobs = JobLedgers(context)
         holdings.volume_bytes = self.volumes.disk_bytes
         self.release_phases = ReleasePhaseCoordinator(
-            context, self.writes, self.keyring, self.dispatcher.rank_release_nodes
+            context,
+            self.writes,
+            self.keyring,
+            self.dispatcher.rank_release_nodes,
+            self.executor.check_release_command,
         )
         return (
             ServiceRequests(context, self.catalog, self.writes),

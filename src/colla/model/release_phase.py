@@ -31,7 +31,7 @@ class ReleasePhase(msgspec.Struct, frozen=True):
         version: The version that it concerns.
         node: The node that runs or ran it. Empty until one has been chosen.
         attempt: How many times a node has been chosen.
-        reason: Why it failed, as a sentence. All members can read it.
+        reason: Why it failed, or why `node` has declined it, as a sentence. All members can read it.
         reverted: Whether the service has returned to the version before, because the phase failed.
         applied_id: The ID of the phase that belongs to the version in effect. It differs from `id` only if
             `reverted` is set.

@@ -58,8 +58,6 @@ KEYS_WAIT_S: Final = 60.0
 REPORT_ATTEMPTS_MAX, REPORT_RETRY_S = 30, 1.0
 START_MARGIN_S: Final = 60.0
 """The environment's own limit for a command that never listens is this much longer than the time limit."""
-TRANSIENT_REFUSALS: Final = ("paused", "draining", "environment_missing", "not_ready")
-"""After these refusals, the master assigns the command to another node or this one becomes able to run it."""
 
 
 class ReleaseFailedError(Exception):
@@ -129,13 +127,9 @@ class ReleasePhaseRunner:
             log.info("a release command did not finish here: %s", error)
 
     async def _prepare_stateless(self, require_assignment: Callable[[], Service]) -> LaunchReplica:
-        """Check the owner's limits, and wait for the files and the keys of the secrets."""
+        """Wait for the files and the keys of the secrets."""
         service, core = require_assignment(), self._core()
         name = core.node_name(core.identity.node)
-        if (refusal := core.executor.check_release_command(service)) is not None:
-            if refusal.code in TRANSIENT_REFUSALS:
-                raise ReleaseInterruptedError(refusal.reason)
-            raise ReleaseFailedError(f"{name} cannot run the release command: {refusal.reason}.")
         try:
             await self._files.ensure_local(service.specification.object, core.identity.node)
         except CollaError as error:

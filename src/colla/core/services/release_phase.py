@@ -1,8 +1,8 @@
 """Chooses the node that runs a stateless service's release command, and records the outcomes of releases.
 
-The master assigns the command with a `release` record, and assigns it again if that node is lost. Meanwhile
-it neither starts nor stops replicas (`Service.is_held_back`). A service with a volume needs no assignment,
-because its primary runs the phase as part of a launch (`colla.node.release_phase`).
+The master assigns the command with a `release` record, and assigns it again if that node is lost or declines.
+Meanwhile it neither starts nor stops replicas (`Service.is_held_back`). A service with a volume needs no
+assignment, because its primary runs the phase as part of a launch (`colla.node.release_phase`).
 
 Invariants:
 - A new master keeps an assignment, so the command runs twice only if its node fails or is partitioned.
@@ -25,6 +25,7 @@ from colla.core.records.gossip import RecordWriter
 from colla.core.services.catalog import may_change
 from colla.core.services.messages import KeysQuery
 from colla.core.services.release_records import KIND_RELEASE, RANKS, ReleaseReportBody
+from colla.core.services.replicas import AdmissionRefusal
 from colla.core.services.secrets import LocalSecrets
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ServiceId
@@ -34,6 +35,8 @@ from colla.model.service import Service
 from colla.model.volume import COUNT_MAX, REASON_CHARS_MAX
 
 REVIEW_INTERVAL_S = 0.5
+TRANSIENT_REFUSALS = ("environment_missing", "not_ready")
+"""A node that has just started waits for these to pass, and does not decline."""
 
 
 class ReportReleasePhase(WriteRequest, frozen=True):
@@ -61,6 +64,7 @@ class ReleasePhaseCoordinator:
     Args:
         rank_nodes: Returns the nodes that could run a service's release command, best first. The list is
             empty unless this node is the master.
+        check_admission: Returns why this node's owner rules out a service's release command, or None.
     """
 
     def __init__(
@@ -69,10 +73,16 @@ class ReleasePhaseCoordinator:
         writes: RecordWriter,
         secrets: LocalSecrets,
         rank_nodes: Callable[[Service, Instant], list[NodeId]],
+        check_admission: Callable[[Service], AdmissionRefusal | None],
     ) -> None:
         self._context, self._writes, self._secrets, self._rank_nodes = context, writes, secrets, rank_nodes
         self._timer = DeadlineTimer(context.outbox, ReleaseReviewDue)
+        self._check_admission = check_admission
         self._key_requests = 0
+        self._declined: dict[tuple[ServiceId, int], dict[NodeId, None]] = {}
+        """For each pending phase, the nodes that have declined it while this node was its master."""
+        self._admitted: dict[tuple[ServiceId, int], int] = {}
+        """For each pending phase, the attempt that this node has accepted. It is not checked again."""
 
     def start(self, now: Instant) -> None:
         """Continue with the phases that were unfinished when the node stopped."""
@@ -90,18 +100,20 @@ class ReleasePhaseCoordinator:
         """Assign, start and settle release phases, and repeat that for as long as any needs it."""
         if not self._timer.consume(timer.epoch):
             return
-        for service in self._context.catalog.services():
+        services = self._context.catalog.services()
+        pending = [(one.id, one.release.id) for one in services if _awaits_command(one)]
+        self._declined = {key: self._declined.get(key, {}) for key in pending}
+        self._admitted = {key: self._admitted[key] for key in pending if key in self._admitted}
+        for service in services:
             phase = service.release
             if self._should_settle(service):
                 body = ReleaseReportBody(phase.id, phase.state, phase.attempt, phase.node, phase.reason)
                 self._try_write(service, body, now)
             elif _awaits_command(service):
-                ranked = self._rank_nodes(service, now)
-                if ranked and phase.node not in ranked:
-                    attempt = min(phase.attempt + 1, COUNT_MAX)
-                    self._try_write(service, ReleaseReportBody(phase.id, "pending", attempt, ranked[0]), now)
-                elif phase.node == self._context.me:
-                    self._run_here(service)
+                if (assignment := self._choose_assignment(service, now)) is not None:
+                    self._try_write(service, assignment, now)
+                elif phase.node == self._context.me and not phase.reason:
+                    self._run_here(service, now)
             else:
                 continue
             self._timer.set(now.boot_s + REVIEW_INTERVAL_S, now)
@@ -132,7 +144,31 @@ class ReleasePhaseCoordinator:
         items = [(RecordKey(KIND_RELEASE, service.id), encode_body(body))]
         self._writes.submit_for_request(request_id, TOPIC_CATALOG, items, int, now)
 
-    def _run_here(self, service: Service) -> None:
+    def _choose_assignment(self, service: Service, now: Instant) -> ReleaseReportBody | None:
+        """As the master, return a new assignment if one is needed, or a failure if all nodes decline."""
+        phase, ranked = service.release, self._rank_nodes(service, now)
+        declined = self._declined[service.id, phase.id]
+        if not ranked or (phase.node in ranked and not phase.reason):
+            return None
+        if phase.reason and phase.node in ranked:
+            declined[phase.node] = None
+        attempt = min(phase.attempt + 1, COUNT_MAX)
+        if willing := [node for node in ranked if node not in declined]:
+            return ReleaseReportBody(phase.id, "pending", attempt, willing[0])
+        reason = f"No node accepts the release command. {phase.reason}".strip()
+        return ReleaseReportBody(phase.id, "failed", attempt, NodeId(b""), reason[:REASON_CHARS_MAX])
+
+    def _run_here(self, service: Service, now: Instant) -> None:
+        phase, me = service.release, self._context.me
+        if self._admitted.get((service.id, phase.id)) != phase.attempt:
+            # The master cannot know all of an owner's rules, such as those about isolation.
+            if (refusal := self._check_admission(service)) is not None:
+                if refusal.code not in TRANSIENT_REFUSALS:
+                    reason = f"On {self._context.node_name(me)}, {refusal.reason}."[:REASON_CHARS_MAX]
+                    body = ReleaseReportBody(phase.id, "pending", phase.attempt, me, reason)
+                    self._try_write(service, body, now)
+                return
+            self._admitted[service.id, phase.id] = phase.attempt
         if missing := self._secrets.missing_secrets(service.id):
             self._key_requests += 1
             query = KeysQuery(service.id, tuple(one.id for one in missing), self._key_requests)

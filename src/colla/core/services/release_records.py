@@ -29,7 +29,10 @@ ReleaseId = Annotated[int, Meta(ge=0, le=RELEASE_ID_MAX)]
 
 
 class ReleaseReportBody(msgspec.Struct, frozen=True, array_like=True):
-    """The body of a `release` record. With the state `pending`, it assigns the phase to `node`."""
+    """The body of a `release` record.
+
+    With the state `pending`, it assigns the phase to `node`. With a `reason` too, that node declines.
+    """
 
     id: ReleaseId
     state: ReleaseState
