@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shlex
 import time
 from typing import Annotated
 
@@ -189,6 +190,8 @@ async def inspect_service(
             ("public", "yes" if report.specification.public else "no"),
             ("domains", format_list(report.specification.domains)),
             *((("missing secrets", format_list(report.secrets_missing)),) if report.secrets_missing else ()),
+            *((f"worker {key}", shlex.join(words)) for key, words in report.specification.workers.items()),
+            *((f"job {key}", job.schedule) for key, job in report.specification.jobs.items()),
             ("allowed", _format_allowed(report)),
             *(() if plain else (("master", report.master or "–"),)),
             ("replicas", _format_replica_count(report)),

@@ -54,10 +54,12 @@ from colla.core.records.record_set import RecordSet
 from colla.core.records.topic import RecordQuota, StreamRetention
 from colla.core.services.requests import (
     CreateService,
+    ForceJobFailover,
     ModifyService,
     RemoveService,
     SetActive,
     SetAllowedNodes,
+    SetJob,
     SetReplicas,
     TransferService,
     UpdateService,
@@ -845,6 +847,12 @@ def _service_change_event(context: Context, me: MemberId, request: Any) -> Group
                 f"{who} forced a failover of {_service_name(context, service)} to {context.node_name(node)}"
             )
             return GroupEvent("data_taken_over", text, service, node, me)
+        case SetJob(service=service, name=name, job=job):
+            text = f"{who} {'set' if job else 'removed'} the job {name} of {_service_name(context, service)}"
+            return GroupEvent("updated", text, service, member=me)
+        case ForceJobFailover(service=service):
+            text = f"{who} forced a failover of the jobs of {_service_name(context, service)}"
+            return GroupEvent("updated", text, service, member=me)
         case TransferService(service=service, owner=owner):
             text = f"{_service_name(context, service)} now belongs to {_member_name(context, owner)}"
             return GroupEvent("adopted", text, service, member=owner)
