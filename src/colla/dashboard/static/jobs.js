@@ -2,10 +2,12 @@
 
 import { encode, request, servicePath, session } from './api.js'
 import { ActionButton, Card, Field, Form, Loaded, Properties, Warning, usePoll } from './components.js'
-import { formatTime } from './texts.js'
 import { html } from './vendor/preact-htm.js'
 
 const POLL_INTERVAL_MS = 4000
+
+const formatTime = seconds =>
+  new Date(seconds * 1000).toLocaleString(undefined, { dateStyle: 'medium', timeStyle: 'short' })
 
 const labels = {
   title: 'Scheduled jobs',
@@ -17,7 +19,6 @@ const labels = {
   states: { running: 'Running', succeeded: 'Succeeded', failed: 'Failed', lost: 'Lost', skipped: 'Skipped' },
   byHand: 'started by hand',
   runNow: 'Run now',
-  started: ({ node }) => `Started on ${node}. Its output is in the logs.`,
   remove: 'Remove',
   confirmRemove: source => source === 'files'
     ? 'Remove it? The next deploy adds it again if it is still in colla.toml.' : 'Remove this job?',
@@ -62,7 +63,7 @@ function Job({ entry, service, refresh }) {
     </details>`}
   </div>
   ${service.can_modify && html`<div class="buttons">
-    <${ActionButton} label=${labels.runNow} name=${`${labels.runNow}: ${name}`} done=${labels.started}
+    <${ActionButton} label=${labels.runNow} name=${`${labels.runNow}: ${name}`}
       action=${() => request('POST', `${path}/runs`)} refresh=${refresh} />
     <${ActionButton} label=${labels.remove} name=${`${labels.remove} ${name}`}
       question=${labels.confirmRemove(source)} action=${() => request('DELETE', path)} refresh=${refresh} />
