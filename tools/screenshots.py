@@ -103,6 +103,11 @@ async def take_program_screenshots(club: DashboardGroup, base: Path) -> None:
     await club.button("Set secret").click()
     await club.button("Show SMTP_PASSWORD").wait_for()
     await save_screenshot(club, "variables")
+    await club.visit(f"service/{GUESTBOOK}/jobs")
+    await club.fill({"Name": "digest", "Schedule": "0 7 * * MON", "Command": "echo sent"})
+    await club.button("Add job").click()
+    await club.wait_for_text("It has not run yet.")
+    await save_screenshot(club, "jobs")
     await attic.ask(lambda client: client.remove_service(GUESTBOOK))
 
 

@@ -18,7 +18,7 @@ from colla.model.ids import NodeId
 from colla.model.job_ledger import RUN_LEASE_S, RUN_RENEW_S, JobLedger, record_run
 from colla.model.location import ReplicaPhase
 from colla.model.service import JobSpec
-from colla.node.jobs import runner
+from colla.node.jobs import job_runner
 
 ME, SERVICE, MIDNIGHT_S = NodeId(bytes(32)), b"service", 20_000 * 86400
 
@@ -46,7 +46,7 @@ class FakeJobHost:
         self.runner = SimpleNamespace(post=lambda event: self.failures.append(event.failure))
         self.node_events = SimpleNamespace(publish=lambda event: None)
         host: Any = self
-        self.jobs = runner.JobRunner(host)
+        self.jobs = job_runner.JobRunner(host)
 
     async def submit(self, request: RecordJobRun, timeout_s: float) -> JobLedger:
         if self.has_quorum:
@@ -126,7 +126,7 @@ async def a_claim_whose_response_was_lost_runs_once(host: FakeJobHost) -> None:
 async def nothing_runs_without_a_quorum(host: FakeJobHost) -> None:
     host.has_quorum = False
     await host.tick(80)
-    assert not host.events and host.failures == [f"skipped: {runner.NO_QUORUM_DETAIL}"]
+    assert not host.events and host.failures == [f"skipped: {job_runner.NO_QUORUM_DETAIL}"]
 
 
 async def unreplicated_writes_are_a_failure(host: FakeJobHost) -> None:
@@ -156,6 +156,6 @@ async def a_job_of_an_unreleased_version_waits(host: FakeJobHost) -> None:
     ],
 )
 def test_job_runner(case: Callable[[FakeJobHost], Awaitable[None]], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(runner, "now", lambda: Instant(now_s(), MIDNIGHT_S + now_s()))
+    monkeypatch.setattr(job_runner, "now", lambda: Instant(now_s(), MIDNIGHT_S + now_s()))
     with asyncio.Runner(loop_factory=VirtualTimeLoop) as loop:
         loop.run(case(FakeJobHost()))

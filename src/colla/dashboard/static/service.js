@@ -20,7 +20,9 @@ export function ServiceView({ name, tab, status, events, refresh }) {
     : nodes.length ? ['good', labels.running(nodes)]
     : service.secrets_missing.length ? ['warn', labels.waitingForSecrets]
     : ['bad', labels.down]
-  const url = session.member ? service.https_urls[0] : service.url
+  const { environment, command } = service.specification
+  const hasOnlyWorkers = environment === 'process' && !command.length
+  const url = !hasOnlyWorkers && (session.member ? service.https_urls[0] : service.url)
   return html`
     <div class="heading">
       <h1 aria-live="polite" aria-atomic="true">${service.name} <em class=${severity}>${headline}</em></h1>

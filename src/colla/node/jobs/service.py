@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from colla.model.ids import ServiceId
 
 if TYPE_CHECKING:
-    from colla.node.jobs.runner import JobRunner, JobRunnerHost
+    from colla.node.jobs.job_runner import JobRunner, JobRunnerHost
 
 
 class JobService:
@@ -21,7 +21,7 @@ class JobService:
 
     def _get_runner(self) -> JobRunner:
         if self._runner is None:
-            from colla.node.jobs.runner import JobRunner
+            from colla.node.jobs.job_runner import JobRunner
 
             self._runner = JobRunner(self._node)
         return self._runner
