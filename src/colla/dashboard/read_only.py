@@ -44,6 +44,8 @@ def _check_query(query: object) -> None:
         # The advice is based on a request to the service in the name of the node's owner.
         case types.WhyQuery(advice=True):
             raise make_read_only_error()
+        case _:
+            pass
 
 
 def _redact(response: object) -> object:
@@ -62,7 +64,8 @@ def _redact(response: object) -> object:
             return replace(response, jobs=tuple(jobs))
         case types.VolumeStatusResponse():
             return replace(response, capture_mode="", capture_reason="", advice=())
-    return response
+        case _:
+            return response
 
 
 def _redact_service(service: types.ServiceInfo) -> types.ServiceInfo:

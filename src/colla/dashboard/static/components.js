@@ -159,7 +159,8 @@ export function ActionButton({ label, name, question, action, done, refresh, pri
 
 /**
  * A form that calls the async function `action` with its fields, as an object by name, and with the form
- * element. It shows the outcome, and is cleared after a success unless `keep` is set. A read-only dashboard shows nothing.
+ * element. It shows the outcome, and is cleared after a success unless `keep` is set.
+ * A read-only dashboard shows nothing.
  */
 export function Form({ submit, action, done, refresh, keep, children, ...attributes }) {
   const [run, busy, error, result] = useAction(async form => {
