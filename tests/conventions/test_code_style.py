@@ -31,7 +31,7 @@ SHARED_MODULE_NAMES = frozenset({
     "__init__", "__main__", "audit", "client", "context", "contribution", "discovery", "election", "engine",
     "local_node", "members", "messages", "mounts", "objects", "placement", "protocol", "replicas", "requests",
     "server", "service", "service_access", "services", "store", "tokens", "volumes", "workload_api",
-    "fault_tolerance", "single_sign_on",
+    "fault_tolerance", "single_sign_on", "dashboard", "routes", "terminal",
     "checks", "domains", "jobs", "processes", "rpc",
 })  # fmt: skip
 DIRECTORIES = ("src", "sim", "demo", "lab", "tests", "benchmarks", "tools", "docs")
@@ -118,7 +118,7 @@ def test_there_are_no_unfinished_work_markers(root: Path) -> None:
         path
         for directory in DIRECTORIES
         for path in (root / directory).rglob("*")
-        if path.suffix in TEXT_SUFFIXES
+        if path.suffix in TEXT_SUFFIXES and path.parent.name != "vendor"  # Those files stay unchanged.
     )
     assert texts
     found = [

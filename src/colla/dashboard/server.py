@@ -169,7 +169,7 @@ class DashboardServer:
 
             return await serve_websocket(self._node, request)
         if parts == [FILES_PATH] and request.method == "GET":
-            from colla.dashboard.files import send_file
+            from colla.dashboard.downloads import send_file
 
             return await send_file(self._node, request)
         if parts[0] == FILES_PATH and len(parts) == 2 and request.method == "POST":

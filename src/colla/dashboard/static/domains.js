@@ -32,8 +32,8 @@ const labels = {
   useThisNode: 'Use this node',
   allow: 'Allow HTTPS',
   confirmAllow: 'This opens ports 80 and 443 of this computer to the Internet, also on the router. Continue?',
-  request: (node, domain) => `I would like ${node} to serve ${domain}. To allow that, run this there: `
-    + 'colla node contribute --https',
+  request: (node, domain) => `I would like ${node} to serve ${domain}. To allow that, `
+    + 'run “colla node contribute --https” there.',
   remove: 'Remove',
   confirmRemoveGateway: node => `Stop serving the domain from ${node}, and revoke its certificates?`,
   newGateway: 'Further gateway',

@@ -28,7 +28,7 @@ const labels = {
   allow: 'Allow commands on this node',
   confirmAllow: 'Owners of services and administrators can then run commands in their replicas on this node.',
   request: (node, service) => `I would like to open a terminal in ${service} on ${node}. `
-    + 'To allow that, run this there: colla node contribute --exec',
+    + 'To allow that, run “colla node contribute --exec” there.',
 }
 const INPUT_CHARACTERS_MAX = 4096
 

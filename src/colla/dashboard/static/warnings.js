@@ -20,7 +20,7 @@ const labels = {
   showCommand: node => `Show the command for ${node}`,
   copyCommand: 'Copy the command',
   copied: command => `Copied: ${command}`,
-  upgradeRequest: node => `${node} runs an old version of colla. Please run this there: colla upgrade`,
+  upgradeRequest: node => `${node} runs an old version of colla. Please run “colla upgrade” there.`,
   why: 'Find out why',
   setSecrets: 'Set secrets',
   backups: 'Open backups',
