@@ -31,6 +31,7 @@ QUERY_SCHEMAS: Final[dict[str, dict[str, Any]]] = {
     "after": {"type": "integer", "minimum": 0},
     "timeout_s": {"type": "number", "minimum": 0},
     "instance": {"type": "string"},
+    "terminal": {"type": "string"},
     "prefix": {"type": "string"},
     "start_after": {"type": "string"},
 }

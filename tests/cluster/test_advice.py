@@ -458,6 +458,9 @@ WITHOUT_CASE = {
     "The problem needs a scheduled job. `test_jobs.py` runs these commands.": (
         "job add", "job failover --force",
     ),
+    "The dashboard sends this to another member. `test_dashboard_actions.py` follows it in the dashboard.": (
+        "node contribute --exec",
+    ),
     "The problem needs a release. `test_upgrades.py` runs these commands.": (
         "upgrade", "upgrade --accept", "upgrade --policy",
     ),

@@ -335,15 +335,8 @@ class NodeDaemon:
             self.settings, read_key(self.directory, MEMBER_KEY).seed, core_client.submit
         )
         self.api = LocalApiServer(self.directory, ROUTES, self)
-        servers = (
-            self.gateway,
-            self.forwards,
-            self.relaying,
-            self.workload_api,
-            self.egress_server,
-            self.api,
-        )
-        for part in (self.files, self.snapshot_service, self.installer_server, *servers):
+        servers = (self.gateway, self.forwards, self.relaying, self.workload_api, self.egress_server)
+        for part in (self.files, self.snapshot_service, self.installer_server, *servers, self.api):
             stack.push_async_callback(part.close)
 
     def _create_backup_service(self, stack: contextlib.AsyncExitStack) -> None:
