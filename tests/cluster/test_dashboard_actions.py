@@ -252,7 +252,9 @@ async def test_a_service_is_restarted_and_rolled_back(club: DashboardGroup, tmp_
 
     await deploy_guestbook(club, tmp_path / "second", "second")
     await club.tab.get_by_role("link", name="Versions").click()
-    await club.wait_for_text("A rollback runs version")
+    preview = await club.nodes["attic"].ask(lambda client: client.preview_rollback(GUESTBOOK))
+    assert "files" in [one.setting for one in preview.changes]
+    await club.wait_for_text(f"A rollback runs version {preview.version} again")
     await club.wait_for_text(f"anna updated {GUESTBOOK}.")
     await club.check_accessibility("versions")
     await club.confirm("Roll back")

@@ -24,6 +24,7 @@ from urllib.parse import quote, urlencode
 import msgspec
 
 from colla.api import types
+from colla.api.dashboard import RollbackPreview
 from colla.api.release_phase import ReleasePhaseInfo
 from colla.http_head import HEAD_END, HttpResponseHead, encode_head, parse_response_head
 from colla.model.contribution import Contribution
@@ -1044,6 +1045,10 @@ class Client:
         path = f"services/{_quote_segment(name)}/rollback"
         body = types.RollbackRequest(restore_volume)
         return await self._call("POST", path, types.RollbackResponse, body, timeout_s=TRANSFER_TIMEOUT_S)
+
+    async def preview_rollback(self, name: str) -> RollbackPreview:
+        """Return the version that `rollback` would restore, and the settings that it would change."""
+        return await self._call("GET", f"services/{_quote_segment(name)}/rollback", RollbackPreview)
 
     async def list_trash(self) -> tuple[types.TrashEntryInfo, ...]:
         """Return the removed services whose volumes are still in the trash and can be restored."""
