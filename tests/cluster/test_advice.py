@@ -416,7 +416,7 @@ def test_contribute_counts_only_replicas_that_must_leave(user: AdviceUser) -> No
 
 
 READ_ONLY = (
-    "alert ls", "alert test", "df",
+    "alert ls", "alert test", "df", "service incidents --limit",
     "app ls", "backup ls", "dashboard", "doctor", "environment check", "environment ls", "events",
     "invite ls", "job history", "job ls", "service logs --container",
     "member ls", "message ls", "node logs", "node ls", "object get", "object inspect", "object ls",
@@ -430,7 +430,7 @@ WITHOUT_CASE = {
         "app catalog add", "app install --name", "environment add", "group create", "group join", "invite create",
         "invite create --file", "invite create --my-node", "node contribute", "object put", "service deploy",
         "service deploy --inactive", "service deploy --secrets", "service exec", "snapshot clone",
-        "token create", "up --verbose",
+        "metrics enable", "token create", "up --verbose",
     ),
     "The user must choose what to remove or stop, and the command does only that.": (
         "app catalog rm", "down", "environment rm", "group leave", "node autostart --remove", "node pause",

@@ -2,21 +2,23 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 from msgspec.structs import replace
 
+from colla.api.types import FaultToleranceInfo
 from colla.core.contract.views import ElectionKind
 from colla.core.services.fault_tolerance import (
     DomainAccess,
     GroupObservation,
     forecast_failure,
-    forecast_without_unstable_nodes,
 )
 from colla.core.services.requests import CreateService
 from colla.model.contribution import AgentKind, Contribution
 from colla.model.service import VolumeSpec
+from colla.node.api.fault_tolerance import describe_fault_tolerance
 from sim.consistency import watch_active_services
 from sim.fault_tolerance import check_each_failure, observe_group
 from sim.group import DEFAULT_CONTRIBUTION, SimGroup
@@ -97,10 +99,10 @@ def test_domain_needs_another_gateway_and_a_way_to_change_dns(gateways, dns_node
 
 
 @pytest.mark.extended
-def test_service_that_needs_nodes_that_are_often_offline_is_found() -> None:
+async def test_service_that_needs_nodes_that_are_often_offline_is_found() -> None:
     group = make_group(DEFAULT_CONTRIBUTION, with_agents(AgentKind.REPOSITORY, AgentKind.DISPATCHER))
 
-    def sleep_and_forecast(host: SimHost) -> list[str]:
+    async def sleep_and_report(host: SimHost) -> FaultToleranceInfo:
         # The clock moves an hour ahead while the node is off, which is cheaper than simulating that hour.
         host.stop()
         group.run_until(lambda: not host.is_running, 30.0)
@@ -111,11 +113,13 @@ def test_service_that_needs_nodes_that_are_often_offline_is_found() -> None:
         watch_active_services(group, renew=True)
         group.run(1.0)
         observed = observe_group(group, group[2])
-        assert all(observed.locations.values())
-        return list(forecast_without_unstable_nodes(group[2].core.context, observed).values())
+        (report,) = await describe_fault_tolerance(SimpleNamespace(core=group[2].core), observed)
+        return report
 
-    assert sleep_and_forecast(group[0]) == [], "the other executor stays on"
-    assert sleep_and_forecast(group[1]) == ["capacity"], "the node that stays on runs no services"
+    assert not (await sleep_and_report(group[0])).offline_warning, "the other executor stays on"
+    report = await sleep_and_report(group[1])
+    assert report.outcome == "survives" and report.often_offline_nodes == ("n0", "n1")
+    assert "often offline (n0, n1): without them, no other node can run it." in report.summary
 
 
 def test_tie_breaker_of_two_voters_is_critical() -> None:

@@ -78,6 +78,7 @@ class ObservedGroup:
                 history = self.histories[host.node]
                 history.collect()
                 await history.push()
+                await history.repair()
                 await history.save(only_incidents=True)
 
     async def report(self) -> UptimeResponse:
@@ -161,9 +162,7 @@ async def test_incident_of_each_lost_node_survives_the_loss_of_the_next(observed
         await observed.run(16.0)
         group.restart(victim)
         await observed.open(victim)
-        await observed.run(8.0)
-        await observed.report()
-        await observed.run(4.0)
+        await observed.run(12.0)
     group.crash(*group.hosts)
     group.restart(group[0])
     await observed.open(group[0])
@@ -221,7 +220,7 @@ async def test_isolated_node_does_not_add_an_incident(observed: ObservedGroup) -
 
 
 @pytest.mark.extended
-async def test_other_nodes_record_the_loss_of_the_only_allowed_one_and_cannot_erase_it(
+async def test_other_nodes_record_the_loss_of_the_only_allowed_one_but_cannot_overrule_it(
     observed: ObservedGroup,
 ) -> None:
     group = observed.group

@@ -47,6 +47,8 @@ from colla.node import replica_rpc
 from colla.node.backups.backup_tree import BackupManifest
 from colla.node.backups.schedule import BackupPlan, BackupRunStatus
 from colla.node.links import discovery
+from colla.node.monitoring import history, usage
+from colla.node.monitoring.service import MetricsEndpointSettings
 from colla.node.object_store import materializer, transfer
 from colla.node.origin_file import StoredOrigins
 from colla.node.release_output import StoredReleaseOutput
@@ -111,6 +113,12 @@ _TYPES: dict[str, Any] = {
     "json/replica-request": replica_rpc.ReplicaRpcRequest,
     "json/replica-response": replica_rpc.ReplicaRpcFrame,
     "json/release-output": StoredReleaseOutput,
+    "monitoring/timeline": history.StoredTimeline,
+    "json/timeline-push": history.TimelinePush,
+    "json/timeline-query": history.TimelineQuery,
+    "json/usage-query": usage.NodeUsageQuery,
+    "json/usage-report": usage.NodeUsageReport,
+    "json/metrics-endpoint": MetricsEndpointSettings,
     "json/app-catalog": AppCatalog,
     "json/backup-plan": BackupPlan,
     "json/backup-manifest": BackupManifest,

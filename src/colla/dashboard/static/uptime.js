@@ -2,7 +2,7 @@
 
 import { servicePath } from './api.js'
 import { Card, Loaded, usePoll } from './components.js'
-import { count, formatDateTime, list, toSentence, capitalize } from './texts.js'
+import { capitalize, count, formatDateTime, list, toSentence } from './texts.js'
 import { html, useState } from './vendor/preact-htm.js'
 
 const POLL_INTERVAL_MS = 5000
@@ -13,7 +13,9 @@ const labels = {
   title: 'Last 90 days',
   summary: (percent, observed) => `Up for ${percent}% of the ${observed} that were observed.`,
   unobserved: 'The service has not been observed running yet.',
-  states: { up: 'Up', partial: 'Up when observed', down: 'Incident', inactive: 'Stopped', unknown: 'Unknown' },
+  states: {
+    up: 'Up', partial: 'Up when observed', down: 'Incident', inactive: 'Stopped', unknown: 'Unknown',
+  },
   times: { up_s: 'up', down_s: 'down', inactive_s: 'stopped', unknown_s: 'unknown' },
   day: 'Day',
   explanation: 'Time in which no node observed the service is unknown, and does not count as up.',
@@ -42,7 +44,8 @@ function classifyDay({ up_s, down_s, inactive_s, unknown_s }) {
 }
 
 const describeDay = day => `${day.date}: ` + Object.entries(labels.times)
-  .filter(([field]) => day[field]).map(([field, state]) => `${formatDuration(day[field])} ${state}`).join(', ')
+  .filter(([field]) => day[field])
+  .map(([field, state]) => `${formatDuration(day[field])} ${state}`).join(', ')
 
 export default function Uptime({ service }) {
   const [report] = usePoll(`${servicePath(service.name)}/uptime`, POLL_INTERVAL_MS)
@@ -90,7 +93,7 @@ function Incidents({ incidents }) {
   }
   return html`<${Card} title=${labels.incidents}>
     ${incidents.length === 0 ? html`<p class="muted">${labels.noIncidents}</p>` : html`
-      <ul class="incidents">${(showsAll ? incidents : incidents.slice(0, INCIDENTS_SHOWN)).map(renderIncident)}</ul>`}
+      <ul class="incidents">${incidents.slice(0, showsAll ? Infinity : INCIDENTS_SHOWN).map(renderIncident)}</ul>`}
     ${!showsAll && incidents.length > INCIDENTS_SHOWN && html`
       <button type="button" onClick=${() => setShowsAll(true)}>${labels.showAll(incidents.length)}</button>`}
   <//>`

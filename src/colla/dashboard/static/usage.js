@@ -19,8 +19,8 @@ const labels = {
   of: total => ` of ${total}`,
   peak: value => `Peak ${value}`,
   unmeasured: 'Not measured',
-  explanation: '100% CPU is one busy core. Requests count on the node whose gateway received them, and errors '
-    + 'are responses with a 5xx status.',
+  explanation: '100% CPU is one busy core. Requests count on the node whose gateway received them, '
+    + 'and errors are responses with a 5xx status.',
   wholeComputer: 'The values of a node are those of its whole computer.',
   partial: names => `For ${list(names)}, this is only the part on your own nodes.`,
   silent: nodes => `Not included, because no usage was reported: ${list(nodes)}.`,
@@ -44,7 +44,8 @@ export default function Usage({ service }) {
     <div class="usage-period"><${Field} label=${labels.period} options=${labels.periods}
       onChange=${event => setPeriod(event.target.value)} /></div>
     <${Loaded} value=${report}>${loaded => html`
-      <${service ? ServiceUsage : GroupUsage} report=${loaded} /><${Notes} report=${loaded} isGroup=${!service} />`}
+      <${service ? ServiceUsage : GroupUsage} report=${loaded} />
+      <${Notes} report=${loaded} isGroup=${!service} />`}
     <//>`
 }
 
@@ -69,7 +70,8 @@ function Notes({ report, isGroup }) {
 
 const UsageTable = ({ title, column, rows, href }) => html`<${Card} title=${title}>
   <div class="usage-table" role="region" tabindex="0" aria-label=${title}><table>
-    <thead><tr>${[column, ...MEASURES.map(one => one.label)].map(label => html`<th scope="col">${label}</th>`)}
+    <thead><tr>
+      ${[column, ...MEASURES.map(one => one.label)].map(label => html`<th scope="col">${label}</th>`)}
     </tr></thead>
     <tbody>${rows.map(({ name, current }) => html`<tr key=${name}>
       <th scope="row">${href ? html`<a href=${href(name)}>${name}</a>` : name}</th>
@@ -91,6 +93,8 @@ function Graph({ label, format, values, current, total, report }) {
   const path = values.map((value, step) =>
     value === null ? '' : `M${step} ${HEIGHT}v${-Math.max(2, value / top * HEIGHT)}h1V${HEIGHT}Z`).join('')
   const summary = measured.length ? labels.peak(format(peak)) : labels.unmeasured
+  const describeStep = step =>
+    `${formatDateTime(report.start_s + step * report.step_s)}: ${formatValue(format, values[step])}`
   const onPointerMove = ({ clientX, currentTarget }) => {
     const { left, width } = currentTarget.getBoundingClientRect()
     hover(Math.max(0, Math.min(values.length - 1, Math.floor((clientX - left) / width * values.length))))
@@ -102,8 +106,6 @@ function Graph({ label, format, values, current, total, report }) {
       aria-label=${`${label}: ${summary}`} onPointerMove=${onPointerMove} onPointerLeave=${() => hover(null)}>
       <path d=${path} />
     </svg>
-    <small>${hovered === null || !values.length ? summary
-      : `${formatDateTime(report.start_s + hovered * report.step_s)}: ${formatValue(format, values[hovered])}`}
-    </small>
+    <small>${hovered === null || !values.length ? summary : describeStep(hovered)}</small>
   </figure>`
 }

@@ -6,8 +6,8 @@ online nodes. A node pulls whole timelines from a peer after either was offline,
 responds to a user. Merging is idempotent (`model/availability.py`), so a lost message only causes a delay.
 
 Invariants:
-- A node that may not be a service's master can only fill time about which nothing else is known, and a
-  guest's node cannot add anything.
+- A node that may not be a service's master cannot overrule the observations of one that may, and a guest's
+  node cannot add anything.
 - No received observation extends more than `CLOCK_SKEW_MS` into this node's future.
 - A change to an incident is written to disk at the next collection, and anything else within `SAVE_S`.
 """
@@ -48,6 +48,7 @@ SETTLE_S: Final = 10.0
 CLOCK_SKEW_MS: Final = 5000
 RPC_TIMEOUT_S: Final = 3.0
 PEERS_ASKED_MAX: Final = 16
+PULL_ATTEMPTS_MAX: Final = 3
 PUSH_SPANS_MAX: Final = 256
 RECENT_MS: Final = 3_600_000
 """A pull always transfers the spans of this much recent time, and older ones only if they differ."""
@@ -97,6 +98,8 @@ class AvailabilityHistory:
         self._last = clock()
         self._awake_s = self._last.boot_s
         self._push_due_s = self._save_due_s = -inf
+        self._pull_due_s = self._awake_s + PULL_S
+        self._pulls_left: dict[tuple[NodeId, ServiceId, object], int] = {}
         self._saving = asyncio.Lock()
         rpc.register(TimelinePush, self._on_push)
         rpc.register(TimelineQuery, self._on_query)
@@ -199,21 +202,31 @@ class AvailabilityHistory:
         return True
 
     async def repair_periodically(self) -> None:
-        """Pull all timelines from each node that comes online, and hourly from a random one."""
-        seen: set[tuple[NodeId, int]] = set()
-        due_s = self._clock().boot_s + PULL_S
+        """Call `repair` until canceled."""
         while True:
             await asyncio.sleep(SETTLE_S)
-            context = self._core().context
-            online = {(node, context.start_number_of(node)) for node in context.online_peers()}
-            peers, seen = [node for node, _ in online - seen], online
-            if online and self._clock().boot_s >= due_s:
-                due_s = self._clock().boot_s + PULL_S
-                peers.append(SystemRandom().choice(context.online_peers()))
-            for peer in peers[:PEERS_ASKED_MAX]:
-                for service in context.catalog.services():
-                    if not await self._pull_from(peer, service.id):
-                        break
+            await self.repair()
+
+    async def repair(self) -> None:
+        """Pull the timelines that a peer may know more about.
+
+        That is all of them after either node was offline, and hourly from a random peer. A peer that does not
+        respond is asked again in the next few calls.
+        """
+        context, now_s = self._core().context, self._clock().boot_s
+        peers = list(filter(self._may_contribute, context.online_peers()))[:PEERS_ASKED_MAX]
+        before, self._pulls_left = self._pulls_left, {}
+        chosen = SystemRandom().choice(peers) if peers and now_s >= self._pull_due_s else None
+        self._pull_due_s = now_s + PULL_S if chosen else self._pull_due_s
+        for peer in peers:
+            entry, has_responded = context.presence.entry(peer), True
+            session = (context.start_number_of(peer), entry.since_s if entry else 0.0, self._awake_s)
+            for service in context.catalog.services():
+                key = (peer, service.id, session)
+                left = PULL_ATTEMPTS_MAX if peer == chosen else before.get(key, PULL_ATTEMPTS_MAX)
+                if left:
+                    has_responded = has_responded and await self._pull_from(peer, service.id)
+                self._pulls_left[key] = 0 if has_responded else max(0, left - 1)
 
     async def pull(self, service: ServiceId) -> list[NodeId]:
         """Merge the timelines that the online nodes have of a service, and return those that did not respond.

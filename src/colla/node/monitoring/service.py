@@ -25,6 +25,7 @@ from colla.core.services.discovery import LocateService
 from colla.gateway.request_counts import RequestCounter
 from colla.gateway.server import PAGE_HEADERS, DashboardHandler
 from colla.model.errors import DECODE_ERRORS, CollaError
+from colla.model.formats import FormatHeader, check_format_version
 from colla.model.ids import ServiceId
 from colla.node.background import BackgroundTasks
 from colla.node.domains.rpc import DomainRpc
@@ -42,6 +43,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 MONITORING_STREAM: Final = "monitoring"
+FORMAT_VERSION: Final = 1
 MESSAGE_BYTES_MAX: Final = 2 * 1024 * 1024
 CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 REOPEN_S: Final = 30.0
@@ -52,8 +54,8 @@ class MetricsEndpointSettings(msgspec.Struct, frozen=True):
     """The contents of `endpoint.json`: the `ADDRESS:PORT` and the bearer token of the metrics endpoint."""
 
     listen: str
-    token: Annotated[str, Meta(min_length=16)]
-    format_version: Annotated[int, Meta(le=1)] = 1
+    token: Annotated[str, Meta(pattern=r"\A[\w-]{32,128}\Z")]
+    format_version: int = FORMAT_VERSION
 
 
 class MonitoringService:
@@ -91,11 +93,13 @@ class MonitoringService:
         await self.sampler.load()
         try:
             data = await asyncio.to_thread(self._settings_path.read_bytes)
+            header = msgspec.json.decode(data, type=FormatHeader)
+            check_format_version("It", header.format_version, FORMAT_VERSION)
             self.endpoint = msgspec.json.decode(data, type=MetricsEndpointSettings)
         except FileNotFoundError:
             pass
-        except (OSError, *DECODE_ERRORS) as error:
-            self.endpoint_error = f"{self._settings_path} cannot be read: {error}."
+        except (OSError, CollaError, *DECODE_ERRORS) as error:
+            self.endpoint_error = f"{self._settings_path} cannot be read: {error}"
             log.warning("the metrics endpoint stays closed: %s", self.endpoint_error)
         self._is_started = True
         for work in (self.history.run, self.history.repair_periodically, self.sampler.run, self._reopen):
