@@ -284,23 +284,11 @@ class NodeDaemon:
         )
         self.releases = ReleaseStore(self.directory, core, self.objects, self.files, core_client)
         resolver = NodeResolver(core, links, core_client)
-        resolver.describe_outage = self.monitoring.describe_outage
         self.tunnels = tunnels = NodeTunnels(
             core, links, replicas.endpoint_of, self.volumes, replicas.derive_token
         )
         self.forwards = PortForwardManager(resolver, tunnels, SystemRandom())
-        access_tokens = NodeAccessTokens(core, multicast=self.settings.current.lan_discovery)
-        self.gateway = GatewayListeners(
-            resolver,
-            tunnels,
-            self.node_events.publish,
-            self.monitoring.add_metrics_page((dashboard := DashboardServer(ROUTES, self)).handle_request),
-            access_tokens,
-            load_origin_history(self.directory),
-            create_public_traffic(self.settings.current.public_gateway, self.directory),
-            self.monitoring.requests,
-        )
-        self.gateway.remote_dashboard = dashboard.handle_remote_request
+        self._create_gateway(resolver, tunnels)
         self.relaying = RelayManager(core, links, self.settings)
         self.jobs = JobService(self)
         self.replica_rpc = ReplicaRpc(
@@ -338,6 +326,21 @@ class NodeDaemon:
         servers = (self.gateway, self.forwards, self.relaying, self.workload_api, self.egress_server)
         for part in (self.files, self.snapshot_service, self.installer_server, *servers, self.api):
             stack.push_async_callback(part.close)
+
+    def _create_gateway(self, resolver: NodeResolver, tunnels: NodeTunnels) -> None:
+        resolver.describe_outage = self.monitoring.describe_outage
+        dashboard = DashboardServer(ROUTES, self)
+        self.gateway = GatewayListeners(
+            resolver,
+            tunnels,
+            self.node_events.publish,
+            self.monitoring.add_metrics_page(dashboard.handle_request),
+            NodeAccessTokens(lambda: self.core, multicast=self.settings.current.lan_discovery),
+            load_origin_history(self.directory),
+            create_public_traffic(self.settings.current.public_gateway, self.directory),
+            self.monitoring.requests,
+        )
+        self.gateway.remote_dashboard = dashboard.handle_remote_request
 
     def _create_backup_service(self, stack: contextlib.AsyncExitStack) -> None:
         def core() -> Core:

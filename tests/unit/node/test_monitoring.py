@@ -17,8 +17,8 @@ from colla.core.contract.time import Instant
 from colla.model.availability import SPANS_MAX, AvailabilitySpan, merge_span
 from colla.model.errors import CollaError
 from colla.model.ids import ServiceId
-from colla.node.monitoring.endpoint import MetricsListener
 from colla.node.monitoring.history import AvailabilityHistory, StoredTimeline, TimelinePush
+from colla.node.monitoring.metrics_listener import MetricsListener
 from colla.node.monitoring.uptime import list_incidents, summarize_timeline
 from colla.node.monitoring.usage import NO_SAMPLE, make_ring
 

@@ -9,5 +9,5 @@ These are imported only when they are used:
 - `uptime`: turns a timeline into incidents and days.
 - `usage_report`: collects and sums the usage of the group's nodes.
 - `exporter`: renders `/metrics` with `prometheus_client`.
-- `endpoint`: serves `/metrics` to other computers.
+- `metrics_listener`: serves `/metrics` to other computers.
 """

@@ -38,7 +38,7 @@ from colla.node.runner import CoreClient, now
 from colla.node.upgrades.start_check import is_start_check
 
 if TYPE_CHECKING:
-    from colla.node.monitoring.endpoint import MetricsListener
+    from colla.node.monitoring.metrics_listener import MetricsListener
 
 log = logging.getLogger(__name__)
 
@@ -207,7 +207,7 @@ class MonitoringService:
             self.endpoint_error = error.message
 
     async def _open_listener(self, listen: str, token: str) -> str:
-        from colla.node.monitoring.endpoint import MetricsListener
+        from colla.node.monitoring.metrics_listener import MetricsListener
 
         listener = MetricsListener(self.render_metrics, CONTENT_TYPE, token)
         await listener.open(listen)
