@@ -13,6 +13,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from math import inf
 
 from msgspec.structs import replace
 
@@ -99,7 +100,9 @@ class OutageObserver:
         known = mastership.master_state
         state.serving = tuple(one for one in known.replicas if one.phase in SERVING) if known else ()
         if vacancy is not None and vacancy.kind not in (VacancyKind.ACTIVATED, VacancyKind.UNKNOWN):
-            state.verified_ms = now.later(min(0.0, vacancy.since_s - now.boot_s)).wall_ms
+            # A master that this node knew only from reports of others has been silent for an infinite time.
+            silence_s = now.boot_s - vacancy.since_s
+            state.verified_ms = now.later(-silence_s if 0 < silence_s < inf else 0.0).wall_ms
             state.previous_master = vacancy.master
 
     def on_failure(self, mastership: Mastership, replica: Replica) -> None:
