@@ -19,6 +19,7 @@ from colla.environments.protocol import ReplicaExecOutput, ReplicaExecRequest, R
 from colla.model.contribution import Contribution
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId, ReplicaId, ServiceId
+from colla.model.release_phase import ReleasePhase
 from colla.node.links import LinkError
 from colla.node.replica_rpc import ReplicaRpc, ReplicaRpcRequest
 
@@ -87,7 +88,9 @@ class FakeCluster:
             contribution=gives,
             presence=SimpleNamespace(entry=lambda node: None),
             catalog=SimpleNamespace(
-                service=lambda service: SimpleNamespace(owner=ANNA) if service == SERVICE else None
+                service=lambda service: (
+                    SimpleNamespace(owner=ANNA, release=ReleasePhase()) if service == SERVICE else None
+                )
             ),
             membership=SimpleNamespace(
                 owner_of=self.owners.get, member=lambda member: MemberInfo(member, "", Role.MEMBER, 1)
