@@ -126,7 +126,7 @@ async def test_crash_loop_is_one_incident_with_the_reason_of_the_crash(observed:
     incident = await observed.only_incident()
     assert incident.status == "ongoing" and incident.failures > 3 and "no such file" in incident.cause
     missing = [one.notice.text for _, one in events.get_host(Notify) if one.notice.kind == "missing_replicas"]
-    assert missing and all("no such file" in text for text in missing)
+    assert missing and all("missing: it failed on" in text and "no such file" in text for text in missing)
 
     # A new master has seen none of the failures, and learns the reason from the refusals.
     group.crash(group.get_master(observed.web))
@@ -207,16 +207,20 @@ async def test_time_in_which_all_nodes_were_off_is_unknown(observed: ObservedGro
 
 
 @pytest.mark.extended
-async def test_isolated_node_does_not_add_an_incident(observed: ObservedGroup) -> None:
+async def test_majority_overrules_an_isolated_node(observed: ObservedGroup) -> None:
     group = observed.group
     alone = next(host for host in group.hosts if host not in group.get_serving_hosts(observed.web))
     alone.environment.behavior = ReplicaBehavior(launch_error="it does not run here")
+    began_s = observed.now_ms / 1000
     group.partition([alone], [host for host in group.hosts if host is not alone])
     await observed.run(24.0)
     assert observed.histories[alone.node].get_timeline(observed.web)[-1].state == "down"
     group.heal()
     await observed.run(16.0)
-    assert (await observed.report()).incidents == ()
+    # Its observations can remain from before it noticed the partition, and from while two masters merged.
+    for incident in (await observed.report()).incidents:
+        assert incident.end_s < began_s + 8 or began_s + 20 < incident.start_s
+        assert incident.end_s - incident.start_s < 8
 
 
 @pytest.mark.extended

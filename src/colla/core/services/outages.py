@@ -36,6 +36,8 @@ CLOCK_STEP_S = 2.0
 """A larger step of the wall clock ends all spans, so that the skipped time is not counted."""
 CRASH_LOOP_MS = 60_000
 """If a service fails again within this time, both failures and the time between them are one outage."""
+RECONNECT_MS = 10_000
+"""After it rejoins the majority, a master may need this long to learn of the replicas that run there."""
 BLOCKED_AFTER_S = 5.0
 """How long a service must be unable to start before that is a cause. Brief refusals are routine."""
 NODES_NAMED_MAX = 2
@@ -215,6 +217,10 @@ class OutageObserver:
             # The time so far must keep its precedence, or a node that reconnects would overrule the others.
             outage.has_majority = not outage.has_majority
             outage.start_ms = outage.span.end_ms if outage.span is not None else outage.start_ms
+            if outage.has_majority:
+                outage.start_ms = now.wall_ms + RECONNECT_MS
+        if outage.start_ms > now.wall_ms:
+            return
         is_repeated = outage.latest_cause in ("", outage.first_cause)
         cause = outage.first_cause if is_repeated else f"{outage.first_cause}; then {outage.latest_cause}"
         # The span replaces all earlier ones of the outage, so a long crash loop takes only one.
