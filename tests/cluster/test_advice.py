@@ -422,7 +422,7 @@ READ_ONLY = (
     "member ls", "message ls", "node logs", "node ls", "object get", "object inspect", "object ls",
     "secret ls", "secret show", "service inspect", "service logs", "service ls", "service open",
     "service port-forward", "service ps", "service why", "snapshot ls", "status", "token ls", "trash ls",
-    "volume export", "volume inspect",
+    "volume export", "volume inspect", "deploy-key ls", "env ls",
 )  # fmt: skip
 """The commands that change nothing in the group, so they cannot claim to fix a problem."""
 WITHOUT_CASE = {
@@ -461,6 +461,7 @@ WITHOUT_CASE = {
     "The dashboard sends this to another member. `test_dashboard_actions.py` follows it in the dashboard.": (
         "node contribute --exec",
     ),
+    "`test_deploy_sources.py` runs these commands.": ("deploy-key create", "env set"),
     "The problem needs a release. `test_upgrades.py` runs these commands.": (
         "upgrade", "upgrade --accept", "upgrade --policy",
     ),

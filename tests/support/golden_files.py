@@ -13,6 +13,7 @@ from typing import Any
 
 import msgspec
 
+from colla.api.deploy_keys import DeployCredential
 from colla.client.app_catalog import AppCatalog
 from colla.client.recovery_file import RecoveryFile
 from colla.core.alerts import notification_log, problems, subscriptions
@@ -30,12 +31,14 @@ from colla.core.node import Core
 from colla.core.objects import names
 from colla.core.records.record_set import OwnLogState
 from colla.core.services import catalog, name_claims
+from colla.core.services.deploy_keys import DeployKeyBody
 from colla.core.services.release_records import ReleaseReportBody
 from colla.core.services.replicas import StoredReplica
 from colla.core.volumes.voter import StoredVoterState
 from colla.gateway.tunnels import TunnelHeader
 from colla.installation import ProgramState
 from colla.model.contribution import NO_CONTRIBUTION
+from colla.model.deploy_keys import Deployment, SignedDeployment
 from colla.model.domains import DomainSettings
 from colla.model.ids import GroupId
 from colla.model.keys import SecretKey
@@ -88,6 +91,10 @@ _TYPES: dict[str, Any] = {
     "record/allowed-nodes": catalog.AllowedNodesBody,
     "record/origin": VolumeOrigin,
     "record/secret": catalog.SecretBody,
+    "record/deploy-key": DeployKeyBody,
+    "record/deployment": SignedDeployment,
+    "deployment": Deployment,
+    "deploy-key": DeployCredential,
     "record/name-bindings": name_claims.NameBindingsBody,
     "record/service-key": names.ServiceKeyGrant,
     "record/closed-log": names.FrontierClosureBody,

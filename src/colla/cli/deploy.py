@@ -193,7 +193,18 @@ WatchOption = Annotated[
     ),
 ]
 DeployPathArgument = Annotated[
-    Path, typer.Argument(help="A directory, a .wasm module, an image archive or a Compose file.")
+    str,
+    typer.Argument(
+        help="A directory, a .wasm module, an image archive, a Compose file, an image's name or a Git URL."
+    ),
+]
+GatewayOption = Annotated[
+    str,
+    typer.Option(
+        "--gateway",
+        metavar="URL",
+        help="With a deploy key in $COLLA_DEPLOY_KEY, the gateway to use instead of the key's own.",
+    ),
 ]
 
 
@@ -232,6 +243,7 @@ async def deploy(
     wait: WaitOption = True,
     timeout: TimeoutOption = WAIT_S,
     watch: WatchOption = WATCH_S,
+    gateway: GatewayOption = "",
 ) -> None:
     """Create or update a service, and activate it.
 
@@ -243,6 +255,9 @@ async def deploy(
 
     A Procfile's `release` line runs first. If it fails, the earlier version and its volume stay as they were.
 
+    PATH can also be an image with its tag, which this computer pulls, or a Git repository as
+    URL#REVISION:DIRECTORY. With a deploy key in the variable COLLA_DEPLOY_KEY, the command needs no node.
+
     Further settings are read from colla.toml in the directory. Options override that file, and stay in force
     in later deploys until you drop them with --unset.
 
@@ -251,10 +266,11 @@ async def deploy(
         colla deploy ./shop --name shop --replicas 5 --env MODE=live
         colla deploy . --command 'python3 app.py' --healthcheck /up
         colla deploy ./wiki --volume /data
+        colla deploy nginx:alpine --name web
+        colla deploy https://example.org/ada/shop.git#v2:server
         colla deploy ./draft --inactive
         colla deploy ./shop --unset domain --unset env.MODE
     """
-    from colla.cli.grant_prompt import deploy_with_grants
     from colla.client.deploy_plan import DeployOptions
 
     values = read_secret_values([], None, secrets) if secrets is not None else {}
@@ -282,9 +298,47 @@ async def deploy(
         grants=tuple(grant or ()),
     )
     wait_s = timeout if wait and not inactive else None
-    await deploy_with_grants(
-        context, path, options, lambda granted: _deploy_path(context, path, granted, values, wait_s, watch)
-    )
+    await _deploy_source(context, path, options, values, gateway, wait_s, watch)
+
+
+async def _deploy_source(
+    context: CommandContext,
+    text: str,
+    options: DeployOptions,
+    values: dict[str, str],
+    gateway: str,
+    wait_s: float | None,
+    watch_s: float,
+) -> None:
+    """Fetch what `text` names, and deploy it through the local node or else with a deploy key."""
+    from colla.api.deploy_keys import KEY_VARIABLE
+    from colla.cli.deploy_keys import check_key_options, deploy_with_key
+    from colla.cli.grant_prompt import deploy_with_grants
+    from colla.client.deploy_source import open_source
+
+    # Removing the key keeps it out of the environment of git and of the project's build.
+    key = os.environ.pop(KEY_VARIABLE, None)
+    if key is not None:
+        check_key_options(options, has_secrets=bool(values))
+    elif gateway:
+        hint = f"Set {KEY_VARIABLE} to the key that `colla deploy-key create SERVICE` prints."
+        raise CollaError("bad_usage", "--gateway needs a deploy key.", hint)
+    with open_source(text, context.out.note) as source:
+        for note in source.notes:
+            context.out.note(note)
+        for warning in source.warnings:
+            context.out.warn(warning)
+        path, grants = source.path, (*options.grants, *source.grants)
+        options = msgspec.structs.replace(options, pulled_image=source.image, grants=grants)
+        if key is not None:
+            await deploy_with_key(context, key, gateway, path, options, wait_s, watch_s)
+            return
+        await deploy_with_grants(
+            context,
+            source.project,
+            options,
+            lambda granted: _deploy_path(context, path, granted, values, wait_s, watch_s),
+        )
 
 
 def _parse_request_timeout(text: str) -> float | None:

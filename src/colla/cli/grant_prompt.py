@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from colla.api.types import ServiceInfo
 from colla.cli.command import CommandContext
 from colla.client.deploy_plan import DeployOptions
+from colla.client.deploy_source import TEMPORARY_PREFIX
 from colla.client.grants import GrantRequiredError, is_local, list_new_requests
 from colla.model.errors import CollaError
 from colla.model.ids import digest
@@ -76,7 +77,8 @@ def _confirm(context: CommandContext, error: GrantRequiredError) -> None:
 
 def remember_grants(context: CommandContext, options: DeployOptions, service_id: str) -> None:
     """Store the local grants of a deploy that has just written the service with this hexadecimal ID."""
-    grants = [one for one in dict.fromkeys(options.grants) if is_local(one)]
+    # A fetched repository is in a temporary directory, whose name another user could take later.
+    grants = [one for one in dict.fromkeys(options.grants) if is_local(one) and TEMPORARY_PREFIX not in one]
     if options.project is None:
         return
     file = _find_grants_file(context, options.project, options)

@@ -80,6 +80,12 @@ CHANGES: Final = {
     f"POST {_SERVICE}/activate": ChangeTexts("start of {name}", "To undo it, run `colla stop {name}`."),
     f"POST {_SERVICE}/deactivate": ChangeTexts("stop of {name}", "To undo it, run `colla start {name}`."),
     f"POST {_SERVICE}/restart": ChangeTexts("restart of {name}", "`colla ps {name}` shows its progress."),
+    f"POST {_SERVICE}/env": ChangeTexts(
+        "change to the variables of {name}", "`colla env ls {name}` lists them."
+    ),
+    f"(POST|DELETE) {_SERVICE}/deploy-keys(/.+)?": ChangeTexts(
+        "change to the deploy keys of {name}", "`colla deploy-key ls {name}` lists them."
+    ),
     f"POST {_SERVICE}/scale": ChangeTexts("scaling of {name}", "To undo it, scale {name} again."),
     f"(POST|DELETE) {_SERVICE}/secrets.*": ChangeTexts(
         "change to the secrets of {name}", "`colla secret ls {name}` lists them."

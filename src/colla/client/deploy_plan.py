@@ -264,7 +264,11 @@ def stage_plan(
     review = ProjectReview()
     if path.is_dir() and environment != CONTAINER:
         review = review_project(plan.path, path, plan.specification, uses_procfile=plan.uses_procfile)
-    if path.is_dir() and environment != PROCESS and not (plan.from_dockerfile or review.denied):
+    if (
+        path.is_dir()
+        and environment != PROCESS
+        and not (plan.from_dockerfile or plan.options.pulled_image or review.denied)
+    ):
         platforms = _read_platforms(plan, path).entries
         yield StagedDirectory(path, review.notes, review.warnings, platforms=platforms)
         return
@@ -273,8 +277,8 @@ def stage_plan(
         # private.
         directory, notes, warnings = Path(temporary) / "files", list(review.notes), list(review.warnings)
         directory.mkdir()
-        if plan.from_dockerfile:
-            warnings += _build_images(plan, directory, report, group)
+        if plan.from_dockerfile or plan.options.pulled_image:
+            warnings += _fetch_images(plan, directory, report, group)
         elif environment == CONTAINER:
             unpack_image(path, directory)
         elif environment == WASM:
@@ -308,7 +312,7 @@ def _warn_about_native_file(found: FilePlatforms, group: Sequence[NodePlatform])
         )
 
 
-def _build_images(
+def _fetch_images(
     plan: DeployPlan, directory: Path, report: ProgressCallback, group: Sequence[NodePlatform]
 ) -> list[str]:
     from colla.client import engine, image_variants
@@ -317,6 +321,8 @@ def _build_images(
         engine.build_image(plan.path, target, report, platform=platform)
 
     platforms = image_variants.list_image_platforms(group)
+    if plan.options.pulled_image:
+        return image_variants.pull_variants(plan.options.pulled_image, directory, report, platforms)
     return image_variants.build_variants(plan.specification.name, directory, platforms, build)
 
 
@@ -467,6 +473,8 @@ class DeployOptions(msgspec.Struct, frozen=True):
     """The path for which the command line remembers these grants."""
     app: AppOrigin | None = None
     """The catalog's app that is being installed."""
+    pulled_image: str = ""
+    """The image to pull from a registry. The deployed path is then an empty directory."""
 
     def list_flags(self) -> list[str]:
         """Return the paths of the settings that these options specify."""
@@ -611,7 +619,11 @@ def plan_deploy(path: Path, options: DeployOptions = DEFAULT_OPTIONS) -> DeployP
     )
     command = _read_command(settings.command if options.command is None else options.command)
     wanted = options.environment or settings.environment
-    environment, command, description, recipe = _detect_project(path, content, wanted, command, settings)
+    environment, command, description, recipe = (
+        _describe_pulled_image(options.pulled_image, wanted, command)
+        if options.pulled_image
+        else _detect_project(path, content, wanted, command, settings)
+    )
     if environment == PROCESS:
         command, recipe = _adapt_command(path, command, recipe)
     requested_replicas = options.replicas if options.replicas is not None else settings.replicas
@@ -967,6 +979,20 @@ def _adapt_command(
         extra_files = render_router() | dict(recipe.extra_files)
         line, recipe = f"{server} {ROUTER_NAME}", msgspec.structs.replace(recipe, extra_files=extra_files)
     return command if line == original else split_command(line), recipe
+
+
+def _describe_pulled_image(
+    image: str, environment: str, command: tuple[str, ...]
+) -> tuple[str, tuple[str, ...], str, RunRecipe]:
+    if environment not in ("", CONTAINER):
+        text = f"{image} is an image, so it cannot run in the environment {environment}."
+        raise CollaError("bad_option", text, "Remove --environment.")
+    return (
+        CONTAINER,
+        command,
+        f"the image {image}",
+        RunRecipe("", image, memory_bytes=IMAGE_RECIPE.memory_bytes),
+    )
 
 
 def _detect_project(

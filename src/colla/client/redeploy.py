@@ -55,6 +55,7 @@ def recall_directory_options(path: Path, options: DeployOptions, service: Deploy
     """Return `options` with the earlier flags that apply to a directory, module or image at `path`."""
     flags, deployed = list(service.origins.flags), service.specification
     file_kind = "" if not path.is_file() else WASM if path.name.lower().endswith(MODULE_SUFFIX) else CONTAINER
+    file_kind = CONTAINER if options.pulled_image else file_kind
     if (options.environment or file_kind or deployed.environment) != deployed.environment or (
         options.command and deployed.environment == STATIC
     ):
@@ -79,6 +80,7 @@ def plan_redeploy(path: Path, options: DeployOptions, service: DeployedService |
     if (
         service.origins.source == FILES
         or deployed.containers
+        or options.pulled_image
         or not path.is_dir()
         or any(one in (*options.list_flags(), *options.unset) for one in PROGRAM_SETTINGS)
     ):

@@ -94,6 +94,7 @@ from colla.core.services.discovery import UserAgent
 from colla.core.services.dispatcher import Dispatcher
 from colla.core.services.executor import Executor
 from colla.core.services.job_consensus import JobLedgers
+from colla.core.services.key_deployments import KeyDeployments
 from colla.core.services.messages import REQUIRED_SENDER_AGENT
 from colla.core.services.release_phase import ReleasePhaseCoordinator
 from colla.core.services.requests import ServiceRequests
@@ -351,6 +352,7 @@ class Core:
         """Build the subsystems that manage services, and return them in dispatch order."""
         context = self.context
         self.keyring = SecretKeyring(context)
+        self.key_deployments = KeyDeployments(context, self.catalog, self.writes)
         self.user = UserAgent(context)
         self.executor = Executor(context, shares, self.keyring, lambda: self.volumes)
         self.volume_status = VolumeStatusCollector(context)
@@ -374,6 +376,7 @@ class Core:
         )
         return (
             ServiceRequests(context, self.catalog, self.writes),
+            self.key_deployments,
             ServiceReactivator(context, self.catalog, self.writes),
             self.user,
             self.executor,

@@ -904,6 +904,8 @@ REDIRECTS_MAX = 4
 
 LOGIN_PATH = "/.colla/enter"
 """The path at which a browser exchanges a login code for a session. It is never forwarded to a service."""
+DEPLOY_PATH_PREFIX = "/.colla/deploy/"
+"""The paths at which a contributed listener serves the holders of deploy keys, on every host name."""
 
 _log = logging.getLogger(__name__)
 
@@ -972,6 +974,8 @@ class Gateway:
         self.authenticator = LocalAuthenticator()
         self.public = PublicTraffic(LoadController(PublicGatewaySettings()))
         """The limits and the log of contributed listeners. A node replaces it before it opens any."""
+        self.deploy_handler: DashboardHandler | None = None
+        """Handles the requests below `DEPLOY_PATH_PREFIX`, and authenticates them itself."""
         self._page = page
         self._browsers = BrowserStateCleaner(origins or OriginHistory())
         self._resolver = resolver
@@ -1115,6 +1119,8 @@ class Gateway:
                 raise GatewayRejectionError(
                     HOST_FOREIGN if isinstance(route, ForeignHost) else HOST_MALFORMED
                 )
+            if self.deploy_handler is not None and target.startswith(DEPLOY_PATH_PREFIX):
+                return await self.deploy_handler(request, target)
             visitor = find_visitor(request, config.proxies)
             if (routed := await self._route_before_host(request, target, hosts[0], visitor)) is not None:
                 return routed

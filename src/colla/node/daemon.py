@@ -48,6 +48,7 @@ from colla.model.ids import GroupId, NodeId, ServiceId
 from colla.node import shutdown
 from colla.node.alerts.service import AlertService
 from colla.node.api import ROUTES
+from colla.node.api.deploy_keys import create_deploy_handler
 from colla.node.api.routes import LocalApiServer
 from colla.node.background import BackgroundTasks
 from colla.node.backups.committed_state import BACKUP_STREAM, CommittedStateReader
@@ -341,6 +342,7 @@ class NodeDaemon:
             self.monitoring.requests,
         )
         self.gateway.remote_dashboard = dashboard.handle_remote_request
+        self.gateway.deploy_handler = create_deploy_handler(self)
 
     def _create_backup_service(self, stack: contextlib.AsyncExitStack) -> None:
         def core() -> Core:

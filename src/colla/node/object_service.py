@@ -61,10 +61,11 @@ from colla.node.object_store import (
     StoredObject,
     TransferProgress,
 )
-from colla.node.object_store.store import ChunkScrubber, ExcludeFilter, ScrubResult
+from colla.node.object_store.store import ChunkScrubber, ScrubResult
 from colla.node.object_store.transfer import ObjectFetcher
 from colla.node.operations import ApiOperation
 from colla.node.runner import CoreClient
+from colla.source_files import ExcludeFilter
 from colla.tasks import spawn_awaited
 
 TRANSFERS_MAX = 32

@@ -567,6 +567,8 @@ class GatewayListeners:
         """Serves the dashboard over HTTPS. A node sets it before it opens a gateway for other hosts."""
         self.lan_gateway: LanGatewayManager | None = None
         """The contributed gateway, or None if this node runs none."""
+        self.deploy_handler: DashboardHandler | None = None
+        """Serves the holders of deploy keys on the gateways for other hosts."""
         self._contribution: tuple[object, ...] = ()
         self._proxied: SignInGateway | None = None
         self.address = ""
@@ -635,6 +637,7 @@ class GatewayListeners:
             )
             lan_server.public, lan_server.dashboard = self._public, self.remote_dashboard
             lan_server.requests = self._local.requests
+            lan_server.deploy_handler = self.deploy_handler
             lan_gateway = LanGatewayManager(lan_server, self.access_tokens, self._notify, vpn_addresses)
             await lan_gateway.open()
             self.lan_gateway = lan_gateway
@@ -653,6 +656,7 @@ class GatewayListeners:
         self._proxied.public, self._proxied.dashboard = self._public, self.remote_dashboard
         self._proxied.terminates_tls = True
         self._proxied.requests = self._local.requests
+        self._proxied.deploy_handler = self.deploy_handler
         await self._proxied.serve_proxy(listener)
 
     async def close_proxy_socket(self) -> None:

@@ -11,7 +11,8 @@ from colla.client.compose.project import read_compose
 from colla.client.deploy_plan import DeployOptions, plan_deploy, stage_plan
 from colla.model.errors import CollaError
 from colla.model.manifest import EMPTY_DIRECTORY_MARKER, is_excluded
-from colla.node.object_store.store import ObjectStore, scan
+from colla.node.object_store.store import ObjectStore
+from colla.source_files import scan
 
 
 def write(directory: Path, files: dict[str, str]) -> Path:

@@ -150,7 +150,17 @@ def shop(tmp_path: Path) -> DeployedProject:
 def test_every_option_names_a_setting() -> None:
     """An option that fails here would be forgotten by the next deploy. Add it to `OPTION_SETTINGS`."""
     others = set(DeployOptions.__struct_fields__) - set(OPTION_SETTINGS)
-    assert others == {"name", "activate", "env", "unset", "recalled", "grants", "project", "app"}
+    assert others == {
+        "name",
+        "activate",
+        "env",
+        "unset",
+        "recalled",
+        "grants",
+        "project",
+        "app",
+        "pulled_image",
+    }
 
 
 @pytest.mark.parametrize(

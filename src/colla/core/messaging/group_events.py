@@ -52,6 +52,7 @@ from colla.core.messaging.journal import LongPolls, StreamJournal, author_of
 from colla.core.records.gossip import RecordWriter
 from colla.core.records.record_set import RecordSet
 from colla.core.records.topic import RecordQuota, StreamRetention
+from colla.core.services.key_deployments import SubmitDeployment
 from colla.core.services.requests import (
     CreateService,
     ForceJobFailover,
@@ -807,6 +808,8 @@ def _service_change_event(context: Context, me: MemberId, request: Any) -> Group
             return GroupEvent(
                 "updated", f"{who} updated {_service_name(context, service)}", service, member=me
             )
+        case SubmitDeployment(service=service):
+            return GroupEvent("updated", f"a deploy key updated {_service_name(context, service)}", service)
         case ModifyService(service=service, specification=specification):
             before = _service_name(context, service)
             if before == specification.name:

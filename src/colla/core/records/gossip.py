@@ -22,7 +22,7 @@ from colla.core.contract.views import NodeIdentity
 from colla.core.records.record_set import RecordSet
 from colla.model.errors import CollaError
 from colla.model.ids import KEY_BYTES, LogId, NodeId, short_id
-from colla.model.record import Record, RecordKey, SignedRecord
+from colla.model.record import Record, RecordKey, SignedRecord, Stamp
 from colla.model.rendezvous import rank_nodes_by_hash
 
 
@@ -233,6 +233,7 @@ class RecordWriter:
         now: Instant,
         on_done: WriteCallback | None = None,
         reissued: Sequence[Record] = (),
+        stamp: Stamp | None = None,
     ) -> None:
         """Write one record of the group's metadata per (key, body) item, and send them to all online nodes.
 
@@ -243,6 +244,7 @@ class RecordWriter:
             on_done: Called on completion with the number of nodes that have the records on disk, including
                 this one. If there are no items, it is called at once with 1.
             reissued: Existing records that the first items republish with their original timestamps.
+            stamp: An earlier timestamp for the other records, so that they lose against concurrent writes.
         Raises:
             CollaError: `busy` if too many writes are pending, or `not_ready`, `too_large` or `quota_reached`.
         """
@@ -256,7 +258,7 @@ class RecordWriter:
             if on_done is not None:
                 on_done(1)
             return
-        records, persist_id = self._record_set.write(topic, items, now, self._on_persisted, reissued)
+        records, persist_id = self._record_set.write(topic, items, now, self._on_persisted, reissued, stamp)
         others = self._others()
         with_space = [node for node in others if not self._disk_full(node)]
         ack_nodes = rank_nodes_by_hash(records[0].digest, with_space)[: self._config.copies_asked]

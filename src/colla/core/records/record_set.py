@@ -57,7 +57,7 @@ from colla.core.records.topic import (
 from colla.model.errors import CollaError, InvariantViolationError, disk_full_error
 from colla.model.ids import RANDOM_ID_BYTES, LogId, NodeId, digest, random_id, short_id
 from colla.model.keys import verify
-from colla.model.record import LogName, Record, RecordKey, RecordPayload, SignedRecord, sign_record
+from colla.model.record import LogName, Record, RecordKey, RecordPayload, SignedRecord, Stamp, sign_record
 
 OWN_LOG_ENTRY_PREFIX = "records/own/"
 FRONTIER_ENTRY_PREFIX = "records/frontier/"
@@ -318,6 +318,7 @@ class RecordSet:
         now: Instant,
         on_persisted: OutcomeCallback | None = None,
         reissued: Sequence[Record] = (),
+        stamp: Stamp | None = None,
     ) -> tuple[list[Record], int]:
         """Sign and store one new record for each (key, body) item, and queue one atomic disk write.
 
@@ -329,6 +330,7 @@ class RecordSet:
             reissued: Existing records that the first items republish under this node's name. Each such item
                 keeps its original's timestamp and overwrites only what that did, so it wins no conflict that
                 the original lost.
+            stamp: An earlier timestamp for the other records, so that they lose against concurrent writes.
         Returns:
             The new records, and the id of their `Persist` effect.
         Raises:
@@ -351,7 +353,7 @@ class RecordSet:
         self._check_quota(topic, items)
         merge = _PendingChanges()
         records = [
-            self._write_one(topic, key, body, now, merge, reissued[nth : nth + 1])
+            self._write_one(topic, key, body, now, merge, reissued[nth : nth + 1], stamp)
             for nth, (key, body) in enumerate(items)
         ]
         persist_id = self._persist(merge, on_persisted)
@@ -368,6 +370,7 @@ class RecordSet:
         now: Instant,
         merge: _PendingChanges,
         reissued: Sequence[Record],
+        stamp: Stamp | None,
     ) -> Record:
         held = self._topic(topic)
         log = self._own.log(topic)
@@ -380,7 +383,7 @@ class RecordSet:
         else:
             versions = reissued or held.versions(key)
             seen = build_version_vector(versions, held.highest, self._config.seen_entries_max)
-            stamp = reissued[0].stamp if reissued else next_stamp(versions, now.wall_ms)
+            stamp = reissued[0].stamp if reissued else stamp or next_stamp(versions, now.wall_ms)
         return self._sign(RecordPayload(log, number, key, stamp, seen, body), merge)
 
     def _sign(self, payload: RecordPayload, merge: _PendingChanges) -> Record:

@@ -2,7 +2,8 @@
 
 - `catalog`: a member creates and activates a service, as records that every node stores. `requests` writes
   them, and `secrets` encrypts secrets. `name_claims` decides who holds a contested name or domain, from the
-  records that `confirmations` writes.
+  records that `confirmations` writes. `deploy_keys` decides which deployments of CI jobs count, from the
+  records that `key_deployments` writes.
 - `mastership`: each dispatcher tracks the master of each active service.
 - `election`: dispatchers elect a master for a service that has none.
 - `master_protocol`: dispatchers announce mastership to each other and resolve conflicts between two masters.

@@ -18,6 +18,7 @@ changes to different aspects do not conflict:
 - `secret`: one key per secret, with the secret's name appended to the id.
 
 `name_claims` describes two further kinds, which decide who holds a contested name or domain.
+`deploy_keys` describes the kinds by which a CI job replaces a service's program.
 
 The record bodies are part of the storage and wire format. Records of unknown kinds are stored and forwarded
 unchecked.
@@ -51,6 +52,14 @@ from colla.core.records.topic import (
     dominates,
     undominated,
 )
+from colla.core.services.deploy_keys import (
+    DEPLOYMENT_KINDS,
+    KIND_DEPLOY_KEY,
+    KIND_REVOKED_KEY,
+    DeployKeyReader,
+    DeployTarget,
+    VerifiedDeployment,
+)
 from colla.core.services.name_claims import (
     KIND_CONFIRMED,
     KIND_WITNESSED,
@@ -65,6 +74,7 @@ from colla.core.services.release_records import (
     decode_release_report,
     merge_release_reports,
 )
+from colla.model.deploy_keys import DeploymentMark
 from colla.model.domains import list_valid_domains
 from colla.model.encryption import TAG_BYTES
 from colla.model.errors import CollaError
@@ -115,6 +125,8 @@ KINDS: tuple[str, ...] = (
     *(KIND_ADOPTED, KIND_DELEGATES, KIND_RUNS_ON, KIND_ORIGIN, KIND_TOMBSTONE),
     *(KIND_FALLBACK, KIND_RELEASE, KIND_JOB_ORIGIN),
 )
+SUFFIXED_KINDS = (KIND_SECRET, KIND_DEPLOY_KEY, KIND_REVOKED_KEY, *DEPLOYMENT_KINDS)
+"""The kinds whose subject has a suffix, such as a secret's name, after the service id."""
 DELEGATES_MAX = 64
 ACCEPTED_MAX = 512
 """The most records that a transfer keeps valid."""
@@ -147,6 +159,7 @@ class SpecificationBody(msgspec.Struct, frozen=True, array_like=True):
         outcome: In a `before` record, the result of the update, or None if only its program can be restored.
         release_id: The ID of the release phase that this version must pass, or 0 if it has none.
         is_released: Whether that phase had passed when the record was written.
+        deployment: In the confirmation of a deployment that a deploy key signed, that deployment's mark.
     """
 
     nonce: bytes
@@ -157,6 +170,7 @@ class SpecificationBody(msgspec.Struct, frozen=True, array_like=True):
     outcome: UpdateOutcome | None = None
     release_id: ReleaseId = 0
     is_released: bool = False
+    deployment: DeploymentMark | None = None
 
 
 class FallbackBody(msgspec.Struct, frozen=True, array_like=True):
@@ -357,6 +371,15 @@ def check_specification(specification: SignedSpecification) -> None:
         raise _bad_specification(str(error)) from None
 
 
+def _check_deployable(specification: SignedSpecification) -> None:
+    """Make the checks of a new specification that do not depend on other services. Raises `CollaError`."""
+    check_processes(specification)
+    check_specification(specification)
+    check_ports(specification)
+    if (fault := find_single_sign_on_fault(specification)) is not None:
+        raise fault
+
+
 def _bad_specification(fault: str) -> CollaError:
     return CollaError(
         "bad_specification", f"The specification is invalid: {fault}.", "Correct it and deploy again."
@@ -446,6 +469,33 @@ class _Authority(msgspec.Struct, frozen=True):
     spent: frozenset[bytes]
 
 
+class KeyedSpecification(msgspec.Struct, frozen=True):
+    """What the deploy keys of a service have done to its stored specification.
+
+    Attributes:
+        stamp: The timestamp of the `spec` record.
+        pending: The deployment that replaces that record until a member's node confirms it, if there is one.
+        previous: With `pending`, the last version before it that has passed its release phase, if any.
+        stored_phase: With `pending`, the release phase of the `spec` record.
+    """
+
+    target: DeployTarget
+    stamp: Stamp
+    pending: VerifiedDeployment | None = None
+    previous: SpecificationBody | None = None
+    stored_phase: ReleasePhase = ReleasePhase()
+
+    @property
+    def mark(self) -> DeploymentMark:
+        """Where the latest specification came from."""
+        return (self.pending or self.target).mark
+
+    @property
+    def version(self) -> int:
+        """The version of the latest specification, even if its release has failed."""
+        return (self.pending.content if self.pending else self.target).specification.version
+
+
 class _Entry(msgspec.Struct, frozen=True):
     """A merged service and the data needed to change it. `version` excludes the revisions of secrets.
 
@@ -460,6 +510,7 @@ class _Entry(msgspec.Struct, frozen=True):
     authority: _Authority
     record: Record
     names: tuple[str, ...]
+    keyed: KeyedSpecification
 
     def make_body(
         self, specification: SignedSpecification, origins: SettingOrigins, release_id: int | None = None
@@ -510,6 +561,7 @@ class ServiceCatalog:
         self._by_name: dict[str, list[ServiceId]] = {}
         self._holders: dict[str, ServiceId | None] = {}
         self.name_evidence = NameEvidence(records, membership)
+        self.deploy_keys = DeployKeyReader(records, membership, _check_deployable)
         self._gone: dict[ServiceId, None] = {}
         self._sorted: tuple[Service, ...] | None = None
         self._refresh(self._all())
@@ -575,6 +627,10 @@ class ServiceCatalog:
         records = self._valid(KIND_BEFORE, service, self._entries[service].authority)
         return decode_spec(records[0].body) if records else None
 
+    def keyed_specification(self, service: ServiceId) -> KeyedSpecification | None:
+        """Return the state against which deploy keys act, or None if there is no such service."""
+        return self._entries[service].keyed if service in self._entries else None
+
     def fingerprint(self) -> bytes:
         return self._records.content_hash(TOPIC_CATALOG)
 
@@ -588,9 +644,8 @@ class ServiceCatalog:
         an empty list.
         """
         touched = {
-            # A secret's key has the secret's name after the service id.
             ServiceId(
-                one.key.subject[:RANDOM_ID_BYTES] if one.key.kind == KIND_SECRET else one.key.subject
+                one.key.subject[:RANDOM_ID_BYTES] if one.key.kind in SUFFIXED_KINDS else one.key.subject
             ): None
             for one in changes
             if one.topic == TOPIC_CATALOG
@@ -678,7 +733,7 @@ class ServiceCatalog:
         before = entry.service.specification
         named = not specification.runs_on.allows_any and specification.runs_on != before.runs_on
         allowed_items = self.set_allowed_nodes(service, specification.runs_on, author) if named else []
-        version = max(entry.version, self._highest_version(service)) + 1
+        version = max(entry.keyed.version, self._highest_version(service)) + 1
         specification = msgspec.structs.replace(
             specification, owner=before.owner, version=version, runs_on=AllowedNodes()
         )
@@ -757,6 +812,44 @@ class ServiceCatalog:
             body = entry.make_body(same, origins)
             items.append((RecordKey(KIND_SPEC, service), encode_body(body)))
         return items
+
+    def restate_specification(self, service: ServiceId, *, as_confirmation: bool) -> RecordItems:
+        """Return the records that store an existing service's current specification again, with its version.
+
+        The specification that a pending deployment replaced is saved for rollback.
+
+        Args:
+            as_confirmation: Keep the deployment's mark, so that later deployments on the same base stay
+                valid. Otherwise the record is a member's own change, which voids them.
+        """
+        entry, replace, items = (
+            self._entries[service],
+            msgspec.structs.replace,
+            list[tuple[RecordKey, bytes]](),
+        )
+        existing, keyed, body = entry.service, entry.keyed, decode_spec(entry.record.body)
+        if (pending := keyed.pending) is not None:
+            specification, release_id = pending.content.specification, pending.release_id
+            body = SpecificationBody(
+                entry.nonce, None, specification, keyed.target.origins, release_id=release_id
+            )
+        if pending is not None and (previous := keyed.previous) is not None:
+            runs_on, revisions = (
+                existing.specification.runs_on,
+                existing.specification.version - entry.version,
+            )
+            before = replace(
+                previous.specification, runs_on=runs_on, version=previous.specification.version + revisions
+            )
+            outcome = UpdateOutcome(existing.replicas, runs_on, body.specification.volume)
+            saved = SpecificationBody(entry.nonce, None, before, existing.origins, existing.replicas, outcome)
+            items.append((RecordKey(KIND_BEFORE, service), encode_body(saved)))
+            if body.release_id:
+                items.append(
+                    (RecordKey(KIND_FALLBACK, service), encode_body(FallbackBody(body.release_id, previous)))
+                )
+        body = replace(body, claimed=entry.claimed, deployment=keyed.mark if as_confirmation else None)
+        return [*items, (RecordKey(KIND_SPEC, service), encode_body(body))]
 
     def resize_volume(self, service: ServiceId, size_bytes: int, author: MemberId) -> RecordItems:
         """Return the records that set the size limit of the service's volume, as a flag that deploys keep.
@@ -1065,7 +1158,7 @@ class ServiceCatalog:
         replicas = self._valid(KIND_REPLICAS, service, authority)
         owner_records = undominated(self._written_by(owner, self._versions(KIND_RUNS_ON, service)))
         allowed_nodes = _allowed_nodes(owner_records, adopted, owner)
-        body, release = self._merge_release(service, decode_spec(valid[0].body), allowed_nodes, authority)
+        body, release, keyed = self._merge_specification(service, valid[0], allowed_nodes, authority)
         version = body.specification.version
         kinds = (
             (KIND_SPEC, valid),
@@ -1107,16 +1200,56 @@ class ServiceCatalog:
         )
         names = (merged.name, *list_valid_domains(body.specification.domains))
         claimed = body.claimed or valid[0].stamp
-        return _Entry(merged, claimed, body.nonce, version, allowed_nodes, authority, valid[0], names)
+        return _Entry(merged, claimed, body.nonce, version, allowed_nodes, authority, valid[0], names, keyed)
+
+    def _merge_specification(
+        self, service: ServiceId, record: Record, allowed: AllowedNodesBody, authority: _Authority
+    ) -> tuple[SpecificationBody, ReleasePhase, KeyedSpecification]:
+        """Return the specification in effect and its release phase, given the `spec` record that counts."""
+        replace, stored = msgspec.structs.replace, decode_spec(record.body)
+        body, phase = self._merge_release(service, stored, allowed, authority)
+        target = DeployTarget(
+            service,
+            authority.owner,
+            authority.transfer.stamp if authority.transfer else None,
+            replace(body.specification, version=stored.specification.version),
+            body.origins,
+            # Unlike the record's digest, this hash stays the same when a transfer's confirmation copies it.
+            stored.deployment or DeploymentMark(digest(encode_body(record.stamp) + record.body)),
+        )
+        pending, passed = self.deploy_keys.find_deployments(target)
+        if pending is None:
+            return body, phase, KeyedSpecification(target, record.stamp)
+
+        def apply(deployment: VerifiedDeployment) -> SpecificationBody:
+            specification, release_id = deployment.content.specification, deployment.release_id
+            return SpecificationBody(
+                stored.nonce, stored.claimed, specification, body.origins, release_id=release_id
+            )
+
+        if passed is not None or not phase.is_unresolved:
+            last = apply(passed) if passed else body
+            previous: SpecificationBody | None = replace(
+                last, is_released=last.release_id > 0, deployment=None
+            )
+        else:
+            previous = self._find_fallback(service, phase.id, authority)
+        keyed = KeyedSpecification(target, record.stamp, pending, previous, phase)
+        return *self._merge_release(service, apply(pending), allowed, authority, previous), keyed
 
     def _merge_release(
-        self, service: ServiceId, body: SpecificationBody, allowed: AllowedNodesBody, authority: _Authority
+        self,
+        service: ServiceId,
+        body: SpecificationBody,
+        allowed: AllowedNodesBody,
+        authority: _Authority,
+        fallback: SpecificationBody | None = None,
     ) -> tuple[SpecificationBody, ReleasePhase]:
         """Return the specification in effect, which is the fallback after a failure, and the phase."""
         replace, latest = msgspec.structs.replace, body.specification
         if not body.release_id:
             return body, ReleasePhase()
-        records = self._versions(KIND_RELEASE, service)
+        records = (*self._versions(KIND_RELEASE, service), *self.deploy_keys.list_kept_reports(service))
         known = Service(
             service, replace(latest, runs_on=allowed.runs_on), True, 1, adopted_by=authority.owner
         )
@@ -1133,7 +1266,11 @@ class ServiceCatalog:
         )
         if body.is_released:
             return body, replace(phase, state="passed", reason="", settled=True)
-        previous = self._find_fallback(service, phase.id, authority) if phase.state == "failed" else None
+        previous = (
+            (fallback or self._find_fallback(service, phase.id, authority))
+            if phase.state == "failed"
+            else None
+        )
         if previous is None:
             return body, phase
         # As in a rollback, a volume and its directories are never taken away.
@@ -1297,11 +1434,7 @@ class ServiceCatalog:
                 "You cannot create a service for another member.",
                 "Deploy it yourself, then run `colla service transfer SERVICE --to MEMBER`.",
             )
-        check_processes(specification)
-        check_specification(specification)
-        check_ports(specification)
-        if (fault := find_single_sign_on_fault(specification)) is not None:
-            raise fault
+        _check_deployable(specification)
         claimed = self._entries[service].names if service is not None else ()
         if specification.name in self._by_name and specification.name not in claimed:
             message = f"The name {specification.name!r} is taken by another service."

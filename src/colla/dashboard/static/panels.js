@@ -30,6 +30,7 @@ export const SERVICE_TABS = [
   { id: 'versions', label: 'Versions', file: './versions.js', readable: true },
   { id: 'domains', label: 'Domains', file: './service-domains.js', readable: true },
   { id: 'backups', label: 'Backups', file: './backups.js', when: hasVolume },
+  { id: 'deploy-keys', label: 'Deploy keys', file: './deploy-keys.js' },
 ]
 
 export const SETTINGS_TABS = [

@@ -1,0 +1,249 @@
+"""`colla env`, deploys of an image and of a Git URL, and deploy keys, on real nodes."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import subprocess
+import sys
+import time
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import aiohttp
+import msgspec
+import oci
+import pytest
+from dashboard_browser import needs_browser, open_dashboard
+from earlier_version import install_earlier_version, prepare_earlier_node
+from internet import DOMAIN, GATEWAY, SmallInternet, needs_internet
+from real_nodes import RealNode, deploy, everything, fetch_front_page, sees_nodes
+from registry import registry
+from waiting import eventually
+
+from colla.api import types
+from colla.api.deploy_keys import DEPLOY_PATH, build_authorization, parse_credential
+
+pytestmark = [pytest.mark.cluster, pytest.mark.nightly, pytest.mark.timeout(900)]
+
+APP = """import os, wsgiref.simple_server
+def answer(environ, begin):
+    begin("200 OK", [])
+    return [f"CODE {os.environ.get('MODE')} {os.environ.get('DEBUG')}".encode()]
+wsgiref.simple_server.make_server("", int(os.environ["PORT"]), answer).serve_forever()
+"""
+SHOW_MODE = (
+    'mkdir -p /tmp; echo "mode $MODE" > /tmp/index.html; trap "exit 0" TERM; httpd -f -p 8080 -h /tmp & wait'
+)
+
+
+def write_app(directory: Path, code: str, release: str = "", settings: str = "") -> Path:
+    directory.mkdir(exist_ok=True)
+    (directory / "app.py").write_text(APP.replace("CODE", code))
+    (directory / "Procfile").write_text("web: python3 app.py\n" + (release and f"release: {release}\n"))
+    (directory / "colla.toml").write_text(f'{settings}\n[env]\nMODE = "file"\nDEBUG = "1"\n')
+    return directory
+
+
+async def colla(home: Path, *words: object, code: int = 0, **variables: str) -> str:
+    """Run the command line, check its exit code, and return its stderr followed by its stdout."""
+    done = await asyncio.to_thread(
+        subprocess.run,
+        [sys.executable, "-m", "colla", *map(str, words), "--home", str(home)],
+        env=os.environ | variables,
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        text=True,
+    )
+    print(words, done.stderr + done.stdout)
+    assert done.returncode == code
+    return done.stderr + done.stdout
+
+
+async def expect_page(node: RealNode, name: str, text: str) -> None:
+    async def shows_text() -> bool:
+        return (await fetch_front_page(node, name) or "").strip() == text
+
+    await eventually(shows_text, f"{name} shows {text!r} on {node.name}")
+
+
+@pytest.fixture
+async def nodes(tmp_path: Path) -> AsyncIterator[list[RealNode]]:
+    """Yield two nodes that have not been started."""
+    found = [RealNode(tmp_path, name) for name in ("attic", "barn")]
+    yield found
+    for node in found:
+        node.cut_power()
+
+
+@pytest.mark.skipif(bool(oci.problem()), reason=oci.problem() or "podman works")
+async def test_repository_image_and_pod_are_deployed_and_their_variables_changed(
+    tmp_path: Path, nodes: list[RealNode], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name, text in oci.podman_settings(tmp_path / "podman").items():
+        monkeypatch.setenv(name, text)
+    attic, repository = nodes[0], tmp_path / "repository"
+    attic.create_group(
+        "club", "hashing", msgspec.structs.replace(everything(("process", "container")), memory_bytes=4 << 30)
+    )
+    await attic.up()
+    repository.mkdir()
+    write_app(repository / "shop", "one", settings="public = true")
+    script = "git init -qb main; git add .; git -c user.name=a -c user.email=a@example.org commit -qm one"
+    await asyncio.to_thread(subprocess.run, ["sh", "-ec", script], cwd=repository, check=True)
+    url = f"{repository.as_uri()}#main:shop"
+    assert "--grant public" in await colla(attic.home, "deploy", url, code=1)
+    await colla(attic.home, "deploy", url, "--grant", "public")
+    await expect_page(attic, "shop", "one file 1")
+
+    await colla(attic.home, "env", "set", "shop", "MODE=live")
+    await colla(attic.home, "env", "unset", "shop", "DEBUG")
+    assert await fetch_front_page(attic, "shop") == "one live None"
+    assert await colla(attic.home, "env", "ls", "shop") == "DEBUG\t\tremoved\nMODE\tlive\tcommand\n"
+    assert "shop is unchanged" in await colla(attic.home, "deploy", url)
+
+    compose = tmp_path / "pod.yaml"
+    web = {"image": "busybox:1", "ports": ["8080"], "command": ["sh", "-c", SHOW_MODE.replace("$", "$$")]}
+    compose.write_bytes(msgspec.json.encode({"services": {"web": web}}))
+    with registry(tmp_path) as variables:
+        assert "cannot be fetched" in await colla(attic.home, "deploy", "nothing:1", code=1, **variables)
+        await colla(attic.home, "deploy", "busybox:1", "--command", SHOW_MODE, "--env", "MODE=a", **variables)
+        await expect_page(attic, "busybox", "mode a")
+        await colla(attic.home, "deploy", compose, **variables)
+        await colla(attic.home, "env", "set", "pod", "MODE=b")
+        await expect_page(attic, "pod", "mode b")
+        assert await colla(attic.home, "env", "ls", "pod") == "MODE\tb\tcommand\tweb\n"
+        assert "pod is unchanged" in await colla(attic.home, "deploy", compose, **variables)
+        port = await open_gateway(attic)
+        variables["COLLA_DEPLOY_KEY"] = await create_key(attic, "pod", port)
+        compose.write_text(compose.read_text().replace("mode ", "keyed "))
+        await colla(tmp_path / "ci", "deploy", compose, **variables)
+        await expect_page(attic, "pod", "keyed b")
+    for name in ("busybox", "pod"):
+        await colla(attic.home, "rm", name, "--yes")
+    await eventually(
+        lambda: str(tmp_path) not in Path("/proc/mounts").read_text(), "the containers are removed"
+    )
+
+
+async def open_gateway(node: RealNode) -> int:
+    """Let the node contribute a gateway on a free loopback port, and return the port."""
+    probe = await asyncio.start_server(lambda *_: None, "127.0.0.1", 0)
+    port = probe.sockets[0].getsockname()[1]
+    probe.close()
+    await colla(node.home, "node", "contribute", "--gateway", f"127.0.0.1:{port}")
+    return port
+
+
+async def create_key(node: RealNode, service: str, port: int) -> str:
+    output = await colla(node.home, "deploy-key", "create", service, "--gateway", f"http://127.0.0.1:{port}")
+    return output.splitlines()[-1]
+
+
+@needs_internet
+@pytest.mark.partition
+@pytest.mark.nat
+async def test_ci_job_deploys_over_https_while_the_owner_is_offline(tmp_path: Path) -> None:
+    app = write_app(tmp_path / "shop", "one")
+    with SmallInternet(tmp_path) as internet:
+        contribution = msgspec.structs.replace(GATEWAY, environments=("process",))
+        laptop, vps = (await internet.start_group(["laptop", "vps"], contribution=contribution)).values()
+        internet.set_records(f"*.{DOMAIN}. A {internet.addresses['vps']}")
+        for words in (
+            ("domain", "add", DOMAIN, "--gateway", "vps", "--acme-directory", internet.acme_url),
+            ("deploy", str(app), "--public", "--domain", f"shop.{DOMAIN}", "--replicas", "2"),
+            ("env", "set", "shop", "MODE=live"),
+            ("deploy-key", "create", "shop"),
+        ):
+            done = await internet.run_colla(laptop, *words)
+            assert done.returncode == 0, done.stdout + done.stderr
+        key = done.stdout.strip()
+
+        async def run_job(code: int = 0) -> str:
+            command = ("env", f"COLLA_DEPLOY_KEY={key}", sys.executable, "-m", "colla", "deploy", str(app))
+            done = await internet.run("visitor", *command, "--home", str(tmp_path / "no-node"))
+            print(done.stderr + done.stdout)
+            assert done.returncode == code and key not in done.stderr + done.stdout, vps.log_tail()
+            return done.stderr
+
+        async def shows(text: str) -> bool:
+            return (await internet.fetch(f"https://shop.{DOMAIN}/")).stdout == text
+
+        await eventually(lambda: shows("one live 1"), "the first version has its certificate")
+        await laptop.stop()
+        write_app(app, "two", release="true")
+        (app / "large").write_bytes(os.urandom(5 << 20))
+        await run_job()
+        assert await shows("two live 1")
+        assert "shop is unchanged" in await run_job()
+        write_app(app, "three", release="false")
+        assert "The previous version stays in effect" in await run_job(1)
+        write_app(app, "four", settings='uses = ["network:internet"]')
+        assert "access to network:internet" in await run_job(1)
+        assert await shows("two live 1")
+
+        await laptop.up()
+        await eventually(lambda: sees_nodes(laptop, 2), "the owner's node is back")
+        await eventually(lambda: _has_replicas(laptop, 2), "it has caught up")
+        assert (await internet.run_colla(laptop, "deploy-key", "revoke", "shop", "ci")).returncode == 0
+        write_app(app, "five")
+        assert "it was revoked" in await run_job(1)
+        assert await shows("two live 1")
+
+
+async def _has_replicas(node: RealNode, count: int) -> bool:
+    service = await node.ask(lambda client: client.get_service("shop"))
+    return bool(service.specification.release_command) and len(service.locations) == count
+
+
+@needs_browser
+async def test_key_from_the_dashboard_updates_an_older_node_and_uploads_are_checked(
+    tmp_path: Path, nodes: list[RealNode]
+) -> None:
+    attic, older = nodes
+    attic.create_group("club", "hashing", everything())
+    await attic.up()
+    invite = await attic.ask(lambda client: client.create_invite(types.InviteRequest()))
+    prepare_earlier_node(older, install_earlier_version(tmp_path / "earlier"), invite.join_token)
+    older.start()
+    await eventually(lambda: sees_nodes(attic, 2), "the older node has joined")
+    (site := tmp_path / "site").mkdir()
+    (site / "index.html").write_text("one")
+    await deploy(attic, site, "blog", 2)
+    url = f"http://127.0.0.1:{await open_gateway(attic)}"
+
+    async def send(method: str, path: str, key: str, size_bytes: int = 0) -> str:
+        headers = (
+            {"Authorization": build_authorization(parse_credential(key), int(time.time() * 1000))}
+            if key
+            else {}
+        )
+        async with (
+            aiohttp.ClientSession() as session,
+            session.request(
+                method, url + DEPLOY_PATH + path, data=bytes(size_bytes), headers=headers
+            ) as response,
+        ):
+            return (await response.json())["code"]
+
+    async with open_dashboard(attic, "service/blog/deploy-keys") as browser:
+        await browser.fill({"Name of the new key": "github"})
+        await browser.button("Create key").click()
+        key = await browser.tab.locator(".copyable code").inner_text()
+        (site / "index.html").write_text("two")
+        await colla(tmp_path / "ci", "deploy", site, "--gateway", url, COLLA_DEPLOY_KEY=key)
+        await browser.wait_for_text("deployed the current version")
+        await browser.check_accessibility("deploy-keys")
+        refusals = [("PUT", "chunk", "", 9), ("PUT", "chunk", key, 9), ("POST", "deployment", key, 50_000)]
+        assert [await send(*one) for one in refusals] == ["bad_deploy_key", "unexpected_chunk", "too_large"]
+        await browser.confirm("Revoke github")
+        await browser.wait_for_text("revoked")
+    assert await send("GET", "state", key) == "bad_deploy_key"
+    await eventually(lambda: _runs_on(attic, "barn"), "the older node runs the new version")
+    await attic.stop()
+    await expect_page(older, "blog", "two")
+
+
+async def _runs_on(node: RealNode, name: str) -> bool:
+    why = await node.ask(lambda client: client.explain_placement("blog"))
+    return why.serving_versions == (2, 2) and any(one.node == name for one in why.nodes)

@@ -1,0 +1,306 @@
+"""Deploy keys: what a key can deploy, and that a malicious gateway gains nothing from seeing a deployment."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+from sim_groups import start_sim_group
+
+from colla.core.contract.effects import RequestRefusal
+from colla.core.contract.roles import Role
+from colla.core.members.requests import RemoveMember, SetMemberRole
+from colla.core.objects.requests import PlaceObject
+from colla.core.services.deploy_keys import DEPLOYMENT_KINDS, DeployKeyBody
+from colla.core.services.key_deployments import CreateDeployKey, RevokeDeployKey, SubmitDeployment
+from colla.core.services.requests import (
+    CreateService,
+    ModifyService,
+    ServiceWritten,
+    SetDelegates,
+    TransferService,
+)
+from colla.model.deploy_keys import (
+    PROGRAM_FIELDS,
+    Deployment,
+    SignedDeployment,
+    parse_deployment,
+    sign_deployment,
+    with_program_of,
+)
+from colla.model.ids import ObjectId, ServiceId, digest
+from colla.model.keys import SecretKey
+from colla.model.record import TOPIC_CATALOG, RecordKey, encode_body
+from colla.model.release_phase import RELEASE_PHASE_LABEL, RELEASE_PHASE_VALUE
+from colla.model.service import AllowedNodes, ResourceLimits, SettingOrigins, Specification, VolumeSpec
+from sim.group import DEFAULT_CONTRIBUTION, OBJECT_BYTES
+from sim.host import SimHost
+
+KEY = SecretKey(b"k" * 32)
+FIXED: dict[str, Any] = {
+    "name": "other", "environment": "other", "uses": ("network:internet",), "secrets": ("A",),
+    "limits": ResourceLimits(memory_bytes=1 << 40), "public": True, "domains": ("bank.example.org",),
+    "labels": {"a": "b"}, "volume": None, "runs_on": AllowedNodes(("0" * 64,)), "raw_tcp": True,
+    "used_by": (), "allowed_origins": ("https://evil.example",), "base_url": "https://evil.example",
+    "user_header": "Remote-User", "oidc_redirects": ("https://evil.example/cb",), "expose": ("22",),
+    "public_ports": ("22",),
+}  # fmt: skip
+
+
+class KeyedService:
+    """A group of an administrator, the owner of a service with a deploy key, a gateway and a bystander."""
+
+    def __init__(self, *, active: bool = False, volume: VolumeSpec | None = None) -> None:
+        labels = ((RELEASE_PHASE_LABEL, RELEASE_PHASE_VALUE),)
+        contribution = replace(DEFAULT_CONTRIBUTION, environments=("process",), labels=labels)
+        self.group = group = start_sim_group(4, contribution=contribution, settle_s=3.0)
+        self.admin, self.owner, self.gateway, self.other = group.hosts
+        program = replace(
+            group.make_specification("shop", self.owner, OBJECT_BYTES), environment="process", volume=volume
+        )
+        self.owner.put_object(program.object, OBJECT_BYTES)
+        group.call(self.owner, PlaceObject(program.object, OBJECT_BYTES))
+        self.id = self.call(self.owner, CreateService(program, 2, active)).service
+        group.services[self.id] = "shop"
+        self.first = self.get_object()
+        assert isinstance(self.call(self.owner, CreateDeployKey(self.id, KEY.public, "ci")), ServiceWritten)
+
+    def call(self, host: SimHost, request: Any) -> Any:
+        result = self.group.call(host, request)
+        self.group.run(0.5)
+        return result.code if isinstance(result, RequestRefusal) else result
+
+    def stop_confirmers(self) -> None:
+        self.group.crash(self.admin, self.owner)
+        self.group.run(5.0)
+
+    def sign(
+        self, content: str, key: SecretKey = KEY, service: ServiceId | None = None, **changes: Any
+    ) -> bytes:
+        """Sign a deployment of the files `content`, as a CI job does from the gateway's state."""
+        self.group.run(0.01)
+        service = service or self.id
+        keyed = self.gateway.core.catalog.keyed_specification(service)
+        target = keyed.target
+        wanted = replace(target.specification, object=name_object(content), version=keyed.version + 1)
+        now_ms, flags = self.gateway.clock.now().wall_ms, changes.pop("flags", target.origins.flags)
+        wanted = with_program_of(wanted, (), replace(wanted, release_command=changes.pop("release", ())))
+        return sign_deployment(
+            key, Deployment(service, key.public, target.mark.base, now_ms, flags, replace(wanted, **changes))
+        )
+
+    def submit(self, data: bytes) -> Any:
+        wanted = parse_deployment(data).specification
+        self.gateway.put_object(wanted.object, wanted.object_bytes)
+        self.group.call(self.gateway, PlaceObject(wanted.object, wanted.object_bytes))
+        return self.call(self.gateway, SubmitDeployment(self.id, data))
+
+    def forge(self, data: bytes, kind: str = "deployment", subject: bytes = b"") -> None:
+        """Write a record on the gateway without any of an honest node's checks."""
+        items = [(RecordKey(kind, subject or self.id + b"/"), data)]
+        self.gateway.core.writes.submit(TOPIC_CATALOG, items, self.gateway.clock.now())
+        self.group.run(1.0)
+
+    def get_object(self, service: ServiceId | None = None) -> ObjectId:
+        """Return the service's files, after checking that all nodes have the same records and agree."""
+        self.group.run_until(
+            lambda: len(set(self.group.get_catalog_fingerprints())) == 1, 90.0, "records converge"
+        )
+        first, *others = (one.core.catalog.service(service or self.id) for one in self.group.get_up_hosts())
+        assert all(one == first for one in others)
+        return first.specification.object
+
+
+def name_object(content: str) -> ObjectId:
+    return ObjectId(digest(content.encode()))
+
+
+@pytest.fixture
+def shop() -> KeyedService:
+    return KeyedService()
+
+
+@pytest.mark.extended
+def test_deployment_runs_while_the_owner_is_offline_and_is_confirmed_later() -> None:
+    shop = KeyedService(active=True)
+    shop.stop_confirmers()
+    assert isinstance(shop.submit(shop.sign("one")), ServiceWritten)
+    assert isinstance(shop.submit(shop.sign("two")), ServiceWritten)
+
+    def list_running() -> list[ObjectId]:
+        tables = (one.core.executor._lifecycle.table for one in shop.group.get_serving_hosts(shop.id))
+        return [one.get(shop.id).specification.object for one in tables]
+
+    shop.group.run_until(lambda: list_running() == [name_object("two")] * 2, 60.0, "the new version runs")
+    shop.group.restart(shop.admin, shop.owner, shop.other)
+    shop.group.run(10.0)
+    assert shop.get_object() == name_object("two")
+    catalog = shop.other.core.catalog
+    # An older node reads only the stored specification.
+    assert catalog.keyed_specification(shop.id).target.specification.object == name_object("two")
+    assert (catalog.service(shop.id).specification.version, catalog.service(shop.id).conflicts) == (3, ())
+    assert catalog.rollback_settings(shop.id).specification.object == shop.first
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("confirmed", [0, 1, 2, 3])
+def test_failed_release_falls_back_to_the_last_deployment_that_passed(confirmed: int) -> None:
+    """The owner's and the administrator's nodes go offline after `confirmed` deployments."""
+    shop = KeyedService(active=True)
+    for step, (command, state) in enumerate([("true", "passed"), ("false", "failed"), ("false", "failed")]):
+        data = shop.sign(f"step {step}", release=(command,))
+        if step == confirmed == 0:
+            shop.stop_confirmers()
+        assert isinstance(shop.submit(data), ServiceWritten)
+        if step + 1 == confirmed:
+            shop.stop_confirmers()
+        catalog = shop.other.core.catalog
+        shop.group.run_until(lambda c=catalog, s=state: c.service(shop.id).release.state == s, 60.0, state)
+        assert shop.get_object() == name_object("step 0")
+    shop.group.restart(shop.admin, shop.owner)
+    shop.group.run(10.0)
+    shop.call(shop.owner, RevokeDeployKey(shop.id, KEY.public))
+    assert shop.get_object() == name_object("step 0")
+    assert shop.other.core.catalog.keyed_specification(shop.id).version == 4
+
+
+@pytest.mark.parametrize("is_confirmed", [True, False])
+def test_gateway_can_neither_replay_nor_retract(shop: KeyedService, is_confirmed: bool) -> None:
+    if not is_confirmed:
+        shop.stop_confirmers()
+    old = shop.sign("old")
+    # The gateway lies about the version and holds this deployment back, to overtake the next one with it.
+    withheld = shop.sign("withheld", version=500)
+    shop.submit(old)
+    shop.submit(shop.sign("new"))
+    assert [shop.submit(one) for one in (old, withheld)] == ["deployment_outdated"] * 2
+    for data in (old, withheld, b"", b"\xc1" * 99):
+        for kind in DEPLOYMENT_KINDS:
+            shop.forge(data, kind)
+        assert shop.get_object() == name_object("new")
+
+
+def test_gateway_can_neither_alter_a_deployment_nor_move_it(shop: KeyedService) -> None:
+    blog = shop.group.deploy("blog", 1, shop.owner, active=False)
+    blog_files = shop.get_object(blog)
+    genuine = shop.sign("good")
+    signature, content = (
+        msgspec.msgpack.decode(genuine, type=SignedDeployment).signature,
+        parse_deployment(genuine),
+    )
+    for change in ({"object": name_object("evil")}, {"command": ("evil",)}, {"version": 9}):
+        altered = replace(content, specification=replace(content.specification, **change))
+        shop.forge(encode_body(SignedDeployment(encode_body(altered), signature)))
+        assert shop.get_object() == shop.first
+    # It registers a key of its own, and the real key for another service.
+    thief = SecretKey(b"t" * 32)
+    for service, key in ((shop.id, thief), (blog, KEY)):
+        shop.forge(encode_body(DeployKeyBody("mine", None)), "deploy_key", service + key.public)
+        shop.forge(shop.sign("evil", key, service), subject=service + b"/")
+    shop.forge(genuine, subject=blog + b"/")
+    assert (shop.get_object(), shop.get_object(blog)) == (shop.first, blog_files)
+    shop.forge(b"", "deploy_key_revoked", shop.id + KEY.public)
+    shop.forge(genuine)
+    assert shop.get_object() == name_object("good"), "the same forgery works for the genuine deployment"
+
+
+def test_key_and_gateway_together_change_no_fixed_setting() -> None:
+    assert set(Specification.__struct_fields__) == {*FIXED, *PROGRAM_FIELDS, "ports"}, (
+        "classify the new field"
+    )
+    shop = KeyedService(volume=VolumeSpec())
+    flagged = replace(shop.owner.core.catalog.service(shop.id).specification, env={"MODE": "live"})
+    shop.call(shop.owner, ModifyService(shop.id, flagged, SettingOrigins("files", ("env.GONE", "env.MODE"))))
+    changes = [{name: value} for name, value in FIXED.items()]
+    changes += [{"env": {}}, {"env": {"MODE": "live", "GONE": "1"}}, {"owner": b"x" * 32}]
+    for change in changes:
+        data = shop.sign("evil", **change)
+        assert shop.call(shop.gateway, SubmitDeployment(shop.id, data)) == "not_allowed", change
+        shop.forge(data)
+        assert shop.get_object() == shop.first, change
+    # A gateway that invents a flag makes the CI job sign its value, but then no node accepts the result.
+    shop.forge(shop.sign("good", command=("evil",), flags=("command", "env.GONE", "env.MODE")))
+    shop.forge(shop.sign("good", version=2**53))
+    shop.forge(shop.sign("good", release=("true",), labels={}))
+    shop.forge(shop.sign("good", env={"MODE": "live", "BIG": "x" * 46_500}))
+    assert shop.get_object() == shop.first
+    shop.submit(shop.sign("good", command=("serve",), env={"MODE": "live", "NEW": "1"}))
+    assert shop.get_object() == name_object("good")
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("end", ["owner", "administrator", "transfer", "there and back", "removal", "guest"])
+def test_key_loses_its_power_and_its_last_version_stays(shop: KeyedService, end: str) -> None:
+    owner, other = (shop.group.get_owner(one).id for one in (shop.owner, shop.other))
+    shop.submit(shop.sign("good"))
+    withheld = shop.sign("withheld")
+    requests = {
+        "owner": [(shop.owner, RevokeDeployKey(shop.id, KEY.public))],
+        "administrator": [(shop.admin, RevokeDeployKey(shop.id, KEY.public))],
+        "transfer": [(shop.owner, TransferService(shop.id, other))],
+        "there and back": [
+            (shop.owner, TransferService(shop.id, other)),
+            (shop.other, TransferService(shop.id, owner)),
+        ],
+        "removal": [(shop.admin, RemoveMember(owner))],
+        "guest": [(shop.admin, SetMemberRole(owner, Role.GUEST))],
+    }
+    for host, request in requests[end]:
+        assert not isinstance(shop.call(host, request), str)
+    if end == "removal":
+        shop.group.crash(shop.owner)
+    assert shop.submit(shop.sign("late")) == "bad_deploy_key"
+    for data in (withheld, shop.sign("late")):
+        shop.forge(data)
+        assert shop.get_object() == name_object("good")
+
+
+def test_revocation_beats_a_later_confirmation_across_a_partition(shop: KeyedService) -> None:
+    shop.group.partition([shop.owner], [shop.admin, shop.gateway, shop.other])
+    shop.call(shop.owner, RevokeDeployKey(shop.id, KEY.public))
+    shop.submit(shop.sign("stolen"))
+    assert shop.admin.core.catalog.keyed_specification(shop.id).target.specification.object == name_object(
+        "stolen"
+    )
+    shop.group.heal()
+    assert shop.get_object() == shop.first
+
+
+@pytest.mark.extended
+def test_concurrent_confirmations_keep_the_later_deployment(shop: KeyedService) -> None:
+    for late, early in ((shop.admin, shop.owner), (shop.owner, shop.admin)):
+        shop.group.partition([late], [early, shop.gateway, shop.other])
+        shop.submit(shop.sign("early"))
+        shop.group.crash(early)
+        shop.group.heal()
+        shop.submit(shop.sign(late.name))
+        shop.group.restart(early)
+        shop.group.run(10.0)
+        assert shop.get_object() == name_object(late.name)
+        assert shop.other.core.catalog.keyed_specification(shop.id).pending is None
+
+
+def test_gateway_refuses_what_an_older_node_would_miss(shop: KeyedService) -> None:
+    shop.group.crash(shop.admin)
+    # A node that never states its support looks like one with an older version.
+    older = shop.group.join(inviter=shop.owner)
+    shop.group.crash(older)
+    supporting = [
+        one.log.node
+        for one in shop.gateway.core.record_set.versions(TOPIC_CATALOG, RecordKey("deploy_key_support"))
+    ]
+    assert older.node not in supporting
+    assert isinstance(shop.submit(shop.sign("confirmed")), ServiceWritten)
+    shop.group.crash(shop.owner)
+    shop.group.run(10.0)
+    assert shop.submit(shop.sign("unconfirmed")) == "upgrade_required"
+
+
+def test_only_the_owner_creates_keys_and_delegates_revoke_none(shop: KeyedService) -> None:
+    shop.call(shop.owner, SetDelegates(shop.id, (shop.group.get_owner(shop.other).id,)))
+    create, revoke = CreateDeployKey(shop.id, b"n" * 32, "new"), RevokeDeployKey(shop.id, KEY.public)
+    attempts = [(shop.admin, create), (shop.other, create), (shop.gateway, create), (shop.other, revoke)]
+    assert [shop.call(*one) for one in attempts] == ["not_owner"] * 4
+    assert shop.call(shop.owner, replace(create, name="ci")) == "name_taken"
