@@ -193,7 +193,7 @@ async def check_usage(group: list[RealNode]) -> None:
         await fetch_front_page(group[2], "app")
         report = await group[0].ask(lambda client: monitoring.get_usage(client, "app"))
         parts = {one.name: one.current for one in report.services[0].nodes}
-        return bool(parts[runner].cpu_cores and parts["home3"].requests_per_s)
+        return bool(len(parts) == 3 and parts[runner].cpu_cores and parts["home3"].requests_per_s)
 
     await eventually(is_measured, "CPU and requests are measured")
     report = json.loads(await run_colla(group[0], "stats", "--json"))
