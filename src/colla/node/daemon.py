@@ -331,7 +331,7 @@ class NodeDaemon:
     def _create_gateway(self, resolver: NodeResolver, tunnels: NodeTunnels) -> None:
         resolver.describe_outage = self.monitoring.describe_outage
         dashboard = DashboardServer(ROUTES, self)
-        self.gateway = GatewayListeners(
+        self.gateway: GatewayListeners = GatewayListeners(
             resolver,
             tunnels,
             self.node_events.publish,
