@@ -422,12 +422,14 @@ READ_ONLY = (
     "member ls", "message ls", "node logs", "node ls", "object get", "object inspect", "object ls",
     "secret ls", "secret show", "service inspect", "service logs", "service ls", "service open",
     "service port-forward", "service ps", "service why", "snapshot ls", "status", "token ls", "trash ls",
-    "volume export", "volume inspect", "deploy-key ls", "env ls",
+    "volume export", "volume inspect",
+    "deploy-key ls", "env ls",
 )  # fmt: skip
 """The commands that change nothing in the group, so they cannot claim to fix a problem."""
 WITHOUT_CASE = {
     "It is the next step of a task, and fixes no problem.": (
-        "app catalog add", "app install --name", "environment add", "group create", "group join", "invite create",
+        "app catalog add", "app install --name", "environment add", "group create", "group join",
+    "invite create",
         "invite create --file", "invite create --my-node", "node contribute", "object put", "service deploy",
         "service deploy --inactive", "service deploy --secrets", "service exec", "snapshot clone",
         "metrics enable", "token create", "up --verbose",
@@ -461,7 +463,9 @@ WITHOUT_CASE = {
     "The dashboard sends this to another member. `test_dashboard_actions.py` follows it in the dashboard.": (
         "node contribute --exec",
     ),
-    "`test_deploy_sources.py` runs these commands.": ("deploy-key create", "env set"),
+    "`test_deploy_sources.py` runs these commands.": (
+        "deploy-key create", "env set", "service deploy --gateway",
+    ),
     "The problem needs a release. `test_upgrades.py` runs these commands.": (
         "upgrade", "upgrade --accept", "upgrade --policy",
     ),

@@ -619,11 +619,7 @@ def plan_deploy(path: Path, options: DeployOptions = DEFAULT_OPTIONS) -> DeployP
     )
     command = _read_command(settings.command if options.command is None else options.command)
     wanted = options.environment or settings.environment
-    environment, command, description, recipe = (
-        _describe_pulled_image(options.pulled_image, wanted, command)
-        if options.pulled_image
-        else _detect_project(path, content, wanted, command, settings)
-    )
+    environment, command, description, recipe = _detect_source(path, content, command, settings, options)
     if environment == PROCESS:
         command, recipe = _adapt_command(path, command, recipe)
     requested_replicas = options.replicas if options.replicas is not None else settings.replicas
@@ -981,9 +977,17 @@ def _adapt_command(
     return command if line == original else split_command(line), recipe
 
 
-def _describe_pulled_image(
-    image: str, environment: str, command: tuple[str, ...]
+def _detect_source(
+    path: Path,
+    content: DirectoryContent,
+    command: tuple[str, ...],
+    settings: CollaTomlSettings,
+    options: DeployOptions,
 ) -> tuple[str, tuple[str, ...], str, RunRecipe]:
+    """Detect like `_detect_project`, unless the options name an image to pull."""
+    image, environment = options.pulled_image, options.environment or settings.environment
+    if not image:
+        return _detect_project(path, content, environment, command, settings)
     if environment not in ("", CONTAINER):
         text = f"{image} is an image, so it cannot run in the environment {environment}."
         raise CollaError("bad_option", text, "Remove --environment.")
