@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import argparse
 import ast
+import importlib
 import inspect
 import re
 import sys
@@ -242,33 +243,43 @@ def exit_codes() -> str:
 
 
 def client_calls() -> dict[tuple[str, str], str]:
-    """Map each (HTTP method, path) to the `colla.Client` method that calls it, by parsing the source."""
+    """Map each (HTTP method, path) to the method or function of the client that calls it, by parsing."""
     found = {}
-    for method in ast.walk(ast.parse((ROOT / "src/colla/client/client.py").read_text("utf-8"))):
-        if not isinstance(method, ast.FunctionDef | ast.AsyncFunctionDef):
-            continue
-        named = {
-            target.id: each.value
-            for each in ast.walk(method)
-            if isinstance(each, ast.Assign)
-            for target in each.targets
-            if isinstance(target, ast.Name)
-        }
-        for call in ast.walk(method):
-            if isinstance(call, ast.Call) and ast.unparse(call.func) in (
-                "self._call",
-                "self._stream_json_lines",
-            ):
-                path = call.args[1]
-                path = named[path.id] if isinstance(path, ast.Name) else path
-                found[ast.literal_eval(call.args[0]), path_text(path)] = method.name
+    for file in sorted((ROOT / "src/colla/client").glob("*.py")):
+        tree = ast.parse(file.read_text("utf-8"))
+        functions = [one for one in ast.walk(tree) if isinstance(one, ast.FunctionDef | ast.AsyncFunctionDef)]
+        for function in functions:
+            named = {one.name: one.body[-1] for one in functions} | {
+                target.id: each.value
+                for each in ast.walk(function)
+                if isinstance(each, ast.Assign)
+                for target in each.targets
+                if isinstance(target, ast.Name)
+            }
+            for call in (one for one in ast.walk(function) if isinstance(one, ast.Call)):
+                receiver, _, method = ast.unparse(call.func).partition(".")
+                if method in ("_call", "_stream_json_lines") and isinstance(call.args[0], ast.Constant):
+                    prefix = f"client.{file.stem}." if receiver == "client" else ""
+                    found[call.args[0].value, path_text(call.args[1], named)] = prefix + function.name
     return found
 
 
-def path_text(node: ast.expr) -> str:
-    if isinstance(node, ast.JoinedStr):
-        return "".join(str(piece.value) if isinstance(piece, ast.Constant) else "{}" for piece in node.values)
-    return str(ast.literal_eval(node))
+def path_text(node: ast.AST, named: dict[str, ast.AST]) -> str:
+    """Return the path that an expression builds, with `{}` for each variable part."""
+    match node:
+        case ast.Name(id=name) if name in named:
+            return path_text(named[name], named)
+        case ast.Call(func=ast.Name(id="_build_path"), args=[_]):
+            return path_text(named["_build_path"].value, {})
+        case ast.Call(func=ast.Name(id="_build_path"), args=segments):
+            return "/".join(["services", *(path_text(one, {}) for one in segments)])
+        case ast.JoinedStr(values=pieces):
+            return "".join(path_text(one, named) for one in pieces)
+        case ast.FormattedValue(value=ast.Call() as call):
+            return path_text(call, named)
+        case ast.Constant(value=text):
+            return str(text)
+    return "{}"
 
 
 def api_calls() -> str:
@@ -292,7 +303,9 @@ def api_calls() -> str:
 
 
 def api_types() -> str:
-    return "\n".join(map(struct_section, structs_of(types)))
+    names = sorted(path.stem for path in (ROOT / "src/colla/api").glob("[a-z]*.py") if path.stem != "types")
+    modules = [types, *(importlib.import_module(f"colla.api.{name}") for name in names)]
+    return "\n".join(struct_section(struct) for module in modules for struct in structs_of(module))
 
 
 # -- the rest ------------------------------------------------------------------------------------------------

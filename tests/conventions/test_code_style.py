@@ -27,8 +27,7 @@ WORDS_NEVER = frozenset({"helper", "helpers", "util", "utils"})
 WORDS_NEVER_ALONE = WORDS_NEVER | {"misc", "common"}
 # Several modules may share these names, because the package in front of each says which one is meant.
 SHARED_MODULE_NAMES = frozenset({
-    "release_phase",
-    "alerts",
+    "alerts", "driver", "release_phase",
     "__init__", "__main__", "audit", "client", "context", "contribution", "discovery", "election", "engine",
     "local_node", "members", "messages", "mounts", "objects", "placement", "protocol", "replicas", "requests",
     "server", "service", "service_access", "services", "store", "tokens", "volumes", "workload_api",

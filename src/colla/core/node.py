@@ -303,8 +303,7 @@ class Core:
         self.confirmations = ConfirmationWriter(context, self.record_set, self.catalog, writes)
         self.mailbox = Mailbox(context, self.record_set, writes)
         self.group_events = GroupEvents(context, self.record_set, writes)
-        # This is the dispatch order. The core itself comes last: it announces a shutdown and runs deferred
-        # requests.
+        # This is the dispatch order. The core comes last: it announces a shutdown and runs deferred requests.
         self.subsystems = (
             holdings,
             self.membership,
