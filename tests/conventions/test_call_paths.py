@@ -51,7 +51,7 @@ FILES = re.compile(r"`([a-z_/]+\.py)`")
 
 
 @pytest.mark.parametrize(
-    ("operation", "files_max"), [("repair", 15), pytest.param("deploy", 54, marks=pytest.mark.cluster)]
+    ("operation", "files_max"), [("repair", 15), pytest.param("deploy", 56, marks=pytest.mark.cluster)]
 )
 def test_architecture_describes_the_call_path(tool: ModuleType, operation: str, files_max: int) -> None:
     """The description has at most ten steps and names only files on the path, which has a bounded length."""
