@@ -416,7 +416,7 @@ def test_contribute_counts_only_replicas_that_must_leave(user: AdviceUser) -> No
 
 
 READ_ONLY = (
-    "alert ls", "alert test", "df", "service incidents --limit",
+    "alert ls", "alert test", "df", "service incidents",
     "app ls", "backup ls", "dashboard", "doctor", "environment check", "environment ls", "events",
     "invite ls", "job history", "job ls", "service logs --container",
     "member ls", "message ls", "node logs", "node ls", "object get", "object inspect", "object ls",
