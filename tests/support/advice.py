@@ -42,7 +42,7 @@ class Suggestion(NamedTuple):
     @property
     def form(self) -> str:
         """The command's name and its flags, without any values."""
-        return " ".join([self.command, *(word for word in self.words if re.fullmatch("--[a-z-]+", word))])
+        return " ".join([self.command, *(word for word in self.words if re.fullmatch("--[a-z0-9-]+", word))])
 
     def parse(self) -> dict[str, Any]:
         """Parse the line as the CLI does, without running it, and return the parameters. Raises as Click."""
