@@ -542,9 +542,8 @@ class DeployPlan(msgspec.Struct, frozen=True):
 
     def with_staged_files(self, staged: StagedDirectory) -> DeployPlan:
         """Return a copy of the plan with what staging found out. Raises like `with_image_volumes`."""
-        specification = msgspec.structs.replace(
-            self.specification, platforms=staged.platforms, image=staged.image
-        )
+        image = staged.image or self.specification.image  # A Compose project has found its own.
+        specification = msgspec.structs.replace(self.specification, platforms=staged.platforms, image=image)
         return msgspec.structs.replace(self, specification=specification).with_image_volumes(staged.volumes)
 
     def with_image_volumes(self, directories: tuple[str, ...]) -> DeployPlan:
