@@ -56,8 +56,7 @@ from colla.node.backups.service import BackupService
 from colla.node.custom_environments import CustomEnvironments
 from colla.node.departure import GroupDeparture
 from colla.node.diagnostics import DISK_FULL, CorruptionMonitor
-from colla.node.domains.rpc import DOMAIN_STREAM
-from colla.node.domains.service import HttpsService
+from colla.node.domains.service import DOMAIN_STREAM, HttpsService
 from colla.node.durable_files import has_free_space, ignore_disk_full
 from colla.node.group_directory import GroupJoiner, reconcile_founding_records
 from colla.node.installer_server import BUNDLE_STREAM, InstallerServer

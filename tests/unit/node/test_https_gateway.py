@@ -35,8 +35,8 @@ from colla.node.domains.certificate_store import CertificateStore, StoredCertifi
 from colla.node.domains.certificates import CertificateManager, DueRevocation
 from colla.node.domains.challenges import CHALLENGES_PER_NODE_MAX, ChallengeBoard, ShareChallenge
 from colla.node.domains.checks import DomainChecker, compare_records
-from colla.node.domains.rpc import DomainRpc, _make_frame
 from colla.node.domains.witnesses import PortWitnesses, ProbeRequest
+from colla.node.peer_rpc import PeerRpc, _make_frame
 
 TOKEN = "t" * 32
 CLUB = GroupDomain("club.example", MemberId(b""), DomainSettings())
@@ -52,7 +52,7 @@ async def test_only_a_gateway_of_the_domain_can_share_a_challenge_or_ask_for_a_p
     group.call(ada, SetContribution(replace(ada.core.contribution, https=True)))
     group.call(bob, PublishGateway(GatewayBody(("192.88.99.2",), True)))
     group.run(2.0)
-    rpc = DomainRpc(lambda: ada.core, None)
+    rpc = PeerRpc(lambda: ada.core, None, "domains")
     board = ChallengeBoard(lambda: ada.core, rpc)
     board.web_root = tmp_path
     PortWitnesses(lambda: ada.core, None, rpc)
@@ -169,7 +169,7 @@ async def test_endless_revocations_do_not_starve_an_order(tmp_path: Path, monkey
 def test_an_absurd_expiry_of_a_former_gateway_does_not_break_the_check() -> None:
     due = DueRevocation(CLUB, NodeId(b"eve"), "a.club.example", IssuedCertificate(b"", b"", 1 << 62))
     manager = SimpleNamespace(list_revocations=lambda: [due], store=SimpleNamespace(revocations={}))
-    service = SimpleNamespace(certificates=manager, rpc=DomainRpc(None, None))
+    service = SimpleNamespace(certificates=manager, rpc=PeerRpc(None, None, "domains"))
     checker = DomainChecker(lambda: SimpleNamespace(node_name=bytes.decode), service)
     assert "is not revoked yet" in checker._check_revocations(CLUB)[0].text
 

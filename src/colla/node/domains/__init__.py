@@ -9,6 +9,6 @@
 - `acme_jobs`, `acme_worker`: the child process that speaks ACME.
 - `challenges`: the challenges that gateways answer for each other, and the solver for HTTP-01.
 - `dns_failover`: takes dead gateways out of DNS, through `dns_providers` or `own_zone` and `name_server`.
-- `rpc`, `probes`, `witnesses`: requests to other nodes, and to public ports from here and from outside.
+- `probes`, `witnesses`: requests to public ports from here and from outside.
 - `checks`, `dns_checks`: the findings of `colla domain check` and `colla doctor`.
 """

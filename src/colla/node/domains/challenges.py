@@ -27,9 +27,9 @@ from colla.model.errors import CollaError
 from colla.model.ids import NodeId
 from colla.node.domains.acme_jobs import JOB_TIMEOUT_S, AcmeChallenge
 from colla.node.domains.probes import CHALLENGE_PATH, HTTP_PORT, probe
-from colla.node.domains.rpc import DomainRpc
 from colla.node.durable_files import remove_tree, translate_disk_errors
 from colla.node.links.addresses import host_names, is_public_ip, resolve
+from colla.node.peer_rpc import PeerRpc
 
 CHALLENGES_PER_NODE_MAX = 16
 SHARE_TIMEOUT_S = 5.0
@@ -62,7 +62,7 @@ class ShareChallenge(msgspec.Struct, frozen=True):
 class ChallengeBoard:
     """Holds the challenges that this node answers, and hands its own to other nodes."""
 
-    def __init__(self, core: Callable[[], Core], rpc: DomainRpc) -> None:
+    def __init__(self, core: Callable[[], Core], rpc: PeerRpc) -> None:
         self.web_root: Path | None = None
         """The directory from which Caddy serves HTTP-01 challenges, while it runs."""
         self.load_dns_challenges: Callable[[], Awaitable[None]] = lambda: asyncio.sleep(0)

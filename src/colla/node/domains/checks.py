@@ -28,7 +28,7 @@ from colla.node.domains.dns_failover import DnsFailover, GatewayListenerView
 from colla.node.domains.probes import HTTPS_PORT, load_trusted_roots, probe
 from colla.node.domains.public_ports import PublicPorts
 from colla.node.domains.published_ports import PublishedPortManager
-from colla.node.domains.rpc import DomainRpc
+from colla.node.peer_rpc import PeerRpc
 
 if TYPE_CHECKING:
     import ssl
@@ -56,7 +56,7 @@ def _format_time(at_s: float) -> str:
 class CheckedGateway(GatewayListenerView, Protocol):
     """What the checks use of `HttpsService`, which describes the attributes."""
 
-    rpc: DomainRpc
+    rpc: PeerRpc
     certificates: CertificateManager
     published_ports: PublishedPortManager
     dns: DnsFailover

@@ -34,10 +34,10 @@ from colla.node.domains.own_zone import ZoneSolver
 from colla.node.domains.probes import HTTP_PORT
 from colla.node.domains.public_ports import PublicPorts, open_listeners
 from colla.node.domains.published_ports import PublishedPortManager
-from colla.node.domains.rpc import DomainRpc
 from colla.node.domains.witnesses import PortWitnesses
 from colla.node.durable_files import translate_disk_errors
 from colla.node.links import Links
+from colla.node.peer_rpc import PeerRpc
 from colla.node.runner import CoreClient
 from colla.node.service_access import GatewayListeners
 from colla.node.settings import SettingsStore
@@ -46,6 +46,7 @@ from colla.platforms import IS_LINUX
 
 log = logging.getLogger(__name__)
 
+DOMAIN_STREAM = "domains"
 POLL_S = 1.0
 RESTART_PAUSE_FIRST_S, RESTART_PAUSE_MAX_S = 2.0, 60.0
 """The time between two starts of Caddy, which doubles while they fail."""
@@ -69,7 +70,7 @@ class HttpsService:
         forwards: PortForwardManager,
         notify: Callable[[LocalEvent], None],
     ) -> None:
-        self.rpc = DomainRpc(core, links)
+        self.rpc = PeerRpc(core, links, DOMAIN_STREAM)
         self.board = ChallengeBoard(core, self.rpc)
         self.witnesses = PortWitnesses(core, links, self.rpc)
         self.certificates = CertificateManager(CertificateStore(directory), core, self.choose_solver, notify)

@@ -17,9 +17,9 @@ from colla.core.node import Core
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId
 from colla.node.domains.probes import PROBE_HOST, PROBE_TIMEOUT_S, ProbeResult, probe
-from colla.node.domains.rpc import DomainRpc
 from colla.node.links import Links
 from colla.node.links.addresses import host_names, is_public_ip
+from colla.node.peer_rpc import PeerRpc
 
 WITNESSES_MAX = 3
 
@@ -34,7 +34,7 @@ class ProbeRequest(msgspec.Struct, frozen=True):
 class PortWitnesses:
     """Asks other nodes to probe this gateway, and probes other gateways that ask."""
 
-    def __init__(self, core: Callable[[], Core], links: Links, rpc: DomainRpc) -> None:
+    def __init__(self, core: Callable[[], Core], links: Links, rpc: PeerRpc) -> None:
         self._core = core
         self._links = links
         self._rpc = rpc

@@ -36,8 +36,8 @@ from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.formats import FormatHeader, check_format_version
 from colla.model.ids import NodeId, ServiceId, digest
 from colla.model.service import Service
-from colla.node.domains.rpc import DomainRpc
 from colla.node.durable_files import replace_file, translate_disk_errors
+from colla.node.peer_rpc import PeerRpc
 
 log = logging.getLogger(__name__)
 
@@ -85,7 +85,7 @@ class AvailabilityHistory:
     """The timelines of all services, with one file each in `directory`. Call `run` to keep them current."""
 
     def __init__(
-        self, directory: Path, core: Callable[[], Core], rpc: DomainRpc, clock: Callable[[], Instant]
+        self, directory: Path, core: Callable[[], Core], rpc: PeerRpc, clock: Callable[[], Instant]
     ) -> None:
         self._directory, self._core, self._rpc, self._clock = directory, core, rpc, clock
         self._timelines: dict[ServiceId, list[AvailabilitySpan]] = {}

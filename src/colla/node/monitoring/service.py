@@ -28,11 +28,11 @@ from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.formats import FormatHeader, check_format_version
 from colla.model.ids import ServiceId
 from colla.node.background import BackgroundTasks
-from colla.node.domains.rpc import DomainRpc
 from colla.node.durable_files import replace_file, translate_disk_errors
 from colla.node.links import Links
 from colla.node.monitoring.history import PUSH_S, AvailabilityHistory
 from colla.node.monitoring.usage import SERVICES_MAX, NodeUsageQuery, UsageSampler
+from colla.node.peer_rpc import PeerRpc
 from colla.node.replicas import ReplicaManager
 from colla.node.runner import CoreClient, now
 from colla.node.upgrades.start_check import is_start_check
@@ -73,7 +73,7 @@ class MonitoringService:
         own = directory / "monitoring"
         self._settings_path = own / "endpoint.json"
         self.requests = RequestCounter()
-        self.rpc = DomainRpc(core, links, MONITORING_STREAM, MESSAGE_BYTES_MAX)
+        self.rpc = PeerRpc(core, links, MONITORING_STREAM, MESSAGE_BYTES_MAX)
         self.history = AvailabilityHistory(own / "availability", core, self.rpc, now)
         self.sampler = UsageSampler(directory, own / "usage-v1", core, replicas, self.requests, now)
         self.rpc.register(NodeUsageQuery, self.sampler.on_query)

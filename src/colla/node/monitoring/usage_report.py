@@ -24,8 +24,8 @@ from colla.core.services.catalog import may_change
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ServiceId
 from colla.model.service import Service
-from colla.node.domains.rpc import DomainRpc
 from colla.node.monitoring.usage import NO_SAMPLE, PERIODS, THIS_NODE, NodeUsageQuery, NodeUsageReport, Sample
+from colla.node.peer_rpc import PeerRpc
 
 log = logging.getLogger(__name__)
 
@@ -37,7 +37,7 @@ _Part = tuple[str, Sample, list[Sample]]
 
 
 async def collect_usage(
-    core: Core, rpc: DomainRpc, service: Service | None, period: UsagePeriod, now_s: float
+    core: Core, rpc: PeerRpc, service: Service | None, period: UsagePeriod, now_s: float
 ) -> StatsResponse:
     """Ask the online nodes for their usage and that of `service`, or of all services if it is None."""
     step_s, steps = PERIODS[period]

@@ -1,6 +1,6 @@
-"""Requests between nodes about domains. Each uses its own stream, with one JSON value in each direction.
+"""Requests between nodes, outside the core. Each uses its own stream, with one JSON value in each direction.
 
-A module registers a handler for its request type with `DomainRpc.register`. The handler checks what the
+A module registers a handler for its request type with `PeerRpc.register`. The handler checks what the
 calling node may do. A node of an older version aborts the stream, which the caller sees as `unreachable`.
 """
 
@@ -19,7 +19,6 @@ from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.ids import NodeId
 from colla.node.links import LinkError, Links, LinkStream
 
-DOMAIN_STREAM = "domains"
 MESSAGE_BYTES_MAX = 256 * 1024
 CONCURRENT_REQUESTS_MAX = 64
 """Members share this limit fairly."""
@@ -29,21 +28,21 @@ Q = TypeVar("Q", bound=msgspec.Struct)
 R = TypeVar("R")
 
 
-class DomainRpcFrame(msgspec.Struct, frozen=True):
+class PeerRpcFrame(msgspec.Struct, frozen=True):
     """A request, whose `kind` names its type, or a response, whose `kind` is `ok` or an error code."""
 
     kind: str
     body: msgspec.Raw
 
 
-class DomainRpc:
-    """The client and the server for requests about domains, or for others on their own kind of `stream`."""
+class PeerRpc:
+    """The client and the server for the requests on one kind of `stream`, whose name is on the wire."""
 
     def __init__(
         self,
         core: Callable[[], Core],
         links: Links,
-        stream: str = DOMAIN_STREAM,
+        stream: str,
         message_bytes_max: int = MESSAGE_BYTES_MAX,
     ) -> None:
         self._stream, self._message_bytes_max = stream, message_bytes_max
@@ -75,7 +74,7 @@ class DomainRpc:
             hint = "Check with `colla node ls` that it is online and runs a current version."
             raise CollaError("unreachable", message, hint) from None
 
-    async def _exchange(self, node: NodeId, frame: DomainRpcFrame) -> DomainRpcFrame:
+    async def _exchange(self, node: NodeId, frame: PeerRpcFrame) -> PeerRpcFrame:
         stream = await self._links.open_stream(node, self._stream)
         try:
             await stream.write(msgspec.json.encode(frame) + b"\n")
@@ -104,7 +103,7 @@ class DomainRpc:
                 slot.release()
             await stream.abort()
 
-    async def _dispatch(self, caller: NodeId, frame: DomainRpcFrame) -> DomainRpcFrame:
+    async def _dispatch(self, caller: NodeId, frame: PeerRpcFrame) -> PeerRpcFrame:
         if frame.kind not in self._handlers:
             return _make_frame("not_supported", "The node runs an older version of colla.")
         kind, handle = self._handlers[frame.kind]
@@ -114,15 +113,15 @@ class DomainRpc:
             return _make_frame(error.code, str(error))
 
 
-def _make_frame(kind: str, body: object) -> DomainRpcFrame:
-    return DomainRpcFrame(kind, msgspec.Raw(msgspec.json.encode(body)))
+def _make_frame(kind: str, body: object) -> PeerRpcFrame:
+    return PeerRpcFrame(kind, msgspec.Raw(msgspec.json.encode(body)))
 
 
-async def _read_frame(stream: LinkStream, bytes_max: int) -> DomainRpcFrame:
+async def _read_frame(stream: LinkStream, bytes_max: int) -> PeerRpcFrame:
     data = bytearray()
     while not data.endswith(b"\n"):
         piece = await stream.read(64 * 1024)
         data += piece
         if not piece or len(data) > bytes_max:
             raise ValueError("the message is incomplete or too long")
-    return msgspec.json.decode(bytes(data), type=DomainRpcFrame)
+    return msgspec.json.decode(bytes(data), type=PeerRpcFrame)
