@@ -44,7 +44,9 @@ async def test_a_phone_operates_only_through_its_members_own_gateways(tmp_path: 
             return (await internet.fetch(LOGIN, at="attic")).returncode == 0
 
         async def create_link(name: str, operator_domain: str = "") -> str:
-            request = types.TokenCreateRequest(name, personal=True, operator_domain=operator_domain)
+            request = types.TokenCreateRequest(
+                name, personal=True, operator_domain=operator_domain, dashboard=True
+            )
             return (await attic.ask(lambda client: client.create_token(request))).link
 
         async with open_phone(internet, tmp_path / "phone") as tab:
@@ -84,4 +86,4 @@ async def test_a_phone_operates_only_through_its_members_own_gateways(tmp_path: 
             await phone.wait_for_text("The connection to the terminal was lost.")
             assert (await tab.evaluate(SEND, ["POST", f"services/{GUESTBOOK}/deactivate"]))[0] == 403
             await attic.ask(lambda client: client.revoke_token("operator"))
-            await phone.wait_for_text("Personal access token required")
+            await phone.wait_for_text("Dashboard link required")

@@ -1506,9 +1506,10 @@ class TokenCreateRequest(msgspec.Struct, frozen=True):
         services: The services that the token may access. If empty, it may access all, including future ones.
         ttl_s: The token's lifetime in seconds.
         personal: Whether single sign-on treats the holder as the member, and not as a user of its own.
-            A personal token for all services also opens the dashboard, read-only, at the group's domains.
-        operator_domain: A domain at which such a token may also make changes in the dashboard. The caller
-            must own it, and only the caller's nodes may ever have been its gateways.
+        operator_domain: A domain at which the token may also make changes in the dashboard. The caller must
+            own it, and only the caller's nodes may ever have been its gateways. It implies `dashboard`.
+        dashboard: Whether the token also opens the dashboard, read-only, at the group's domains. Such a token
+            must be personal and for all services.
     """
 
     name: str
@@ -1516,6 +1517,7 @@ class TokenCreateRequest(msgspec.Struct, frozen=True):
     ttl_s: float = 90 * 24 * 3600.0
     personal: bool = False
     operator_domain: str = ""
+    dashboard: bool = False
 
 
 class DomainGatewayInfo(msgspec.Struct, frozen=True):
@@ -1618,6 +1620,7 @@ class AccessTokenInfo(msgspec.Struct, frozen=True):
             longer in the group, or if two nodes claim to have created it.
         user: The user name with which single sign-on presents the holder to services.
         operator_domain: The domain at which the token may make changes in the dashboard, or empty.
+        dashboard: Whether the token opens the dashboard.
     """
 
     id: str
@@ -1628,6 +1631,15 @@ class AccessTokenInfo(msgspec.Struct, frozen=True):
     status: str
     user: str = ""
     operator_domain: str = ""
+    dashboard: bool = False
+
+    def describe_scope(self) -> str:
+        """Return what the token opens, as a phrase such as `all services and the read-only dashboard`."""
+        if self.operator_domain:
+            return f"all services and the dashboard with changes at {self.operator_domain}"
+        if self.dashboard:
+            return "all services and the read-only dashboard"
+        return ", ".join(self.services) or "all services"
 
 
 class AccessLink(msgspec.Struct, frozen=True):

@@ -13,7 +13,6 @@ from colla.cli.completion import complete_services
 from colla.cli.contribution import STORED_LAN_PREFIX
 from colla.cli.output import (
     CommandOutput,
-    format_list,
     format_qr_code,
     format_stored_on,
     format_time,
@@ -22,7 +21,6 @@ from colla.cli.output import (
 )
 from colla.client.client import Client
 
-ALL_SERVICES = "all services"
 NETWORK_LABELS = {"internet": "from anywhere", "lan": "on the LAN", "vpn": "in the VPN"}
 
 
@@ -47,12 +45,29 @@ async def create_token(
             help="The token is for your own device, so single sign-on opens your own accounts in apps.",
         ),
     ] = False,
+    dashboard: Annotated[
+        bool,
+        typer.Option(
+            "--dashboard",
+            help="The token also opens the dashboard, read-only, at the group's domains. This implies "
+            "--personal.",
+        ),
+    ] = False,
+    operator_domain: Annotated[
+        str,
+        typer.Option(
+            "--operate",
+            metavar="DOMAIN",
+            help="The token may also make changes in the dashboard at this domain, which only your own nodes "
+            "may ever have served. This implies --dashboard.",
+        ),
+    ] = "",
     lan_gateway: Annotated[
         bool | None,
         typer.Option(
             "--lan-gateway/--no-lan-gateway",
             help="Make this node a gateway for its LAN if it is not one yet. This is the default unless the "
-            "token's services have addresses in the group's domains.",
+            "token opens the dashboard, or its services have addresses in the group's domains.",
         ),
     ] = None,
 ) -> None:
@@ -64,19 +79,25 @@ async def create_token(
     Examples:
         colla token create my-phone --personal
         colla token create grandma photos calendar --expires 2w
+        colla token create my-phone --operate anna.example
     """
     ttl_s = parse_option(parse_duration, expires, "--expires")
-    request = TokenCreateRequest(name, tuple(services or ()), ttl_s, personal)
+    dashboard = dashboard or bool(operator_domain)
+    request = TokenCreateRequest(
+        name, tuple(services or ()), ttl_s, personal or dashboard, operator_domain, dashboard
+    )
     async with context.open_client() as client:
         # A mistyped name must fail before the gateway opens.
         named = [await client.get_service(service) for service in request.services]
-        if lan_gateway is None:
+        if lan_gateway is None and not dashboard:
             chosen = named or await client.list_services()
             lan_gateway = not (chosen and all(one.sign_in_page for one in chosen))
         if lan_gateway:
             await _enable_lan_gateway(context, client)
         response = await client.create_token(request)
-    if not response.links:
+    if dashboard and not any(one.link.startswith("https:") for one in response.links):
+        context.out.warn("A phone opens the dashboard over HTTPS, and the group has no domain yet.")
+    elif not response.links:
         context.out.warn(
             "Phones cannot reach this node, because it has no LAN address or is not a LAN gateway. The "
             "password works on every LAN gateway of the group. To open one on a node that is connected to a "
@@ -94,7 +115,7 @@ async def create_token(
 def _print_token(out: CommandOutput, response: TokenCreateResponse) -> None:
     token = response.token
     out.note(
-        f"The token for {token.name} can access {format_list(token.services, ALL_SERVICES)} on your "
+        f"The token for {token.name} can access {token.describe_scope()} on your "
         f"behalf until {format_time(token.expires_at_s)}. It is shown only once. Keep it secret."
     )
     if response.link and out.is_terminal:
@@ -107,7 +128,10 @@ def _print_token(out: CommandOutput, response: TokenCreateResponse) -> None:
             pairs += [(f"or open {where}", one.link)] if one.link else []
             pairs += [(f"{service} {where}", url) for service, url in one.addresses.items()]
     out.print_pairs(pairs)
-    out.note("In an app such as a calendar, enter the service's URL, any user name, and this password.")
+    if token.operator_domain:
+        out.note("Whoever has this link can act as you. Open it only in a browser, and never in an app.")
+    else:
+        out.note("In an app such as a calendar, enter the service's URL, any user name, and this password.")
 
 
 async def _enable_lan_gateway(context: CommandContext, client: Client) -> None:
@@ -139,12 +163,11 @@ async def list_tokens(
 
 
 def _format_row(item: AccessTokenInfo) -> tuple[str, ...]:
-    services = format_list(item.services, ALL_SERVICES)
     return (
         shorten_id(item.id),
         item.name,
         item.status,
-        services,
+        item.describe_scope(),
         format_time(item.expires_at_s),
         item.member,
         item.user,

@@ -14,6 +14,7 @@ from typing import Any, cast
 from msgspec.structs import replace
 
 from colla.api import types
+from colla.api.dashboard import RollbackPreview
 from colla.api.jobs import JobListResponse
 from colla.model.errors import CollaError
 from colla.node.api.routes import ApiCall, ApiRoute
@@ -62,6 +63,13 @@ def _redact(response: object) -> object:
         case JobListResponse():
             jobs = (replace(one, job=replace(one.job, command=one.job.command[:1])) for one in response.jobs)
             return replace(response, jobs=tuple(jobs))
+        case RollbackPreview():
+            # A description of the form `OLD -> NEW` can quote a command.
+            changes = (
+                replace(one, description="changed") if "->" in one.description else one
+                for one in response.changes
+            )
+            return replace(response, changes=tuple(changes))
         case types.VolumeStatusResponse():
             return replace(response, capture_mode="", capture_reason="", advice=())
         case _:

@@ -16,7 +16,7 @@ Invariants:
 - A redirect leads only to the sign-in page, or to a host name of a service that the token may use.
 - Subdomains are one site, so `SameSite` does not separate services. Credentials are in `__Host-` cookies,
   which a sibling cannot set, and cross-origin requests get no identity.
-- The dashboard is at `DASHBOARD_PATH` of the sign-in page, for a member's personal token. It is read-only
+- The dashboard is at `DASHBOARD_PATH` of the sign-in page, for a token that includes it. It is read-only
   unless this node terminated TLS itself and the token is an operator token for it (decision 0100).
 - Replicas see neither the password nor the cookies.
 - A request in progress is aborted within `RECHECK_S` after its token has expired or been revoked.
@@ -99,12 +99,12 @@ TOKEN_REQUIRED = GatewayErrorPage(
     "A member can create one with `colla token create NAME`. Use its password with any user name, or send it "
     f"in the header {TOKEN_HEADER}.",
 )
-PERSONAL_TOKEN_REQUIRED = GatewayErrorPage(
+DASHBOARD_TOKEN_REQUIRED = GatewayErrorPage(
     401,
     "token_required",
-    "Personal access token required",
-    "The dashboard needs a member's personal token for all services. Yours may have expired or been revoked.",
-    "Create one under Settings, Phone in the dashboard on your computer.",
+    "Dashboard link required",
+    "The dashboard needs an access token that includes it. Yours may have expired or been revoked.",
+    "Create one with `colla token create NAME --dashboard`, or in the dashboard under Settings, Phone.",
 )
 PAGE_UNKNOWN = GatewayErrorPage(404, "page_unknown", "No such page", "The sign-in page is at /.")
 # Browsers treat all ports of an address, and all names of a domain, as one site. Another service's page could
@@ -129,7 +129,7 @@ class TokenHolder(msgspec.Struct, frozen=True):
         group: The name of the group that issued the token.
         expires_s: When the token expires, in seconds since the Unix epoch.
         member: The name of the member who created the token.
-        sees_dashboard: Whether the token is for that member's own device and for all services.
+        sees_dashboard: Whether that member let the token open the dashboard.
         operator_host: The sign-in page at which the token may operate this node's dashboard, or "".
     """
 
@@ -267,6 +267,8 @@ class SignInGateway(Gateway):
         name, port = split_host(host) or ("", "")
         origin = _HttpsOrigin(name, port and f":{port}", self._tokens.find_login_host(name))
         path = target.partition("?")[0]
+        if name == origin.login_host and is_worker_script(request):
+            return make_worker_response()
         if name == origin.login_host and f"{path}/".startswith(DASHBOARD_PATH):
             return await self._handle_dashboard(request, target, origin)
         if name == origin.login_host:
@@ -464,7 +466,7 @@ class SignInGateway(Gateway):
             raise GatewayRejectionError(CROSS_SITE_REQUEST)
         if (access := find_access()) is None or self.dashboard is None:
             is_page = "text/html" in request.headers.get("Accept", "")
-            return _redirect("/") if is_page else make_error_response(request, PERSONAL_TOKEN_REQUIRED)
+            return _redirect("/") if is_page else make_error_response(request, DASHBOARD_TOKEN_REQUIRED)
         if not target.startswith(DASHBOARD_PATH):
             return _redirect(DASHBOARD_PATH)
         if connection := GatewayConnection.find(request):
@@ -478,8 +480,6 @@ class SignInGateway(Gateway):
         self, request: web.BaseRequest, path: str, origin: _HttpsOrigin
     ) -> web.Response:
         domain = origin.name.partition(".")[2]
-        if is_worker_script(request):
-            return make_worker_response()
         if path == pages.MANIFEST_PATH:
             return pages.make_manifest(domain)
         if path == pages.ICON_PATH:

@@ -28,7 +28,7 @@ from colla.core.node import Core
 from colla.gateway.interface import TokenCaller
 from colla.gateway.sign_in import HostedService, TokenHolder
 from colla.gateway.sign_in_pages import TOKEN_PATH
-from colla.model.domains import GroupDomain
+from colla.model.domains import GroupDomain, list_parent_names
 from colla.model.errors import DECODE_ERRORS
 from colla.model.ids import KEY_BYTES, MemberId, NodeId, ServiceId, digest
 from colla.model.keys import SecretKey
@@ -66,13 +66,19 @@ def explain_shared_domain(core: Core, domain: GroupDomain, member: MemberId) -> 
     """Return why someone other than `member` could have read what browsers send to `domain`, or "".
 
     Every gateway sees the sign-in page's cookie and can serve scripts on its origin. A former gateway counts
-    too, because it may have kept a cookie or a certificate.
+    too, because it may have kept a cookie or a certificate. So does a domain that contains the sign-in page's
+    name: its wildcard record or its name servers can lead that name to its own gateways.
     """
-    if domain.owner != member:
-        return f"{domain.name} belongs to {core.member_name(domain.owner)}"
-    nodes = dict.fromkeys((*domain.settings.gateways, *domain.settings.former_gateways))
-    others = [core.node_name(one) for one in nodes if core.membership.owner_of(one) != member]
-    return f"{others[0]} is or was a gateway of {domain.name}, and is not one of your nodes" if others else ""
+    enclosing = list_parent_names(domain.login_host)
+    for one in (each for each in core.domains.list_all() if each.name in enclosing):
+        if one.owner != member:
+            return f"{one.name} belongs to {core.member_name(one.owner)}"
+        for node in (*one.settings.gateways, *one.settings.former_gateways):
+            if core.membership.owner_of(node) != member:
+                return (
+                    f"{core.node_name(node)} is or was a gateway of {one.name}, and is not one of your nodes"
+                )
+    return ""
 
 
 class NodeAccessTokens:
@@ -114,7 +120,7 @@ class NodeAccessTokens:
         )
         return TokenHolder(
             *(grant.name, group, grant.services, grant.expires_s, core.member_name(token.member)),
-            sees_dashboard=grant.personal and not grant.services,
+            sees_dashboard=token.opens_dashboard,
             operator_host=domain.login_host if domain and operates else "",
         )
 

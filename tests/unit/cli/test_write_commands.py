@@ -272,3 +272,20 @@ def test_connect(colla: RunColla, node: Any) -> None:
     assert node.bodies("POST connect") == [{"address": "[2001:db8::1]:4242"}]
     for address in ("nowhere", "a:", ":1", "a:70000"):
         assert colla("node", "connect", address).exit_code == 2
+
+
+def test_a_token_opens_the_dashboard_only_on_request(colla: RunColla, node: Any) -> None:
+    link = "https://login.own.example/.colla/token#sesame"
+    links = (types.AccessLink("internet", link, {}, ""),)
+    viewer = types.AccessTokenInfo("ab" * 32, "phone", "ana", (), 2e9, "valid", dashboard=True)
+    operator = msgspec.structs.replace(viewer, operator_domain="own.example")
+    answers = (types.TokenCreateResponse(one, "sesame", link, {}, links) for one in (viewer, operator))
+    node.respond("POST tokens", *answers).respond("GET tokens", (viewer, operator))
+    assert "read-only" in colla("token", "create", "phone", "--dashboard").output
+    shown = colla("token", "create", "phone", "--operate", "own.example").output
+    assert "can act as you" in shown and link in shown and "such as a calendar" not in shown
+    colla("token", "create", "phone", "--personal", "--no-lan-gateway")
+    sent = [(one["personal"], one["dashboard"], one["operator_domain"]) for one in node.bodies("POST tokens")]
+    assert sent == [(True, True, ""), (True, True, "own.example"), (True, False, "")]
+    listed = colla("token", "ls").stdout
+    assert "the read-only dashboard" in listed and "the dashboard with changes at own.example" in listed

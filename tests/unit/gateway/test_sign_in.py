@@ -373,9 +373,9 @@ async def test_the_dashboard_can_be_operated_only_at_a_domain_that_no_other_memb
         page = await browser.send(f"{own_login}/dashboard/api/x?y", **headers)
         return page.text if page.status == 200 else page.status
 
-    def serve_from(*hosts: SimHost) -> None:
+    def serve_from(*hosts: SimHost, domain: str = "own.example") -> None:
         settings = DomainSettings(tuple(one.node for one in hosts))
-        club.write(SetDomain(GroupDomain("own.example", club.group.get_owner(club.group[0]).id, settings)))
+        club.write(SetDomain(GroupDomain(domain, club.group.get_owner(club.group[0]).id, settings)))
 
     own_login, views, operates = "https://login.own.example", "views /api/x?y", "operates /api/x?y"
     serve_from(club.group[0])
@@ -386,8 +386,11 @@ async def test_the_dashboard_can_be_operated_only_at_a_domain_that_no_other_memb
     assert await fetch(operator, Origin="https://wiki.own.example") == 403
     assert await fetch(Browser(club), **{TOKEN_HEADER: "sesame-operator"}) == 401
     assert await fetch(await visit("visitor")) == 401
-    assert await fetch(await visit("scoped", club.services[WIKI], personal=True)) == 401
-    assert await fetch(await visit("phone", personal=True)) == views
+    assert await fetch(await visit("calendar", personal=True)) == 401, "as earlier versions issued it"
+    assert await fetch(await visit("scoped", club.services[WIKI], personal=True, dashboard=True)) == 401
+    assert await fetch(await visit("phone", personal=True, dashboard=True)) == views
+    worker = await operator.send(f"{own_login}/dashboard/planted.js", Service_Worker="script")
+    assert "unregister" in worker.text, "a worker that an earlier service left at this origin is replaced"
     assert await fetch(await visit("elsewhere", personal=True, operator_domain="club.example")) == views
 
     operator.gateway = 1
@@ -400,3 +403,8 @@ async def test_the_dashboard_can_be_operated_only_at_a_domain_that_no_other_memb
         assert await fetch(operator) == views, "another member's node is or was a gateway"
     club.revoke("sesame-operator")
     assert await fetch(operator) == 401
+
+    serve_from(club.group[0], domain="own.club.example")
+    own_login = "https://login.own.club.example"
+    nested = await visit("nested", personal=True, operator_domain="own.club.example")
+    assert await fetch(nested) == views, "the gateways of the outer domain can answer for this name too"

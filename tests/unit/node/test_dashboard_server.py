@@ -15,9 +15,11 @@ from aiohttp.test_utils import make_mocked_request
 from waiting import eventually
 
 from colla.api import types
+from colla.api.dashboard import RollbackPreview
 from colla.dashboard.routes import ALLOWED_ROUTES, READ_ONLY_ROUTES
 from colla.dashboard.server import STATIC_DIRECTORY, DashboardServer
 from colla.gateway.interface import ResolvedService
+from colla.model.service_settings import SettingChange
 from colla.node.api import ROUTES
 from colla.node.api.routes import ApiCall, ApiRoute, RouteTable
 from colla.node.service_access import GatewayListeners
@@ -169,3 +171,17 @@ async def test_a_read_only_session_reaches_only_the_read_only_routes(tmp_path: P
     for route in ROUTES:
         if f"{route.method} {route.path}" in READ_ONLY_ROUTES:
             assert route.method == "GET" and not route.is_streaming
+
+
+async def test_a_read_only_rollback_preview_quotes_no_commands(tmp_path: Path) -> None:
+    async def answer(call: ApiCall[Any]) -> RollbackPreview:
+        changes = (SettingChange("command", "app --key sesame -> app"), SettingChange("env.MODE", "added"))
+        return RollbackPreview(1, changes)
+
+    node: Any = SimpleNamespace(directory=tmp_path)
+    server = DashboardServer([dataclasses.replace(one, handler=answer) for one in ROUTES], node)
+    for read_only in (True, False):
+        request = make_mocked_request("GET", target := "/api/services/a/rollback", DASHBOARD_HEADERS)
+        response: Any = await server.handle_remote_request(request, target, "anna", read_only)
+        assert b"command" in response.body and b"added" in response.body
+        assert (b"sesame" in response.body) != read_only

@@ -61,6 +61,7 @@ class AccessTokenBody(msgspec.Struct, frozen=True):
             the issuer knew the password.
         personal: Whether it is for the issuer's own device, so that single sign-on presents it as the issuer.
         operator_domain: The domain at which it may make changes in the dashboard as the issuer, or "".
+        dashboard: Whether it opens the read-only dashboard. An `operator_domain` implies that.
     """
 
     name: Annotated[str, Meta(min_length=1, max_length=NAME_CHARS_MAX)]
@@ -69,6 +70,7 @@ class AccessTokenBody(msgspec.Struct, frozen=True):
     proof: bytes
     personal: bool = False
     operator_domain: str = ""
+    dashboard: bool = False
 
 
 class AccessToken(msgspec.Struct, frozen=True):
@@ -91,6 +93,12 @@ class AccessToken(msgspec.Struct, frozen=True):
     record: Record
     revocation: Record | None
 
+    @property
+    def opens_dashboard(self) -> bool:
+        """Whether its issuer let it open the dashboard, which shows all services."""
+        grant = self.grant
+        return grant.personal and not grant.services and (grant.dashboard or bool(grant.operator_domain))
+
     def allows(self, service: ServiceId) -> bool:
         """Return whether the token is valid and grants access to `service`."""
         return self.state == "valid" and (not self.grant.services or service in self.grant.services)
@@ -108,6 +116,7 @@ class CreateAccessToken(WriteRequest, frozen=True):
         lifetime_s: For how many seconds from now it is valid.
         personal: Whether it is for the member's own device.
         operator_domain: The domain at which it may make changes in the dashboard, or "".
+        dashboard: Whether it opens the read-only dashboard.
     """
 
     record_topic: ClassVar[str] = TOPIC_ACCESS_TOKENS
@@ -117,6 +126,7 @@ class CreateAccessToken(WriteRequest, frozen=True):
     lifetime_s: float
     personal: bool = False
     operator_domain: str = ""
+    dashboard: bool = False
 
 
 class RevokeAccessToken(WriteRequest, frozen=True):
@@ -299,6 +309,7 @@ class AccessTokens:
                 proof,
                 request.personal,
                 request.operator_domain,
+                request.dashboard,
             )
         )
         self._writes.submit_for_request(

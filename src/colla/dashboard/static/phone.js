@@ -25,7 +25,8 @@ const labels = {
 export default function Phone() {
   const [response] = usePoll('domains')
   const create = async ({ name, domain, operates }) => {
-    const { links } = await request('POST', 'tokens', { name, personal: true, operator_domain: operates && domain })
+    const token = { name, personal: true, dashboard: true, operator_domain: operates && domain }
+    const { links } = await request('POST', 'tokens', token)
     const { link, warning } = links.find(one => one.link.startsWith(`https://login.${domain}/`))
     return { link, warning, operates, qr: await request('POST', 'qr', { text: link }) }
   }

@@ -43,9 +43,14 @@ async def _create_token(call: ApiCall[types.TokenCreateRequest]) -> types.TokenC
     services = tuple(replace(call, path={"name": name}).resolve_service().id for name in call.body.services)
     password = make_password(secrets.token_bytes(16))
     key = derive_token_key(call.core.identity.group, password)
-    body, domain = call.body, _resolve_operator_domain(call)
+    body = call.body
+    if (body.dashboard or body.operator_domain) and (body.services or not body.personal):
+        text = "A token that opens the dashboard must be personal and for all services."
+        raise CollaError("bad_token", text, "Make it personal, and list no services.")
+    domain = _resolve_operator_domain(call)
+    operated = domain.name if domain else ""
     await call.submit(
-        CreateAccessToken(key, body.name, services, body.ttl_s, body.personal, domain.name if domain else "")
+        CreateAccessToken(key, body.name, services, body.ttl_s, body.personal, operated, body.dashboard)
     )
     lan_gateway = call.node.gateway.lan_gateway
     links = call.node.gateway.access_tokens.build_https_links(password)
@@ -65,9 +70,6 @@ def _resolve_operator_domain(call: ApiCall[types.TokenCreateRequest]) -> GroupDo
     if not call.body.operator_domain:
         return None
     domain = resolve_domain(replace(call, path={"name": call.body.operator_domain}))
-    if call.body.services or not call.body.personal:
-        text = "A token that makes changes in the dashboard must be personal and for all services."
-        raise CollaError("bad_token", text, "Set `personal`, and list no services.")
     if reason := explain_shared_domain(call.core, domain, call.core.context.require_member()):
         hint = "Use a domain that only your own nodes have served, or create a read-only token."
         raise CollaError("bad_token", f"Someone else could copy this token, because {reason}.", hint)
@@ -109,6 +111,7 @@ def _describe_token(core: Core, one: AccessToken) -> types.AccessTokenInfo:
         one.state,
         user,
         one.grant.operator_domain,
+        one.opens_dashboard,
     )
 
 
@@ -124,8 +127,7 @@ def token_audit_entries(core: Core) -> Iterator[tuple[Record, str, str]]:
         yield (
             one.record,
             "token_created",
-            f"{token_info.member} created {description} for "
-            f"{', '.join(token_info.services) or 'all services'}",
+            f"{token_info.member} created {description} for {token_info.describe_scope()}",
         )
         if one.revocation is not None:
             writer = core.membership.author_of(one.revocation)
