@@ -10,10 +10,15 @@ import re
 import shlex
 from typing import Final
 
-from msgspec.structs import replace
-
 from colla.model.errors import CollaError
-from colla.model.service import JOBS_MAX, PROCESS_NAME_PATTERN, WORKERS_MAX, Specification, SpecificationT
+from colla.model.service import (
+    JOBS_MAX,
+    PROCESS_NAME_PATTERN,
+    WORKERS_MAX,
+    Specification,
+    SpecificationT,
+    with_label,
+)
 from colla.model.service_ports import SINGLE_CONTAINER_NAME
 
 PROCESSES_LABEL, PROCESSES_VALUE = "colla.workers-and-jobs", "yes"
@@ -48,10 +53,8 @@ def split_command(line: str) -> tuple[str, ...]:
 
 def with_processes_label(specification: SpecificationT) -> SpecificationT:
     """Return `specification` with `PROCESSES_LABEL` if it has workers or jobs, and otherwise without."""
-    labels = {key: value for key, value in specification.labels.items() if key != PROCESSES_LABEL}
-    if specification.workers or specification.jobs:
-        labels[PROCESSES_LABEL] = PROCESSES_VALUE
-    return replace(specification, labels=labels)
+    value = PROCESSES_VALUE if specification.workers or specification.jobs else None
+    return with_label(specification, PROCESSES_LABEL, value)
 
 
 def get_main_worker(specification: Specification) -> str:

@@ -460,6 +460,12 @@ class Specification(msgspec.Struct, frozen=True):
 SpecificationT = TypeVar("SpecificationT", bound=Specification)
 
 
+def with_label(specification: SpecificationT, key: str, value: str | None) -> SpecificationT:
+    """Return `specification` with a label that its nodes must have, or without it if `value` is None."""
+    others = {name: text for name, text in specification.labels.items() if name != key}
+    return msgspec.structs.replace(specification, labels=others if value is None else others | {key: value})
+
+
 class SignedSpecification(Specification, frozen=True, kw_only=True):
     """One version of a service's definition, as it is stored in the group's signed, replicated state.
 

@@ -14,11 +14,9 @@ from __future__ import annotations
 import re
 from typing import Final, NamedTuple
 
-from msgspec.structs import replace
-
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, digest
-from colla.model.service import SignedSpecification, Specification
+from colla.model.service import SignedSpecification, Specification, with_label
 
 TOKEN_GROUP: Final = "token"
 """Takes the place of a member's role for the holder of a token that is not personal."""
@@ -99,10 +97,8 @@ def uses_single_sign_on(specification: Specification) -> bool:
 
 def with_required_label(specification: SignedSpecification) -> SignedSpecification:
     """Return `specification` with `SINGLE_SIGN_ON_LABEL` if it uses single sign-on, and otherwise without."""
-    labels = {key: value for key, value in specification.labels.items() if key != SINGLE_SIGN_ON_LABEL}
-    if uses_single_sign_on(specification):
-        labels[SINGLE_SIGN_ON_LABEL] = SINGLE_SIGN_ON_VALUE
-    return replace(specification, labels=labels)
+    value = SINGLE_SIGN_ON_VALUE if uses_single_sign_on(specification) else None
+    return with_label(specification, SINGLE_SIGN_ON_LABEL, value)
 
 
 def find_single_sign_on_fault(specification: Specification) -> CollaError | None:
