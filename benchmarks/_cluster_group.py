@@ -23,8 +23,8 @@ sys.path.insert(0, str(Path(__file__).parent.parent / "tests" / "support"))
 from real_nodes import RealNode
 from waiting import eventually
 
+from colla import Client
 from colla.api import types
-from colla.client import Client
 from colla.model.contribution import NO_CONTRIBUTION, Contribution, full_contribution
 from colla.model.errors import CollaError
 from colla.model.ids import short_id

@@ -12,8 +12,8 @@ from namespaces import Network, fetch
 from real_nodes import RealNode, deploy, everything, sees_nodes
 from waiting import eventually
 
+from colla import Client
 from colla.api import types
-from colla.client import Client
 
 pytestmark = [pytest.mark.cluster, pytest.mark.partition]
 

@@ -17,7 +17,7 @@ from golden_files import DATA_DIRECTORY_NAME, EXPECTED_NAME, GOLDEN
 from real_nodes import RealNode, fetch_front_page
 from waiting import eventually
 
-from colla.client import Client
+from colla import Client
 from colla.model.errors import CollaError
 from colla.model.service import ContainerPort, HealthCheck, ResourceLimits, VolumeSpec
 from colla.node.daemon import NodeDaemon

@@ -20,8 +20,8 @@ import aiohttp
 import psutil
 from waiting import eventually
 
+from colla import Client
 from colla.api import types
-from colla.client import Client
 from colla.model.contribution import Contribution, full_contribution
 from colla.model.errors import CollaError
 from colla.node.group_directory import create_group, prepare_join

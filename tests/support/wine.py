@@ -24,8 +24,8 @@ from typing import NamedTuple
 from real_nodes import NODE_MARKER_ENV, RealNode
 from waiting import eventually
 
+from colla import Client
 from colla.api import types
-from colla.client import Client
 from colla.platforms.local_sockets import connect_loopback
 
 ROOT = Path(__file__).parents[2]

@@ -11,8 +11,6 @@ import os
 import time
 from pathlib import Path
 
-import platformdirs
-
 from colla.model.errors import CollaError
 
 DATA_DIRECTORY_VARIABLE = "COLLA_HOME"
@@ -42,6 +40,8 @@ def find_data_directory(override: Path | None = None) -> Path:
         return override
     if os.environ.get(DATA_DIRECTORY_VARIABLE):
         return Path(os.environ[DATA_DIRECTORY_VARIABLE])
+    import platformdirs
+
     return Path(platformdirs.user_data_dir("colla"))
 
 

@@ -1,5 +1,1 @@
-"""The client of the local API, and the client-side code that prepares deployments."""
-
-from colla.client.client import Client
-
-__all__ = ["Client"]
+"""The client of the local API (`colla.Client`), and the client-side code that prepares deployments."""

@@ -32,6 +32,7 @@ from colla.model.bundle_header import (
     parse_bundle_header,
 )
 from colla.model.errors import CollaError
+from colla.model.node_platform import NodePlatform
 from colla.platforms.files import create_private_file
 
 BUNDLE_VARIABLE = "COLLA_BUNDLE"
@@ -56,6 +57,12 @@ GLIBC_MINOR_MIN = 28
 def get_local_platform() -> str:
     """Return this machine's platform as bundles name it, such as `linux-aarch64`."""
     return name_bundle_platform(sys.platform, platform.machine())
+
+
+def get_node_platform() -> NodePlatform:
+    """Return the platform of this process, as a node announces it."""
+    name = re.sub(r"[^a-z0-9_-]", "_", get_local_platform())[:64]
+    return NodePlatform(name, f"{sys.version_info.major}.{sys.version_info.minor}")
 
 
 def check_bundle_checksum(file: Path) -> None:

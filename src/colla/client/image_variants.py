@@ -16,8 +16,9 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from colla.client import engine
+from colla.client.bundle import get_node_platform
 from colla.client.images import read_image_architecture
-from colla.client.service_platforms import find_foreign_file, get_node_platform
+from colla.client.service_platforms import find_foreign_file
 from colla.model.errors import CollaError
 from colla.model.node_platform import IMAGE_ARCHITECTURES, IMAGE_VARIANTS, NodePlatform
 

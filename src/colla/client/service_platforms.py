@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import os
 import re
-import sys
 import tarfile
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
@@ -19,7 +18,7 @@ import msgspec
 
 from colla.api.types import NodeSummary
 from colla.bounded_tar import BoundedTarInfo
-from colla.client.bundle import get_local_platform
+from colla.client.bundle import get_node_platform
 from colla.client.images import list_image_layers, read_image_architecture
 from colla.model.bundle_header import LINUX_AARCH64, LINUX_X86_64
 from colla.model.manifest import EXCLUDED_NAMES
@@ -57,12 +56,6 @@ class FilePlatforms(msgspec.Struct, frozen=True):
 
     entries: tuple[str, ...] = ()
     native_file: str = ""
-
-
-def get_node_platform() -> NodePlatform:
-    """Return the platform of this process, as a node announces it."""
-    name = re.sub(r"[^a-z0-9_-]", "_", get_local_platform())[:64]
-    return NodePlatform(name, f"{sys.version_info.major}.{sys.version_info.minor}")
 
 
 def list_group_platforms(nodes: Iterable[NodeSummary], environment: str) -> tuple[NodePlatform, ...]:

@@ -19,6 +19,7 @@ import ipaddress
 import logging
 import re
 import time
+from functools import cache
 from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
@@ -29,6 +30,7 @@ import aiohttp
 from colla.atomic_file import write_atomically
 from colla.client.app_catalog import CATALOGS_DIRECTORY, CatalogApp, find_icon_url
 from colla.client.starter_apps import get_recipe_directory
+from colla.trusted_roots import load_trusted_roots
 
 ICON_BYTES_MAX: Final = 512 << 10
 CACHE_BYTES_MAX: Final = 32 << 20
@@ -154,13 +156,18 @@ def _read_cached(path: Path) -> tuple[bytes, bool]:
     return content, abs(age_s) < (ICON_TTL_S if content else FAILURE_TTL_S)
 
 
+_get_roots = cache(load_trusted_roots)
+"""One context serves all downloads, because a catalog has hundreds of icons."""
+
+
 async def _download(url: str) -> bytes:
     """Return the body at `url`, or `b""` if the request fails, is redirected or returns too much."""
     timeout, content = aiohttp.ClientTimeout(total=DOWNLOAD_TIMEOUT_S), b""
+    roots, headers = await asyncio.to_thread(_get_roots), {"Accept-Encoding": "identity"}
     try:
         async with (
             aiohttp.ClientSession(timeout=timeout, trust_env=True, auto_decompress=False) as session,
-            session.get(url, allow_redirects=False, headers={"Accept-Encoding": "identity"}) as response,
+            session.get(url, allow_redirects=False, headers=headers, ssl=roots) as response,
         ):
             if response.status != 200:
                 return b""

@@ -20,6 +20,7 @@ from typing import Final
 
 import msgspec
 
+import colla.trusted_roots  # noqa: F401  # It must precede every import of aiohttp.
 from colla.environments import server
 from colla.environments.protocol import EnvironmentCallError
 from colla.environments.runtime import RuntimeDirectory

@@ -24,7 +24,6 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
-import difflib
 import functools
 import json
 import logging
@@ -350,6 +349,8 @@ def unknown_service_page(route: HostRoute, services: Sequence[ListedService]) ->
 
     The hint suggests up to three similar names from `services`.
     """
+    import difflib
+
     name = route.host_name if isinstance(route, ServiceHost) else ""
     similar = difflib.get_close_matches(name, [service.host_name for service in services], n=3)
     hint = f"Did you mean {' or '.join(similar)}?" if similar else "Check the spelling of the name."

@@ -15,6 +15,7 @@ from pathlib import Path
 
 import msgspec
 
+import colla.trusted_roots  # noqa: F401  # It must precede every import of aiohttp.
 from colla.api.types import ApiError
 from colla.model.errors import CollaError
 from colla.node.daemon import run_node

@@ -22,7 +22,7 @@ import msgspec
 
 from colla.api.paths import IDENTITY_NAME, PID_NAME, VOLUMES_NAME
 from colla.atomic_file import write_atomically
-from colla.client.service_platforms import get_node_platform
+from colla.client.bundle import get_node_platform
 from colla.core.contract.codec import UnknownMessageError
 from colla.core.contract.config import CoreConfig
 from colla.core.contract.effects import LocalEvent

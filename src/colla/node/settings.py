@@ -6,7 +6,6 @@ file is replaced atomically, so a crash leaves either the old or the new version
 
 from __future__ import annotations
 
-import difflib
 import secrets
 from collections.abc import Iterable
 from pathlib import Path
@@ -188,6 +187,8 @@ def _check_keys(path: Path, value: object, kind: object, table_name: str) -> Non
 
 
 def _unknown_name_error(path: Path, description: str, word: str, known: Iterable[str]) -> CollaError:
+    import difflib
+
     suggestions = difflib.get_close_matches(word, known, n=1)
     hint = (
         f"Did you mean {suggestions[0]!r}?" if suggestions else f"Valid choices: {', '.join(sorted(known))}."

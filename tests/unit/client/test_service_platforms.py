@@ -13,10 +13,11 @@ import pytest
 from registry import registry
 from wheels import make_wheel
 
+from colla.client.bundle import get_node_platform
 from colla.client.compose.context import ComposeInputs
 from colla.client.compose.project import read_compose, stage_project
 from colla.client.deploy_plan import DeployOptions, plan_deploy, stage_plan
-from colla.client.service_platforms import GROUP_PLATFORMS_MAX, get_node_platform, list_group_platforms
+from colla.client.service_platforms import GROUP_PLATFORMS_MAX, list_group_platforms
 from colla.environments.container.image import read_image
 from colla.model.errors import CollaError
 from colla.model.node_platform import NodePlatform

@@ -25,10 +25,11 @@ from colla.model.ids import NodeId
 from colla.node.domains.certificates import CertificateManager
 from colla.node.domains.dns_checks import check_maintained_records, check_zone_delegation
 from colla.node.domains.dns_failover import DnsFailover, GatewayListenerView
-from colla.node.domains.probes import HTTPS_PORT, load_trusted_roots, probe
+from colla.node.domains.probes import HTTPS_PORT, probe
 from colla.node.domains.public_ports import PublicPorts
 from colla.node.domains.published_ports import PublishedPortManager
 from colla.node.peer_rpc import PeerRpc
+from colla.trusted_roots import load_trusted_roots
 
 if TYPE_CHECKING:
     import ssl

@@ -27,9 +27,10 @@ from colla.node.domains.caddy import CaddyProcess
 from colla.node.domains.challenges import ChallengeBoard
 from colla.node.domains.dns_providers import decrypt_secret, update_records
 from colla.node.domains.own_zone import NameServerProcess, build_zone
-from colla.node.domains.probes import HTTPS_PORT, load_trusted_roots, probe
+from colla.node.domains.probes import HTTPS_PORT, probe
 from colla.node.domains.witnesses import PortWitnesses
 from colla.platforms import IS_LINUX
+from colla.trusted_roots import load_trusted_roots
 
 if TYPE_CHECKING:
     import ssl

@@ -8,6 +8,7 @@ Invariants:
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import binascii
 import os
@@ -24,6 +25,7 @@ from colla.model.encryption import EPHEMERAL_BYTES, DecryptionError, DecryptionK
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId
 from colla.node.links.addresses import host_names, resolve, with_default_port
+from colla.trusted_roots import load_trusted_roots
 
 TTL_S = 60
 TIMEOUT_S = 15.0
@@ -127,10 +129,11 @@ async def _update_by_dyndns2(provider: DnsProvider, secret: str, ipv4: list[str]
     login = base64.b64encode(f"{provider.user}:{secret}".encode()).decode()
     headers = {"Authorization": f"Basic {login}", "User-Agent": f"colla/{colla.__version__}"}
     query = {"hostname": provider.name, "myip": ",".join(ipv4), "myipv6": ",".join(ipv6)}
+    roots = await asyncio.to_thread(load_trusted_roots)
     try:
         async with (
             aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(TIMEOUT_S)) as session,
-            session.get(url, params=query, headers=headers, allow_redirects=False) as response,
+            session.get(url, params=query, headers=headers, allow_redirects=False, ssl=roots) as response,
         ):
             word = ((await response.content.read(256)).decode(errors="replace").split() or [""])[0]
     except aiohttp.ClientConnectorCertificateError:

@@ -50,15 +50,6 @@ class ProbeResult(msgspec.Struct, frozen=True):
         }.get(self.outcome, "another program or device answers")
 
 
-def load_trusted_roots() -> ssl.SSLContext:
-    """Return a context that trusts the system's roots and Mozilla's. This takes tens of milliseconds."""
-    import certifi
-
-    context = ssl.create_default_context()
-    context.load_verify_locations(certifi.where())
-    return context
-
-
 async def probe(
     address: str, port: int, host: str, path: str = "/", roots: ssl.SSLContext | None = None
 ) -> ProbeResult:

@@ -26,7 +26,6 @@ import socket
 import struct
 from collections.abc import Callable
 from functools import cache
-from importlib.metadata import version
 from pathlib import Path
 from queue import SimpleQueue
 from typing import Any
@@ -67,13 +66,22 @@ def _pack_into(self: Any, size: int, format: str, value: Any) -> None:
     _write(self, struct.pack(format, value))
 
 
+def find_iroh_version() -> str:
+    """Return the version of the installed `iroh` package, or "" if it is unknown.
+
+    The name of its metadata directory says so. Importing `importlib.metadata` would cost every node 0.6 MB.
+    """
+    found = [one.stem for one in Path(iroh.__file__).parent.parent.glob("iroh-*.dist-info")]
+    return found[0].removeprefix("iroh-") if len(found) == 1 else ""
+
+
 def patch_slow_copy() -> bool:
     """Speed up sending by replacing the byte-by-byte buffer copy in the iroh library's Python binding.
 
     Returns True if the installed version is known to be slow and is now patched, and False if it was left
     alone. Calling this again is harmless.
     """
-    if version("iroh") not in SLOW_VERSIONS:
+    if find_iroh_version() not in SLOW_VERSIONS:
         return False
     _builder.write = _write
     _builder._pack_into = _pack_into

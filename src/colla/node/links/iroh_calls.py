@@ -18,15 +18,16 @@ import ctypes
 import itertools
 import threading
 from collections import deque
-from importlib.metadata import version
 from typing import Any
 
 import iroh
 from iroh import iroh_ffi
 
+from colla.node.links.endpoint import find_iroh_version
+
 DIRECT_VERSIONS = ("1.2.0",)
 """The versions of `iroh` whose C interface this module was tested against."""
-IS_SUPPORTED = version("iroh") in DIRECT_VERSIONS
+IS_SUPPORTED = find_iroh_version() in DIRECT_VERSIONS
 
 _ffi: Any = iroh_ffi
 _POLL_READY = 0

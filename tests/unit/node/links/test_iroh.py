@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import importlib.metadata
 import inspect
 import socket
 
@@ -39,8 +40,12 @@ def test_patch_copies_same_bytes_as_original() -> None:
     assert lowered(endpoint._write, endpoint._pack_into) == original
 
 
+def test_iroh_version_is_that_of_the_installed_package() -> None:
+    assert endpoint.find_iroh_version() == importlib.metadata.version("iroh")
+
+
 def test_other_iroh_version_is_not_patched(monkeypatch) -> None:
-    monkeypatch.setattr(endpoint, "version", lambda _: "9.9.9")
+    monkeypatch.setattr(endpoint, "find_iroh_version", lambda: "9.9.9")
     assert not endpoint.patch_slow_copy()
 
 
