@@ -1,6 +1,7 @@
 """Turns the argument of `colla deploy` into a local path. It can also name an image or a repository.
 
-A repository is fetched with the user's own `git`, so its credential helpers, SSH keys and proxies apply.
+A repository, also the remote build context of a Compose file, is fetched with the user's own `git`, so
+its credential helpers, SSH keys and proxies apply.
 
 Invariants:
 - A path that exists is always a path, and a bare word such as `nginx` is never an image. A mistyped directory
@@ -20,7 +21,7 @@ import shutil
 import subprocess
 import tempfile
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 from typing import Final, NamedTuple
 from urllib.parse import unquote, urlsplit
@@ -157,6 +158,21 @@ def open_source(text: str, report: Callable[[str], None] = lambda text: None) ->
             raise CollaError("directory_missing", f"The directory {text} does not exist.", hint)
         yield DeploySource(Path(text), Path(text))
         return
+    with _open_remote(address, image, report) as source:
+        yield source
+
+
+def open_repository(
+    address: GitAddress, report: Callable[[str], None]
+) -> AbstractContextManager[DeploySource]:
+    """Fetch a repository like `open_source`, also if a local path is spelled like its address."""
+    return _open_remote(address, "", report)
+
+
+@contextmanager
+def _open_remote(
+    address: GitAddress | None, image: str, report: Callable[[str], None]
+) -> Iterator[DeploySource]:
     origin = address.url if address else image
     last = re.split("[/:]", origin.rstrip("/").removesuffix(".git").rstrip("/"))[-1]
     name = to_dns_label(last if address else image.partition("@")[0].rpartition("/")[2].partition(":")[0])

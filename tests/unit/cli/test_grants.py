@@ -17,7 +17,7 @@ from colla.cli import grant_prompt
 from colla.cli.output import CommandOutput
 from colla.client import engine
 from colla.client.compose.context import ComposeInputs
-from colla.client.compose.project import read_compose, stage_project
+from colla.client.compose.project import read_compose
 from colla.client.deploy_plan import DeployOptions, plan_deploy, stage_plan
 from colla.client.grants import GrantRequiredError
 from colla.model.errors import CollaError
@@ -187,12 +187,9 @@ def test_compose_file_reads_no_variable_image_or_repository_of_this_computer(
     monkeypatch.setenv("CLOUD", "tulip")
     project = read("image: a, environment: [CLOUD, A=$CLOUD]")
     assert not project.secrets and "tulip" not in repr(project.plan.specification)
-    for repository in ("file:///home/anna/diary", "git@example.org:anna/diary"):
+    for repository in ("file:///home/anna/diary", "git@example.org:anna/diary", "https://example.org/diary"):
         with pytest.raises(GrantRequiredError, match=f"read:{repository}"):
             read(f"build: '{repository}#main'")
-    monkeypatch.setattr("colla.client.compose.project._check_out", lambda _, directory: directory.mkdir())
-    with pytest.raises(CollaError, match="outside that repository"):
-        stage_project(read("build: 'https://example.org/a#main:../..'"), print).__enter__()
     with pytest.raises(CollaError, match="a file on this computer"):
         engine.qualify_dockerfile_images("FROM tarball:/home/anna/backup.tar", {})
 

@@ -28,7 +28,9 @@ from colla.client.compose.context import (
     parse_size_bytes,
 )
 from colla.client.compose.variables import ADDRESS_VARIABLE, ComposeVariables
+from colla.client.deploy_source import GitAddress, parse_git_address
 from colla.client.grants import GrantRequest
+from colla.model.errors import CollaError
 from colla.model.service import (
     DEFAULT_CAPABILITIES,
     EXTRA_CAPABILITIES,
@@ -99,7 +101,7 @@ class ImageSource(msgspec.Struct, frozen=True):
     Attributes:
         args: The build arguments, as (name, value).
         target: The build stage to produce, or "" for the last.
-        repository: For a remote build context, the Git repository as `URL#REVISION:DIRECTORY`.
+        repository: For a remote build context, the Git repository. `context` is a path within it.
         dockerfile: The Dockerfile's path, or its text if it is inline.
     """
 
@@ -109,8 +111,7 @@ class ImageSource(msgspec.Struct, frozen=True):
     dockerfile: Path | str | None = None
     args: tuple[tuple[str, str], ...] = ()
     target: str = ""
-    repository: str = ""
-    """For a remote build context, the Git repository as `URL#REVISION:DIRECTORY`."""
+    repository: GitAddress | None = None
 
 
 def read_environment(
@@ -190,12 +191,7 @@ def read_image_source(
         raise ComposeValueError(
             f"colla cannot build with {', '.join(unsupported)}; build the image yourself and set `image`"
         )
-    if remote and not where.startswith(("https://", "http://")):
-        # Git would read a local repository, or a private one with the user's SSH key.
-        repository = where.partition("#")[0]
-        compose_context.require_grants(
-            [GrantRequest(f"read:{repository}", "build and upload this repository")]
-        )
+    repository = _read_repository(compose_context, where) if remote else None
     args = {
         key: variables.resolve(key) if raw is None else as_text(raw) for key, raw in build["args"].items()
     }
@@ -207,8 +203,20 @@ def read_image_source(
         dockerfile,
         given,
         as_text(build.get("target")),
-        where if remote else "",
+        repository,
     )
+
+
+def _read_repository(compose_context: ComposeContext, text: str) -> GitAddress:
+    try:
+        address = parse_git_address(text)
+    except CollaError as error:
+        raise ComposeValueError(error.message.removesuffix(".")) from None
+    if address is None:
+        raise ComposeValueError("its build context is not the address of a Git repository")
+    # Git would read a local repository, or a private one with the user's SSH key or credential helper.
+    compose_context.require_grants([GrantRequest(f"read:{address.url}", "build and upload this repository")])
+    return address
 
 
 class ContainerTranslator:

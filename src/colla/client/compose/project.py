@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import graphlib
 import shutil
-import subprocess
 import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -47,7 +46,8 @@ from colla.client.compose.nested_keys import note_ignored_keys
 from colla.client.compose.ports import COMMON_HTTP_PORTS, NON_HTTP_PORTS, ComposePorts
 from colla.client.compose.variables import ADDRESS_VARIABLE, ComposeVariables
 from colla.client.deploy_plan import CONTAINER, SETTINGS_NAME, DeployPlan, request_privileges, to_dns_label
-from colla.client.grants import require_grants
+from colla.client.deploy_source import open_repository
+from colla.client.grants import request_read, require_grants
 from colla.client.image_variants import build_variants, list_image_platforms, pull_variants
 from colla.client.images import read_exposed_ports, read_image_volumes, read_pinned_reference
 from colla.client.service_platforms import find_image_platforms
@@ -572,11 +572,13 @@ def _stage_images(
             engine.pull_image(image.name, target, report, image.platform)
         elif image.context is None:
             warnings += pull_variants(image.name, target, report, platforms)
-        elif image.platform:
-            _build(image, image.context, report, target, image.platform)
         else:
-            build = partial(_build, image, image.context, report)
-            warnings += build_variants(image.name or str(image.context), target, platforms, build)
+            with _open_context(image, image.context, report, warnings) as context:
+                build, name = partial(_build, image, context, report), image.name or str(image.context)
+                if image.platform:
+                    build(target, image.platform)
+                else:
+                    warnings += build_variants(name, target, platforms, build)
         available = find_image_platforms([target]).entries
         platforms = [one for one in platforms if one in available] or platforms
     return warnings
@@ -590,40 +592,24 @@ def _build(
         if isinstance(recipe, str):
             (inline := Path(temporary) / "Dockerfile").write_text(recipe)
             recipe = inline
-        if image.repository:
-            report(f"Fetching {image.repository}")
-            _check_out(image.repository, source := Path(temporary) / "source")
-            context = source / str(context).lstrip("/")
-            is_inline = isinstance(image.dockerfile, str)
-            for path in (context,) if is_inline else (context, context / (recipe or "Dockerfile")):
-                if not path.resolve().is_relative_to(source.resolve()):
-                    text = f"The build of {image.repository} refers to a path outside that repository."
-                    raise CollaError("image_not_built", text, "Correct `context` or `dockerfile`.")
         engine.build_image(context, directory, report, recipe, dict(image.args), image.target, platform)
 
 
-def _check_out(repository: str, directory: Path) -> None:
-    address, _, rest = repository.partition("#")
-    if not shutil.which("git"):
-        raise CollaError(
-            "not_installed", f"Fetching {address} requires git, which is not installed.", "Install git."
-        )
-    directory.mkdir()
-    fetch = ["fetch", "--depth=1", "--", address, rest.partition(":")[0] or "HEAD"]
-    for words in (
-        ["init"],
-        fetch,
-        ["checkout", "FETCH_HEAD"],
-        ["submodule", "update", "--init", "--recursive"],
-    ):
-        done = subprocess.run(["git", *words], cwd=directory, capture_output=True, errors="replace")
-        if done.returncode:
-            why = f"{repository} cannot be fetched: {done.stderr.strip()[-400:]}"
-            raise CollaError(
-                "image_not_built",
-                why,
-                "Check the URL, or clone the repository and use its directory as the build context.",
-            )
+@contextmanager
+def _open_context(
+    image: ImageSource, context: Path, report: engine.ProgressReporter, warnings: list[str]
+) -> Iterator[Path]:
+    """Yield the directory of a build context. A remote one is fetched once for all platforms."""
+    if image.repository is None:
+        yield context
+        return
+    with open_repository(image.repository, report) as source:
+        recipe = image.dockerfile
+        if isinstance(recipe, Path) and any(request_read(source.path / recipe, source.path, source.grants)):
+            text = f"The build of {image.repository.url} refers to a path outside that repository."
+            raise CollaError("image_not_built", text, "Correct `dockerfile`.")
+        warnings += source.warnings
+        yield source.path
 
 
 def write_content(project: ComposeProject, directory: Path) -> list[Path]:
