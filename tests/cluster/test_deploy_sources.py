@@ -247,3 +247,21 @@ async def test_key_from_the_dashboard_updates_an_older_node_and_uploads_are_chec
 async def _runs_on(node: RealNode, name: str) -> bool:
     why = await node.ask(lambda client: client.explain_placement("blog"))
     return why.serving_versions == (2, 2) and any(one.node == name for one in why.nodes)
+
+
+async def test_uploads_stay_within_the_disk_space_that_the_gateway_contributes(
+    tmp_path: Path, nodes: list[RealNode]
+) -> None:
+    attic = nodes[0]
+    attic.create_group("club", "hashing", msgspec.structs.replace(everything(), disk_bytes=8 << 20))
+    await attic.up()
+    (site := tmp_path / "site").mkdir()
+    (site / "index.html").write_text("one")
+    await deploy(attic, site, "blog", 1)
+    key = await create_key(attic, "blog", await open_gateway(attic))
+    for size_bytes, code in ((5 << 20, 0), (5 << 20, 1), (9 << 20, 1)):
+        (site / "large").write_bytes(os.urandom(size_bytes))
+        output = await colla(tmp_path / "ci", "deploy", site, "--no-wait", code=code, COLLA_DEPLOY_KEY=key)
+        assert ("contributes" in output) == bool(code)
+    stored = [one for one in attic.home.rglob("objects/chunks/*/*") if one.is_file()]
+    assert 5 << 20 < sum(one.stat().st_size for one in stored) < 8 << 20

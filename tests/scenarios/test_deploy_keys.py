@@ -11,16 +11,19 @@ from sim_groups import start_sim_group
 
 from colla.core.contract.effects import RequestRefusal
 from colla.core.contract.roles import Role
-from colla.core.members.requests import RemoveMember, SetMemberRole
+from colla.core.members.requests import RemoveMember, RemoveNode, SetMemberRole
 from colla.core.objects.requests import PlaceObject
 from colla.core.services.deploy_keys import DEPLOYMENT_KINDS, DeployKeyBody
 from colla.core.services.key_deployments import CreateDeployKey, RevokeDeployKey, SubmitDeployment
+from colla.core.services.release_phase import ReportReleasePhase
 from colla.core.services.requests import (
     CreateService,
     ModifyService,
     ServiceWritten,
+    SetAllowedNodes,
     SetDelegates,
     TransferService,
+    UpdateService,
 )
 from colla.model.deploy_keys import (
     PROGRAM_FIELDS,
@@ -62,7 +65,9 @@ class KeyedService:
         )
         self.owner.put_object(program.object, OBJECT_BYTES)
         group.call(self.owner, PlaceObject(program.object, OBJECT_BYTES))
-        self.id = self.call(self.owner, CreateService(program, 2, active)).service
+        self.id = self.call(
+            self.owner, CreateService(program, 2, active, origins=SettingOrigins("files"))
+        ).service
         group.services[self.id] = "shop"
         self.first = self.get_object()
         assert isinstance(self.call(self.owner, CreateDeployKey(self.id, KEY.public, "ci")), ServiceWritten)
@@ -304,3 +309,113 @@ def test_only_the_owner_creates_keys_and_delegates_revoke_none(shop: KeyedServic
     attempts = [(shop.admin, create), (shop.other, create), (shop.gateway, create), (shop.other, revoke)]
     assert [shop.call(*one) for one in attempts] == ["not_owner"] * 4
     assert shop.call(shop.owner, replace(create, name="ci")) == "name_taken"
+
+
+@pytest.mark.extended
+def test_another_encoding_of_a_deployment_does_not_repeat_its_release(shop: KeyedService) -> None:
+    shop.stop_confirmers()
+    data, catalog = shop.sign("good", release=("migrate",)), shop.other.core.catalog
+    shop.submit(data)
+    shop.call(shop.other, ReportReleasePhase(shop.id, catalog.service(shop.id).release.id, "passed"))
+    before, fields = catalog.service(shop.id), msgspec.msgpack.decode(data)
+    for variant in (msgspec.msgpack.encode([*fields, 0]), b"\xdc\x00\x02" + data[1:]):
+        assert msgspec.msgpack.decode(variant)[:2] == fields
+        shop.forge(variant)
+        assert catalog.service(shop.id) == before
+
+
+@pytest.mark.extended
+def test_version_grows_although_the_gateway_lies_about_it(shop: KeyedService) -> None:
+    """Replicas are replaced only if the version changes, and a volume refuses a lower one."""
+    shop.stop_confirmers()
+    seen = []
+    for content, version in (("one", 2), ("two", 2), ("three", 500), ("four", 3)):
+        shop.forge(shop.sign(content, version=version))
+        assert shop.get_object() == name_object(content)
+        seen.append(shop.other.core.catalog.service(shop.id).specification.version)
+    shop.group.restart(shop.owner)
+    shop.group.run(10.0)
+    assert shop.other.core.catalog.keyed_specification(shop.id).pending is None
+    seen.append(shop.other.core.catalog.service(shop.id).specification.version)
+    assert seen == [2, 3, 500, 501, 501]
+
+
+@pytest.mark.extended
+def test_withheld_deployment_loses_although_the_owner_confirms_it_first(shop: KeyedService) -> None:
+    shop.stop_confirmers()
+    withheld = shop.sign("withheld", version=500)
+    new = shop.sign("new")
+    shop.group.partition([shop.other], [shop.admin, shop.owner, shop.gateway])
+    shop.call(shop.other, SubmitDeployment(shop.id, new))
+    assert shop.other.core.catalog.service(shop.id).specification.object == name_object("new")
+    shop.forge(withheld)
+    shop.group.restart(shop.owner)
+    catalog = shop.gateway.core.catalog
+    shop.group.run_until(lambda: not catalog.keyed_specification(shop.id).pending, 60.0, "it is confirmed")
+    shop.group.heal()
+    assert shop.get_object() == name_object("new")
+
+
+@pytest.mark.extended
+def test_key_ends_with_the_node_that_created_it(shop: KeyedService) -> None:
+    """Otherwise the thief of a laptop could create a key, and keep deploying after the laptop's removal."""
+    shop.submit(shop.sign("good"))
+    shop.group.join_own_host(shop.owner)
+    assert not isinstance(shop.call(shop.admin, RemoveNode(shop.owner.node)), str)
+    shop.group.crash(shop.owner)
+    assert shop.submit(shop.sign("evil")) == "bad_deploy_key"
+    shop.forge(shop.sign("evil"))
+    assert shop.get_object() == name_object("good")
+
+
+@pytest.mark.extended
+def test_node_that_may_not_run_the_service_cannot_revive_a_failed_release(shop: KeyedService) -> None:
+    shop.call(shop.owner, SetAllowedNodes(shop.id, AllowedNodes(nodes=(shop.other.node.hex(),))))
+    shop.stop_confirmers()
+    sent = []
+    for content, state in (("good", "passed"), ("broken", "failed"), ("also broken", "failed")):
+        shop.submit(data := shop.sign(content, release=("migrate",)))
+        phase = shop.other.core.catalog.service(shop.id).release
+        shop.call(shop.other, ReportReleasePhase(shop.id, phase.id, state))
+        sent.append(data)
+    shop.forge(sent[1], "deployment_passed")
+    assert shop.get_object() == name_object("good")
+
+
+@pytest.mark.extended
+def test_failed_release_does_not_restore_access_that_the_owner_has_withdrawn(shop: KeyedService) -> None:
+    core, owner = shop.owner.core, shop.group.get_owner(shop.owner).id
+    current = core.catalog.service(shop.id).specification
+    shop.call(shop.owner, ModifyService(shop.id, replace(current, uses=("network:internet",))))
+    closed = with_program_of(current, (), replace(current, release_command=("migrate",)))
+    items = core.catalog.modify(shop.id, closed, owner, release_id=7)
+    core.writes.submit(TOPIC_CATALOG, items, shop.owner.clock.now())
+    shop.group.run(1.0)
+    shop.submit(shop.sign("evil", release=("false",)))
+    phase = core.catalog.service(shop.id).release
+    assert phase.id != 7
+    shop.call(shop.other, ReportReleasePhase(shop.id, phase.id, "failed"))
+    assert core.catalog.service(shop.id).specification.uses == ()
+
+
+@pytest.mark.extended
+def test_gateway_cannot_undo_a_rollback_even_after_all_nodes_restart(shop: KeyedService) -> None:
+    shop.submit(data := shop.sign("bad"))
+    withheld = shop.sign("withheld")
+    shop.call(shop.owner, UpdateService(shop.id, shop.owner.core.catalog.rollback_settings(shop.id)))
+    shop.group.crash(*shop.group.hosts)
+    shop.group.restart(shop.gateway, shop.other)
+    shop.group.run(30.0)
+    for one in (data, withheld):
+        assert shop.submit(one) == "deployment_outdated"
+        for kind in DEPLOYMENT_KINDS:
+            shop.forge(one, kind)
+        assert shop.get_object() == shop.first
+
+
+@pytest.mark.extended
+def test_service_with_unrecorded_options_gets_no_key(shop: KeyedService) -> None:
+    """An older version did not record which variables came from options, so a key would drop them."""
+    blog = shop.group.deploy("blog", 1, shop.owner, active=False)
+    assert shop.owner.core.catalog.service(blog).origins.source == ""
+    assert shop.call(shop.owner, CreateDeployKey(blog, KEY.public, "ci")) == "not_allowed"

@@ -83,11 +83,17 @@ class DeployKeyCreateResponse(msgspec.Struct, frozen=True):
 
 
 class DeployCredential(msgspec.Struct, frozen=True, array_like=True):
-    """What the text of a deploy key holds: the service's id, the private key, and a gateway's URL or ""."""
+    """What the text of a deploy key holds: the service's id, the private key, and a gateway's URL or "".
+
+    Attributes:
+        kind: The result of `format_service_kind` when the key was created, or "" if it is unknown. The kind
+            decides what a job uploads, so a gateway that could choose it would get the sources of an image.
+    """
 
     service: ServiceIdField
     seed: Annotated[bytes, KEY]
     gateway: str
+    kind: str = ""
 
     def __repr__(self) -> str:
         return "DeployCredential(…)"
@@ -97,7 +103,7 @@ class DeployRequestProof(msgspec.Struct, frozen=True, array_like=True):
     """Shows that a request comes from the holder of `key`, before a gateway reads the request's body.
 
     It lets its sender read the service's state and upload the chunks of a signed deployment, and nothing
-    else.
+    else. It names no gateway, so whoever sees it can do the same until it is too old.
     """
 
     service: ServiceIdField
@@ -154,6 +160,11 @@ def _decode_text(text: str, prefix: str, kind: type[T]) -> T | None:
         return msgspec.msgpack.decode(data, type=kind) if text.startswith(prefix) else None
     except (ValueError, *DECODE_ERRORS):
         return None
+
+
+def format_service_kind(specification: SignedSpecification) -> str:
+    """Return a service's environment, followed by ` (Compose)` if the service is a pod."""
+    return specification.environment + " (Compose)" * bool(specification.containers)
 
 
 def format_credential(credential: DeployCredential) -> str:

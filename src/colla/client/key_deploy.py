@@ -25,6 +25,7 @@ from colla.api.deploy_keys import (
     DeploymentProgress,
     DeployState,
     build_authorization,
+    format_service_kind,
 )
 from colla.api.types import ApiError
 from colla.client.compose import find_compose
@@ -33,7 +34,7 @@ from colla.client.compose.project import read_compose, stage_project
 from colla.client.deploy_plan import DeployOptions, DeployPlan, StagedDirectory, stage_plan
 from colla.client.grants import GrantRequiredError, is_local, request_linked_project, require_grants
 from colla.client.redeploy import plan_redeploy, recall_compose_inputs
-from colla.model.deploy_keys import Deployment, list_fixed_settings, sign_deployment, with_program_of
+from colla.model.deploy_keys import Deployment, list_fixed_differences, sign_deployment, with_program_of
 from colla.model.domains import list_valid_domains
 from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.keys import SecretKey
@@ -74,7 +75,13 @@ class DeployGatewayClient:
 
     async def fetch_state(self, *, rollout: bool = False) -> DeployState:
         """Return the service's state, with `rollout` including the numbers of its replicas."""
-        return self._decode(await self._send("GET", "state?rollout" if rollout else "state"), DeployState)
+        state = self._decode(await self._send("GET", "state?rollout" if rollout else "state"), DeployState)
+        kind, expected = format_service_kind(state.specification), self._credential.kind
+        if expected not in ("", kind):
+            text = f"The deploy key was created for {expected}, but {self._url} reports {kind[:64]!r}."
+            hint = "If the service's environment has changed, ask its owner for a new key."
+            raise CollaError("bad_deploy_key", text, hint)
+        return state
 
     async def deploy(
         self, seen: DeployState, program: Specification, directory: Path, report: Callable[[str], None]
@@ -261,6 +268,14 @@ def _check_fixed_settings(plan: DeployPlan, have: Specification) -> None:
     needs += [f"the domain {one}" for one in list_valid_domains(wanted.domains) if one not in have.domains]
     needs += [f"access to {one}" for one in wanted.uses if one not in have.uses]
     needs += [f"the public port {one}" for one in wanted.public_ports if one not in have.public_ports]
+    # The ports are fixed, so requests would not reach a program that has moved to another one.
+    ports, names = {(one.container, one.number) for one in have.ports}, {c.name for c in wanted.containers}
+    needs += [
+        f"the port {one.number} of {one.container}"
+        for one in wanted.ports
+        if (one.container, one.number) not in ports
+    ]
+    needs += [f"no port for {one}" for one in sorted({name for name, _ in ports} - names) if is_same_kind]
     needs += [f"the secret {one}" for one in wanted.secrets if one not in have.secrets]
     needs += [
         f"a volume for {one}"
@@ -277,13 +292,12 @@ def _check_fixed_settings(plan: DeployPlan, have: Specification) -> None:
 
 def _warn_about_ignored_settings(plan: DeployPlan, service: _FixedService) -> Iterator[str]:
     flags, wanted = service.origins.flags, plan.specification
-    have, asked = (list_fixed_settings(one, flags) for one in (service.specification, wanted))
     skipped = {*flags, *plan.defaults, "secrets"}
     if wanted.limits.memory_bytes > service.specification.limits.memory_bytes and not wanted.containers:
         skipped -= {"limits.memory_bytes"}
     if ignored := [
         format_setting(path)
-        for path in have | asked
-        if have.get(path) != asked.get(path) and path not in skipped and not path.startswith(CHOSEN_BY_NODE)
+        for path in list_fixed_differences(service.specification, wanted, flags)
+        if path not in skipped and not path.startswith(CHOSEN_BY_NODE)
     ]:
         yield f"A deploy key cannot change these settings, so they keep their values: {', '.join(ignored)}."

@@ -54,7 +54,8 @@ class Deployment(msgspec.Struct, frozen=True, array_like=True):
         signed_ms: The signer's clock, as Unix time in milliseconds. Of two deployments, the later one wins.
             The version cannot decide that, because the signer learns it from a gateway.
         flags: The service's flags, as the signer learned them.
-        specification: The new specification, with the hash of its files and its version.
+        specification: The new specification, with the hash of its files. Nodes raise its version if it does
+            not exceed those before it.
     """
 
     service: ServiceIdField
@@ -94,9 +95,14 @@ def sign_deployment(secret: SecretKey, deployment: Deployment) -> bytes:
 
 
 def parse_deployment(data: bytes) -> Deployment | None:
-    """Decode the result of `sign_deployment` without verifying it. Return None if it is malformed."""
+    """Decode the result of `sign_deployment` without verifying it. Return None if it is malformed.
+
+    Only the signer's own encoding is accepted. The signature does not cover the outer array, so anyone could
+    otherwise derive further valid deployments from one, each with its own hash and release phase.
+    """
     try:
-        return _decode_deployment(_decode_signed(data).payload) if len(data) <= DEPLOYMENT_BYTES_MAX else None
+        signed = _decode_signed(data) if len(data) <= DEPLOYMENT_BYTES_MAX else None
+        return _decode_deployment(signed.payload) if signed and encode_body(signed) == data else None
     except DECODE_ERRORS:
         return None
 
@@ -122,6 +128,12 @@ def list_fixed_settings(specification: Specification, flags: Collection[str]) ->
         found.pop(f"labels.{label}", None)
     is_pod = bool(specification.containers)
     return found | {"name": specification.name, "runs_on": specification.runs_on, "pod": is_pod}
+
+
+def list_fixed_differences(one: Specification, other: Specification, flags: Collection[str]) -> list[str]:
+    """Return the paths of the fixed settings in which two specifications differ."""
+    first, second = list_fixed_settings(one, flags), list_fixed_settings(other, flags)
+    return [path for path in first | second if first.get(path) != second.get(path)]
 
 
 def with_program_of(

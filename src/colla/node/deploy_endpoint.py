@@ -10,6 +10,7 @@ Invariants:
 - A chunk is stored only if a verified deployment lists its hash and size, directly or through its manifests.
 - A service has at most one unfinished upload here. A newer deployment deletes it, and so does the garbage
   collector after an hour.
+- Uploads count against the disk space that this node contributes, because any member can create a key.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ from colla.core.services.requests import ServiceWritten
 from colla.gateway.listener import GatewayConnection
 from colla.model.deploy_keys import DEPLOYMENT_BYTES_MAX
 from colla.model.errors import CollaError
-from colla.model.ids import ObjectId, ServiceId, digest
+from colla.model.ids import MemberId, ObjectId, ServiceId, digest
 from colla.model.manifest import CHUNK_BYTES_MAX, ChunkData, ChunkId, FileManifest, content_size
 from colla.model.record import encode_body
 from colla.model.service import AllowedNodes, Service, SignedSpecification, unset_secrets_message
@@ -76,6 +77,8 @@ class DeployEndpoint:
     def __init__(self, node: NodeComponents) -> None:
         self._node = node
         self._uploads: dict[ServiceId, _DeploymentUpload] = {}
+        self._received: dict[ObjectId, int] = {}
+        """The objects that are on this node only because they were uploaded, with their sizes in bytes."""
         self._requests: Counter[ServiceId] = Counter()
         self._submitting: set[ServiceId] = set()
 
@@ -167,7 +170,7 @@ class DeployEndpoint:
         self._submitting.add(service.id)
         try:
             with self._node.objects.pinned(wanted.object):
-                missing = await self._list_missing(service.id, wanted)
+                missing = await self._list_missing(service, wanted)
                 return (
                     DeploymentProgress(tuple(missing))
                     if missing
@@ -176,16 +179,30 @@ class DeployEndpoint:
         finally:
             self._submitting.remove(service.id)
 
-    async def _list_missing(self, service: ServiceId, wanted: SignedSpecification) -> dict[bytes, int]:
-        objects, earlier = self._node.objects, self._uploads.pop(service, None)
+    async def _list_missing(self, service: Service, wanted: SignedSpecification) -> dict[bytes, int]:
+        objects, earlier = self._node.objects, self._uploads.pop(service.id, None)
         if earlier is None and len(self._uploads) >= UPLOADS_MAX:
             earlier = self._uploads.pop(next(iter(self._uploads)))
-        if earlier is not None and earlier.object != wanted.object and not objects.has(earlier.object):
+        if (
+            earlier is not None
+            and earlier.object != wanted.object
+            and earlier.object in self._received
+            and not objects.has(earlier.object)
+        ):
             await objects.delete_unless_pinned(earlier.object)
-        upload = self._uploads[service] = _DeploymentUpload(wanted.object, {})
+        if not objects.has(wanted.object):
+            await objects.check_space(wanted.object_bytes)
+            self._check_contribution(service.owner, wanted.object, wanted.object_bytes)
+        upload = self._uploads[service.id] = _DeploymentUpload(wanted.object, {})
         if await objects.begin_fetch(wanted.object):
+            self._received[wanted.object] = wanted.object_bytes
             self._node.runner.post(PartialObjectLeft(wanted.object))
         missing = await objects.missing_chunks(wanted.object)
+        if wanted.object in self._received and missing:
+            # The manifests of a directory with many files can be larger than the files.
+            size_bytes = max(self._received[wanted.object], sum(one.size for one in missing))
+            self._check_contribution(service.owner, wanted.object, size_bytes)
+            self._received[wanted.object] = size_bytes
         if objects.has_chunk(ChunkId(wanted.object)):
             manifest = await objects.manifest(wanted.object)
             if isinstance(manifest, FileManifest) or content_size(manifest) != wanted.object_bytes:
@@ -193,6 +210,23 @@ class DeployEndpoint:
                 raise CollaError("bad_deployment", text, "Deploy again.")
         upload.missing.update((one.id, one.size) for one in missing)
         return upload.missing
+
+    def _check_contribution(self, owner: MemberId, wanted: ObjectId, size_bytes: int) -> None:
+        """Raise `CollaError` (`no_capacity`) unless an upload fits in the contributed disk space."""
+        core, stored = self._node.core, {one.object for one in self._node.objects.list_objects()}
+        counted, contribution = core.holdings.contributed_objects(), core.context.own.contribution
+        self._received = {one: size for one, size in self._received.items() if one in stored}
+        limit_bytes = contribution.disk_bytes - core.holdings.bytes_given()
+        if contribution.share is not None and owner != core.membership.owner_of(core.identity.node):
+            limit_bytes = min(limit_bytes, contribution.share.disk_bytes)
+        others = (size for one, size in self._received.items() if one != wanted and one not in counted)
+        if size_bytes > (free_bytes := limit_bytes - sum(others)):
+            raise CollaError(
+                "no_capacity",
+                f"The files have {size_bytes:,} bytes, but only {max(free_bytes, 0):,} are free of the disk "
+                "space that the gateway's node contributes.",
+                "Ask its owner to contribute more, or use another gateway. Unused files go after an hour.",
+            )
 
     async def _store_chunk(self, service: ServiceId, request: web.BaseRequest) -> None:
         upload = self._uploads.get(service)

@@ -8,12 +8,24 @@ import subprocess
 import threading
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
+from typing import Any
 
 import pytest
 
-from colla.client.deploy_plan import DeployOptions, plan_deploy
+from colla.api.deploy_keys import DeployCredential, DeployState, format_credential, parse_credential
+from colla.client import engine
+from colla.client.compose.context import ComposeInputs
+from colla.client.compose.project import ComposeProject, read_compose, stage_project
+from colla.client.deploy_plan import DeployOptions, plan_deploy, stage_plan
 from colla.client.deploy_source import open_source, parse_git_address, parse_image_name
+from colla.client.grants import GrantRequiredError
+from colla.client.images import PINNED_REFERENCE_FILE
+from colla.client.key_deploy import DeployGatewayClient, stage_for_key
 from colla.model.errors import CollaError
+from colla.model.record import encode_body
+from colla.model.service import ContainerPort, ContainerSpec, SignedSpecification
+
+PINNED = "example.org/shop@sha256:" + "0" * 64
 
 
 def git(directory: Path, *words: str, stdin: str = "") -> str:
@@ -173,3 +185,94 @@ def test_password_is_sent_but_neither_stored_nor_printed(repository: Path, tmp_p
     everything = f"{printed} {source} {error} {stored}"
     assert error.code == "fetch_failed" and "hunter" not in everything and token not in everything
     assert not (tmp_path / "saved").exists()
+
+
+def read_pod(directory: Path, keys: str, *grants: str) -> ComposeProject:
+    (file := directory / "compose.yaml").write_text(f"services: {{web: {{{keys}}}}}")
+    return read_compose(file, ComposeInputs(DeployOptions(name="shop", grants=grants)))
+
+
+@pytest.fixture
+def contexts(monkeypatch: pytest.MonkeyPatch) -> list[list[str]]:
+    """Replace the container engine, and return the list that gets the files of each build context."""
+    found = []
+
+    def pull(name: object, directory: Path, *more: object) -> None:
+        directory.mkdir(parents=True)
+        (directory / "manifest.json").write_text('[{"Config": "c", "Layers": []}]')
+        (directory / "c").write_text('{"config": {}}')
+        (directory / PINNED_REFERENCE_FILE).write_text(PINNED)
+
+    def build(context: Path, directory: Path, *more: object) -> None:
+        found.append(sorted(one.relative_to(context).as_posix() for one in context.rglob("*")))
+        pull("", directory)
+
+    monkeypatch.setattr(engine, "pull_image", pull)
+    monkeypatch.setattr(engine, "build_image", build)
+    return found
+
+
+def test_remote_build_context_runs_nothing_and_gets_no_submodule(
+    repository: Path, tmp_path: Path, contexts: list[list[str]]
+) -> None:
+    git(tmp_path, "clone", str(repository), "diary")
+    (tmp_path / "gitconfig").write_text('[protocol "file"]\nallow = always\n')
+    git(repository, "submodule", "add", str(tmp_path / "diary"), "theme")
+    commit(repository, {".gitattributes": "* filter=mine", "Dockerfile": "FROM a"})
+    with (tmp_path / "gitconfig").open("a") as settings:
+        settings.write(f'[filter "mine"]\nsmudge = touch {tmp_path}/owned\n')
+    url = repository.as_uri()
+    with stage_project(read_pod(tmp_path, f"build: '{url}'", f"read:{url}"), print) as plan:
+        assert not (tmp_path / "owned").exists()
+        assert {"Dockerfile", "theme/index.html", ".git"}.intersection(*contexts) == {"Dockerfile"}
+        assert any("submodules" in one for one in plan.warnings)
+    for keys in (f"'{url}#:../..'", f"{{context: '{url}#:docs', dockerfile: ../../../x}}"):
+        with pytest.raises(CollaError, match=r"(out of the|outside that) repository"):
+            stage_project(read_pod(tmp_path, f"build: {keys}", f"read:{url}"), print).__enter__()
+
+
+def test_request_for_a_remote_build_context_omits_its_password(tmp_path: Path) -> None:
+    with pytest.raises(GrantRequiredError, match=r"read:https://example.org/a\b") as raised:
+        read_pod(tmp_path, "build: 'https://ada:hunter2@example.org/a#main'")
+    assert "hunter2" not in str(raised.value)
+
+
+@pytest.mark.usefixtures("contexts")
+def test_compose_deploy_keeps_the_digest_of_its_image(tmp_path: Path) -> None:
+    project = read_pod(tmp_path, "image: example.org/shop:1")
+    with stage_project(project, print) as plan, stage_plan(plan) as staged:
+        assert plan.with_staged_files(staged).specification.image == PINNED
+
+
+def build_state(environment: str, flags: tuple[str, ...] = (), **settings: Any) -> DeployState:
+    key = b"k" * 32
+    signed = {"owner": key, "version": 1, "object": key, "object_bytes": 1}
+    return DeployState(SignedSpecification("shop", environment, **signed, **settings), flags, key, ())
+
+
+@pytest.mark.usefixtures("contexts")
+@pytest.mark.parametrize(("name", "port"), [("web", 9090), ("front", 8080)])
+def test_deploy_key_refuses_a_pod_that_has_moved_its_port(tmp_path: Path, name: str, port: int) -> None:
+    """The key cannot change the ports, so the new version would never be reached."""
+    state = build_state("container", containers=(ContainerSpec("web"),), ports=(ContainerPort("web", 8080),))
+    read_pod(tmp_path, "image: a, expose: [8080]")
+    with stage_for_key(tmp_path, DeployOptions(), state, print) as (program, _):
+        assert program.image == PINNED
+    (tmp_path / "compose.yaml").write_text(f"services: {{{name}: {{image: a, expose: [{port}]}}}}")
+    with pytest.raises(CollaError, match=f"the port {port} of {name}"):
+        stage_for_key(tmp_path, DeployOptions(), state, print).__enter__()
+
+
+async def test_gateway_cannot_obtain_the_sources_of_an_image(tmp_path: Path) -> None:
+    class LyingGateway(DeployGatewayClient):
+        async def _send(self, method: str, path: str, body: bytes | None = None) -> bytes:
+            return encode_body(lie)
+
+    (tmp_path / "Dockerfile").write_text("FROM a")
+    (tmp_path / "index.html").write_text("")
+    lie = build_state("static", ("environment",))
+    with stage_for_key(tmp_path, DeployOptions(), lie, print) as (_, staged):
+        assert (staged.directory / "Dockerfile").exists(), "the job would upload its directory"
+    credential = parse_credential(format_credential(DeployCredential(b"s" * 16, b"k" * 32, "", "container")))
+    with pytest.raises(CollaError, match="created for container"):
+        await LyingGateway(None, "https://example.org", credential).fetch_state()

@@ -74,7 +74,7 @@ from colla.core.services.release_records import (
     decode_release_report,
     merge_release_reports,
 )
-from colla.model.deploy_keys import DeploymentMark
+from colla.model.deploy_keys import DeploymentMark, list_fixed_differences
 from colla.model.domains import list_valid_domains
 from colla.model.encryption import TAG_BYTES
 from colla.model.errors import CollaError
@@ -477,6 +477,7 @@ class KeyedSpecification(msgspec.Struct, frozen=True):
         pending: The deployment that replaces that record until a member's node confirms it, if there is one.
         previous: With `pending`, the last version before it that has passed its release phase, if any.
         stored_phase: With `pending`, the release phase of the `spec` record.
+        highest: See `PendingDeployments`.
     """
 
     target: DeployTarget
@@ -484,6 +485,7 @@ class KeyedSpecification(msgspec.Struct, frozen=True):
     pending: VerifiedDeployment | None = None
     previous: SpecificationBody | None = None
     stored_phase: ReleasePhase = ReleasePhase()
+    highest: VerifiedDeployment | None = None
 
     @property
     def mark(self) -> DeploymentMark:
@@ -1217,7 +1219,14 @@ class ServiceCatalog:
             # Unlike the record's digest, this hash stays the same when a transfer's confirmation copies it.
             stored.deployment or DeploymentMark(digest(encode_body(record.stamp) + record.body)),
         )
-        pending, passed = self.deploy_keys.find_deployments(target)
+        found = self.deploy_keys.find_deployments(
+            target,
+            lambda one: (
+                self._is_by_allowed_node(one, service, body, allowed, authority)
+                or bool(self._authorized([one], authority))
+            ),
+        )
+        pending, passed = found.latest, found.passed
         if pending is None:
             return body, phase, KeyedSpecification(target, record.stamp)
 
@@ -1234,7 +1243,12 @@ class ServiceCatalog:
             )
         else:
             previous = self._find_fallback(service, phase.id, authority)
-        keyed = KeyedSpecification(target, record.stamp, pending, previous, phase)
+            # A key's holder could otherwise fail a release to regain the access that a member has withdrawn.
+            if previous and list_fixed_differences(
+                previous.specification, body.specification, body.origins.flags
+            ):
+                previous = None
+        keyed = KeyedSpecification(target, record.stamp, pending, previous, phase, found.highest)
         return *self._merge_release(service, apply(pending), allowed, authority, previous), keyed
 
     def _merge_release(
@@ -1250,15 +1264,10 @@ class ServiceCatalog:
         if not body.release_id:
             return body, ReleasePhase()
         records = (*self._versions(KIND_RELEASE, service), *self.deploy_keys.list_kept_reports(service))
-        known = Service(
-            service, replace(latest, runs_on=allowed.runs_on), True, 1, adopted_by=authority.owner
-        )
         by_nodes = [
             decode_release_report(one.body)
             for one in records
-            if (writer := self._membership.author_of(one)) is not None
-            and writer.role.has_permission(Permission.OFFER)
-            and known.allows_node(one.log.node, writer.member)
+            if self._is_by_allowed_node(one, service, body, allowed, authority)
         ]
         by_editors = [decode_release_report(one.body) for one in self._authorized(records, authority)]
         phase = merge_release_reports(
@@ -1279,6 +1288,22 @@ class ServiceCatalog:
         restored = replace(previous.specification, name=latest.name, volume=volume)
         phase = replace(phase, reverted=True, applied_id=previous.release_id)
         return replace(previous, claimed=body.claimed, specification=restored), phase
+
+    def _is_by_allowed_node(
+        self,
+        record: Record,
+        service: ServiceId,
+        body: SpecificationBody,
+        allowed: AllowedNodesBody,
+        authority: _Authority,
+    ) -> bool:
+        specification = msgspec.structs.replace(body.specification, runs_on=allowed.runs_on)
+        known = Service(service, specification, True, 1, adopted_by=authority.owner)
+        return (
+            (writer := self._membership.author_of(record)) is not None
+            and writer.role.has_permission(Permission.OFFER)
+            and known.allows_node(record.log.node, writer.member)
+        )
 
     def _find_fallback(
         self, service: ServiceId, release_id: int, authority: _Authority

@@ -5,7 +5,9 @@
   body.
 - `deployment`: a signed deployment. It does not matter which node wrote it.
 - `deployment_passed`: the same, once it has passed its release phase or if it has none. A later deployment
-  whose release fails falls back to it.
+  whose release fails falls back to it. If it has a release command, only the word of a node that may report
+  on releases counts.
+- `deployment_highest`: the same, for an overtaken deployment that has the highest version.
 - `release_kept`: a copy of the `release` record about the stored specification, which the reports about a
   deployment would overwrite.
 
@@ -15,9 +17,11 @@ therefore ignored here instead of being rejected on arrival.
 Invariants:
 - The result is a pure function of the records and the membership.
 - Whether a deployment counts depends on the key's state now, and never on a time that its sender chose. A key
-  counts while it is not revoked, and while the member who registered it has owned the service without a break
-  and may still deploy.
-- Of the valid deployments, the one that was signed last wins, so storing an earlier one again has no effect.
+  counts while it is not revoked, while the node that registered it is in the group, and while that node's
+  member has owned the service without a break and may still deploy.
+- Of the valid deployments, the one that was signed last wins, so an earlier one can never be restored.
+- The signer learns the version from a gateway, so it is only a lower bound. The version in effect exceeds the
+  stored one and those that earlier deployments state.
 """
 
 from __future__ import annotations
@@ -27,6 +31,7 @@ from typing import Annotated, Final
 
 import msgspec
 from msgspec import Meta
+from msgspec.structs import replace
 
 from colla.core.contract.roles import Permission
 from colla.core.contract.views import MembershipView, RecordsView
@@ -37,7 +42,7 @@ from colla.model.deploy_keys import (
     Deployment,
     DeploymentMark,
     is_signed_by,
-    list_fixed_settings,
+    list_fixed_differences,
     parse_deployment,
     with_program_of,
 )
@@ -52,8 +57,10 @@ KIND_DEPLOY_KEY: Final = "deploy_key"
 KIND_REVOKED_KEY: Final = "deploy_key_revoked"
 KIND_DEPLOYMENT: Final = "deployment"
 KIND_PASSED_DEPLOYMENT: Final = "deployment_passed"
+KIND_HIGHEST_DEPLOYMENT: Final = "deployment_highest"
 KIND_KEPT_REPORT: Final = "release_kept"
-DEPLOYMENT_KINDS: Final = (KIND_DEPLOYMENT, KIND_PASSED_DEPLOYMENT, KIND_KEPT_REPORT)
+_SIGNED_KINDS: Final = (KIND_DEPLOYMENT, KIND_PASSED_DEPLOYMENT, KIND_HIGHEST_DEPLOYMENT)
+DEPLOYMENT_KINDS: Final = (*_SIGNED_KINDS, KIND_KEPT_REPORT)
 VERSION_STEP_MAX: Final = 10_000
 """How far deployments may raise the version beyond the stored one, so that a key cannot exhaust the range."""
 
@@ -66,7 +73,10 @@ class DeployKeyBody(msgspec.Struct, frozen=True, array_like=True):
 
 
 class DeployKeyState(msgspec.Struct, frozen=True):
-    """A key that the current owner of a service registered at `created_ms` (Unix time in milliseconds)."""
+    """A key that the current owner of a service registered at `created_ms` (Unix time in milliseconds).
+
+    A key also counts as revoked once the node that registered it has left the group or was removed.
+    """
 
     key: bytes
     name: str
@@ -110,6 +120,20 @@ class VerifiedDeployment(msgspec.Struct, frozen=True):
         return 1 + int.from_bytes(digest(self.data)[:8]) % RELEASE_ID_MAX if has_release else 0
 
 
+class PendingDeployments(msgspec.Struct, frozen=True):
+    """The valid deployments that no member's node has confirmed.
+
+    Attributes:
+        latest: The one that replaces the stored specification, with the version that is in effect.
+        passed: Likewise, the last one before it that has passed its release phase.
+        highest: The one before it that states the highest version, if that has raised the latest one's.
+    """
+
+    latest: VerifiedDeployment | None = None
+    passed: VerifiedDeployment | None = None
+    highest: VerifiedDeployment | None = None
+
+
 _decode_key = msgspec.msgpack.Decoder(DeployKeyBody).decode
 
 
@@ -125,8 +149,8 @@ def invalid_key_error() -> CollaError:
     """Return the `bad_deploy_key` error, which does not reveal whether the service or the key exists."""
     return CollaError(
         "bad_deploy_key",
-        "The deploy key is not valid here: it was revoked, its service was removed or has another owner, or "
-        "the gateway belongs to another group.",
+        "The deploy key is not valid here: it was revoked, the node that created it has left the group, its "
+        "service was removed or has another owner, or the gateway belongs to another group.",
         "Ask the service's owner for a new key.",
     )
 
@@ -191,29 +215,44 @@ class DeployKeyReader:
             except DECODE_ERRORS:
                 continue
             if body.owned_since == target.owned_since:
+                # The thief of a node could otherwise create a key that outlasts the node's removal.
+                is_revoked |= self._membership.owner_of(record.log.node) != writer.member
                 return DeployKeyState(key, body.name, record.stamp.wall_ms, is_revoked)
         return None
 
     def find_deployments(
-        self, target: DeployTarget
-    ) -> tuple[VerifiedDeployment | None, VerifiedDeployment | None]:
-        """Return the deployment that replaces the stored specification, and the last passed one before it."""
-        bodies = {
-            kind: [
-                one.body
-                for one in self._records.versions(TOPIC_CATALOG, deployment_key(kind, target.service))
-            ]
-            for kind in (KIND_DEPLOYMENT, KIND_PASSED_DEPLOYMENT)
-        }
+        self, target: DeployTarget, may_report: Callable[[Record], bool]
+    ) -> PendingDeployments:
+        """Return the deployments that were signed after the stored specification.
+
+        Args:
+            may_report: Returns whether a record's author may report the outcome of the service's releases.
+        """
+        records = [
+            one
+            for kind in _SIGNED_KINDS
+            for one in self._records.versions(TOPIC_CATALOG, deployment_key(kind, target.service))
+        ]
         found = []
-        for data in dict.fromkeys([*bodies[KIND_DEPLOYMENT], *bodies[KIND_PASSED_DEPLOYMENT]]):
+        for data in dict.fromkeys(one.body for one in records):
             try:
                 found.append(self.verify(target, data))
             except CollaError:
                 continue  # Most of these were valid once, and have been confirmed or replaced since.
-        found.sort(key=lambda one: (one.content.signed_ms, one.data), reverse=True)
-        passed = (one for one in found[1:] if one.data in bodies[KIND_PASSED_DEPLOYMENT])
-        return next(iter(found), None), next(passed, None)
+        if not found:
+            return PendingDeployments()
+        found.sort(key=lambda one: (one.content.signed_ms, one.data))
+        copies = [one for one in records if one.key.kind == KIND_PASSED_DEPLOYMENT]
+        passed = [
+            _with_version_above(target, found[:at], earlier)
+            for at, earlier in enumerate(found[:-1])
+            if any(one.body == earlier.data and (not earlier.release_id or may_report(one)) for one in copies)
+        ]
+        latest = _with_version_above(target, found[:-1], found[-1])
+        highest = max(found[:-1], key=lambda one: one.content.specification.version, default=None)
+        return PendingDeployments(
+            latest, passed[-1] if passed else None, highest if latest != found[-1] else None
+        )
 
     def list_kept_reports(self, service: ServiceId) -> list[Record]:
         """Return the well-formed `release_kept` records of a service. The caller checks their authors."""
@@ -240,15 +279,14 @@ class DeployKeyReader:
         if (
             content.base != target.mark.base
             or content.signed_ms <= target.mark.signed_ms
-            or not 0 < wanted.version - stored.version <= VERSION_STEP_MAX
+            or wanted.version - stored.version > VERSION_STEP_MAX
             or content.flags != flags
         ):
             raise outdated_deployment_error()
         self.require_key(target, content.key)
         if not is_signed_by(data, content.key):
             raise _bad_deployment_error("its signature is wrong")
-        have, asked = (list_fixed_settings(one, flags) | {"owner": one.owner} for one in (stored, wanted))
-        changed = [path for path in have | asked if have.get(path) != asked.get(path)]
+        changed = list_fixed_differences(stored, wanted, flags) + ["owner"] * (wanted.owner != stored.owner)
         if not changed and wanted.labels != with_program_of(stored, flags, wanted).labels:
             changed = ["labels"]
         if changed:
@@ -263,6 +301,19 @@ class DeployKeyReader:
             raise _bad_deployment_error("only a program or a single image can have a release command")
         self._check(wanted)
         return VerifiedDeployment(data, content)
+
+
+def _with_version_above(
+    target: DeployTarget, earlier: list[VerifiedDeployment], deployment: VerifiedDeployment
+) -> VerifiedDeployment:
+    """Return `deployment` with a version above the stored one and those of the `earlier` deployments.
+
+    A replica is replaced only if the version changes, and a volume refuses a version below that of its data.
+    """
+    before = [target.specification, *(one.content.specification for one in earlier)]
+    wanted = deployment.content.specification
+    wanted = replace(wanted, version=max(wanted.version, *(one.version + 1 for one in before)))
+    return replace(deployment, content=replace(deployment.content, specification=wanted))
 
 
 def _bad_deployment_error(why: str) -> CollaError:

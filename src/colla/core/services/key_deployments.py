@@ -35,6 +35,7 @@ from colla.core.services.catalog import KeyedSpecification, RecordItems, Service
 from colla.core.services.deploy_keys import (
     KIND_DEPLOY_KEY,
     KIND_DEPLOYMENT,
+    KIND_HIGHEST_DEPLOYMENT,
     KIND_KEPT_REPORT,
     KIND_PASSED_DEPLOYMENT,
     KIND_REVOKED_KEY,
@@ -51,7 +52,7 @@ from colla.model.deploy_keys import DeploymentMark
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ServiceId, check_name
 from colla.model.record import TOPIC_CATALOG, RecordKey, Stamp, encode_body
-from colla.model.release_phase import RELEASE_PHASE_LABEL, ReleasePhase
+from colla.model.release_phase import RELEASE_PHASE_LABEL
 from colla.model.service import Service
 
 SUPPORT_KEY: Final = RecordKey("deploy_key_support")
@@ -95,13 +96,20 @@ class KeyDeployments:
 
     @handles(CreateDeployKey)
     def on_create(self, request_id: int, request: CreateDeployKey, now: Instant) -> None:
-        """Register a key. Raises `CollaError`: `not_owner`, `bad_name`, `name_taken` or `too_many_keys`."""
+        """Register a key.
+
+        Raises:
+            CollaError: `not_owner`, `not_allowed`, `bad_name`, `name_taken` or `too_many_keys`.
+        """
         me = self._context.require_member()
         name = self._catalog.require_changeable(request.service, me).name
         target = self._require_keyed(request.service).target
         if me != target.owner:
             text = f"Only the owner of {name} can create its deploy keys."
             raise CollaError("not_owner", text, f"Run `colla inspect {name}` to see whom to ask.")
+        if not target.origins.source:
+            text = f"An older version of colla deployed {name}, so a deploy key would drop its options."
+            raise CollaError("not_allowed", text, "Deploy it once yourself, and then create the key.")
         names = [one.name for one in self._catalog.deploy_keys.list_keys(target) if not one.is_revoked]
         if check_name("deploy key", request.name) in names:
             text = f"{name} already has a deploy key named {request.name!r}."
@@ -233,7 +241,7 @@ class KeyDeployments:
             keyed = self._require_keyed(service.id)
             if keyed.pending is None:
                 continue
-            items = self._list_copies(service, keyed.pending, keyed.stored_phase)
+            items = self._list_copies(service, keyed.pending, keyed)
             if may_change(context.membership, me, service.owner):
                 items += self._catalog.restate_specification(service.id, as_confirmation=True)
             attempt = (keyed.target.mark, items)
@@ -241,12 +249,14 @@ class KeyDeployments:
                 self._attempts[service.id] = attempt
 
     def _list_copies(
-        self, service: Service, pending: VerifiedDeployment, stored_phase: ReleasePhase
+        self, service: Service, pending: VerifiedDeployment, keyed: KeyedSpecification
     ) -> RecordItems:
         """Return the records about a pending deployment that this node's log still lacks."""
         kind = KIND_PASSED_DEPLOYMENT if service.release.state == "passed" else KIND_DEPLOYMENT
         wanted = [(deployment_key(kind, service.id), pending.data)]
-        if stored_phase.id and stored_phase.state != "pending":
+        if keyed.highest is not None:
+            wanted.append((deployment_key(KIND_HIGHEST_DEPLOYMENT, service.id), keyed.highest.data))
+        if (stored_phase := keyed.stored_phase).id and stored_phase.state != "pending":
             report = ReleaseReportBody(stored_phase.id, stored_phase.state, 0, NodeId(b""))
             wanted.append((deployment_key(KIND_KEPT_REPORT, service.id), encode_body(report)))
         records, me = self._context.records, self._context.me

@@ -15,6 +15,7 @@ from colla.api.deploy_keys import (
     DeployKeyInfo,
     check_gateway_url,
     format_credential,
+    format_service_kind,
 )
 from colla.api.types import ServiceChangeResponse
 from colla.core.services.key_deployments import CreateDeployKey, RevokeDeployKey
@@ -84,7 +85,8 @@ async def _create_deploy_key(call: ApiCall[DeployKeyCreateRequest]) -> DeployKey
     if (info := _describe_keys(call).get(secret.public)) is None:
         text = f"{service.name} was transferred while its deploy key was created."
         raise CollaError("not_owner", text, "Ask its new owner for a key.")
-    text = format_credential(DeployCredential(service.id, secret.seed, gateway))
+    kind = format_service_kind(service.specification)
+    text = format_credential(DeployCredential(service.id, secret.seed, gateway, kind))
     return DeployKeyCreateResponse(info, text, gateway, written.copies)
 
 
