@@ -818,6 +818,7 @@ def _complete_plan(
     unused = [name for name in ("Procfile", *COMPOSE_NAMES) if name in content.top_level]
     if recipe is IMAGE_RECIPE and unused:
         warnings.append(f"The Dockerfile is deployed, so colla does not apply {', '.join(unused)}.")
+        warnings += _warn_about_procfile_lines(path, settings)
     procfile = read_procfile(path / "Procfile") if program else {}
     uses_procfile = recipe.source == "Procfile" or any(kind != "web" for kind in procfile)
     if uses_procfile and recipe.source != "Procfile" and "web" in procfile:
@@ -834,6 +835,22 @@ def _complete_plan(
         uses_procfile=uses_procfile,
         proposal=_volume_hint(path, content, specification) if program and not specification.volume else "",
     )
+
+
+def _warn_about_procfile_lines(path: Path, settings: CollaTomlSettings) -> list[str]:
+    """Say how to run those lines of a Procfile in an image for which colla.toml has no setting.
+
+    They are not applied, because a Procfile's commands are written for another platform's file system.
+    """
+    try:
+        kinds = read_procfile(path / "Procfile")
+    except CollaError as error:
+        return [error.message]
+    given = ("web", *settings.workers, *["release"] * (settings.release is not None))
+    keys = [kind if kind == "release" else f"workers.{kind}" for kind in kinds if kind not in given]
+    lines = " and ".join(f'`{key} = "COMMAND"`' for key in keys)
+    text = "The Procfile's release command and workers do not run."
+    return [f"{text} To run them in the image, add {lines} to {SETTINGS_NAME}."] if keys else []
 
 
 def _is_large_executable(path: Path) -> bool:

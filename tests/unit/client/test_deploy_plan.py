@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sqlite3
 from pathlib import Path
 
@@ -72,6 +73,23 @@ def test_colla_toml_overrides_the_release_line(
     directory = write_files(tmp_path, Procfile="release: ./migrate && ./seed\nweb: ./run\n")
     (directory / "colla.toml").write_text(settings)
     assert plan_deploy(directory, DeployOptions(name="shop")).specification.release_command == command
+
+
+@pytest.mark.parametrize(
+    ("settings", "missing"),
+    [
+        ("", ["release", "workers.mail"]),
+        ('release = ""', ["workers.mail"]),
+        ('release = "./migrate"\nworkers.mail = "./send"', []),
+    ],
+)
+def test_dockerfile_project_is_told_how_to_run_the_lines_of_its_procfile(
+    tmp_path: Path, settings: str, missing: list[str]
+) -> None:
+    lines = "release: ./migrate\nweb: ./run\nmail: ./send\n"
+    (write_files(tmp_path, "Dockerfile", Procfile=lines) / "colla.toml").write_text(settings)
+    warnings = plan_deploy(tmp_path, DeployOptions(name="shop")).warnings
+    assert re.findall(r'`(\S+) = "COMMAND"`', " ".join(warnings)) == missing
 
 
 def test_static_site_has_no_release_command(tmp_path: Path) -> None:

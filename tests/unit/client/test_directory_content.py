@@ -104,8 +104,9 @@ def test_what_is_not_honored_is_reported(tmp_path: Path, files: dict[str, str], 
 def test_ignored_files_of_container_projects_are_reported(tmp_path: Path) -> None:
     write(tmp_path, {"colla.toml": "", "Dockerfile": "", "Procfile": "", "compose.yaml": "a: {image: a}"})
     assert "Procfile, compose.yaml" in plan_deploy(tmp_path).warnings[0]
-    assert any(
-        note.startswith("colla.toml: ignored") for note in read_compose(tmp_path / "compose.yaml").notes
+    notes = read_compose(tmp_path / "compose.yaml").notes
+    assert all(
+        any(note.startswith(f"{name}: ignored") for note in notes) for name in ("colla.toml", "Procfile")
     )
 
 

@@ -233,6 +233,8 @@ class _ProjectReader:
         note_ignored_keys(compose_context, document)
         if (compose_context.directory / SETTINGS_NAME).exists():
             compose_context.add_note(SETTINGS_NAME, f"ignored; put its settings under `{EXTENSION_KEY}`")
+        if (compose_context.directory / "Procfile").exists():
+            compose_context.add_note("Procfile", "ignored; make its release command and workers services")
         for name, network in document["networks"].items():
             if as_mapping(network).get("external") not in (None, "false"):
                 compose_context.add_note(
