@@ -356,7 +356,7 @@ class ReplicaTable:
             1
             for local in self._by_service.values()
             if local.stage in IN_SLOT
-            and (local.stage is not ReplicaStage.STARTING or now_s < local.slot_until_s)
+            and (now_s < local.slot_until_s or not (local.slot_until_s or local.stage in RUNNING_STAGES))
         )
 
     def next_queued(self) -> LocalReplica | None:
@@ -719,6 +719,11 @@ class ReplicaLifecycle:
         if local is None or PHASES[local.stage] not in (ReplicaPhase.PREPARING, ReplicaPhase.STARTING):
             return
         local.progress_s = now.boot_s
+        service = self._context.catalog.service(local.service)
+        if local.stage is ReplicaStage.LAUNCHING and service and service.release.applied_id:
+            # The launch may include a release command, which can take an hour.
+            local.slot_until_s = local.slot_until_s or now.boot_s + self._config.start_slot_s
+            self._fill_slots(now)
         if now.boot_s - local.reported_s >= self._config.progress_report_s:
             local.progress, local.reported_s = local.progress + 1, now.boot_s
             self._mark_changed(local.service)

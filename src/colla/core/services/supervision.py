@@ -471,6 +471,9 @@ class ReplicaSupervisor:
         for mastership in self._mine.values():
             reported = mastership.replicas.get(node)
             starting = reported is not None and reported.replica.phase in UNREADY
+            if starting and (service := self._context.catalog.service(mastership.service)):
+                # With a volume, the start includes the release command, which can take an hour.
+                starting = not (service.specification.volume and service.release.state == "pending")
             count += starting or node in mastership.offers
         return count
 
