@@ -233,6 +233,31 @@ async def test_failed_release_restores_version_and_data_together(nodes: list[Rea
     await read_page(owner, "site", "c")
 
 
+async def test_worker_that_exits_at_once_fails_its_release(tmp_path: Path) -> None:
+    (node,) = await make_group(tmp_path, "hashing", 1, ("process",))
+    (project := tmp_path / "queue").mkdir()
+    (project / "Procfile").write_text("release: python3 -V\nworker: python3 work.py\n")
+    step = (
+        "import sys, time\nwith open('/data/steps', 'a+') as file:\n    file.write('{}')\n    file.seek(0)\n"
+    )
+    step += "    print('steps', file.read(), flush=True)\n"
+    try:
+        (project / "work.py").write_text(step.format("a") + "time.sleep(900)")
+        assert (await colla(node, "deploy", project, "--volume", "/data"))[0] == 0
+        (project / "work.py").write_text(step.format("b") + "time.sleep(1)\nsys.exit('no such table')")
+        code, output = await colla(node, "deploy", project)
+        assert code and "did not pass its health check" in output and "no such table" in output
+
+        async def is_restored() -> bool:
+            return "steps aa" in (await colla(node, "logs", "queue"))[1]
+
+        await eventually(is_restored, "the old worker runs with the old data", 120)
+        code, output = await colla(node, "rollback", "queue", "--with-volume", "--yes")
+        assert code and "already in effect" in output
+    finally:
+        node.cut_power()
+
+
 async def test_release_survives_the_loss_of_its_daemon_and_of_its_node(nodes: list[RealNode]) -> None:
     owner = nodes[0]
     assert (await deploy(owner, "notes", "a", "", "--volume", "/data", "--consistency", "consistent"))[0] == 0

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 from msgspec.structs import replace
 
+from colla.api.types import DeployRequest, RollbackRequest
 from colla.core.contract.effects import RequestRefusal
+from colla.core.contract.events import ReplicaProgressed
 from colla.core.contract.views import ElectionKind
 from colla.core.objects.requests import PlaceObject
 from colla.core.services.release_phase import ReportReleasePhase
@@ -18,10 +22,13 @@ from colla.core.services.requests import (
     SetSecrets,
     UpdateService,
 )
+from colla.model.errors import CollaError
 from colla.model.ids import ObjectId, digest
 from colla.model.record import TOPIC_CATALOG, RecordKey, encode_body
 from colla.model.service import AllowedNodes, SecretText, VolumeSpec
 from colla.model.service_settings import ServiceSettings
+from colla.node.api import services as service_routes
+from colla.node.api import volumes as volume_routes
 from sim.group import OBJECT_BYTES, SimGroup
 
 
@@ -170,3 +177,99 @@ def test_with_a_volume_a_pass_outranks_a_concurrent_cancellation():
     group.heal()
     group.run_until(lambda: len(set(group.get_catalog_fingerprints())) == 1, 90.0, "the catalogs agree")
     assert {one.core.catalog.service(service).specification.version for one in group.hosts} == {2}
+
+
+@pytest.mark.extended
+def test_change_that_a_failure_would_undo_is_refused_during_the_release():
+    group, service = start_shop()
+    owner = group[0]
+
+    def set_variable():
+        settings = ServiceSettings.from_service(owner.core.catalog.service(service))
+        wanted = replace(settings.specification, env={"SIGN_UP": "closed"})
+        return group.call(owner, UpdateService(service, replace(settings, specification=wanted)))
+
+    pending = deploy(group, service, "false")
+    refusal = set_variable()
+    assert isinstance(refusal, RequestRefusal) and refusal.code == "busy"
+    assert isinstance(group.call(owner, ModifyService(service, pending.specification)), ServiceWritten)
+    group.run_until(lambda: owner.core.catalog.service(service).release.reverted, 30.0, "it fails")
+    assert isinstance(set_variable(), ServiceWritten)
+
+
+@pytest.mark.extended
+def test_long_migrations_do_not_keep_other_services_from_starting():
+    group = SimGroup(3, ElectionKind.HASHING, replay_command="pytest tests/scenarios/test_release_phase.py")
+    group.grow(1)
+    host, environment = group[0], group[0].environment
+    services = [group.deploy(name, 1, volume=VolumeSpec()) for name in ("shop", "wiki")]
+    group.run_until(lambda: all(map(group.count_serving, services)), 30.0, "they run")
+    quick, environment.behavior = environment.behavior, replace(environment.behavior, prepare_s=900.0)
+    for service in services:
+        deploy(group, service, "true")
+
+    def migrate(seconds):
+        for _ in range(seconds):
+            for replica in host.core.executor.replicas():
+                environment._post_if_attached(ReplicaProgressed(replica.id))
+            group.run(1.0)
+
+    migrate(10)
+    assert [one.specification.version for one in environment.replicas.values()] == [2, 2]
+    environment.behavior = quick
+    blog = group.deploy("blog", 1)
+    migrate(20)
+    assert group.count_serving(blog) == 1
+
+
+def make_api_call(group, service, body, on_written=lambda: None):
+    """Return what a route needs of an `ApiCall` on the owner's node."""
+    core = group[0].core
+
+    async def submit(request):
+        written = group.call(group[0], request)
+        on_written()
+        return written
+
+    return SimpleNamespace(
+        core=core, body=body, submit=submit, resolve_service=lambda: core.catalog.service(service)
+    )
+
+
+async def test_release_never_begins_without_the_secrets_of_its_deploy():
+    group, service = start_shop()
+    core, seen = group[0].core, []
+    group.call(group[0], SetSecrets(service, (("DATABASE", SecretText("old")),)))
+    existing = core.catalog.service(service)
+    wanted = replace(existing.specification, release_command=("true",))
+
+    def record():
+        values = [value.text for _, value in core.keyring.decrypt_all(service)]
+        seen.append((core.catalog.service(service).release.state, values))
+
+    call = make_api_call(group, service, DeployRequest(wanted, "", 0), record)
+    settings = replace(ServiceSettings.from_service(existing), specification=wanted)
+    await service_routes._update_service(call, existing, settings, {"DATABASE": "new"}, [], "run")
+    assert seen == [("pending", ["new"])]
+    assert not core.catalog.service(service).origins.secrets, "no command has set it"
+
+
+@pytest.mark.extended
+async def test_rollback_after_a_failed_release_does_not_claim_to_change_anything():
+    group, service = start_shop()
+    deploy(group, service, "false")
+    group.run_until(lambda: group[0].core.catalog.service(service).release.reverted, 30.0, "it fails")
+    with pytest.raises(CollaError, match="already in effect"):
+        await volume_routes._rollback(make_api_call(group, service, RollbackRequest()))
+
+
+def test_rollback_offers_no_snapshot_unless_the_release_has_passed():
+    group, service = start_shop(volume=VolumeSpec())
+    call = make_api_call(group, service, None)
+    snapshot = SimpleNamespace(metadata=SimpleNamespace(trigger="update", version=1))
+    call.node = SimpleNamespace(snapshot_service=SimpleNamespace(list_snapshots=lambda _: [snapshot]))
+    phase, offered = deploy(group, service, "true").release, []
+    for state in ("pending", "failed", "passed"):
+        group.call(group[0], ReportReleasePhase(service, phase.id, state))
+        offered.append(volume_routes._find_rollback_snapshot(call, call.resolve_service()))
+    assert offered == [None, None, snapshot]

@@ -37,6 +37,7 @@ from colla.model.volume import GateState, VolumeBallot, VolumePosition
 from colla.node.background import BackgroundTasks
 from colla.node.volumes import UploadLimiter, VolumeContext, VolumeManager
 from colla.node.volumes.ingest import SidecarSocket
+from colla.node.volumes.trial import VolumeTrial
 
 SERVICE = ServiceId(b"s" * 16)
 Tree = dict[bytes, tuple[FileEntry, bytes]]
@@ -248,10 +249,11 @@ class NoopFreezer:
 
 @asynccontextmanager
 async def real_capture(
-    host: VolumeHost, background: Sequence[str] = ()
+    host: VolumeHost, background: Sequence[str] = (), trial: VolumeTrial | None = None
 ) -> AsyncIterator[tuple[Path, Callable[[], Awaitable[None]]]]:
     """Yield a directory that the real sidecar captures, and a function that waits until it is replicated."""
-    root, replica = await host.data.prepare_live_directory(SERVICE), ReplicaId(next(_numbers).to_bytes(16))
+    root = await host.data.prepare_live_directory(SERVICE, trial=trial)
+    replica = ReplicaId(next(_numbers).to_bytes(16))
     root.mkdir(exist_ok=True)
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind("")
@@ -262,7 +264,7 @@ async def real_capture(
         supervisor = CaptureSupervisor(
             kept, listener.fileno(), NoopFreezer(*[os.getpid()] * bool(background))
         )
-        host.data.attach(SERVICE, replica, lambda: asyncio.sleep(0, listener.getsockname()))
+        host.data.attach(SERVICE, replica, lambda: asyncio.sleep(0, listener.getsockname()), trial)
         try:
             assert await asyncio.to_thread(supervisor.wait_materialized), supervisor.error
             yield root / "data", lambda: host.data.wait_replicated(SERVICE, replica)

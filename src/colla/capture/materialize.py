@@ -114,8 +114,8 @@ class VolumeMaterializer:
         changes.
 
         This is the first step before the service starts. It also deletes what cannot be replicated: sockets,
-        pipes, devices, invalid paths, and files with a hard link outside the volume. The node sends the
-        latter again. `on_progress` gets the current file after every `SCAN_PROGRESS_BLOCKS` files or blocks.
+        pipes, devices and invalid paths. A file with a hard link outside the volume is replaced with a
+        copy. `on_progress` gets the current file after every `SCAN_PROGRESS_BLOCKS` files or blocks.
         """
         cache, blocks = StatCache.load(self._tree, self._boot), itertools.count(1)
         self._is_warm = self._changed = self._tree.stat(WARM_MARKER) is not None
@@ -153,12 +153,17 @@ class VolumeMaterializer:
                 add(entry, found)
         for group in linked.values():
             for entry, found in group:
-                if found.st_nlink == len(group):
-                    add(entry, found)
-                else:
-                    self._remove(entry.path)
+                add(entry, found if found.st_nlink == len(group) else self._separate(entry))
             self._link_groups.append([entry.path for entry, _ in group])
         return self._list_inventory()
+
+    def _separate(self, entry: FileEntry) -> os.stat_result:
+        """Replace a linked file with a copy. The node could not resend what a release command has written."""
+        self._grant_owner_access(entry, 0o400)
+        separate_hard_link(self._tree, entry.path)
+        self._pending_metadata[entry.path] = entry
+        with self._tree.open(entry.path) as file:
+            return os.fstat(file)
 
     def _list_inventory(self) -> Iterator[CaptureMessage]:
         for path, known in self.ledger.entries.items():

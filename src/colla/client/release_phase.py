@@ -84,9 +84,15 @@ async def _cancel_without_capacity(client: Client, name: str) -> None:
 async def _build_failure(client: Client, name: str, phase: ReleasePhaseInfo, texts: list[str]) -> CollaError:
     from colla.client.diagnosis import diagnose_failure
 
-    specification = (await client.get_service(name)).specification
+    service = await client.get_service(name)
+    specification = service.specification
     if not phase.restored_version:
         outcome = "The service has no earlier version, so it is not running."
+    elif service.secrets_missing:
+        outcome = (
+            f"Version {phase.restored_version} is in effect, but no replica can start until you run "
+            f"`colla secret set {name} {' '.join(service.secrets_missing)}`."
+        )
     elif specification.volume is not None:
         outcome = f"Version {phase.restored_version} starts again, with the volume as it was before."
     else:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from collections.abc import AsyncIterator, Collection, Sequence
 from pathlib import Path
 from typing import Final
@@ -25,7 +26,7 @@ log = logging.getLogger(__name__)
 LINES_MAX, LINE_CHARS_MAX = 1000, 1000
 """Only the last lines are kept, and each is cut to this length."""
 PROGRAM_LINES_MAX: Final = 100
-COMMAND_PREFIX, PROGRAM_PREFIX = "[release] ", "[new version] "
+COMMAND_PREFIX, PROGRAM_PREFIX, WARNING_PREFIX = "[release] ", "[new version] ", "[warning] "
 OUTPUT_FORMAT_VERSION: Final = 1
 
 
@@ -55,6 +56,14 @@ class ReleaseOutput:
     async def add_program_lines(self, lines: AsyncIterator[ReplicaLogLine]) -> None:
         """Add the last output of a new version that has failed its health check."""
         await self._add(lines, PROGRAM_PREFIX, PROGRAM_LINES_MAX)
+
+    async def add_warning(self, text: str) -> None:
+        """Add a line of colla's own."""
+
+        async def lines() -> AsyncIterator[ReplicaLogLine]:
+            yield ReplicaLogLine(number=1, at=time.time(), stream="stderr", text=text)
+
+        await self._add(lines(), WARNING_PREFIX, 1)
 
     async def _add(
         self, lines: AsyncIterator[ReplicaLogLine], prefix: str, lines_max: int

@@ -15,6 +15,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import math
 import os
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -56,6 +57,8 @@ COMMANDS_MAX: Final = 2
 """How many release commands of stateless services run here at once. Further ones wait."""
 KEYS_WAIT_S: Final = 60.0
 REPORT_ATTEMPTS_MAX, REPORT_RETRY_S = 30, 1.0
+WORKER_WATCH_S: Final = 3.0
+"""How long a worker without a health check must run to pass. It counts as ready as soon as it has started."""
 START_MARGIN_S: Final = 60.0
 """The environment's own limit for a command that never listens is this much longer than the time limit."""
 
@@ -156,7 +159,8 @@ class ReleasePhaseRunner:
             if phase.id == marker.release_id and phase.state != "passed":
                 # The primary that committed the trial failed before its report reached this node.
                 await self._report_committed(effect.service, phase.id)
-            if marker.version > effect.specification.version:
+            # A version's number also falls if the author of a secret loses the right to change the service.
+            if marker.version > effect.specification.version and marker.release_id != phase.applied_id:
                 raise ReleaseInterruptedError(
                     f"its volume holds the data of the later version {marker.version}. If this node does not "
                     "receive that version, deploy again or restore a snapshot"
@@ -209,17 +213,34 @@ class ReleasePhaseRunner:
         alone = _without_workers(effect.specification)
         is_complete = alone == effect.specification
         launch = effect if is_complete else replace(effect, replica=_new_replica_id(), specification=alone)
+        # A worker fetches its work itself, and must not acknowledge any whose result may be discarded. Other
+        # programs may need another service to pass their health check.
+        trial.holds_output = bool(get_main_worker(alone)) and not alone.healthcheck.command
         async with self._run_hidden(launch, trial, "The new version"):
-            while (status := await self._poll(launch, check)).phase != "ready":
-                if status.exit is not None:
-                    await output.add_program_lines(self._replicas.read_log(launch.replica))
-                    raise _describe_exit("The new version did not pass its health check", status.exit)
+            status = await self._wait_until_healthy(
+                launch, output, check, WORKER_WATCH_S * trial.holds_output
+            )
             await asyncio.wait([snapshot])
+            if warning := snapshot.result():
+                await output.add_warning(warning)
             await self._commit(launch, trial, ReleaseMarker(release_id, alone.version), check)
             await self._report(effect.service, release_id, "passed")
             if is_complete:
                 await self._replicas.reveal(launch.replica, status.endpoint)
         return is_complete
+
+    async def _wait_until_healthy(
+        self, launch: LaunchReplica, output: ReleaseOutput, check: Callable[[], object], watch_s: float
+    ) -> ReplicaStatus:
+        """Return a replica's status once it has been ready for `watch_s` seconds, unless it exits."""
+        deadline_s = math.inf
+        while (status := await self._poll(launch, check)).exit is None:
+            if status.phase == "ready":
+                deadline_s = min(deadline_s, time.monotonic() + watch_s)
+                if time.monotonic() >= deadline_s:
+                    return status
+        await output.add_program_lines(self._replicas.read_log(launch.replica))
+        raise _describe_exit("The new version did not pass its health check", status.exit)
 
     async def _commit(
         self, launch: LaunchReplica, trial: VolumeTrial, marker: ReleaseMarker, check: Callable[[], object]
@@ -253,7 +274,7 @@ class ReleasePhaseRunner:
         await self._report(service, release_id, "passed")
 
     async def _report_progress(self, replica: ReplicaId) -> None:
-        """Keep the core from abandoning the launch. Each step of a trial has a time limit of its own."""
+        """Keep the core from abandoning the launch. The command and the health check limit their time."""
         while True:
             self._post(ReplicaProgressed(replica))
             await asyncio.sleep(1.0)

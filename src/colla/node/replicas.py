@@ -367,7 +367,7 @@ class ReplicaManager:
             return LaunchFailed(effect.id, effect.replica, f"the environment {kind!r} {reason}")
         try:
             if effect.specification.volume is not None and any((self.directory / HIDDEN_DIRECTORY).glob("*")):
-                await self._list_and_adopt(specification.environment, client)
+                await self._list_and_adopt(kind, client)
             tracked = TrackedReplica(
                 kind,
                 effect.service,
@@ -398,7 +398,7 @@ class ReplicaManager:
                 },
                 workload_api=self._workload_access(self.derive_token(effect.replica)),
                 labels=tracked.labels,
-                volume_dir=str(await self._volumes.prepare_live_directory(effect.service, on_progress))
+                volume_dir=str(await self._volumes.prepare_live_directory(effect.service, on_progress, trial))
                 if tracked.has_volume and self._volumes
                 else "",
                 listen="fds" if specification.socket_activation else "auto",

@@ -22,6 +22,7 @@ from colla.core.services.catalog import (
     KIND_SPEC,
     RecordItems,
     ServiceCatalog,
+    SpecificationBody,
     decode_spec,
 )
 from colla.core.services.secrets import SecretWriter
@@ -90,6 +91,8 @@ class UpdateService(WriteRequest, frozen=True):
     """The secrets that a command sets in the same write, so that the replicas restart only once."""
     removed_secrets: tuple[str, ...] = ()
     release: ReleaseAction = "keep"
+    secrets_by_command: bool = True
+    """See `SetSecrets.by_command`."""
 
 
 class SetActive(WriteRequest, frozen=True):
@@ -248,10 +251,27 @@ class ServiceRequests:
         if the change is invalid or this node's member may not make it.
         """
         items, known = list(self._items(request, now)), self._catalog.service(request.service)
-        specifications = (decode_spec(body).specification for key, body in items if key.kind == KIND_SPEC)
-        if known and not known.job_origin.epoch and any(one.jobs for one in specifications):
+        bodies = [decode_spec(body) for key, body in items if key.kind == KIND_SPEC]
+        if known and bodies:
+            self._refuse_during_release(known, bodies[0])
+        if known and not known.job_origin.epoch and any(one.specification.jobs for one in bodies):
             items = self._job_origin_items(known.id, now) + items
         self._write(request_id, request.service, items, now)
+
+    def _refuse_during_release(self, service: Service, body: SpecificationBody) -> None:
+        """Raise `CollaError` (`busy`) for a change that a failure of the pending release would undo."""
+        phase, current = service.release, service.specification
+        if phase.state != "pending" or body.release_id != phase.id:
+            return
+        wanted = msgspec.structs.replace(body.specification, version=current.version, runs_on=current.runs_on)
+        has_earlier = self._catalog.previous_specification(service.id) is not None
+        if has_earlier and wanted != current and service.active and not service.unset_secrets:
+            raise CollaError(
+                "busy",
+                f"{service.name} cannot be changed during the release of version {phase.version}, because a "
+                "failure of the release would undo the change.",
+                f"Wait until it ends, or abandon it with `colla rollback {service.name}`.",
+            )
 
     def _job_origin_items(self, service: ServiceId, now: Instant) -> RecordItems:
         """Return the record that makes this node the only voter of a new epoch of the job ledger."""
@@ -279,7 +299,9 @@ class ServiceRequests:
                 )
                 items += self._secrets.remove(service, request.removed_secrets, me)
                 if request.secrets:
-                    items = self._secrets.set(service, request.secrets, me, by_command=True) + items
+                    items = (
+                        self._secrets.set(service, request.secrets, me, request.secrets_by_command) + items
+                    )
                 return _origin_items(service, origin) + items
             case ForceFailover(node=node):
                 return self._force_failover(self._catalog.require_changeable(service, me), node, now)

@@ -495,21 +495,31 @@ async def _update_service(
         raise CollaError("in_trash", f"{name} and its volume are in the trash.", hint)
     core.catalog.require_changeable(existing.id, core.context.require_member())
     written, warnings = ServiceWritten(existing.id, 1), []
-    if settings != ServiceSettings.from_service(existing) or release == "run":
-        # In a release phase, the primary takes the snapshot once the old version has stopped.
-        is_new_version = settings.specification != existing.specification and release != "run"
-        if existing.specification.volume and is_new_version and not body.after_failure:
-            warnings.append((await snapshot_before_change(call, existing, "update"))[1])
-        written = await call.submit(UpdateService(existing.id, settings, body.after_failure, release=release))
-    changes = describe_changes(call, existing)
     stored = {key: value.text for key, value in core.keyring.decrypt_all(existing.id)}
     unset = [one.name for one in existing.secrets if SECRET_PREFIX + one.name in body.unset]
-    if values := {key: one for key, one in secrets.items() if stored.get(key) != one or key in unset}:
-        written = await call.submit(SetSecrets(existing.id, _to_secret_texts(values)))
-        changes += [SettingChange(SECRET_PREFIX + key, "set") for key in sorted(values)]
-    if removed := tuple(one for one in unset if one not in values):
-        written = await call.submit(RemoveSecrets(existing.id, removed))
-        changes += [SettingChange(SECRET_PREFIX + key, "removed") for key in removed]
+    values = {key: one for key, one in secrets.items() if stored.get(key) != one or key in unset}
+    removed = tuple(one for one in unset if one not in values)
+    if release == "run":
+        # The secrets are part of the same write, or the release command could run with the old ones. The
+        # primary takes the snapshot once the old version has stopped.
+        texts = _to_secret_texts(values)
+        written = await call.submit(
+            UpdateService(existing.id, settings, False, texts, removed, release, secrets_by_command=False)
+        )
+    else:
+        if settings != ServiceSettings.from_service(existing):
+            is_new_version = settings.specification != existing.specification
+            if existing.specification.volume and is_new_version and not body.after_failure:
+                warnings.append((await snapshot_before_change(call, existing, "update"))[1])
+            request = UpdateService(existing.id, settings, body.after_failure, release=release)
+            written = await call.submit(request)
+        if values:
+            written = await call.submit(SetSecrets(existing.id, _to_secret_texts(values)))
+        if removed:
+            written = await call.submit(RemoveSecrets(existing.id, removed))
+    changes = describe_changes(call, existing)
+    changes += [SettingChange(SECRET_PREFIX + key, "set") for key in sorted(values)]
+    changes += [SettingChange(SECRET_PREFIX + key, "removed") for key in removed]
     if body.activate and not existing.active:
         written = await call.submit(SetActive(existing.id, True))
         changes.append(SettingChange("active", "no -> yes"))

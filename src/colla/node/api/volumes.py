@@ -36,6 +36,7 @@ from colla.model.encryption import DecryptionKey
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId
 from colla.model.service import SecretText, Service, VolumeSpec
+from colla.model.service_settings import ServiceSettings
 from colla.model.volume import VolumeBranch, VolumeContents, VolumeReplicaStatus, VolumeStatus, add_reserve
 from colla.node.api.deploy_settings import describe_changes
 from colla.node.api.objects import parse_absolute_path
@@ -484,6 +485,8 @@ async def _restore_from(
 
 
 def _find_rollback_snapshot(call: ApiCall[Any], service: Service) -> VolumeSnapshot | None:
+    if service.release.state != "passed":
+        return None  # The release has not changed the volume, so a restore would only remove later writes.
     before = call.core.catalog.previous_specification(service.id)
     updates = (
         snapshot
@@ -493,6 +496,10 @@ def _find_rollback_snapshot(call: ApiCall[Any], service: Service) -> VolumeSnaps
     return next(
         (snapshot for snapshot in updates if before and snapshot.metadata.version == before.version), None
     )
+
+
+def _is_rollback_empty(call: ApiCall[Any], service: Service) -> bool:
+    return call.core.catalog.rollback_settings(service.id) == ServiceSettings.from_service(service)
 
 
 @routes.post(
@@ -512,6 +519,9 @@ async def _rollback(call: ApiCall[types.RollbackRequest]) -> types.RollbackRespo
             f"{name} has no previous version to roll back to.",
             "Deploy the version that you want.",
         )
+    if service.release.reverted and (call.body.restore_volume or _is_rollback_empty(call, service)):
+        text = f"The last release of {name} failed, so the version before is already in effect with its data."
+        raise CollaError("no_version", text, "No older version is kept. Deploy the version that you want.")
     if removed := sorted(set(before.secrets) - {one.name for one in service.secrets}):
         text = f"Version {before.version} of {name} needs secrets that are not set: {', '.join(removed)}."
         hint = (

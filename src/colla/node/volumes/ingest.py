@@ -231,8 +231,20 @@ class ChangeIngest:
         if await read_marker(self.volume_replica) != marker:
             raise CollaError("volume_unavailable", "the service exited before its writes were stored")
         self.trial = None
+        self.volume_replica.notify_waiters()
 
     # -- output gate ----------------------------------------------------------------------------------------
+
+    async def wait_for_trial(self) -> None:
+        """Wait until the program's trial is committed, if it has one that holds its output.
+
+        Raises:
+            CollaError: `volume_unavailable` if the trial ends in another way.
+        """
+        if self.trial is not None and self.trial.holds_output:
+            await wait_at_gate(self.volume_replica, self._generation, lambda: not self.trial or self.finished)
+            if self.trial:
+                raise CollaError("volume_unavailable", "the new version did not pass its release")
 
     def gate_closed_reason(self) -> str:
         """Return why the running program must not get requests or send responses now, or "" if it may.

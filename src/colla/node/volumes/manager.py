@@ -444,14 +444,19 @@ class VolumeManager:
     # -- running replicas -----------------------------------------------------------------------------------
 
     async def prepare_live_directory(
-        self, service: ServiceId, on_progress: Callable[[], None] = lambda: None
+        self,
+        service: ServiceId,
+        on_progress: Callable[[], None] = lambda: None,
+        trial: VolumeTrial | None = None,
     ) -> Path:
         """Return the directory that will hold the volume's files for a replica that is about to start.
 
         If this node has maintained a plain-file copy of the volume as a standby, that copy is moved there
-        first. `on_progress` is called while that copy is brought up to date.
+        first. `on_progress` is called while that copy is brought up to date. The files that an earlier
+        program of `trial` has left are never replaced.
         """
-        volume_replica, warm_cache = self.get_volume_replica(service), self._warm_caches.get(service)
+        volume_replica = self.get_volume_replica(service)
+        warm_cache = None if trial and trial.has_files else self._warm_caches.get(service)
         volume_replica.cached_version = await warm_cache.promote(on_progress) if warm_cache else None
         if volume_replica.cached_version is None:
             await volume_replica.run(
@@ -542,6 +547,7 @@ class VolumeManager:
         Source: output commit (Remus, NSDI 2008).
         """
         if ingest := self.get_ingest(service, replica):
+            await ingest.wait_for_trial()
             await ingest.wait_replicated()
 
     async def capture_pending_writes(self, service: ServiceId) -> None:

@@ -49,13 +49,14 @@ class VolumeTrial:
 
     Attributes:
         has_files: Whether an earlier program of the trial has left the live directories for the next one.
+        holds_output: Whether the program's output to other services waits until the trial is committed.
         marker: The marker to store with the changes. While it is None, they are discarded.
     """
 
     def __init__(self, volume_replica: VolumeReplica) -> None:
         self._volume_replica = volume_replica
         self._began: tuple[VolumeBallot, int] = (volume_replica.ballot, volume_replica.generation)
-        self.has_files = False
+        self.has_files = self.holds_output = False
         self.marker: ReleaseMarker | None = None
 
     @property

@@ -252,22 +252,25 @@ class SnapshotService:
 
     # -- taking snapshots -----------------------------------------------------------------------------------
 
-    async def take_before_release(self, service: Service) -> None:
+    async def take_before_release(self, service: Service) -> str:
         """As the primary, take the snapshot for `colla rollback --with-volume` while no program is running.
 
-        A failure is only logged, because a release that fails needs no snapshot.
+        Returns:
+            "", or a warning if that failed. The release continues, because its failure needs no snapshot.
         """
         head = self._volumes.get_volume_replica(service.id).head.position
         before = self._core().catalog.previous_specification(service.id)
         if before is None or service.release.state != "pending" or not head.number:
-            return
+            return ""
         taken = (one.metadata for one in self.list_snapshots(service.id) if one.metadata.trigger == "update")
         if any((one.version, one.position.number) == (before.version, head.number) for one in taken):
-            return
+            return ""
         try:
             await self._take_snapshot(msgspec.structs.replace(service, specification=before), "update")
         except CollaError as error:
             log.warning("no snapshot of %s was taken before its release: %s", service.name, error)
+            return f"No snapshot was kept, so a rollback cannot restore the data from before. {error}"
+        return ""
 
     async def _take_snapshot(self, service: Service, trigger: SnapshotTrigger) -> str:
         """Take a snapshot and return its name, or "" if it is still being stored."""
