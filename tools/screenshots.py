@@ -69,6 +69,9 @@ async def take_screenshots(club: DashboardGroup, victim: str) -> None:
         elif name == "members":
             await club.tab.get_by_role("button", name="Create invite").click()
             await club.tab.get_by_text("Open invites").wait_for()
+        elif name == "deploy":
+            await club.set_screen("light", 1040, 1400)  # Icons are loaded when they come into view.
+            await club.tab.locator(".app-icon img").nth(3).wait_for()
         await save_screenshot(club, name)
 
 
@@ -102,11 +105,19 @@ async def take_program_screenshots(club: DashboardGroup, base: Path) -> None:
     await club.fill({"Secret name": "SMTP_PASSWORD", "Secret value": "sesame"})
     await club.button("Set secret").click()
     await club.button("Show SMTP_PASSWORD").wait_for()
+
+    async def has_restarted() -> bool:
+        return "SMTP_PASSWORD" in (await fetch_front_page(attic, GUESTBOOK) or "")
+
+    await eventually(has_restarted)
+    await club.visit(f"service/{GUESTBOOK}/variables")
+    await club.wait_for_text("Running on cellar")
     await save_screenshot(club, "variables")
     await club.visit(f"service/{GUESTBOOK}/jobs")
     await club.fill({"Name": "digest", "Schedule": "0 7 * * MON", "Command": "echo sent"})
     await club.button("Add job").click()
-    await club.wait_for_text("It has not run yet.")
+    await club.button("Run now: digest").click()
+    await club.wait_for_text("Succeeded")
     await save_screenshot(club, "jobs")
     await attic.ask(lambda client: client.remove_service(GUESTBOOK))
 

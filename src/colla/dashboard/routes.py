@@ -42,6 +42,7 @@ ALLOWED_ROUTES: Final = READ_ONLY_ROUTES | {
     "GET services/{name}/release",
     "POST services/{name}/release/cancel",
     "POST services/{name}/owner",
+    "POST services/{name}/name",
     "DELETE services/{name}",
     # Jobs
     "POST services/{name}/jobs/{job}",

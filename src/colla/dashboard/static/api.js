@@ -62,6 +62,9 @@ export async function request(method, path, body) {
   return text.split('\n').filter(Boolean).map(line => parseResponse(response, line))
 }
 
+/** Like `request`, but the strings are not sanitized. Use it for a value that must be copied exactly. */
+export const requestVerbatim = async (method, path) => overNetwork((await send(method, path)).json())
+
 /** Read an NDJSON stream until it ends or `signal` aborts it. Calls `onOpen` once, then `onValue` per line. */
 export async function stream(path, signal, onOpen, onValue) {
   const response = await send('GET', path, undefined, signal)
@@ -83,6 +86,9 @@ export function saveFile(name, blob) {
 
 /** Save the response to `GET path` as a file. */
 export const download = async (path, name) => saveFile(name, await overNetwork((await send('GET', path)).blob()))
+
+/** Return the URL at which this browser can open a service, if there is one. */
+export const serviceUrl = service => session.member ? service.https_urls[0] : service.url
 
 export const encode = encodeURIComponent
 

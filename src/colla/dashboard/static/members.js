@@ -46,6 +46,8 @@ function MemberActions({ member, status, refresh }) {
 
 function NodeTable({ status, members }) {
   const services = status.services.filter(service => service.active)
+  // On a phone, `me` is the owner of the gateway.
+  const isViewer = member => session.member ? member.name === session.member : member.me
   return html`<section class="card node-table" tabindex="0" aria-label=${labels.table}><table>
     <thead><tr>
       ${labels.columns.map(column => html`<th scope="col" key=${column}>${column}</th>`)}
@@ -55,7 +57,7 @@ function NodeTable({ status, members }) {
     ${members.map(member => html`<tbody key=${member.id}>
       <tr><th scope="rowgroup" colspan=${labels.columns.length + services.length}>
         ${member.name}
-        ${member.me && html` <span class="tag">${labels.you}</span>`}
+        ${isViewer(member) && html` <span class="tag">${labels.you}</span>`}
         ${labels.roles[member.role] && html` <span class="tag">${labels.roles[member.role]}</span>`}
       </th></tr>
       ${status.nodes.filter(node => node.member === member.name).map(node => html`

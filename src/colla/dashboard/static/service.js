@@ -1,6 +1,6 @@
 // The view of one service: its state in one sentence, and its tabs.
 
-import { session } from './api.js'
+import { serviceUrl } from './api.js'
 import { runningNodes, serviceHref } from './components.js'
 import { SERVICE_TABS } from './panels.js'
 import { Tabs } from './tabs.js'
@@ -22,7 +22,7 @@ export function ServiceView({ name, tab, status, events, refresh }) {
     : ['bad', labels.down]
   const { environment, command } = service.specification
   const hasOnlyWorkers = environment === 'process' && !command.length
-  const url = !hasOnlyWorkers && (session.member ? service.https_urls[0] : service.url)
+  const url = !hasOnlyWorkers && serviceUrl(service)
   return html`
     <div class="heading">
       <h1 aria-live="polite" aria-atomic="true">${service.name} <em class=${severity}>${headline}</em></h1>

@@ -341,6 +341,7 @@ export const texts = {
     personal: 'This is my own device, so it may open my accounts in apps',
     noGateway: 'Phones cannot reach this node. The password works on any node that has a LAN gateway.',
     passwordHint: 'In an app such as a calendar, enter any user name and this password:',
+    views: 'may view the dashboard',
     operates: domain => `may make changes in the dashboard at ${domain}`,
     listTitle: 'Access tokens',
     summary: ({ services, member }, date) =>

@@ -72,11 +72,13 @@ function describeLink({ link, links }) {
 function TokenList({ tokens, me, refresh }) {
   const [revoke, busy, error] = useAction(id => request('DELETE', `tokens/${encode(id)}`), refresh)
   const canRevoke = token => me?.name === token.member || me?.role === 'administrator'
+  const describe = token => [labels.summary(token, formatDate(token.expires_at_s)),
+    token.operator_domain ? labels.operates(token.operator_domain) : token.dashboard && labels.views,
+  ].filter(Boolean).join(', ')
   return html`<${Card} title=${labels.listTitle} id="tokens">
     <${ErrorNotice} error=${error} />
     <ul class="list">${tokens.map(token => html`<li key=${token.id}>
-      <span>${token.name} <small>${labels.summary(token, formatDate(token.expires_at_s))}
-        ${token.operator_domain && `, ${labels.operates(token.operator_domain)}`}</small></span>
+      <span>${token.name} <small>${describe(token)}</small></span>
       ${canRevoke(token) && html`<button type="button" disabled=${busy} onClick=${() => revoke(token.id)}
         aria-label=${`${texts.revoke}: ${token.name}`}>${texts.revoke}</button>`}
     </li>`)}</ul>

@@ -1,6 +1,6 @@
 // The Variables tab of a service: its environment variables and its secrets.
 
-import { encode, request, servicePath } from './api.js'
+import { encode, request, requestVerbatim, servicePath } from './api.js'
 import { ActionButton, Card, Copyable, Field, Form, Item, Loaded, usePoll, Warning } from './components.js'
 import { formatDateTime } from './texts.js'
 import { html, useRef, useState } from './vendor/preact-htm.js'
@@ -104,7 +104,7 @@ function Secrets({ service, secrets, isOwner, refresh }) {
     setMultiline(false)
   }
   const reveal = async name => {
-    const value = (await request('POST', `${path}/secret-values`)).secrets[name]
+    const value = (await requestVerbatim('POST', `${path}/secret-values`)).secrets[name]
     if (value === undefined) throw new Error(labels.unreadable(name))
     setRevealed({ name, value })
   }

@@ -78,8 +78,7 @@ function VolumeReplicas({ service, volume, status, refresh }) {
           onConfirm=${() => post('volume/failover', { node: newest.node })} />
       </div>`}
     </div>`}
-    <${GroupWarnings} warnings=${volume.advice.map(capitalize)} fallback=${html`<${InviteButton} />`}
-      ...${{ status, refresh }} />
+    <${GroupWarnings} warnings=${volume.advice.map(capitalize)} ...${{ service, status, refresh }} />
     <ul class="replicas">${volume.replicas.map(replica => {
       const [className, text] = describeVolumeReplica(volume, replica)
       return html`<li key=${replica.node} class=${className}><b>${replica.node}</b><span>${text}</span></li>`

@@ -1,14 +1,15 @@
 // Warnings from the node, each with buttons that fix it.
 //
-// A warning is a sentence, and by convention it names the command that helps in backticks. `COMMANDS` maps such
-// a command to the button that does the same. A command without an entry gets a button that copies it, so a new
-// warning never appears without one. Other members can influence the text, so a button that changes something
-// asks first and says what it will do.
+// A warning is a sentence, and by convention it names the command that helps in backticks. `COMMANDS` maps
+// such a command to the button that does the same, and `PHRASES` covers the warnings that name none.
+//
+// Services and other members can influence the text. A button that changes something therefore asks first and
+// says what it will do, and no command is offered for copying unless it matches `DELEGATED_COMMAND`.
 
 import { encode, request, servicePath, session, updateContribution } from './api.js'
-import { ActionButton, Copyable, serviceHref, Warning } from './components.js'
+import { ActionButton, Copyable, Field, Form, isUp, serviceHref, Warning } from './components.js'
 import { count, texts } from './texts.js'
-import { html } from './vendor/preact-htm.js'
+import { html, useState } from './vendor/preact-htm.js'
 
 const labels = {
   invite: 'Invite another node',
@@ -18,8 +19,7 @@ const labels = {
   confirmAsk: (member, text) => `Send this to ${member}? “${text}”`,
   asked: member => `The message was sent to ${member}.`,
   showCommand: node => `Show the command for ${node}`,
-  copyCommand: 'Copy the command',
-  copied: command => `Copied: ${command}`,
+  dismiss: 'Dismiss',
   upgradeRequest: node => `${node} runs an old version of colla. Please run “colla upgrade” there.`,
   why: 'Find out why',
   setSecrets: 'Set secrets',
@@ -40,115 +40,196 @@ const labels = {
   confirmBind: (host, service) => `Let ${host} lead to ${service}?`,
   resize: 'Double its size',
   confirmResize: service => `Double the size limit of the volume of ${service}?`,
-  allowHttps: 'Allow HTTPS',
-  confirmHttps: 'Open ports 80 and 443 of this computer to the Internet, also on the router?',
+  disableBackups: 'Turn off its backups',
+  confirmDisableBackups: service => `Stop making backups of ${service}? The existing ones are kept.`,
+  rename: 'Rename',
+  newName: service => `New name of ${service}`,
+  upload: 'Upload it again',
+  diskUsage: 'Show disk usage',
+  archive: 'Archive this node',
+  confirmArchive: 'Stop this node and archive its directory? With a new invite, it can join again.',
   open: service => `Open ${service}`,
   more: hidden => `Show ${count(hidden, 'more warning')}`,
+}
+/** The options of `colla node contribute` that warnings suggest, as `[field, label, question]`. */
+const CONSENTS = {
+  '--https': ['https', 'Allow HTTPS',
+    'Open ports 80 and 443 of this computer to the Internet, also on the router?'],
+  '--forwarding': ['forwarding', 'Allow forwarding',
+    'Forward encrypted traffic between nodes that reach this node but not each other?'],
+  '--egress': ['egress', 'Allow Internet access',
+    'Let alerts, and the services that request it, reach the Internet from this computer?'],
+  '--name-server': ['name_server', 'Be a name server',
+    'Answer DNS queries from the Internet on port 53? This computer’s public address must never change.'],
+  '--public-ports': ['public_ports', 'Allow public ports',
+    'Open the TCP and UDP ports that the owners of the domains choose, also on the router?'],
+}
+const DELEGATED_COMMAND =
+  new RegExp(`^colla (doctor|node contribute (${Object.keys(CONSENTS).join('|')}|--address ADDRESS))$`)
+const CLOCK_COMMANDS = {
+  linux: 'sudo timedatectl set-ntp true', macos: 'sudo sntp -sS time.apple.com', windows: 'w32tm /resync',
 }
 const SHOWN_MAX = 3
 
 const link = (href, label) => html`<a class="button" href=${href}>${label}</a>`
 
-/** Create an invite and show its command. This is the nearest fix for a problem that needs another computer. */
+/** Create an invite and show its command, for a problem that needs another computer. */
 export const InviteButton = ({ ownNode = false }) => html`
   <${ActionButton} label=${ownNode ? labels.inviteOwn : labels.invite}
     action=${() => request('POST', 'invites', { own_node: ownNode })}
-    done=${({ install, join_token }) => html`
-      <span>${labels.invited}</span><${Copyable} text=${install?.command || `echo ${join_token} | colla join`} />`} />`
+    done=${({ install, join_token }) => html`<span>${labels.invited}</span>
+      <${Copyable} text=${install?.command || `echo ${join_token} | colla join`} />`} />`
 
-/** For something that must be done on `node`: send `text` to its owner, or show `command` if that is oneself. */
+/** For something that must be done on `node`: send `text` to its owner, or show `command` to the owner. */
 export const AskMember = ({ node, status, text, command }) => node.member === status.node.member_name
   ? html`<${ActionButton} label=${labels.showCommand(node.name)} action=${() => command}
       done=${() => html`<${Copyable} text=${command} />`} />`
   : html`<${ActionButton} label=${labels.ask(node.member)} question=${labels.confirmAsk(node.member, text)}
-      action=${() => request('POST', 'messages', { to: [node.member], text })} done=${labels.asked(node.member)} />`
+      action=${() => request('POST', 'messages', { to: [node.member], text })}
+      done=${labels.asked(node.member)} />`
 
-export const AskToUpgrade = ({ node, status }) =>
-  html`<${AskMember} ...${{ node, status }} text=${labels.upgradeRequest(node.name)} command="colla upgrade" />`
+export const AskToUpgrade = ({ node, status }) => html`
+  <${AskMember} ...${{ node, status }} text=${labels.upgradeRequest(node.name)} command="colla upgrade" />`
+
+/** Return the button for a command that must run on `node`, unless the command is unknown. */
+function fixOnNode(node, command, { ask, delegate }) {
+  if (!node || !DELEGATED_COMMAND.test(command)) return undefined
+  const [field, label, question] = node.me && CONSENTS[command.split(' ').at(-1)] || []
+  return field ? ask(label, question, () => updateContribution({ [field]: true })) : delegate(node, command)
+}
 
 /**
  * The fixes by the start of a command. Each gets the command's remaining words and a context, and returns
- * buttons, or nothing if it does not apply. `service` is the one that those words name, if any.
+ * buttons, or nothing if it does not apply.
  */
 const COMMANDS = {
-  'why': (_, { service }) => service && link(serviceHref(service.name), labels.why),
-  'logs': (_, { service }) => service && link(serviceHref(service.name, 'logs'), texts.service.showLogs),
-  'secret set': (_, { service }) => service && link(serviceHref(service.name, 'variables'), labels.setSecrets),
-  'backup': (_, { service }) => service && link(serviceHref(service.name, 'backups'), labels.backups),
   'alert': () => link('#/settings/alerts', labels.alerts),
   'deploy': () => link('#/deploy', labels.redeploy),
-  'invite': words => html`<${InviteButton} ownNode=${words.includes('--my-node')} />`,
+  'object put': () => link('#/files', labels.upload),
+  'node rm': () => link('#/settings/nodes', labels.nodes),
+  'invite': (words, { status }) => status.node.joined
+    && html`<${InviteButton} ownNode=${words.includes('--my-node')} />`,
   'member role': (_, { status, text }) => text.includes(`administrator, ${status.node.member_name}.`) && html`
     ${status.nodes.some(node => node.member !== status.node.member_name) && link('#/members', labels.roles)}
     <${InviteButton} ownNode />`,
-  'restart': (_, { service, ask }) => service && ask(labels.restart, labels.confirmRestart(service.name),
-    () => request('POST', `${servicePath(service.name)}/restart`)),
-  'service transfer': (_, { service, ask }) => service && ask(labels.takeOwnership,
-    labels.confirmOwnership(service.name), () => request('POST', `${servicePath(service.name)}/owner`, {})),
-  'service release': ([, host], { service, ask }) => service && host && ask(labels.release,
-    labels.confirmRelease(service.name, host),
-    () => request('DELETE', `${servicePath(service.name)}/domains/${encode(host)}`)),
-  'domain bind': ([host], { service, ask }) => service && ask(labels.bind, labels.confirmBind(host, service.name),
-    () => request('POST', 'hosts', { host, service: service.name })),
   'domain': () => location.hash !== '#/settings/domains' && link('#/settings/domains', labels.domains),
-  'volume resize': (_, { service, ask }) => service?.specification.volume && ask(labels.resize,
-    labels.confirmResize(service.name), () => request('POST', `${servicePath(service.name)}/volume/resize`,
-      { size_bytes: 2 * service.specification.volume.max_size_bytes })),
-  'node contribute --https': (words, { node, ask }) => !words.length && node?.me
-    && ask(labels.allowHttps, labels.confirmHttps, () => updateContribution({ https: true })),
 }
 
-/** The fixes of warnings that name no command, by a pattern of their text. */
+/** The same for commands about a service, which also get its `name` and its API `path`. */
+const SERVICE_COMMANDS = {
+  'why': (_, { name }) => link(serviceHref(name), labels.why),
+  'logs': (_, { name }) => link(serviceHref(name, 'logs'), texts.service.showLogs),
+  'secret set': (_, { name }) => link(serviceHref(name, 'variables'), labels.setSecrets),
+  'backup disable': (_, { name, path, ask }) => ask(labels.disableBackups, labels.confirmDisableBackups(name),
+    () => request('DELETE', `${path}/backup-schedule`)),
+  'backup': (_, { name }) => link(serviceHref(name, 'backups'), labels.backups),
+  'restart': (_, { name, path, ask }) =>
+    ask(labels.restart, labels.confirmRestart(name), () => request('POST', `${path}/restart`)),
+  'service transfer': (_, { name, path, ask }) =>
+    ask(labels.takeOwnership, labels.confirmOwnership(name), () => request('POST', `${path}/owner`, {})),
+  'service rename': (_, { name, path, refresh }) => html`
+    <${Form} class="inline" submit=${labels.rename} refresh=${refresh}
+      action=${fields => request('POST', `${path}/name`, fields)}>
+      <${Field} label=${labels.newName(name)} name="name" required maxlength="63" /><//>`,
+  'service release': ([, host], { name, path, ask }) => host && ask(labels.release,
+    labels.confirmRelease(name, host), () => request('DELETE', `${path}/domains/${encode(host)}`)),
+  'domain bind': ([host], { name, ask }) =>
+    ask(labels.bind, labels.confirmBind(host, name), () => request('POST', 'hosts', { host, service: name })),
+  'volume resize': (_, { name, path, ask, volume }) => volume && ask(labels.resize, labels.confirmResize(name),
+    () => request('POST', `${path}/volume/resize`, { size_bytes: 2 * volume.max_size_bytes })),
+}
+
+/** Return the node that is called `name`, or this node if there is no name. */
+const findNode = ({ nodes }, name) => nodes.find(node => name ? node.name === name : node.me)
+
+/** The fixes of warnings whose commands have none, by a pattern of their text. */
 const PHRASES = [
   [/^(\S+) runs an? (older|newer) version/, ([, name, age], { status }) => {
-    const node = status.nodes.find(one => age === 'older' ? one.name === name : one.me)
+    const node = findNode(status, age === 'older' && name)
     return node && html`<${AskToUpgrade} ...${{ node, status }} />`
   }],
-  [/only one disk|needs three nodes|three nodes that|no quorum|no other node/i, () => html`<${InviteButton} />`],
-  [/cannot run on .* built for|are lost on every deploy/, () => link('#/deploy', labels.redeploy)],
+  [/primary runs an older version/, () => link('#/settings/nodes', labels.nodes)],
+  [/only one disk|needs three nodes|three nodes that|no quorum|no other node/i,
+    () => html`<${InviteButton} />`],
+  [/cannot run on .* built for|are lost on every deploy|Deploy it with/,
+    () => link('#/deploy', labels.redeploy)],
   [/^(\S+): concurrent changes/, ([, name]) => link(serviceHref(name, 'versions'), labels.versions)],
-  [/^The disk of (\S+) is full/, ([text, name], { status }) => {
-    const node = status.nodes.find(one => one.name === name)
-    return node && html`<${AskMember} ...${{ node, status }} text=${`${text}.`} command="colla doctor" />`
+  [/^(\S+): (Its backup|\d+ scheduled backups)/,
+    ([, name]) => link(serviceHref(name, 'backups'), labels.backups)],
+  [/send to \S+ now/, () => link('#/settings/alerts', labels.alerts)],
+  [/^This node's disk is full/, () => link('#/settings/usage', labels.diskUsage)],
+  [/^The disk of (\S+) is full/,
+    ([, name], context) => fixOnNode(findNode(context.status, name), 'colla doctor', context)],
+  [/^(?:This node's clock|The clock of (\S+)) is /, ([, name], { status, delegate }) => {
+    const node = findNode(status, name)
+    return node && delegate(node, CLOCK_COMMANDS[node.platform.split('-')[0]] || CLOCK_COMMANDS.linux)
   }],
+  [/^There is no link between (\S+) and ([\w-]+)/, ([, ...pair], context) => {
+    const others = context.status.nodes.filter(node => isUp(node) && !pair.includes(node.name))
+    return fixOnNode(others.find(node => node.me) || others[0], 'colla node contribute --forwarding', context)
+  }],
+  [/Ask (\S+) to run `colla group recovery/, ([, member], { status, delegate }) => {
+    const node = status.nodes.find(one => one.member === member)
+    return node && delegate(node, 'colla group recovery export FILE')
+  }],
+  // A node that still has a peer is in the group, whatever a warning claims.
+  [/^(This node no longer belongs|This node could not join|The group does not know)/, (_, { status, ask }) =>
+    !(status.node.joined && status.nodes.some(node => !node.me && node.status === 'online'))
+    && ask(labels.archive, labels.confirmArchive,
+      () => request('POST', 'leave', { archive_directory: true, force: true, skip_drain: true }))],
 ]
 
 function fixCommand(command, context) {
   const words = command.split(' ').slice(1)
-  const start = Object.keys(COMMANDS).find(key => `${words.join(' ')} `.startsWith(`${key} `))
-  const rest = words.slice(start?.split(' ').length)
-  const service = context.status.services.find(({ name }) => rest.includes(name))
-  return start && COMMANDS[start](rest, { ...context, service })
+  const apply = (table, describe) => {
+    const start = Object.keys(table).find(key => `${words.join(' ')} `.startsWith(`${key} `))
+    const rest = start && words.slice(start.split(' ').length), more = rest && describe(rest)
+    return more && table[start](rest, { ...context, ...more })
+  }
+  const describeService = rest => {
+    const service = context.status.services.find(({ name }) => rest.includes(name))
+      || rest[0] === 'SERVICE' && context.subject
+    const { name, specification } = service || {}
+    return service && { name, path: servicePath(name), volume: specification.volume }
+  }
+  return apply(SERVICE_COMMANDS, describeService) || apply(COMMANDS, () => ({}))
 }
 
-/** The buttons that fix the problem that `text` describes. `fallback` is used if nothing better is known. */
-export function Fixes({ text, status, refresh, fallback }) {
-  const ask = (label, question, action) => html`<${ActionButton} ...${{ label, question, action, refresh }} />`
+/**
+ * The buttons that fix the problem that `text` describes. `service` is the one that it is about, if it does
+ * not say so. If no fix is known, `fallback` is shown, or else a link and a button that calls `dismiss`.
+ */
+export function Fixes({ text, status, refresh, service, fallback, dismiss }) {
+  const subject = service || status.services.find(({ name }) => text.split(/[ :]/)[0] === name)
+  const context = {
+    text, status, refresh, subject,
+    ask: (label, question, action) => html`<${ActionButton} ...${{ label, question, action, refresh }} />`,
+    delegate: (node, command) =>
+      html`<${AskMember} ...${{ node, status, command }} text=${text.replaceAll('`', '')} />`,
+  }
   // A command that must run elsewhere is followed by "on NODE".
-  const commands = [...text.matchAll(/`(colla [^`]+)`(?: on ([\w-]+))?/g)].map(([, command, name]) =>
-    ({ command, node: status.nodes.find(node => name ? node.name === name : node.me) }))
-  const context = { text, status, ask }
-  const byCommand = commands.map(({ command, node }) => node && !node.me
-    ? html`<${AskMember} ...${{ node, status, command }} text=${text.replaceAll('`', '')} />`
-    : fixCommand(command, { ...context, node })).filter(Boolean)
+  const byCommand = [...text.matchAll(/`(colla [^`]+)`(?: on ([\w-]+))?/g)].map(([, command, name]) =>
+    fixOnNode(findNode(status, name), command, context) || fixCommand(command, context)).filter(Boolean)
   const byPhrase = PHRASES.map(([pattern, fix]) => pattern.test(text) && fix(pattern.exec(text), context))
   const fixes = byCommand.length ? byCommand : byPhrase.filter(Boolean)
   if (fixes.length) return fixes
-  const service = status.services.find(({ name }) => text.split(/[ :]/)[0] === name)
-  if (commands.length && !fallback) {
-    const { command } = commands[0]
-    return html`<${ActionButton} label=${labels.copyCommand} done=${labels.copied(command)}
-      action=${() => navigator.clipboard.writeText(command)} />`
-  }
-  return fallback || (service ? link(serviceHref(service.name), labels.open(service.name))
-    : link('#/settings/nodes', labels.nodes))
+  return fallback || html`
+    ${subject ? link(serviceHref(subject.name), labels.open(subject.name))
+      : link('#/settings/nodes', labels.nodes)}
+    <button type="button" onClick=${dismiss}>${labels.dismiss}</button>`
 }
 
-/** A list of warnings with their fixes. Only the first few are shown at first, which keeps a page calm. */
-export function GroupWarnings({ warnings, status, refresh, fallback }) {
-  const all = [...new Set(warnings.filter(Boolean))].map(text => html`
-    <${Warning} key=${text} text=${text}>
-      ${!session.readOnly && html`<${Fixes} ...${{ text, status, refresh, fallback }} />`}<//>`)
+/**
+ * A list of warnings with their fixes. Only the first few are shown at first, which keeps a page calm.
+ * Some warnings only report a past event. A dismissal lasts until the browser tab or the node is closed.
+ */
+export function GroupWarnings({ warnings, status, ...props }) {
+  const [, redraw] = useState(null)
+  const keyOf = text => `dismissed ${status.node.pid} ${text}`
+  const dismiss = text => { sessionStorage.setItem(keyOf(text), 'yes'); redraw(text) }
+  const all = [...new Set(warnings)].filter(text => text && !sessionStorage.getItem(keyOf(text)))
+    .map(text => html`<${Warning} key=${text} text=${text}>
+      <${Fixes} ...${{ text, status, ...props }} dismiss=${() => dismiss(text)} /><//>`)
   return html`${all.slice(0, SHOWN_MAX)}${all.length > SHOWN_MAX && html`
     <details class="more-warnings"><summary>${labels.more(all.length - SHOWN_MAX)}</summary>
       ${all.slice(SHOWN_MAX)}</details>`}`
