@@ -89,3 +89,18 @@ async def test_a_terminal_takes_input_and_sizes_and_reports_the_exit_code(progra
     await programs.client.write_terminal(spec.replica_id, "a", typed)
     rest = [one async for one in outputs]
     assert "".join(one.text for one in rest).endswith("hello Zoë\r\n12 66\r\n") and rest[-1].exit_code == 3
+
+
+async def test_a_terminal_loses_nothing_of_a_long_paste_or_of_its_last_output(programs):
+    spec = programs.make_spec()
+    await programs.start_until_ready(spec)
+    script = "stty raw -echo; echo ready; head -c 160000 | wc -c; printf 'a\\0000\\n'; seq 100000"
+    request = TerminalRequest(terminal="b", command=("/bin/sh", "-c", script), rows=11, columns=55)
+    outputs, text = programs.client.open_terminal(spec.replica_id, request), ""
+    while "ready\n" not in text:
+        text += (await anext(outputs)).text
+    for _ in range(10):
+        await programs.client.write_terminal(spec.replica_id, "b", TerminalInput(text="x" * 16000))
+    rest = [one async for one in outputs]
+    lines = "".join(one.text for one in rest).replace("\0", "").split()
+    assert lines == ["160000", "a0", *map(str, range(1, 100001))] and rest[-1].exit_code == 0

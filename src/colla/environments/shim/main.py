@@ -45,11 +45,14 @@ import stat
 import sys
 import time
 from collections.abc import Callable
-from typing import Any, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from colla.capture.freezer import Freezer
 
 from .port_finder import PortFinder
+
+if TYPE_CHECKING:
+    from .terminal import TerminalRelay
 
 CONNECTIONS_MAX = 4096
 """The most inbound connections to relay at once. Further ones wait in the listener's backlog.
@@ -704,8 +707,8 @@ class ShimControlRequest:
 
     `{"log": [...]}` adds lines to the log, and closes the connection.
 
-    With `"terminal": [rows, columns]`, the command runs on a new pseudoterminal instead. The response is then
-    one byte that carries the descriptor of its master side, followed by the same exit code.
+    With `"terminal": [rows, columns]`, the command runs on a new pseudoterminal instead, which a
+    `TerminalRelay` connects to the connection.
 
     `{"freeze_s": n}` freezes the program and its descendants. The shim sends one line once all are suspended.
     When the time is up, it resumes them and closes the connection.
@@ -715,7 +718,7 @@ class ShimControlRequest:
         self.requests, self.connection, self.shim = requests, connection, requests.shim
         self.request_bytes, self.pid, self.deadline_s = b"", 0, time.monotonic() + TIMEOUT_S_MAX
         self.freezes = self.is_logged = False
-        self.has_terminal = False
+        self.terminal: TerminalRelay | None = None
         self.trailer = b""
         self.shim.selector.register(connection, selectors.EVENT_READ, self.on_ready)
 
@@ -726,6 +729,9 @@ class ShimControlRequest:
         complete. A disconnect, or an oversized or invalid request, cancels it. When it is writable, the
         command has finished, so this sends the exit code and closes the connection.
         """
+        if self.terminal:
+            self.on_terminal_ready(self.terminal)
+            return
         try:
             if mask & selectors.EVENT_WRITE:
                 self.connection.send(self.trailer, socket.MSG_DONTWAIT)
@@ -746,6 +752,21 @@ class ShimControlRequest:
                 self.begin(json.loads(self.request_bytes))
             except (ValueError, KeyError, TypeError, OSError):
                 self.close()
+
+    def on_terminal_ready(self, terminal: TerminalRelay) -> None:
+        """Relay what the connection of a terminal allows now, and close it when either side has ended."""
+        try:
+            data = self.connection.recv(REQUEST_BYTES_MAX, socket.MSG_DONTWAIT) or None
+        except BlockingIOError:
+            data = b""
+        except OSError:
+            data = None
+        if data is not None:
+            terminal.receive(data)
+            terminal.pump()
+        if data is None or terminal.is_finished:
+            self.kill()
+            self.close()
 
     def begin(self, request: dict[str, Any]) -> None:
         """Carry out a parsed request: suspend the program if it has `freeze_s`, or else start its `command`.
@@ -784,23 +805,19 @@ class ShimControlRequest:
             exec_program(exec_config, self.shim.env | request.get("env", {}), [output] * 3)
 
     def begin_terminal(self, command: list[str], size: list[int]) -> None:
-        """Start a command on a new pseudoterminal of `size` (rows, columns), and send its master side."""
-        import fcntl
-        import struct
-        import termios
+        """Start a command on a new pseudoterminal of `size` (rows, columns)."""
+        from .terminal import TerminalRelay
 
-        master, terminal = os.openpty()
+        terminal = self.terminal = TerminalRelay(self.shim.selector, self.connection, size)
         try:
-            fcntl.ioctl(master, termios.TIOCSWINSZ, struct.pack("4H", *size, 0, 0))
-            socket.send_fds(self.connection, [b"t"], [master])
-            self.has_terminal, self.pid = True, self.shim.fork_while_thawed()
+            self.pid = self.shim.fork_while_thawed()
             if not self.pid:
                 exec_config = self.shim.config | {"command": command, "listen": "port", "terminal": True}
                 env = self.shim.env | {"TERM": "xterm-256color"}
-                exec_program(exec_config, env, [move_fd_above_3(terminal)] * 3)
+                exec_program(exec_config, env, [move_fd_above_3(terminal.slave)] * 3)
         finally:
-            os.close(master)
-            os.close(terminal)
+            os.close(terminal.slave)
+        terminal.pump()
 
     def on_exit(self, status: int) -> None:
         """Kill what is left of the command's process group, and queue its exit code for sending."""
@@ -808,7 +825,10 @@ class ShimControlRequest:
         self.pid = 0
         self.trailer = b"\0%d\n" % os.waitstatus_to_exitcode(status)
         self.deadline_s = time.monotonic() + TIMEOUT_S_MAX
-        self.shim.selector.modify(self.connection, selectors.EVENT_WRITE, self.on_ready)
+        if self.terminal:
+            self.terminal.finish(self.trailer)
+        else:
+            self.shim.selector.modify(self.connection, selectors.EVENT_WRITE, self.on_ready)
 
     def stop(self) -> None:
         """End a request whose time is up.
@@ -827,7 +847,7 @@ class ShimControlRequest:
             with contextlib.suppress(ProcessLookupError, PermissionError):
                 os.killpg(self.pid, signal.SIGKILL)
         # A shell on a terminal gives each of its jobs a process group of its own.
-        for pid in list_descendants() if self.pid and self.has_terminal else ():
+        for pid in list_descendants() if self.pid and self.terminal else ():
             with contextlib.suppress(ProcessLookupError, PermissionError):
                 if os.getsid(pid) == self.pid:
                     os.kill(pid, signal.SIGKILL)
@@ -840,6 +860,8 @@ class ShimControlRequest:
         if self.freezes:
             self.shim.freezer.thaw()
             self.shim.freezer_lock.release()
+        if self.terminal:
+            self.terminal.close()
         self.shim.selector.unregister(self.connection)
         self.requests.open.remove(self)
         with contextlib.suppress(OSError):
