@@ -33,7 +33,6 @@ from real_nodes import deploy, everything, fetch_front_page, get_replica_locatio
 from waiting import eventually
 
 from colla.api import types
-from colla.client.alerts import AlertClient
 from colla.client.client import Client
 from colla.client.jobs import list_jobs
 from colla.core.presence.anomalies import CLOCK_HINT, DUPLICATE_KEY_HINT
@@ -577,14 +576,14 @@ async def test_the_options_of_jobs_and_alerts_reach_the_node(club: DashboardGrou
         await tab.get_by_label("Who may send").select_option(senders)
         await club.button("Subscribe").click()
         await tab.get_by_role("button", name="Send a test").nth(port - 1).wait_for()
-    found = await attic.ask(lambda client: AlertClient(client).list_all())
+    found = await attic.ask(lambda client: client.alerts.list_all())
     assert {(one.mine, one.heartbeat, len(one.senders)) for one in found} == {
         (True, False, 2),
         (False, True, 3),
     }
     for one in found:
         await club.confirm(f"Remove: {one.name}")
-    await wait_for_api(club, lambda client: AlertClient(client).list_all(), lambda found: not found)
+    await wait_for_api(club, lambda client: client.alerts.list_all(), lambda found: not found)
 
     await club.visit("settings/usage")
     await tab.get_by_role("link", name=GUESTBOOK).click()
