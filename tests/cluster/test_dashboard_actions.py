@@ -482,7 +482,12 @@ async def test_domains_and_addresses_are_added_and_removed(club: DashboardGroup,
         await wait_for_api(
             club, lambda client: client.get_service("shop"), lambda one: not one.specification.domains
         )
+    removed = await club.nodes["cellar"].ask(lambda client: client.get_service("shop"))
     await club.nodes["cellar"].ask(lambda client: client.remove_service("shop"))
+    await wait_for_api(club, Client.list_services, lambda found: all(one.name != "shop" for one in found))
+    await club.visit("")
+    await club.wait_for_text("ben removed shop.")
+    assert removed.id not in await tab.locator(".activity").inner_text()
 
     await club.visit("settings/domains")
     for left, name in enumerate(("cellar", "attic")):

@@ -130,6 +130,17 @@ def test_there_are_no_unfinished_work_markers(root: Path) -> None:
     assert not found, "\n".join(found)
 
 
+def test_dashboard_sources_are_wrapped(root: Path) -> None:
+    paths = sorted((root / "src" / "colla" / "dashboard" / "static").glob("*.*s"))
+    long = [
+        f"{path.name}:{number}"
+        for path in paths
+        for number, line in enumerate(path.read_text("utf-8").splitlines(), 1)
+        if len(line) > 110
+    ]
+    assert paths and not long
+
+
 def test_no_text_suggests_installing_colla_from_pypi(root: Path) -> None:
     """The name `colla` on PyPI does not belong to this project."""
     assert all(

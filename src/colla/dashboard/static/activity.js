@@ -6,6 +6,8 @@ import { texts, toSentence } from './texts.js'
 const EVENTS_MAX = 200
 const MERGE_WINDOW_S = 20
 const PRESENCE_KINDS = ['node_online', 'node_offline', 'node_left']
+// The API names a service that has been removed by its ID.
+const SERVICE_ID = /^[0-9a-f]{32}$/
 // Events of these kinds are shown with the text that the API provides.
 const VERBATIM_KINDS = [
   'created', 'updated', 'renamed', 'activated', 'deactivated', 'scaled', 'service_removed',
@@ -49,6 +51,7 @@ function summarize(events) {
     const node = event.about_node || event.node
     const previous = entries.at(-1)
     const add = text => entries.push({ at_s, text })
+    if (SERVICE_ID.test(service) && !VERBATIM_KINDS.includes(kind)) continue
     if (kind === 'replica_ready') {
       if (previous?.service === service && at_s - previous.at_s < MERGE_WINDOW_S) {
         if (!previous.nodes.includes(node)) previous.nodes.push(node)

@@ -4,16 +4,19 @@ import { encode, request } from './api.js'
 import { ActionButton, Card, Field, Form, Item, Loaded, serviceHref, usePoll, Warning } from './components.js'
 import { formatDateTime } from './texts.js'
 import { html } from './vendor/preact-htm.js'
+import { Fixes } from './warnings.js'
 
 const OWN_NODES = '', ANY_NODE = '*'
 
 const labels = {
   addTitle: 'Add a subscription',
-  about: 'colla sends one message when a service is down or no longer tolerates a failure, a disk is filling up, '
-    + 'a backup, job or certificate renewal fails, or an upgrade is available. It sends another when that is over.',
+  about: 'colla sends one message when a service is down or no longer tolerates a failure, a disk is filling '
+    + 'up, a backup, job or certificate renewal fails, or an upgrade is available. It sends another when '
+    + 'that is over.',
   url: 'URL',
   urlHint: 'For example ntfys://ntfy.sh/TOPIC, mailtos://USER:PASSWORD@example.org, tgram://TOKEN/CHAT or an '
-    + 'https:// webhook. It is stored encrypted and is never shown again. Add it again to change its options.',
+    + 'https:// webhook. It is stored encrypted and is never shown again. Add it again to change its '
+    + 'options.',
   purpose: 'What to send',
   purposes: [
     ['group', 'Alerts about the whole group'],
@@ -21,7 +24,8 @@ const labels = {
     ['heartbeat', 'A heartbeat every minute, for an outside monitor'],
   ],
   senders: 'Who may send',
-  sendersHint: 'These nodes can read the URL. Allow at least two, so that one can report the failure of the other.',
+  sendersHint: 'These nodes can read the URL. Allow at least two, so that one can report the failure of the '
+    + 'other.',
   ownNodes: 'Only my nodes',
   anyNode: 'The nodes of all members',
   alsoNode: name => `My nodes and ${name}`,
@@ -34,7 +38,8 @@ const labels = {
   senderList: 'Senders',
   alertList: 'Latest alerts',
   noAlerts: 'Nothing has been reported.',
-  sent: one => `${one.is_firing ? 'Firing' : 'Resolved'}, sent by ${one.sender} on ${formatDateTime(one.sent_s)}`,
+  sent: one =>
+    `${one.is_firing ? 'Firing' : 'Resolved'}, sent by ${one.sender} on ${formatDateTime(one.sent_s)}`,
   open: name => `Open ${name}`,
   change: 'Add or change a URL',
   test: 'Send a test',
@@ -47,12 +52,12 @@ const labels = {
 export default function Alerts({ status }) {
   const [subscriptions, refresh] = usePoll('alerts')
   return html`<${Loaded} value=${subscriptions}>${list => html`
-    ${list.map(one => html`<${Subscription} key=${one.name} subscription=${one} refresh=${refresh} />`)}
+    ${list.map(one => html`<${Subscription} key=${one.name} subscription=${one} ...${{ status, refresh }} />`)}
     <${SubscriptionForm} key="form" ...${{ status, refresh }} />`}
   <//>`
 }
 
-function Subscription({ subscription, refresh }) {
+function Subscription({ subscription, status, refresh }) {
   const { name, senders, alerts, warning } = subscription, path = `alerts/${encode(name)}`
   const test = async () => {
     const response = await request('POST', `${path}/test`, {})
@@ -65,12 +70,14 @@ function Subscription({ subscription, refresh }) {
   return html`<${Card} title=${name}>
     <p class="muted">${labels.summary(subscription)}</p>
     ${warning && html`<${Warning} text=${problem} severe=${!senders.some(one => one.state === 'ready')}>
+      ${warning.includes('`colla node') && html`<${Fixes} text=${warning} ...${{ status, refresh }} />`}
       <button type="button" onClick=${focusForm}>${labels.change}</button>
     <//>`}
     ${!subscription.heartbeat && html`<h3>${labels.alertList}</h3>
       ${alerts.length === 0 ? html`<p class="muted">${labels.noAlerts}</p>` : html`<ul class="list divided">
         ${alerts.map(one => html`<${Item} key=${one.title} title=${one.title} detail=${labels.sent(one)}>
-          ${one.is_firing && one.service && html`<a href=${serviceHref(one.service)}>${labels.open(one.service)}</a>`}
+          ${one.is_firing && one.service
+            && html`<a href=${serviceHref(one.service)}>${labels.open(one.service)}</a>`}
         <//>`)}
       </ul>`}`}
     <h3>${labels.senderList}</h3>
@@ -78,8 +85,8 @@ function Subscription({ subscription, refresh }) {
       <${Item} key=${node} title=${node} detail=${labels.states[state] + (reason && `: ${reason}`)} />`)}
     </ul>
     <div class="buttons">
-      <${ActionButton} label=${labels.test} name=${`${labels.test}: ${name}`} action=${test} done=${labels.tested}
-        refresh=${refresh} />
+      <${ActionButton} label=${labels.test} name=${`${labels.test}: ${name}`} action=${test}
+        done=${labels.tested} refresh=${refresh} />
       <${ActionButton} label=${labels.remove} name=${`${labels.remove}: ${name}`} refresh=${refresh}
         question=${labels.removeQuestion(name)} action=${() => request('DELETE', path)} />
     </div>

@@ -65,7 +65,7 @@ export async function request(method, path, body) {
 /** Like `request`, but the strings are not sanitized. Use it for a value that must be copied exactly. */
 export const requestVerbatim = async (method, path) => overNetwork((await send(method, path)).json())
 
-/** Read an NDJSON stream until it ends or `signal` aborts it. Calls `onOpen` once, then `onValue` per line. */
+/** Read an NDJSON stream until it ends or `signal` aborts it. Calls `onOpen`, then `onValue` per line. */
 export async function stream(path, signal, onOpen, onValue) {
   const response = await send('GET', path, undefined, signal)
   const reader = response.body.pipeThrough(new TextDecoderStream()).getReader()
@@ -85,7 +85,8 @@ export function saveFile(name, blob) {
 }
 
 /** Save the response to `GET path` as a file. */
-export const download = async (path, name) => saveFile(name, await overNetwork((await send('GET', path)).blob()))
+export const download = async (path, name) =>
+  saveFile(name, await overNetwork((await send('GET', path)).blob()))
 
 /** Return the URL at which this browser can open a service, if there is one. */
 export const serviceUrl = service => session.member ? service.https_urls[0] : service.url

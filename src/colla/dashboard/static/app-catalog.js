@@ -1,6 +1,6 @@
 // The app catalog: browsing app templates and installing one. The Deploy view shares its form fields.
 
-import { encode, request, servicePath } from './api.js'
+import { encode, request, servicePath, serviceUrl } from './api.js'
 import { ErrorNotice, handleSubmit, Properties, serviceHref, useAction, usePoll } from './components.js'
 import { formatSize, texts } from './texts.js'
 import { html, useEffect, useRef, useState } from './vendor/preact-htm.js'
@@ -156,7 +156,7 @@ export function readInstallForm(form) {
 /** Show the startup of a newly installed app, and the secrets that were generated for it. */
 export function InstallResult({ result, status }) {
   const service = status.services.find(({ name }) => name === result.name)
-  // An update of an app has a release phase. Until that has passed, a running replica is the previous version.
+  // An update of an app has a release phase. Until that has passed, the previous version runs.
   const [phase] = usePoll(result.release ? `${servicePath(result.name)}/release` : '')
   const isRefused = phase?.id === result.release && phase.state === 'failed'
   const isRunning = service?.locations.length > 0 && (!result.release || phase?.state === 'passed')
@@ -166,12 +166,17 @@ export function InstallResult({ result, status }) {
   const failure = !isRunning && why?.failures.findLast(({ version }) => version === service?.version)
   const headline = isRunning ? labels.ready : failure || isRefused ? labels.failed : labels.starting
   const secrets = Object.entries(result.generated)
+  const url = isRunning && (service.specification.base_url || service.specification.user_header)
+    && serviceUrl(service)
+  const url = isRunning && (service.specification.base_url || service.specification.user_header)
+    && serviceUrl(service)
   return html`<h1 aria-live="polite">${result.name} <em class=${isRunning ? 'good' : ''}>${headline}</em></h1>
-    <${ErrorNotice} error=${isRefused ? { message: phase.reason, hint: phase.restored_version ? labels.restored : '' }
+    <${ErrorNotice} error=${isRefused ? { message: phase.reason,
+      hint: phase.restored_version ? labels.restored : '' }
       : failure && { message: `${failure.exit_summary} ${failure.cause}`, hint: failure.hint }} />
     <p class="buttons">
-      ${isRunning && (service.specification.base_url || service.specification.user_header) && html`<a class="button primary" href=${service.url}
-        target="_blank" rel="noopener">${texts.service.open}</a>`}
+      ${url && html`
+        <a class="button primary" href=${url} target="_blank" rel="noopener">${texts.service.open}</a>`}
       <a class="button" href=${serviceHref(result.name)}>${texts.deploy.viewService}</a>
     </p>
     ${secrets.length > 0 && html`<details class="card deploy-form">

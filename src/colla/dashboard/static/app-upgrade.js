@@ -7,7 +7,8 @@ import { html } from './vendor/preact-htm.js'
 
 const labels = {
   title: 'App upgrade',
-  origin: ({ name, catalog }) => `This service was installed from the ${catalog ? '' : 'starter '}app ${name}.`,
+  origin: ({ name, catalog }) =>
+    `This service was installed from the ${catalog ? '' : 'starter '}app ${name}.`,
   ownerOnly: owner => `Only its owner, ${owner}, can upgrade it.`,
   check: 'Check for an upgrade',
   working: 'Working…',
@@ -30,7 +31,8 @@ export default function AppUpgrade({ service, status, refresh }) {
   const path = `app-catalog/upgrades/${encode(service.name)}`
   const [upgrade, upgrading, upgradeError, result, reset] = useAction(
     ({ definition }) => request('POST', path, { definition }), refresh)
-  const [check, checking, checkError, found] = useAction(() => { reset(); return request('POST', `${path}/check`) })
+  const [check, checking, checkError, found] =
+    useAction(() => { reset(); return request('POST', `${path}/check`) })
   const busy = checking || upgrading
   const [progress] = usePoll(busy ? 'app-catalog/progress' : '', 1000)
   const isOwner = service.owner === status.node.member_name
@@ -41,7 +43,8 @@ export default function AppUpgrade({ service, status, refresh }) {
       : found && html`<${Findings} ...${{ service, found }} />`}
     ${busy && html`<p role="status">${progress?.[service.name] || labels.working}</p><progress></progress>`}
     ${isOwner && html`<p class="buttons">
-      ${found?.changes.length > 0 && !result && html`<button type="button" class="primary" aria-disabled=${busy}
+      ${found?.changes.length > 0 && !result
+        && html`<button type="button" class="primary" aria-disabled=${busy}
         onClick=${() => busy || upgrade(found)}>${labels.upgrade}</button>`}
       <button type="button" aria-disabled=${busy} onClick=${() => busy || check()}>${labels.check}</button>
     </p>`}
@@ -75,7 +78,8 @@ function UpgradeOutcome({ service, result, refresh }) {
     return html`<p role="status">${labels.superseded}</p>`
   }
   if (result.release) {
-    if (state.state === 'failed') return failure(labels[state.restored_version ? 'restored' : 'failed'](state.reason))
+    const describe = state.restored_version ? labels.restored : labels.failed
+    if (state.state === 'failed') return failure(describe(state.reason))
     return state.state === 'passed' ? upgraded : waiting
   }
   const exit = state.failures.findLast(({ version }) => version === result.version)

@@ -31,7 +31,8 @@ const VIEWS = {
   },
   settings: { component: SettingsView, queries: () => ({}), readable: true },
   files: { component: props => html`<${Panel} file="./files.js" props=${props} />`, queries: () => ({}) },
-  messages: { component: props => html`<${Panel} file="./messages.js" props=${props} />`, queries: () => ({}) },
+  messages: { component: props => html`<${Panel} file="./messages.js" props=${props} />`,
+    queries: () => ({}) },
   deploy: { component: DeployView, queries: () => ({}) },
   app: { component: AppView, queries: () => ({ progress: 'app-catalog/progress' }) },
 }
@@ -138,7 +139,8 @@ function App() {
   // Right after navigation, `state` still holds the data of the previous route.
   const isLoaded = status && state.route.view === route.view && state.route.name === route.name
   const isUpgrading = ['waiting', 'draining'].includes(status?.upgrade?.phase)
-  const stoppedNotice = isUpgrading ? texts.upgrade.restarting : session.member ? texts.gatewayLost : texts.nodeStopped
+  const stoppedNotice = isUpgrading ? texts.upgrade.restarting
+    : session.member ? texts.gatewayLost : texts.nodeStopped
   // The scripts come from the node, so the page is reloaded after an upgrade.
   const loadedVersion = useRef('')
   useEffect(() => {

@@ -10,7 +10,8 @@ import { html, useEffect, useState } from './vendor/preact-htm.js'
 const labels = {
   notOwner: owner => `Only ${owner} can see and change the backups of this service.`,
   schedule: 'Schedule',
-  off: 'Backups are off. Snapshots stay inside the group, so only a backup survives the loss of all its nodes.',
+  off: 'Backups are off. Snapshots stay inside the group, so only a backup survives the loss of all its '
+    + 'nodes.',
   repository: 'Repository',
   repositoryHint: 'A restic repository: a directory on another disk, sftp:USER@HOST:/PATH or '
     + 's3:https://HOST/BUCKET. It is created if it does not exist.',
@@ -54,7 +55,8 @@ export default function Backups({ service, status }) {
   return html`
     ${recoveryKey && html`<div class="notice" role="status">
       <b>${labels.keyTitle}</b><span>${labels.keyHint}</span><${Copyable} text=${recoveryKey} />
-      <div class="buttons"><button type="button" onClick=${() => setRecoveryKey('')}>${labels.keySaved}</button></div>
+      <div class="buttons">
+        <button type="button" onClick=${() => setRecoveryKey('')}>${labels.keySaved}</button></div>
     </div>`}
     <${Loaded} value=${schedules}>${all => {
       const schedule = all.find(one => one.service === service.name) || {}
@@ -77,7 +79,8 @@ function Schedule({ service, schedule, setRecoveryKey, refresh }) {
       [labels.repository, schedule.repository],
       [labels.interval, listIntervals(schedule).find(([seconds]) => seconds === schedule.interval_s)[1]],
       [labels.last, schedule.last_backup_s ? formatDateTime(schedule.last_backup_s) : labels.never],
-      [labels.next, schedule.running_on ? labels.running(schedule.running_on) : formatDateTime(schedule.due_s)],
+      [labels.next,
+        schedule.running_on ? labels.running(schedule.running_on) : formatDateTime(schedule.due_s)],
     ]} />
     <div class="buttons">
       <${ActionButton} label=${labels.run} ...${run} />
@@ -128,13 +131,15 @@ function BackupList({ service, schedule }) {
   const restore = ({ name }) =>
     request('POST', 'backups/restore', { source: { service: service.name }, id: chosen, name })
   const describe = ({ service: name, warnings }) => html`<span>
-    ${labels.restored} <a href=${serviceHref(name)}>${name}</a>. ${warnings.join(' ').replaceAll('`', '')}</span>`
+    ${labels.restored} <a href=${serviceHref(name)}>${name}</a>. ${
+      warnings.join(' ').replaceAll('`', '')}</span>`
   const renderItem = ({ id, at_s }) => html`
     <${Item} key=${id} title=${formatDateTime(at_s, true)} detail=${id.slice(0, 8)}>
       <button type="button" aria-expanded=${chosen === id}
         onClick=${() => setChosen(chosen === id ? '' : id)}>${labels.restore}</button>
     <//>
-    ${chosen === id && html`<li><${Form} submit=${labels.restoreSubmit} action=${restore} done=${describe} keep>
+    ${chosen === id && html`<li>
+      <${Form} submit=${labels.restoreSubmit} action=${restore} done=${describe} keep>
       <${Field} label=${labels.restoreName} name="name" required initial=${`${service.name}-restored`}
         hint=${labels.restoreHint} /><//></li>`}`
   return html`<${Card} title=${labels.backups}><${Loaded} value=${backups}>${all => all.length

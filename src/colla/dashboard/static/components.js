@@ -121,7 +121,8 @@ export function usePoll(path, intervalMs = POLL_INTERVAL_MS) {
     let stopped = false, timer = 0
     const poll = async () => {
       if (!document.hidden) {
-        const response = await (typeof path === 'function' ? path() : request('GET', path)).catch(error => error)
+        const response = await (typeof path === 'function' ? path() : request('GET', path))
+          .catch(error => error)
         if (!stopped) setState({ path, response })
       }
       if (!stopped) timer = setTimeout(poll, intervalMs)
@@ -177,7 +178,7 @@ export function Form({ submit, action, done, refresh, keep, children, ...attribu
 }
 
 /**
- * A labeled field of a `Form`, which starts with the value `initial`. `options` (an array of `[value, label]`)
+ * A labeled field of a `Form`, which starts with the value `initial`. `options` (`[value, label]` pairs)
  * makes it a menu, and `rows` a text area. Other attributes, such as `name` and `type`, go to the control.
  */
 export function Field({ label, hint, options, initial, ...attributes }) {
@@ -193,7 +194,8 @@ export function Field({ label, hint, options, initial, ...attributes }) {
   const shared = { id, ref: control, 'aria-describedby': hint && `${id}-hint`, ...attributes }
   const description = hint && html`<small id=${`${id}-hint`}>${hint}</small>`
   if (attributes.type === 'checkbox') {
-    return html`<div class="field"><label class="choice"><input ...${shared} />${label}</label>${description}</div>`
+    return html`<div class="field"><label class="choice"><input ...${shared} />${label}</label>
+      ${description}</div>`
   }
   return html`<div class="field">
     <label for=${id}>${label}</label>
@@ -206,7 +208,8 @@ export function Field({ label, hint, options, initial, ...attributes }) {
 }
 
 /** A warning. Its children are the buttons that fix the problem, and every warning must have one. */
-export const Warning = ({ text, severe, children }) => html`<div class=${`notice warning ${severe ? 'bad' : ''}`}>
+export const Warning = ({ text, severe, children }) =>
+  html`<div class=${`notice warning ${severe ? 'bad' : ''}`}>
   <p>${text.split('`').map((part, index) => index % 2 ? html`<samp>${part}</samp>` : part)}${
     /[.!?]$/.test(text) ? '' : '.'}</p>
   ${!session.readOnly && html`<div class="buttons">${children}</div>`}
@@ -220,7 +223,8 @@ export const Item = ({ title, detail, children }) => html`<li>
 
 /** Text that the user will paste elsewhere, such as a command or a key, with a button that copies it. */
 export function Copyable({ text }) {
-  const [copy, , error, copied] = useAction(async () => { await navigator.clipboard.writeText(text); return text })
+  const [copy, , error, copied] =
+    useAction(async () => { await navigator.clipboard.writeText(text); return text })
   return html`<div class="copyable">
     <code tabindex="0">${text}</code>
     <button type="button" onClick=${copy}>${copied === text ? texts.copied : texts.copy}</button>

@@ -45,7 +45,8 @@ export default function DeployKeys({ service }) {
   <//>
   ${service.can_modify && html`<${Card} title=${labels.newTitle}>
     <${Form} submit=${labels.create} refresh=${refresh}
-        action=${fields => request('POST', path, fields)} done=${created => html`<${NewKey} ...${created} />`}>
+        action=${fields => request('POST', path, fields)}
+        done=${created => html`<${NewKey} ...${created} />`}>
       <${Field} label=${labels.name} hint=${labels.nameHint} name="name" required />
     <//>
   <//>`}`

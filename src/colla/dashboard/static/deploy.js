@@ -1,6 +1,6 @@
 // The Deploy view: uploads a dropped directory or files to the local node and deploys them as a service.
 
-import { encode, request } from './api.js'
+import { encode, request, serviceUrl, serviceUrl } from './api.js'
 import {
   AppCatalog, InstallOptions, InstallResult, NameField, readInstallForm, slugify, SubmitButtons,
   VariableFields,
@@ -100,7 +100,8 @@ export function DeployView({ status, refresh }) {
   const reset = () => { resetAction(); setFiles(null); setVariables([]); setRequests([]) }
   if (result?.generated) return html`<${InstallResult} ...${{ result, status }} />`
   if (result && files) {
-    const url = status.services.find(service => service.name === result.name)?.url
+    const service = status.services.find(one => one.name === result.name)
+    const url = service && serviceUrl(service)
     return html`<h1><em class="good">${labels.deployed(result.name)}</em></h1>
       <p class="buttons">
         <a class="button primary" href=${serviceHref(result.name)}>${labels.viewService}</a>

@@ -2,8 +2,8 @@
 
 import { encode, request, session, updateContribution } from './api.js'
 import {
-  ActionButton, Card, Copyable, ErrorNotice, Field, Form, Item, Loaded, Properties, serviceHref, useAction, usePoll,
-  Warning,
+  ActionButton, Card, Copyable, ErrorNotice, Field, Form, Item, Loaded, Properties, serviceHref, useAction,
+  usePoll, Warning,
 } from './components.js'
 import { capitalize, toSentence } from './texts.js'
 import { html, useState } from './vendor/preact-htm.js'
@@ -117,7 +117,8 @@ function Checks({ domain, status, refresh }) {
   const findings = checks?.filter(one => one.status !== 'ok')
   const again = html`<button type="button" onClick=${check}>${labels.again}</button>`
   return html`<div class="buttons spaced">
-      <button type="button" aria-disabled=${busy} onClick=${check}>${busy ? labels.checking : labels.check}</button>
+      <button type="button" aria-disabled=${busy} onClick=${check}>
+        ${busy ? labels.checking : labels.check}</button>
       <${ActionButton} label=${labels.removeDomain} question=${labels.confirmRemoveDomain(domain.name)}
         action=${() => request('DELETE', path)} refresh=${refresh} />
     </div>
@@ -125,7 +126,8 @@ function Checks({ domain, status, refresh }) {
       <${ErrorNotice} error=${error} />
       ${findings?.length === 0 && html`<div class="notice good">${labels.passed}</div>`}
       ${findings?.map(({ status: level, text, hint }) => html`
-        <${Warning} key=${text} severe=${level === 'problem'} text=${`${capitalize(toSentence(text))} ${hint}`.trim()}>
+        <${Warning} key=${text} severe=${level === 'problem'}
+          text=${`${capitalize(toSentence(text))} ${hint}`.trim()}>
           <${Fixes} text=${hint} fallback=${again} ...${{ status, refresh }} /><//>`)}
     </div>`
 }

@@ -14,7 +14,8 @@ const labels = {
   empty: 'No files found.',
   more: limit => `Only the first ${limit} names are shown. Type the start of a name to see others.`,
   describe: file => [
-    file.is_directory ? `${count(file.files, 'file')}, ${formatSize(file.size_bytes)}` : formatSize(file.size_bytes),
+    file.is_directory ? `${count(file.files, 'file')}, ${formatSize(file.size_bytes)}`
+      : formatSize(file.size_bytes),
     file.owner, formatDateTime(file.written_at_s),
     `${file.copies} of ${file.desired_copies} ${file.desired_copies === 1 ? 'copy' : 'copies'}`,
     file.encrypted && (file.readable ? 'encrypted' : 'encrypted for others'),
@@ -41,12 +42,14 @@ export default function Files({ status }) {
   const [response, refresh] = usePoll(`objects?limit=${SHOWN_MAX}&prefix=${encode(prefix)}`, POLL_INTERVAL_MS)
   const renderItem = file => {
     const { name } = file, saveAs = name.split('/').at(-1) + (file.is_directory ? '.tar' : '')
-    return html`<${Item} key=${name} title=${name + (file.is_directory ? '/' : '')} detail=${labels.describe(file)}>
+    return html`<${Item} key=${name} title=${name + (file.is_directory ? '/' : '')}
+      detail=${labels.describe(file)}>
       ${file.readable && html`<${ActionButton} label=${labels.download} name=${`${labels.download} ${name}`}
         action=${() => download(`files?name=${encode(name)}`, saveAs)} />`}
       ${file.owner === status.node.member_name && html`
         <${ActionButton} label=${labels.remove} name=${`${labels.remove} ${name}`} refresh=${refresh}
-          question=${labels.confirmRemove(name)} action=${() => request('DELETE', `objects?name=${encode(name)}`)} />`}
+          question=${labels.confirmRemove(name)}
+          action=${() => request('DELETE', `objects?name=${encode(name)}`)} />`}
     <//>`
   }
   return html`<h1>${labels.title}</h1><p class="subtitle">${labels.subtitle}</p>
@@ -54,7 +57,8 @@ export default function Files({ status }) {
       <${Card} title=${labels.list}>
         <div class="toolbar"><input type="search" aria-label=${labels.filter} placeholder=${labels.filter}
           onInput=${event => setPrefix(event.target.value)} /></div>
-        <${Loaded} value=${response}>${files => !files.length ? html`<p class="muted">${labels.empty}</p>` : html`
+        <${Loaded} value=${response}>${files => !files.length ? html`<p class="muted">${labels.empty}</p>`
+          : html`
           <ul class="list divided">${files.map(renderItem)}</ul>
           ${files.length === SHOWN_MAX && html`<p class="muted">${labels.more(SHOWN_MAX)}</p>`}`}<//>
       <//>
@@ -79,8 +83,8 @@ function Upload({ refresh }) {
   }
   return html`<${Card} title=${labels.uploadTitle}>
     <${Form} submit=${labels.submit} action=${store} done=${labels.stored} refresh=${refresh}>
-      <${Field} key=${isDirectory} label=${isDirectory ? labels.directory : labels.file} name="files" type="file"
-        required webkitdirectory=${isDirectory} />
+      <${Field} key=${isDirectory} label=${isDirectory ? labels.directory : labels.file} name="files"
+        type="file" required webkitdirectory=${isDirectory} />
       <${Field} label=${labels.isDirectory} type="checkbox" checked=${isDirectory}
         onChange=${event => setDirectory(event.target.checked)} />
       <${Field} label=${labels.name} name="name" hint=${labels.nameHint} />

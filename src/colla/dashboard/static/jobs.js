@@ -25,6 +25,7 @@ const labels = {
   force: 'Resume without them',
   confirmForce: 'Are those nodes lost for good? If they still run, jobs will run twice.',
   noQuorum: 'Jobs are skipped here, because too few of the nodes that vote on their runs are reachable.',
+  showNodes: 'Show nodes',
   addTitle: 'Add a job',
   add: 'Add job',
   added: 'The job was saved.',
@@ -46,8 +47,9 @@ const formatCommand = words => words[0] === '/bin/sh' && words.length === 3
 
 function describeRun(run) {
   const seconds = run.finished_s && `${Math.max(0, run.finished_s - run.started_s).toFixed(1)} s`
-  const facts = [formatTime(run.scheduled_s || run.started_s), !run.scheduled_s && labels.byHand, run.node, seconds]
-  return `${labels.states[run.state]}${run.detail && `: ${run.detail}`} · ${facts.filter(Boolean).join(' · ')}`
+  const facts = [formatTime(run.scheduled_s || run.started_s), !run.scheduled_s && labels.byHand,
+    run.node, seconds]
+  return [labels.states[run.state] + (run.detail && `: ${run.detail}`), ...facts].filter(Boolean).join(' · ')
 }
 
 function Job({ entry, service, refresh }) {
@@ -81,7 +83,8 @@ function AddJob({ service, refresh }) {
       <${Field} name="command" label=${labels.command} required />
       <${Field} name="time_zone" label=${labels.timeZone} required
         initial=${Intl.DateTimeFormat().resolvedOptions().timeZone || 'UTC'} />
-      <${Field} name="minutes" label=${labels.timeout} type="number" min="1" max="1440" initial="60" required />
+      <${Field} name="minutes" label=${labels.timeout} type="number" min="1" max="1440" initial="60"
+        required />
       ${containers.length > 1 && html`<${Field} name="container" label=${labels.container}
         options=${[['', labels.mainContainer], ...containers]} />`}
     <//>
@@ -94,6 +97,7 @@ export default function Jobs({ service }) {
   return html`<${Card} title=${labels.title}>
     <${Loaded} value=${found}>${({ jobs, lacks_quorum }) => html`
       ${lacks_quorum && html`<${Warning} text=${labels.noQuorum} severe>
+        <a class="button" href="#/settings/nodes">${labels.showNodes}</a>
         ${service.can_modify && html`<${ActionButton} label=${labels.force} question=${labels.confirmForce}
           action=${() => request('POST', `${servicePath(service.name)}/job-failover`)} refresh=${refresh} />`}
       <//>`}
@@ -104,6 +108,7 @@ export default function Jobs({ service }) {
   <//>
   ${service.can_modify && !session.readOnly && html`<${AddJob} ...${{ service, refresh }} />`}
   ${workers.length > 0 && html`<${Card} title=${labels.workers}>
-    <${Properties} rows=${workers.map(([name, words]) => [name, html`<code>${formatCommand(words)}</code>`])} />
+    <${Properties} rows=${workers.map(([name, words]) =>
+      [name, html`<code>${formatCommand(words)}</code>`])} />
   <//>`}`
 }

@@ -52,12 +52,17 @@ function useLog(name) {
       if (document.hidden) return
       const { signal } = connection = new AbortController()
       const path = `${servicePath(name)}/logs?follow=true&tail=${TAIL_LINES}`
-      await stream(path, signal, () => setError(null), add).catch(failure => signal.aborted || setError(failure))
+      await stream(path, signal, () => setError(null), add)
+        .catch(failure => signal.aborted || setError(failure))
       if (!signal.aborted) retry = setTimeout(connect, RECONNECT_MS)
     }
     document.addEventListener('visibilitychange', connect)
     connect()
-    return () => { disconnect(); clearTimeout(redraw); document.removeEventListener('visibilitychange', connect) }
+    return () => {
+      disconnect()
+      clearTimeout(redraw)
+      document.removeEventListener('visibilitychange', connect)
+    }
   }, [name])
   return [lines, error]
 }
@@ -85,7 +90,9 @@ export default function Logs({ service }) {
       && [line.node, ''].includes(filter.node) && [line.stream, ''].includes(filter.stream))
     return [found, html`<${LogLines} lines=${found} pattern=${pattern} />`]
   }, [lines, filter])
-  useLayoutEffect(() => { if (!frozen) output.current.scrollTop = output.current.scrollHeight }, [shown, frozen])
+  useLayoutEffect(() => {
+    if (!frozen) output.current.scrollTop = output.current.scrollHeight
+  }, [shown, frozen])
   // Scrolling up stops following, so that the lines stay where they are while they are read.
   const lastTop = useRef(0)
   const onScroll = ({ target }) => {
@@ -95,14 +102,17 @@ export default function Logs({ service }) {
   }
   const set = name => event => setFilter({ ...filter, [name]: event.target.value })
   const download = () => saveFile(`${service.name}.log`, new Blob(
-    shown.map(line => `${new Date(line.at_s * 1000).toISOString()} ${line.node} ${line.stream} ${line.text}\n`)))
+    shown.map(line =>
+      `${new Date(line.at_s * 1000).toISOString()} ${line.node} ${line.stream} ${line.text}\n`)))
   const waiting = frozen && live.length - 1 - live.indexOf(frozen.at(-1))
   return html`<section class="card" aria-label=${labels.title}>
     <div class="toolbar">
-      <input type="search" aria-label=${labels.search} placeholder=${labels.search} onInput=${set('search')} />
+      <input type="search" aria-label=${labels.search} placeholder=${labels.search}
+        onInput=${set('search')} />
       <select aria-label=${labels.node} onChange=${set('node')}>
         <option value="">${labels.allNodes}</option>
-        ${[...new Set(live.map(line => line.node))].sort().map(node => html`<option key=${node}>${node}</option>`)}
+        ${[...new Set(live.map(line => line.node))].sort()
+          .map(node => html`<option key=${node}>${node}</option>`)}
       </select>
       <select aria-label=${labels.stream} onChange=${set('stream')}>
         ${Object.entries(labels.streams).map(([key, text]) => html`<option value=${key}>${text}</option>`)}

@@ -31,7 +31,8 @@ function MemberActions({ member, status, refresh }) {
   const path = `members/${encode(member.id)}`
   const owned = status.services.filter(service => service.owner === member.name).map(service => service.name)
   return html`<${Item} title=${member.name} detail=${member.nodes.join(', ')}>
-    <select aria-label=${labels.roleOf(member.name)} value=${role} onChange=${event => setRole(event.target.value)}>
+    <select aria-label=${labels.roleOf(member.name)} value=${role}
+      onChange=${event => setRole(event.target.value)}>
       ${Object.entries(labels.roleNames).map(([key, name]) => html`<option value=${key}>${name}</option>`)}
     </select>
     ${role !== member.role ? html`
@@ -86,7 +87,7 @@ function NodeRow({ node, services }) {
   </tr>`
 }
 
-/** Draw the connection to a node as a line. A relayed or forwarded connection has a third dot in the middle. */
+/** Draw the connection to a node as a line. A relayed or forwarded connection has a dot in the middle. */
 function Connection({ node }) {
   if (node.me) return session.member ? texts.gatewayNode : texts.thisNode
   if (!isUp(node) || !node.path) return html`<span class="muted">${labels.notConnected}</span>`

@@ -13,7 +13,8 @@ const labels = {
   received: ({ sender, to }) => to.length ? sender : `${sender} to everyone`,
   sent: ({ to }) => `You to ${list(to) || 'everyone'}`,
   receipt: ({ read_s, delivered_s }) => Object.keys(read_s).length ? `read by ${list(Object.keys(read_s))}`
-    : Object.keys(delivered_s).length ? `delivered to ${list(Object.keys(delivered_s))}` : 'not delivered yet',
+    : Object.keys(delivered_s).length ? `delivered to ${list(Object.keys(delivered_s))}`
+      : 'not delivered yet',
   unreadable: 'This message was sent before this node joined, so it cannot be decrypted here.',
   unread: 'new',
   markRead: 'Mark as read',
@@ -79,8 +80,9 @@ export default function Messages() {
       <${Card} title=${labels.list}><${Loaded} value=${response}>${messages => !messages.length
         ? html`<p class="muted">${labels.empty}</p>` : html`
           <ul class="list divided">${messages.slice(0, shown).map(renderMessage)}</ul>
-          ${messages.length > shown && html`
-            <p><button type="button" onClick=${() => setShown(shown + PAGE_SIZE)}>${labels.older}</button></p>`}`}
+          ${messages.length > shown && html`<p>
+            <button type="button" onClick=${() => setShown(shown + PAGE_SIZE)}>${labels.older}</button>
+          </p>`}`}
       <//><//>
       <div ref=${composer}><${Card} title=${labels.compose}>
         <${Form} submit=${labels.send} action=${send} done=${labels.done} refresh=${refresh}>

@@ -10,11 +10,12 @@ import { AskToUpgrade } from './warnings.js'
 const labels = {
   title: 'Nodes and their versions',
   unknown: 'unknown version',
-  behind: (nodes, newest) => `${list(nodes)} ${nodes.length > 1 ? 'run' : 'runs'} an older version than ${newest}.`,
+  behind: (nodes, newest) =>
+    `${list(nodes)} ${nodes.length > 1 ? 'run' : 'runs'} an older version than ${newest}.`,
   remove: 'Remove',
   confirmRemove: node => `Remove ${node} from the group permanently? Its replicas move to other nodes.`,
-  hint: 'An administrator publishes a release with “colla upgrade”. Each node then installs it as its owner’s '
-    + 'policy says. Remove a node only if it is lost, because a working node should leave by itself.',
+  hint: 'An administrator publishes a release with “colla upgrade”. Each node then installs it as its '
+    + 'owner’s policy says. Remove a node only if it is lost, because a working node should leave by itself.',
 }
 
 const releaseOf = node => node.version.split('+')[0]
@@ -25,7 +26,8 @@ export default function Nodes({ status, refresh }) {
   const me = listOrEmpty(members).find(member => member.me)
   const newest = status.nodes.map(releaseOf).sort(compareVersions).at(-1)
   const behind = status.nodes.filter(node => node.version && compareVersions(releaseOf(node), newest) < 0)
-  const describe = node => [node.member, node.version ? `colla ${node.version}` : labels.unknown, node.platform,
+  const describe = node => [node.member, node.version ? `colla ${node.version}` : labels.unknown,
+    node.platform,
     node.python && `Python ${node.python}`, describeNodeStatus(node)].filter(Boolean).join(' · ')
   const mayRemove = node => !node.me && (me?.role === 'administrator' || node.member === me?.name)
   return html`
@@ -35,7 +37,8 @@ export default function Nodes({ status, refresh }) {
     <${Card} title=${labels.title}>
       <ul class="list divided">${status.nodes.map(node => html`
         <${Item} key=${node.node} title=${node.name} detail=${describe(node)}>
-          ${mayRemove(node) && html`<${ActionButton} label=${labels.remove} name=${`${labels.remove} ${node.name}`}
+          ${mayRemove(node) && html`<${ActionButton} label=${labels.remove}
+            name=${`${labels.remove} ${node.name}`}
             question=${labels.confirmRemove(node.name)} refresh=${refresh}
             action=${() => request('DELETE', `nodes/${encode(node.node)}`)} />`}
         <//>`)}</ul>

@@ -1,7 +1,9 @@
 // The Overview: the group's health in one sentence, a live diagram of its nodes, and the failure forecast.
 
 import { request, session } from './api.js'
-import { Card, describeNodeStatus, ErrorNotice, isUp, runningNodes, serviceHref, Warning } from './components.js'
+import {
+  Card, describeNodeStatus, ErrorNotice, isUp, runningNodes, serviceHref, Warning,
+} from './components.js'
 import { formatTime, texts } from './texts.js'
 import { UpgradeNotice } from './upgrade.js'
 import { html, useEffect, useLayoutEffect, useRef, useState } from './vendor/preact-htm.js'
@@ -33,12 +35,15 @@ function assessHealth({ services }, tolerance) {
     return ['warn', ...labels.secretsMissing(namesOf(down))]
   }
   if (down.length) return ['bad', ...labels.down(namesOf(down))]
-  const withOutcome = outcome => (tolerance || []).filter(one => one.outcome === outcome).map(one => one.service)
-  const stopping = withOutcome('stops'), uncertain = withOutcome('unknown'), surviving = withOutcome('survives')
+  const withOutcome = outcome =>
+    (tolerance || []).filter(one => one.outcome === outcome).map(one => one.service)
+  const stopping = withOutcome('stops'), uncertain = withOutcome('unknown')
+  const surviving = withOutcome('survives')
   if (stopping.length) return ['good', labels.healthy, labels.notRedundant(stopping)]
   if (uncertain.length) return ['good', labels.healthy, labels.maybeRedundant(uncertain)]
   // Make no claim until the node has assessed every service.
-  return ['good', labels.healthy, active.every(({ name }) => surviving.includes(name)) ? labels.redundant : '']
+  return ['good', labels.healthy,
+    active.every(({ name }) => surviving.includes(name)) ? labels.redundant : '']
 }
 
 function describeUsage({ nodes, services }, volumes) {
@@ -90,10 +95,9 @@ function useFaultTolerance(status) {
   useEffect(() => {
     if (pending.current) return
     pending.current = true
-    request('GET', 'fault-tolerance').then(tolerance => ({ tolerance }), error => ({ error })).then(result => {
-      pending.current = false
-      setState(result)
-    })
+    request('GET', 'fault-tolerance')
+      .then(tolerance => ({ tolerance }), error => ({ error }))
+      .then(result => { pending.current = false; setState(result) })
   }, [status])
   return state
 }
@@ -116,7 +120,8 @@ export function Overview({ status, activity, trash, refresh }) {
   const selected = nodes.some(node => node.name === clicked && node.status === 'online') ? clicked : ''
   useEffect(() => { if (clicked && !selected) select('') }, [clicked, selected])
   const forecasts = selected && tolerance
-    ? tolerance.filter(one => Object.hasOwn(one.forecasts, selected)).map(one => one.forecasts[selected]) : null
+    ? tolerance.filter(one => Object.hasOwn(one.forecasts, selected))
+      .map(one => one.forecasts[selected]) : null
   useChipAnimation(diagram, JSON.stringify([forecasts, active.map(runningNodes)]))
   const renderNode = node => {
     const isSelected = selected === node.name
@@ -158,14 +163,16 @@ function RiskWarning({ tolerance, select }) {
   const needsGateway = blocker => ['gateway', 'name_server'].includes(blocker)
   return html`<${Warning} text=${labels.atRisk(atRisk.map(one => one.service), nodes)}>
     <button type="button" onClick=${() => select(nodes[0])}>${labels.showForecast}</button>
-    ${blockers.some(needsGateway) && html`<a class="button" href="#/settings/domains">${labels.addGateway}</a>`}
+    ${blockers.some(needsGateway)
+      && html`<a class="button" href="#/settings/domains">${labels.addGateway}</a>`}
     ${!blockers.every(needsGateway) && html`<${InviteButton} />`}
   <//>`
 }
 
 function forecastSeverity({ outcome, remaining_nodes, blocked_by, capacity_contended }) {
   if (outcome === 'stops') return 'bad'
-  return outcome === 'survives' && remaining_nodes.length && !blocked_by && !capacity_contended ? 'good' : 'warn'
+  return outcome === 'survives' && remaining_nodes.length && !blocked_by && !capacity_contended
+    ? 'good' : 'warn'
 }
 
 function Forecast({ nodeName, forecasts }) {

@@ -4,8 +4,8 @@
 // 1. Write one file whose default export is a component. It is loaded when its tab is first opened. Its props
 //    are `status` (the response of `GET status`) and `refresh` (polls `status` at once). On a service's page,
 //    it also gets `service` (its entry in `status.services`) and `events` (recent group events).
-//    `components.js` has `usePoll`, `Loaded`, `Form`, `Field`, `ActionButton` and `Warning`, and `phone.js` is
-//    a short example. Keep the panel's text in a `labels` object at the top of its file.
+//    `components.js` has `usePoll`, `Loaded`, `Form`, `Field`, `ActionButton` and `Warning`, and `phone.js`
+//    is a short example. Keep the panel's text in a `labels` object at the top of its file.
 // 2. Add one line below. `when` hides the tab where it does not apply. A read-only dashboard shows only the
 //    tabs that are marked `readable`, and those may use only the `READ_ONLY_ROUTES` of `dashboard/routes.py`.
 // 3. List the API routes that it calls in `dashboard/routes.py`.

@@ -12,12 +12,13 @@ const labels = {
   example: 'my phone',
   domain: 'Domain',
   operates: 'Allow changes from this phone',
-  operatesHint: 'This needs a domain of yours that only your own nodes have ever served, because a gateway can '
-    + 'read and repeat everything that passes through it. Otherwise the dashboard is read-only.',
+  operatesHint: 'This needs a domain of yours that only your own nodes have ever served, because a gateway '
+    + 'can read and repeat everything that passes through it. Otherwise the dashboard is read-only.',
   create: 'Create link',
   qrCode: 'QR code of the link',
   scan: 'Scan this with your phone, then tap Dashboard. It is shown only once.',
-  keepPrivate: 'Whoever has this link can act as you. Use it only in the browser, and never as an app’s password.',
+  keepPrivate: 'Whoever has this link can act as you. Use it only in the browser, and never as an app’s '
+    + 'password.',
   expiry: 'It also opens your services, expires after 90 days, and can be revoked under Members.',
   check: 'Check the domain',
 }
@@ -40,7 +41,8 @@ export default function Phone() {
     </div>
   </div>`
   return html`<${Card} title=${labels.title}><${Loaded} value=${response}>${domains => !domains.length
-    ? html`<${Warning} text=${labels.noDomain}><a class="button" href="#/settings/domains">${labels.addDomain}</a><//>`
+    ? html`<${Warning} text=${labels.noDomain}>
+      <a class="button" href="#/settings/domains">${labels.addDomain}</a><//>`
     : html`<${Form} submit=${labels.create} action=${create} done=${describe}>
         <${Field} label=${labels.device} name="name" required maxlength="64" placeholder=${labels.example} />
         <${Field} label=${labels.domain} name="domain" options=${domains.map(({ name }) => [name, name])} />

@@ -23,7 +23,8 @@ const labels = {
 function describeState(phase) {
   if (phase.state === 'pending' && !phase.node) return labels.waiting
   if (phase.state !== 'failed') return labels.states[phase.state]
-  return `${labels.states.failed}. ${phase.reason} ${phase.restored_version ? labels.restored(phase.restored_version) : ''}`
+  const restored = phase.restored_version ? labels.restored(phase.restored_version) : ''
+  return `${labels.states.failed}. ${phase.reason} ${restored}`
 }
 
 function listProperties(phase, { specification }) {
@@ -33,7 +34,8 @@ function listProperties(phase, { specification }) {
     [labels.state, describeState(phase)],
     ...(phase.node ? [[labels.node, phase.node]] : []),
     // After a failure, the specification is that of the earlier version.
-    ...(phase.restored_version ? [] : [[labels.command, command ? html`<code>${command}</code>` : labels.healthCheckOnly]]),
+    ...(phase.restored_version ? []
+      : [[labels.command, command ? html`<code>${command}</code>` : labels.healthCheckOnly]]),
   ]
 }
 

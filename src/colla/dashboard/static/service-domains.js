@@ -21,7 +21,8 @@ const labels = {
   domain: 'Domain',
   submit: 'Add address',
   added: 'The address was added. It works once the gateways have a certificate for it.',
-  noDomain: 'The group has no domain yet. With one, its services get HTTPS addresses that work from anywhere.',
+  noDomain: 'The group has no domain yet. With one, its services get HTTPS addresses that work from '
+    + 'anywhere.',
   addDomain: 'Add a domain',
 }
 
@@ -30,9 +31,12 @@ export default function ServiceDomains({ service, status, refresh: refreshStatus
   const refresh = () => { refreshStatus(); refreshDomains() }
   const claimed = service.specification.domains || []
   const remove = async (host, isLed) => {
-    if (claimed.includes(host)) await request('DELETE', `${servicePath(service.name)}/domains/${encode(host)}`)
+    if (claimed.includes(host)) {
+      await request('DELETE', `${servicePath(service.name)}/domains/${encode(host)}`)
+    }
     // A name can be both listed by the service and bound by the domain's owner.
-    const isBound = isLed && (await request('GET', 'domains')).some(({ hosts }) => hosts[host] === service.name)
+    const isBound = isLed
+      && (await request('GET', 'domains')).some(({ hosts }) => hosts[host] === service.name)
     if (isBound) await request('DELETE', `hosts/${encode(host)}`)
   }
   const add = ({ name, domain }) =>
@@ -54,17 +58,20 @@ export default function ServiceDomains({ service, status, refresh: refreshStatus
   const warnings = status.warnings.filter(text => text.startsWith(`${service.name} cannot be reached as`))
   return html`<${GroupWarnings} ...${{ warnings, status, refresh }} />
     <${Loaded} value=${response}>${domains => {
-      const led = domains.flatMap(({ hosts }) => Object.keys(hosts).filter(host => hosts[host] === service.name))
+      const led = domains.flatMap(({ hosts }) =>
+        Object.keys(hosts).filter(host => hosts[host] === service.name))
       return html`<div class="row">
         <${Card} title=${labels.title}><ul class="list divided">
           ${[...new Set([...led, ...claimed])].map(host => renderHost(host, domains))}
           ${!session.member && html`<${Item} detail=${labels.local}
-            title=${html`<a href=${service.url} target="_blank" rel="noopener">${new URL(service.url).host}</a>`} />`}
+            title=${html`<a href=${service.url} target="_blank" rel="noopener">
+              ${new URL(service.url).host}</a>`} />`}
         </ul><//>
         ${!session.readOnly && html`<${Card} title=${labels.add}>${domains.length ? html`
           <${Form} submit=${labels.submit} action=${add} done=${labels.added} refresh=${refresh}>
             <${Field} label=${labels.name} name="name" initial=${service.name} hint=${labels.nameHint} />
-            <${Field} label=${labels.domain} name="domain" options=${domains.map(({ name }) => [name, name])} />
+            <${Field} label=${labels.domain} name="domain"
+              options=${domains.map(({ name }) => [name, name])} />
           <//>` : html`
           <p>${labels.noDomain}</p><a class="button" href="#/settings/domains">${labels.addDomain}</a>`}<//>`}
       </div>`

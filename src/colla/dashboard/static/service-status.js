@@ -17,7 +17,8 @@ const LOG_LINES = 12
 
 export default function ServiceStatus({ service, status, refresh }) {
   const [why] = usePoll(service.master && `${servicePath(service.name)}/why`, 1000)
-  const [logs] = usePoll(!session.readOnly && service.master && `${servicePath(service.name)}/logs?tail=${LOG_LINES}`)
+  const [logs] = usePoll(
+    !session.readOnly && service.master && `${servicePath(service.name)}/logs?tail=${LOG_LINES}`)
   const nodes = runningNodes(service)
   const { volume } = service.specification
   return html`
@@ -46,7 +47,8 @@ function Replicas({ service, why, refresh }) {
         ${labels.placement[status] || status}${['refused', 'ineligible'].includes(status) && `: ${reason}`}
       </span></li>`)}</ul>
     ${failure && html`
-      <${Warning} severe text=${`${failure.node}: ${failure.exit_summary} ${failure.cause} ${failure.hint}`.trim()}>
+      <${Warning} severe
+        text=${`${failure.node}: ${failure.exit_summary} ${failure.cause} ${failure.hint}`.trim()}>
         <a class="button" href=${serviceHref(service.name, 'logs')}>${labels.showLogs}</a>
         ${service.version > 1 && html`
           <a class="button" href=${serviceHref(service.name, 'versions')}>${labels.showVersions}</a>`}
@@ -80,7 +82,8 @@ function Problems({ service, nodes, status, refresh }) {
         ${!isSuspended && !nodes.includes(status.node.name) && html`
           <a class="button" href="#/settings">${labels.contributeMore}</a>`}
         ${hasFewNodes && html`<${InviteButton} />`}
-        ${!nodes.length && html`<a class="button" href=${serviceHref(service.name, 'logs')}>${labels.showLogs}</a>`}
+        ${!nodes.length
+          && html`<a class="button" href=${serviceHref(service.name, 'logs')}>${labels.showLogs}</a>`}
         ${service.can_modify && nodes.length > 0
           && button(labels.scaleTo(nodes.length), () => post('scale', { replicas: nodes.length }))}
       </div>`}
@@ -112,7 +115,8 @@ function Logs({ service, logs }) {
   return html`<${Card} title=${labels.logs}>
     ${logs instanceof Error && html`<${ErrorNotice} error=${logs} />`}
     ${lines.length === 0 ? html`<p class="muted">${labels.noLogs}</p>` : html`
-      <pre role="region" ref=${output} tabindex="0" aria-label=${labels.logs}><${LogLines} lines=${lines} /></pre>
+      <pre role="region" ref=${output} tabindex="0" aria-label=${labels.logs}
+        ><${LogLines} lines=${lines} /></pre>
       <p><a href=${serviceHref(service.name, 'logs')}>${labels.followLogs}</a></p>`}
   <//>`
 }
@@ -131,7 +135,8 @@ function Details({ service, refresh }) {
   return html`<${Card} title=${labels.details}>
     <${Properties} rows=${rows} />
     <${ErrorNotice} error=${error} />
-    ${!service.can_modify ? !session.readOnly && html`<p class="muted">${labels.readOnly(service.owner)}</p>` : html`
+    ${!service.can_modify ? !session.readOnly && html`<p class="muted">${labels.readOnly(service.owner)}</p>`
+      : html`
       <div class="buttons">
         ${service.active && html`
           <${ActionButton} label=${labels.restart} question=${labels.confirmRestart} done=${labels.restarting}

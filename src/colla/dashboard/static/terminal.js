@@ -8,8 +8,9 @@ import { AskMember } from './warnings.js'
 
 const labels = {
   title: 'Terminal',
-  hint: 'The shell runs in the replica’s sandbox, with its files, variables and secrets. It is recorded in the '
-    + 'audit log, and ends after an hour or when you leave this tab. Shift+Tab moves the focus out of it.',
+  hint: 'The shell runs in the replica’s sandbox, with its files, variables and secrets. It is recorded in '
+    + 'the audit log, and ends after an hour or when you leave this tab. Shift+Tab moves the focus out of '
+    + 'it.',
   node: 'Node',
   container: 'Container',
   mainContainer: 'The one that serves requests',
@@ -102,7 +103,8 @@ function Shell({ target, close }) {
     <div class="toolbar">
       <span role="status">${state}</span>
       <label class="choice"><input type="checkbox" disabled=${!terminal}
-        onChange=${event => { terminal.options.screenReaderMode = event.target.checked }} />${labels.reader}</label>
+        onChange=${event => { terminal.options.screenReaderMode = event.target.checked }} />
+          ${labels.reader}</label>
       <button type="button" onClick=${close}>${labels.close}</button>
     </div>
     <iframe class="terminal" src="terminal-frame.html" title=${labels.title}

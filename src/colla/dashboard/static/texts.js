@@ -50,7 +50,8 @@ const DATA_LOSS = {
 }
 
 /** Describe what would happen to one service. The text continues a sentence that starts with its name. */
-function describeOutcome({ outcome, reason, remaining_nodes, candidate_nodes, capacity_contended, data_loss }) {
+function describeOutcome(
+  { outcome, reason, remaining_nodes, candidate_nodes, capacity_contended, data_loss }) {
   const blocker = reason && toSentence(capitalize(reason)), loss = DATA_LOSS[data_loss]
   if (outcome !== 'survives') return `${outcome === 'stops' ? 'goes down' : 'may go down'}. ${blocker}`
   const caveat = capacity_contended ? ', unless other services use up the capacity first' : ''
@@ -421,7 +422,8 @@ export const texts = {
       `${starter ? 'Starter app' : 'Container'} · ${formatSize(memory_bytes)} memory`,
     categories: 'Categories',
     allCategories: 'All',
-    category: name => ({ ai: 'AI', api: 'API', cms: 'CMS', mcp: 'MCP', rss: 'RSS' })[name] || capitalize(name),
+    category: name => ({ ai: 'AI', api: 'API', cms: 'CMS', mcp: 'MCP', rss: 'RSS' })[name]
+      || capitalize(name),
     found: apps => apps === 1 ? '1 app' : `${apps} apps`,
     addCoolify: 'Add Coolify’s catalog',
     addingCoolify: 'Adding the catalog…',

@@ -1,7 +1,9 @@
 // The Settings tab of this node: the resources that it contributes, pausing it, and leaving the group.
 
 import { request, updateContribution } from './api.js'
-import { Card, ConfirmButton, ErrorNotice, listOrEmpty, serviceHref, useAction, usePoll } from './components.js'
+import {
+  Card, ConfirmButton, ErrorNotice, listOrEmpty, serviceHref, useAction, usePoll,
+} from './components.js'
 import { formatSize, texts } from './texts.js'
 import { UpgradeNotice, VersionCard } from './upgrade.js'
 import { html, useEffect, useRef, useState } from './vendor/preact-htm.js'

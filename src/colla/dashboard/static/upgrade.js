@@ -21,6 +21,7 @@ export function UpgradeNotice({ upgrade, refresh }) {
 }
 
 export const VersionCard = ({ upgrade }) => upgrade && html`<${Card} title=${labels.title}>
-  <${Properties} rows=${[[labels.version, upgrade.version], [labels.policy, labels.policies[upgrade.policy]]]} />
+  <${Properties} rows=${[[labels.version, upgrade.version],
+    [labels.policy, labels.policies[upgrade.policy]]]} />
   <p class="muted">${toSentence(upgrade.text)} ${labels.policyHint}</p>
 <//>`

@@ -93,7 +93,8 @@ function Incidents({ incidents }) {
   }
   return html`<${Card} title=${labels.incidents}>
     ${incidents.length === 0 ? html`<p class="muted">${labels.noIncidents}</p>` : html`
-      <ul class="incidents">${incidents.slice(0, showsAll ? Infinity : INCIDENTS_SHOWN).map(renderIncident)}</ul>`}
+      <ul class="incidents">${incidents.slice(0, showsAll ? Infinity : INCIDENTS_SHOWN)
+        .map(renderIncident)}</ul>`}
     ${!showsAll && incidents.length > INCIDENTS_SHOWN && html`
       <button type="button" onClick=${() => setShowsAll(true)}>${labels.showAll(incidents.length)}</button>`}
   <//>`

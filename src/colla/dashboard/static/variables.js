@@ -22,7 +22,8 @@ const labels = {
   remove: 'Remove',
   confirmRemove: name => `Remove ${name} and restart the service?`,
   secrets: 'Secrets',
-  secretsHint: 'Secrets are encrypted, and only nodes that run the service receive them. A change restarts it.',
+  secretsHint: 'Secrets are encrypted, and only nodes that run the service receive them. A change restarts '
+    + 'it.',
   noSecrets: 'No secrets are set.',
   secretName: 'Secret name',
   secretValue: 'Secret value',
@@ -64,7 +65,8 @@ function Variables({ service, variables, refresh }) {
     await request('POST', `${servicePath(service.name)}/secrets`, { secrets: { [key]: value } })
     await change({ unset: [key] })
   }
-  const describe = result => !result.changes.length ? labels.unchanged : !result.warning ? labels.saved : html`
+  const describe = result => !result.changes.length ? labels.unchanged : !result.warning ? labels.saved
+    : html`
     <${Warning} text=${result.warning}><${ActionButton} label=${labels.makeSecret(result.key)}
       action=${() => makeSecret(result)} done=${labels.moved(result.key)} refresh=${refresh} /><//>`
   const containers = (service.specification.containers || []).map(({ name }) => [name, name])
@@ -84,7 +86,8 @@ function Variables({ service, variables, refresh }) {
       return present.length ? html`<ul class="list divided">${present.map(renderItem)}</ul>`
         : html`<p>${labels.noVariables}</p>`
     }}<//>
-    ${service.can_modify && html`<${Form} submit=${labels.set} action=${set} done=${describe} refresh=${refresh}>
+    ${service.can_modify && html`<${Form} submit=${labels.set} action=${set} done=${describe}
+      refresh=${refresh}>
       <${Field} label=${labels.name} name="name" required pattern=${NAME_PATTERN} />
       <${Field} label=${labels.value} name="value" rows="2" spellcheck=${false} />
       ${containers.length > 1 && html`<${Field} label=${labels.container} name="container"
@@ -109,9 +112,11 @@ function Secrets({ service, secrets, isOwner, refresh }) {
     setRevealed({ name, value })
   }
   const renderItem = secret => {
-    const { name } = secret, isShown = revealed?.name === name, edit = secret.is_set ? labels.replace : labels.fill
+    const { name } = secret, isShown = revealed?.name === name
+    const edit = secret.is_set ? labels.replace : labels.fill
     const toggle = isShown ? labels.hide : labels.show
-    return html`<${Item} key=${name} title=${name} detail=${isShown ? html`<${Copyable} text=${revealed.value} />`
+    return html`<${Item} key=${name} title=${name}
+      detail=${isShown ? html`<${Copyable} text=${revealed.value} />`
       : secret.is_set ? labels.setBy(secret) : html`<b class="warn">${labels.missing}</b>`}>
       ${isOwner && secret.is_set && html`<${ActionButton} label=${toggle} name=${`${toggle} ${name}`}
         action=${() => isShown ? setRevealed(null) : reveal(name)} />`}
@@ -125,7 +130,8 @@ function Secrets({ service, secrets, isOwner, refresh }) {
   }
   return html`<div ref=${card}><${Card} title=${labels.secrets}>
     <p class="muted">${labels.secretsHint}</p>
-    <${Loaded} value=${secrets}>${all => all.length ? html`<ul class="list divided">${all.map(renderItem)}</ul>`
+    <${Loaded} value=${secrets}>${all => all.length
+      ? html`<ul class="list divided">${all.map(renderItem)}</ul>`
       : html`<p>${labels.noSecrets}</p>`}<//>
     ${service.can_modify && html`
       <${Form} submit=${labels.setSecret} action=${set} done=${labels.saved} refresh=${refresh}>

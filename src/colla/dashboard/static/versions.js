@@ -1,4 +1,4 @@
-// The Versions tab of a service: its current version, the rollback to the one before, and who changed it when.
+// The Versions tab of a service: its current version, the rollback to the one before, and its history.
 
 import { request, servicePath } from './api.js'
 import { ActionButton, Card, Field, Loaded, Properties, usePoll } from './components.js'
@@ -22,7 +22,8 @@ const labels = {
   history: 'History',
   noHistory: 'No recent changes.',
 }
-const HISTORY_KINDS = ['created', 'updated', 'renamed', 'activated', 'deactivated', 'scaled', 'service_transferred']
+const HISTORY_KINDS =
+  ['created', 'updated', 'renamed', 'activated', 'deactivated', 'scaled', 'service_transferred']
 
 export default function Versions({ service, events, refresh }) {
   const path = servicePath(service.name)
@@ -51,7 +52,8 @@ export default function Versions({ service, events, refresh }) {
               done=${labels.done} refresh=${() => { refresh(); refreshPreview() }} />
           </div>`}`}<//><//>
     </div>
-    <${Card} title=${labels.history}>${!history.length ? html`<p class="muted">${labels.noHistory}</p>` : html`
+    <${Card} title=${labels.history}>${!history.length ? html`<p class="muted">${labels.noHistory}</p>`
+      : html`
       <dl class="activity wide">${history.reverse().map(({ id, at_s, text }) => html`
         <div key=${id}><dt>${formatDateTime(at_s)}</dt><dd>${toSentence(text)}</dd></div>`)}</dl>`}<//>
   </div>`

@@ -69,7 +69,8 @@ function VolumeReplicas({ service, volume, status, refresh }) {
     <${ErrorNotice} error=${error} />
     ${volume.error && html`<div class="notice bad">
       <b>${formatMessage(volume.error)}</b>
-      ${!session.readOnly && !(service.can_modify && newest && offlineVoters.length) && html`<div class="buttons">
+      ${!session.readOnly && !(service.can_modify && newest && offlineVoters.length)
+        && html`<div class="buttons">
         <a class="button" href="#/settings/nodes">${labels.showNodes}</a><${InviteButton} />
       </div>`}
       ${service.can_modify && newest && offlineVoters.length > 0 && html`<div class="buttons">
@@ -100,7 +101,8 @@ function Snapshots({ service, volume, refresh }) {
     ({ ...await request('POST', `${path}/volume/restore`, { snapshot }), message }))
   const clone = snapshot => run(async () =>
     ({ clone: (await request('POST', `${path}/volume/clone`, { snapshot })).name, message: labels.cloned }))
-  const create = () => run(async () => ({ ...await request('POST', `${path}/snapshots`), message: labels.created }))
+  const create = () =>
+    run(async () => ({ ...await request('POST', `${path}/snapshots`), message: labels.created }))
   // A branch that expires and has no acknowledged writes holds nothing that a user could miss.
   const branches = volume.branches.filter(branch => branch.acknowledged_writes || !branch.expires_at_s)
   const snapshots = showAll ? volume.snapshots : volume.snapshots.slice(0, SNAPSHOTS_SHOWN)

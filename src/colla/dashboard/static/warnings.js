@@ -135,7 +135,8 @@ const SERVICE_COMMANDS = {
     labels.confirmRelease(name, host), () => request('DELETE', `${path}/domains/${encode(host)}`)),
   'domain bind': ([host], { name, ask }) =>
     ask(labels.bind, labels.confirmBind(host, name), () => request('POST', 'hosts', { host, service: name })),
-  'volume resize': (_, { name, path, ask, volume }) => volume && ask(labels.resize, labels.confirmResize(name),
+  'volume resize': (_, { name, path, ask, volume }) => volume
+    && ask(labels.resize, labels.confirmResize(name),
     () => request('POST', `${path}/volume/resize`, { size_bytes: 2 * volume.max_size_bytes })),
 }
 
