@@ -16,12 +16,11 @@ from colla.api.monitoring import IncidentInfo, UptimeResponse
 from colla.core.contract.effects import Notify
 from colla.core.services.discovery import ExplainService
 from colla.core.services.requests import SetAllowedNodes
-from colla.model.availability import AvailabilitySpan
+from colla.model.availability import CLOCK_SKEW_MS, AvailabilitySpan
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId
 from colla.model.service import AllowedNodes, VolumeSpec
 from colla.node.monitoring.history import (
-    CLOCK_SKEW_MS,
     COLLECT_S,
     NO_EXECUTOR_CAUSE,
     AvailabilityHistory,
@@ -81,6 +80,16 @@ class ObservedGroup:
                 await history.repair()
                 await history.save(only_incidents=True)
 
+    async def heal(self) -> None:
+        """End a partition, and run until the nodes have reconnected and their masters have merged."""
+        hosts = self.group.hosts
+        self.group.heal()
+        for _ in range(30):
+            if all(len(host.core.presence.present()) == len(hosts) for host in hosts):
+                return await self.run(14.0)
+            await self.run(COLLECT_S)
+        raise AssertionError("the nodes did not reconnect")
+
     async def report(self) -> UptimeResponse:
         """Return what every running host reports, which must be the same."""
         reports = []
@@ -108,14 +117,18 @@ class ObservedGroup:
             host.environment.behavior = behavior
 
 
-@pytest.fixture
-async def observed(new_scenario: Any, tmp_path: Path, request: pytest.FixtureRequest) -> ObservedGroup:
-    found = ObservedGroup(new_scenario(3, replicas=0), tmp_path, getattr(request, "param", None))
+async def observe_group(scenario: Any, directory: Path, volume: VolumeSpec | None = None) -> ObservedGroup:
+    found = ObservedGroup(scenario, directory, volume)
     await found.open(*found.group.hosts)
     await found.run(12.0)
     report = await found.report()
     assert report.incidents == () and report.uptime_ratio == 1.0, "a first start is no incident"
     return found
+
+
+@pytest.fixture
+async def observed(new_scenario: Any, tmp_path: Path, request: pytest.FixtureRequest) -> ObservedGroup:
+    return await observe_group(new_scenario(3, replicas=0), tmp_path, getattr(request, "param", None))
 
 
 async def test_crash_loop_is_one_incident_with_the_reason_of_the_crash(observed: ObservedGroup) -> None:
@@ -207,20 +220,85 @@ async def test_time_in_which_all_nodes_were_off_is_unknown(observed: ObservedGro
 
 
 @pytest.mark.extended
-async def test_majority_overrules_an_isolated_node(observed: ObservedGroup) -> None:
-    group = observed.group
-    alone = next(host for host in group.hosts if host not in group.get_serving_hosts(observed.web))
-    alone.environment.behavior = ReplicaBehavior(launch_error="it does not run here")
-    began_s = observed.now_ms / 1000
+@pytest.mark.parametrize("nodes", [2, 3])
+@pytest.mark.parametrize("can_start", [False, True])
+async def test_isolated_node_does_not_add_an_incident(
+    new_scenario: Any, tmp_path: Path, nodes: int, can_start: bool
+) -> None:
+    observed = await observe_group(new_scenario(nodes, replicas=0), tmp_path)
+    group, (serving,) = observed.group, observed.group.get_serving_hosts(observed.web)
+    # The master is isolated if it does not run the replica. That is the harder case.
+    master = group.get_master(observed.web)
+    alone = next(host for host in (master, *group.hosts) if host is not serving)
+    if not can_start:
+        alone.environment.behavior = ReplicaBehavior(launch_error="it does not run here")
     group.partition([alone], [host for host in group.hosts if host is not alone])
     await observed.run(24.0)
-    assert observed.histories[alone.node].get_timeline(observed.web)[-1].state == "down"
-    group.heal()
-    await observed.run(16.0)
-    # Its observations can remain from before it noticed the partition, and from while two masters merged.
-    for incident in (await observed.report()).incidents:
-        assert incident.end_s < began_s + 8 or began_s + 20 < incident.start_s
-        assert incident.end_s - incident.start_s < 8
+    timeline = observed.histories[alone.node].get_timeline(observed.web)
+    assert can_start or timeline[-1].state == "down"
+    await observed.heal()
+    assert (await observed.report()).incidents == ()
+
+
+@pytest.mark.extended
+async def test_isolated_node_does_not_turn_a_gap_into_an_incident(observed: ObservedGroup) -> None:
+    group = observed.group
+    alone = next(host for host in group.hosts[1:] if host not in group.get_serving_hosts(observed.web))
+    alone.environment.behavior = ReplicaBehavior(launch_error="it does not run here")
+    group.partition([alone], [host for host in group.hosts if host is not alone])
+    await observed.run(24.0)
+    for is_active in (False, True):
+        group.set_active(observed.web, is_active)
+        await observed.run(12.0)
+    await observed.heal()
+    assert (await observed.report()).incidents == ()
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("nodes", [2, 3])
+async def test_outage_of_a_node_that_reboots_is_recorded_in_full(
+    new_scenario: Any, tmp_path: Path, nodes: int
+) -> None:
+    observed = await observe_group(new_scenario(nodes, replicas=0), tmp_path)
+    group, (victim,) = observed.group, observed.group.get_serving_hosts(observed.web)
+    observed.set_behavior(ReplicaBehavior(launch_error="it does not run here"))
+    victim.environment.behavior = WELL_BEHAVED
+    group.crash(victim)
+    await observed.run(20.0)
+    group.restart(victim)
+    await observed.open(victim)
+    await observed.run(20.0)
+    incident = await observed.only_incident()
+    assert incident.status == "resolved" and 16 < incident.end_s - incident.start_s < 30
+
+
+@pytest.mark.extended
+async def test_time_in_which_all_nodes_slept_is_unknown(observed: ObservedGroup) -> None:
+    group, master = observed.group, observed.group.get_master(observed.web)
+    for host in group.hosts:
+        host.suspend()
+    group.run(600.0)
+    group.crash(master)
+    for host in group.hosts:
+        host.resume()
+    await observed.run(20.0)
+    report = await observed.report()
+    assert sum(day.up_s + day.down_s for day in report.days) < 40
+
+
+@pytest.mark.extended
+async def test_time_recorded_by_a_fast_clock_does_not_hide_a_later_incident(
+    new_scenario: Any, tmp_path: Path
+) -> None:
+    observed = await observe_group(new_scenario(1, replicas=0), tmp_path)
+    (host,) = observed.group.hosts
+    for step_s in (60.0, -60.0):
+        host.clock.jump(step_s)
+        await observed.run(30.0)
+    await observed.run(10.0)
+    host.environment.crash(observed.web)
+    await observed.run(10.0)
+    assert "it failed on n0" in (await observed.only_incident()).cause
 
 
 @pytest.mark.extended

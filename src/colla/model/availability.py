@@ -20,6 +20,8 @@ from msgspec.structs import replace
 CAUSE_CHARS_MAX: Final = 500
 SPANS_MAX: Final = 1000
 """The length of a timeline. An incident takes about three spans."""
+CLOCK_SKEW_MS: Final = 5000
+"""How far the clocks of two observers are assumed to differ at most."""
 
 Availability = Literal["up", "down", "inactive"]
 _Count = Annotated[int, Meta(ge=0, le=2**53)]
@@ -36,6 +38,8 @@ class AvailabilitySpan(msgspec.Struct, frozen=True, array_like=True):
         failures: How many replicas have failed during the outage.
         revision: Grows each time the observer learns more about the same outage.
         is_trusted: Whether the observation came from nodes that may be the service's master.
+        since_ms: When the observer began to see this outage. A merge can move `start_ms`, but not this.
+        is_crash_loop: Whether the outage includes short periods that its observer had recorded as `up`.
     """
 
     start_ms: _Count
@@ -46,17 +50,20 @@ class AvailabilitySpan(msgspec.Struct, frozen=True, array_like=True):
     failures: _Count = 0
     revision: _Count = 0
     is_trusted: bool = True
+    since_ms: _Count = 0
+    is_crash_loop: bool = False
 
     @property
-    def precedence(self) -> tuple[bool, bool, int, int, int, str]:
+    def precedence(self) -> tuple[bool, bool, int, int, int, str, int, bool]:
         """The key that decides between two observations of the same moment. The higher one wins.
 
         The larger side of a partition wins. Otherwise `up` wins, because the node that saw the service down
         may have been cut off from it. The exception is a crash loop, which includes the short periods between
         two crashes that had been recorded as `up`.
         """
-        order = _CRASH_LOOP_ORDER if self.state == "down" and self.failures > 1 else _STATE_ORDER[self.state]
-        return self.is_trusted, self.has_majority, order, self.revision, self.failures, self.cause
+        order = _CRASH_LOOP_ORDER if self.state == "down" and self.is_crash_loop else _STATE_ORDER[self.state]
+        details = self.failures, self.cause, self.since_ms, self.is_crash_loop
+        return self.is_trusted, self.has_majority, order, self.revision, *details
 
 
 def merge_span(timeline: list[AvailabilitySpan], new: AvailabilitySpan) -> bool:
@@ -88,6 +95,19 @@ def merge_span(timeline: list[AvailabilitySpan], new: AvailabilitySpan) -> bool:
         return False
     timeline[first:last] = merged
     while len(timeline) > SPANS_MAX:
+        _evict_span(timeline)
+    return True
+
+
+def erase_period(timeline: list[AvailabilitySpan], start_ms: int, end_ms: int) -> bool:
+    """Make a period unknown in `timeline`, in place, and return whether that changed anything."""
+    first = bisect_right(timeline, start_ms, key=lambda span: span.end_ms)
+    last = bisect_left(timeline, end_ms, key=lambda span: span.start_ms)
+    if first >= last:
+        return False
+    rest = replace(timeline[first], end_ms=start_ms), replace(timeline[last - 1], start_ms=end_ms)
+    timeline[first:last] = [span for span in rest if span.start_ms < span.end_ms]
+    if len(timeline) > SPANS_MAX:
         _evict_span(timeline)
     return True
 

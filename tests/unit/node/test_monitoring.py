@@ -42,7 +42,8 @@ def test_merge_keeps_the_highest_precedence_at_each_moment_in_any_order() -> Non
                 rng.randrange(20),
                 rng.choice(("up", "down", "inactive")),
                 rng.random() < 0.7,
-                failures=rng.choice((0, 2)),
+                since_ms=rng.choice((0, 2)),
+                is_crash_loop=rng.random() < 0.5,
             )
             for _ in range(8)
         ]

@@ -248,6 +248,8 @@ class KnownMaster(msgspec.Struct):
     start: int = 0
     master_state: MasterState | None = None
     """The state that the master sent to this node as its secondary."""
+    serving_since_s: float = inf
+    """Since when `master_state` has listed the same serving replicas."""
     released_s: float | None = None
     gone_s: float | None = None
     learned_s: float = inf
@@ -563,8 +565,13 @@ class MastershipTable:
         """
         known_before = self.record_claim(message.service, message.ballot, now)
         mastership = self._all.get(message.service)
-        if known_before and mastership is not None and mastership.known_master is not None:
-            mastership.known_master.master_state = message
+        if known_before and mastership is not None and (known := mastership.known_master) is not None:
+            before, after = (
+                [one.id for one in state.replicas if one.phase in SERVING] if state else None
+                for state in (known.master_state, message)
+            )
+            known.serving_since_s = known.serving_since_s if before == after else now.boot_s
+            known.master_state = message
             self._partners = None
 
     def record_release(self, service: ServiceId, ballot: Ballot, now: Instant) -> bool:

@@ -5,7 +5,8 @@ reconciliation, and the node collects the resulting spans (`node/monitoring/hist
 
 Invariants: time is recorded as up only until the last contact with a ready replica, and as down only once a
 cause is known. Everything else stays unknown, such as a first start, or a silence after which the same
-replica responds again. Observing has no effects and uses no randomness.
+replica responds again. A master that may be cut off never claims the majority's view of an outage. Observing
+has no effects and uses no randomness.
 """
 
 from __future__ import annotations
@@ -36,8 +37,10 @@ CLOCK_STEP_S = 2.0
 """A larger step of the wall clock ends all spans, so that the skipped time is not counted."""
 CRASH_LOOP_MS = 60_000
 """If a service fails again within this time, both failures and the time between them are one outage."""
-RECONNECT_MS = 10_000
-"""After it rejoins the majority, a master may need this long to learn of the replicas that run there."""
+SETTLE_S = 10.0
+"""How long a master may need to notice a partition, or to learn of the other side's replicas after it."""
+HANDOVER_S = 30.0
+"""How far back a new master vouches for a replica that kept serving while its predecessor was lost."""
 BLOCKED_AFTER_S = 5.0
 """How long a service must be unable to start before that is a cause. Brief refusals are routine."""
 NODES_NAMED_MAX = 2
@@ -106,6 +109,9 @@ class OutageObserver:
             silence_s = now.boot_s - vacancy.since_s
             state.verified_ms = now.later(-silence_s if 0 < silence_s < inf else 0.0).wall_ms
             state.previous_master = vacancy.master
+            if state.serving and (master := mastership.known_master) is not None:
+                # The previous master may only be cut off, and have recorded this time as down.
+                state.inherited_ms = now.later(-min(now.boot_s - master.serving_since_s, HANDOVER_S)).wall_ms
 
     def on_failure(self, mastership: Mastership, replica: Replica) -> None:
         """Note a failed replica. It counts if the service is down at the next call of `observe`."""
@@ -127,8 +133,10 @@ class OutageObserver:
             return
         if abs(now.wall_s - state.observed.wall_s - passed_s) > CLOCK_STEP_S:
             state.verified_ms, state.spans, state.last_outage = now.wall_ms, [], None
+            state.inherited_ms = None
             if state.outage is not None:
-                state.outage.start_ms = now.wall_ms
+                state.outage.since_ms = state.outage.start_ms = now.wall_ms
+                state.outage.span = None
         state.observed = now
         if serving:
             self._observe_up(state, serving, self._to_contact_ms(max(suspect_s), now), now)
@@ -159,6 +167,9 @@ class OutageObserver:
             self._record_outage(state, outage, now)
         if outage is not None or (not state.spans and all(one.id not in ids for one in state.serving)):
             state.verified_ms = now.wall_ms
+        elif state.inherited_ms is not None:
+            state.verified_ms = min(state.verified_ms, state.inherited_ms)
+        state.inherited_ms = None
         end_ms = max(contact_ms, state.verified_ms + 1)
         _append(state, AvailabilitySpan(state.verified_ms, end_ms, "up", has_majority(self.context)))
         state.serving, state.verified_ms, state.previous_master = serving, end_ms, NodeId(b"")
@@ -178,7 +189,7 @@ class OutageObserver:
             outage.latest_cause = "" if is_same else _describe_failure(self.context, state.failure)
         if not outage.first_cause:
             if any(self._may_still_serve(one.node) for one in state.serving):
-                outage.start_ms = now.wall_ms
+                outage.since_ms = outage.start_ms = now.wall_ms
                 return
             outage.first_cause = self._explain_loss(mastership, state, outage)
         if not outage.failures and now.boot_s - outage.checked_s >= BLOCKED_AFTER_S:
@@ -207,20 +218,36 @@ class OutageObserver:
             and previous.span is not None
             and now.wall_ms - previous.span.end_ms < CRASH_LOOP_MS
         ):
+            previous.is_crash_loop = True
             return previous
-        return OpenOutage(state.verified_ms, now.boot_s, has_majority(self.context))
+        return OpenOutage(state.verified_ms, state.verified_ms, now.boot_s, now.boot_s)
+
+    def _is_with_majority(self, outage: OpenOutage, now: Instant) -> bool:
+        """Return whether this node's view of an outage is that of most nodes.
+
+        The outage may be the first sign that this node is cut off, so the others must be heard again.
+        """
+        context = self.context
+        if not has_majority(context):
+            outage.cut_off_s = now.boot_s
+        if now.boot_s - outage.cut_off_s < SETTLE_S:
+            return False
+        if outage.has_majority or (open_s := now.boot_s - outage.opened_s) >= SETTLE_S:
+            return True
+        # In a large group, the monitored nodes stand for all that are online.
+        found = (context.presence.last_contact_age_s(node, now.boot_s) for node in context.online_peers())
+        ages_s = [0.0, *(age_s for age_s in found if age_s is not None)]
+        heard_share = sum(age_s <= open_s for age_s in ages_s) / len(ages_s)
+        return 2 * heard_share * len(context.presence.present()) > len(context.membership.nodes())
 
     def _record_outage(self, state: AvailabilityState, outage: OpenOutage, now: Instant) -> None:
         if not outage.first_cause:
             return
-        if outage.has_majority != has_majority(self.context):
-            # The time so far must keep its precedence, or a node that reconnects would overrule the others.
+        if outage.has_majority != self._is_with_majority(outage, now):
             outage.has_majority = not outage.has_majority
-            outage.start_ms = outage.span.end_ms if outage.span is not None else outage.start_ms
-            if outage.has_majority:
-                outage.start_ms = now.wall_ms + RECONNECT_MS
-        if outage.start_ms > now.wall_ms:
-            return
+            # The time so far must keep its precedence, or a node that reconnects would overrule the others.
+            if outage.span is not None and outage.cut_off_s > -inf:
+                outage.start_ms = outage.span.end_ms
         is_repeated = outage.latest_cause in ("", outage.first_cause)
         cause = outage.first_cause if is_repeated else f"{outage.first_cause}; then {outage.latest_cause}"
         # The span replaces all earlier ones of the outage, so a long crash loop takes only one.
@@ -233,6 +260,8 @@ class OutageObserver:
             outage.has_majority,
             cause[:CAUSE_CHARS_MAX],
             outage.failures,
+            since_ms=outage.since_ms,
+            is_crash_loop=outage.is_crash_loop,
         )
         if (before := outage.span) is not None:
             is_new = (span.cause, span.failures) != (before.cause, before.failures)

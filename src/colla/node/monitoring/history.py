@@ -8,7 +8,8 @@ responds to a user. Merging is idempotent (`model/availability.py`), so a lost m
 Invariants:
 - A node that may not be a service's master cannot overrule the observations of one that may, and a guest's
   node cannot add anything.
-- No received observation extends more than `CLOCK_SKEW_MS` into this node's future.
+- No received observation extends more than `CLOCK_SKEW_MS` into this node's future. What a wrong clock
+  has recorded there is erased just before that time comes.
 - A change to an incident is written to disk at the next collection, and anything else within `SAVE_S`.
 """
 
@@ -30,7 +31,7 @@ from msgspec.structs import replace
 from colla.core.contract.time import Instant
 from colla.core.node import Core
 from colla.core.services.outages import CLOCK_STEP_S, has_majority
-from colla.model.availability import SPANS_MAX, AvailabilitySpan, merge_span
+from colla.model.availability import CLOCK_SKEW_MS, SPANS_MAX, AvailabilitySpan, erase_period, merge_span
 from colla.model.contribution import AgentKind
 from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.formats import FormatHeader, check_format_version
@@ -45,7 +46,6 @@ FORMAT_VERSION: Final = 1
 COLLECT_S, PUSH_S, SAVE_S, PULL_S = 2.0, 30.0, 300.0, 3600.0
 SETTLE_S: Final = 10.0
 """After a start or a sleep, a node needs this long to learn who is online and what has changed."""
-CLOCK_SKEW_MS: Final = 5000
 RPC_TIMEOUT_S: Final = 3.0
 PEERS_ASKED_MAX: Final = 16
 PULL_ATTEMPTS_MAX: Final = 3
@@ -95,6 +95,8 @@ class AvailabilityHistory:
         """The services whose file must be left alone, because it is too new or failed to open."""
         self._unpushed: dict[ServiceId, list[AvailabilitySpan]] = {}
         self._collected: dict[ServiceId, tuple[AvailabilitySpan, ...]] = {}
+        self._stranded_ms: dict[ServiceId, int] = {}
+        """Since when this node has seen no node online that may run each service."""
         self._last = clock()
         self._awake_s = self._last.boot_s
         self._push_due_s = self._save_due_s = -inf
@@ -118,12 +120,20 @@ class AvailabilityHistory:
             self._awake_s = now.boot_s
         is_witness = before.boot_s - self._awake_s >= SETTLE_S and self._may_contribute(core.identity.node)
         collected, self._collected = self._collected, {}
+        stranded_ms, self._stranded_ms = self._stranded_ms, {}
+        future_ms = now.wall_ms + CLOCK_SKEW_MS
         for service in core.catalog.services():
+            # Erasing the whole future would lose the history whenever the clock is too slow for a while.
+            if erase_period(self.get_timeline(service.id), future_ms, future_ms + int(1000 * SETTLE_S)):
+                self._unsaved.setdefault(service.id, False)
             if spans := core.dispatcher.list_observations(service.id):
                 self._collected[service.id] = spans
                 known = collected.get(service.id, ())
                 self._add_own(service.id, [one for one in spans if one not in known], known)
             elif is_witness and (span := self._observe_without_master(service, before, now)):
+                if span.state == "down":
+                    self._stranded_ms[service.id] = stranded_ms.get(service.id, span.start_ms)
+                    span = replace(span, since_ms=self._stranded_ms[service.id])
                 self._merge(service.id, core.identity.node, [span])
 
     def _add_own(

@@ -115,8 +115,9 @@ class MonitoringService:
 
     def describe_outage(self, service: ServiceId) -> str:
         """Return a sentence that says why the service is down, or "" if no current incident is known."""
-        for span in self.history.get_timeline(service)[-1:]:
-            if span.state == "down" and now().wall_ms - span.end_ms < 2000 * PUSH_S:
+        now_ms = now().wall_ms
+        for span in [one for one in self.history.get_timeline(service) if one.start_ms <= now_ms][-1:]:
+            if span.state == "down" and now_ms - span.end_ms < 2000 * PUSH_S:
                 return f"No replica is running: {span.cause.removesuffix('.')}."
         return ""
 

@@ -11,7 +11,7 @@ from datetime import date, datetime, time, timedelta
 from typing import Final, Literal
 
 from colla.api.monitoring import IncidentInfo, UptimeDay, UptimeResponse
-from colla.model.availability import AvailabilitySpan
+from colla.model.availability import CLOCK_SKEW_MS, AvailabilitySpan
 
 DAYS: Final = 90
 GAP_MS: Final = 45_000
@@ -23,6 +23,7 @@ def summarize_timeline(
     name: str, timeline: Sequence[AvailabilitySpan], now_ms: int, *, is_active: bool
 ) -> UptimeResponse:
     """Return the days and incidents of the service `name` in the `DAYS` local days that end at `now_ms`."""
+    timeline = _drop_overruled_outages(timeline)
     today = datetime.fromtimestamp(now_ms / 1000).date()
     dates = [today - timedelta(days=ago) for ago in range(DAYS - 1, -1, -1)]
     starts = [int(datetime.combine(one, time()).timestamp() * 1000) for one in dates]
@@ -31,6 +32,26 @@ def summarize_timeline(
     incidents = list_incidents(timeline, now_ms, is_active=is_active)
     recent = tuple(one for one in incidents if one.end_s * 1000 > starts[0])
     return UptimeResponse(name, up_s / (up_s + down_s) if up_s + down_s else None, days, recent)
+
+
+def _drop_overruled_outages(timeline: Sequence[AvailabilitySpan]) -> list[AvailabilitySpan]:
+    """Return the timeline without the remains of outages that only a node that was cut off has seen.
+
+    The other side's observations replace most of such an outage, but it shows through their short gaps.
+    """
+    kept: list[AvailabilitySpan] = []
+    for span in timeline:
+        is_overruled = (
+            span.state == "down"
+            and not span.has_majority
+            and span.end_ms - span.start_ms <= GAP_MS
+            and bool(kept)
+            and kept[-1].state != "down"
+            and 0 < span.since_ms < kept[-1].end_ms - CLOCK_SKEW_MS
+        )
+        if not is_overruled:
+            kept.append(span)
+    return kept
 
 
 def _summarize_day(timeline: Sequence[AvailabilitySpan], day: date, start_ms: int, end_ms: int) -> UptimeDay:
