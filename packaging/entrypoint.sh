@@ -18,9 +18,11 @@ if [ ! -e "$HOME/.joined" ]; then
     echo "colla: This node has no group yet. Set the variable COLLA_INVITE to an invite from a member." >&2
     exit 2
   }
-  run join "$@"
-  touch "$HOME/.joined"
-  run colla down
+  # Joining also fails if the container was killed just after it had joined. The node can then start anyway.
+  if run join "$@"; then
+    touch "$HOME/.joined"
+    run colla down
+  fi
 fi
 unset COLLA_INVITE
 run colla up

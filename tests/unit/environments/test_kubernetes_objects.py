@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import subprocess
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +19,7 @@ from colla.environments.protocol import EnvironmentCapacity, ReplicaSpec
 from colla.model.kubernetes import choose_environment, find_kubernetes_obstacle
 from colla.model.service import EGRESS_USE, ContainerMount, ContainerSpec, Specification, VolumeSpec
 
+PACKAGING = Path(__file__).parents[3] / "packaging"
 WEB = ContainerSpec("web")
 SERVICE = Specification("shop", "container", containers=(WEB,), image=f"example.org/web@sha256:{'0' * 64}")
 
@@ -50,7 +52,7 @@ def test_unsupported_services_are_declined(changes: dict[str, Any], reason: str)
 
 
 def test_the_role_grants_exactly_what_the_environment_uses() -> None:
-    objects = yaml.safe_load_all((Path(__file__).parents[3] / "packaging" / "kubernetes.yaml").read_text())
+    objects = yaml.safe_load_all((PACKAGING / "kubernetes.yaml").read_text())
     (role,) = [one for one in objects if one["kind"] == "Role"]
     assert {one: tuple(rule["verbs"]) for rule in role["rules"] for one in rule["resources"]} == PERMISSIONS
 
@@ -69,7 +71,7 @@ def test_capacity_is_the_lowest_quota_less_other_pods() -> None:
 def test_egress_excludes_private_networks_and_mail() -> None:
     assert manifests.build_network_policy(make_spec())["egress"] == []
     internet, _ = manifests.build_network_policy(make_spec(uses=(EGRESS_USE,)))["egress"]
-    assert {"10.0.0.0/8", "169.254.0.0/16"} <= set(internet["to"][0]["ipBlock"]["except"])
+    assert {"10.0.0.0/8", "169.254.0.0/16", "168.63.129.16/32"} <= set(internet["to"][0]["ipBlock"]["except"])
     assert not any(one["port"] <= 25 <= one["endPort"] for one in internet["ports"])
 
 
@@ -105,3 +107,11 @@ def test_pod_states(state: dict[str, Any], failing: tuple[str, ...], reason: str
     pod = {"metadata": {}, "status": {"containerStatuses": [{"state": state}], "conditions": conditions}}
     exit = find_pod_exit(pod, waited_s=60.0)
     assert (exit and exit.reason) == reason
+
+
+def test_node_starts_if_its_container_was_killed_just_after_joining(tmp_path: Path) -> None:
+    (colla := tmp_path / "colla").write_text('#!/bin/sh\necho "$1"\n[ "$1" != join ]\n')
+    colla.chmod(0o755)
+    variables = {"HOME": str(tmp_path), "PATH": f"{tmp_path}:/usr/bin:/bin", "COLLA_INVITE": "used"}
+    done = subprocess.run(["sh", PACKAGING / "entrypoint.sh"], env=variables, capture_output=True, text=True)
+    assert (done.returncode, done.stdout.split()) == (0, ["join", "up"])

@@ -116,11 +116,31 @@ class NamespaceClient:
 
     async def _call(self, method: str, version: str, **options: Any) -> KubernetesObject:
         with _explain_errors():
-            async with (
-                asyncio.timeout(CALL_TIMEOUT_S),
-                self._api.call_api(method, version, **options) as response,
-            ):
-                return dict(response.json())
+            async with asyncio.timeout(CALL_TIMEOUT_S), self._open(method, version, **options) as response:
+                return _read_body(response)
+
+    @asynccontextmanager
+    async def _open(self, method: str, version: str, **options: Any) -> AsyncIterator[httpx.Response]:
+        """Yield the successful response to a request. An expired token is reloaded once.
+
+        kr8s must not handle a refusal itself. It would replace its session, which interrupts the calls of all
+        other replicas, and which leaves a session without a server if two calls do it at once.
+        """
+        for is_last in (False, True):
+            async with self._api.call_api(
+                method, version, raise_for_status=False, headers=self._build_headers(), **options
+            ) as response:
+                if not response.is_error:
+                    yield response
+                    return
+                await response.aread()
+            if is_last or response.status_code != 401:
+                raise _explain_refusal(str(_read_body(response).get("message")), response.status_code)
+            await self._api.reauthenticate()
+
+    def _build_headers(self) -> dict[str, str]:
+        token = self._api.auth.token
+        return {"Authorization": f"Bearer {token}"} if token else {}
 
     async def list_objects(self, resource: str, selector: str = "") -> list[KubernetesObject]:
         """Return the objects of a resource that match a label selector."""
@@ -138,8 +158,8 @@ class NamespaceClient:
     async def stream(self, path: str, **query: str) -> AsyncIterator[AsyncIterator[bytes]]:
         """Open a watch or a log, and yield an iterator over its bytes. There is no timeout."""
         with _explain_errors():
-            async with self._api.call_api(
-                "GET", namespace=self.name, url=path, params=query, stream=True
+            async with self._open(
+                "GET", "v1", namespace=self.name, url=path, params=query, stream=True
             ) as response:
                 yield response.aiter_bytes()
 
@@ -157,7 +177,11 @@ class NamespaceClient:
         query = {"command": list(command), "stdout": "true", "stderr": "true"}
         with _explain_errors():
             async with self._api.open_websocket(
-                namespace=self.name, url=f"pods/{pod}/exec", subprotocols=["v4.channel.k8s.io"], params=query
+                namespace=self.name,
+                url=f"pods/{pod}/exec",
+                subprotocols=["v4.channel.k8s.io"],
+                params=query,
+                headers=self._build_headers(),
             ) as channel:
                 while (message := await channel.receive_bytes())[0] != EXEC_STATUS_CHANNEL:
                     await output.put(message[1:])
@@ -188,6 +212,14 @@ class NamespaceClient:
             raise make_error("kubernetes_permission", message, ROLE_HINT)
 
 
+def _read_body(response: httpx.Response) -> KubernetesObject:
+    try:
+        return dict(response.json())
+    except (ValueError, TypeError):  # A proxy in front of the API server has responded.
+        status = response.status_code
+        raise _explain_refusal(f"its response has the status {status}", max(status, 500)) from None
+
+
 @contextmanager
 def _explain_errors() -> Iterator[None]:
     try:
@@ -196,7 +228,7 @@ def _explain_errors() -> Iterator[None]:
         except ExceptionGroup as group:  # The WebSocket client runs in a task group.
             raise group.exceptions[0] from None
     except kr8s.ServerError as error:
-        raise _explain_refusal(str(error).rstrip("."), getattr(error.response, "status_code", 0)) from None
+        raise _explain_refusal(str(error), getattr(error.response, "status_code", 0)) from None
     except httpx_ws.WebSocketUpgradeError as error:
         status = error.response.status_code
         raise _explain_refusal(f"pods/exec returned status {status}", status) from None
@@ -208,6 +240,7 @@ def _explain_errors() -> Iterator[None]:
 
 
 def _explain_refusal(text: str, status: int) -> EnvironmentCallError:
+    text = text.rstrip(".")
     if status == 404:
         return make_error("kubernetes_not_found", f"Kubernetes reports that {text}.")
     if "exceeded quota" in text:
@@ -217,7 +250,11 @@ def _explain_refusal(text: str, status: int) -> EnvironmentCallError:
     if "violates PodSecurity" in text:
         hint = "Run the service on another node, or without the privileges that are listed."
         return make_error("kubernetes_pod_security", f"The namespace does not allow the pod: {text}.", hint)
-    if status == 401 or (status == 403 and " cannot " in text):
+    if status == 401:
+        message, hint = "Kubernetes rejects the node's token.", "Check that its service account still exists."
+        return make_error("kubernetes_permission", message, hint, retryable=True)
+    if status == 403 and " cannot " in text:
         return make_error("kubernetes_permission", f"The node lacks a permission: {text}.", ROLE_HINT)
     hint = "Show this message to the cluster's owner."
-    return make_error("kubernetes_refused", f"Kubernetes refused: {text}.", hint, retryable=status >= 500)
+    is_temporary = status >= 500 or status == 429
+    return make_error("kubernetes_refused", f"Kubernetes refused: {text}.", hint, retryable=is_temporary)

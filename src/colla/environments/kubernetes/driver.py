@@ -4,8 +4,11 @@ colla's master decides that a replica runs on this node, and Kubernetes picks th
 socket is relayed to the pod's address, which is why the node must run inside the cluster.
 
 Invariants:
-- A pod's NetworkPolicy exists before the pod does, and is deleted after it.
-- Every object carries the ID of the runtime directory. At startup, those without a record are deleted.
+- A pod's NetworkPolicy exists before the pod does, and is deleted after it. No pod is deleted by force,
+  because its program could then keep running without the policy.
+- Every object carries the ID of the runtime directory. Those of no live replica are deleted at startup and
+  then periodically, so a deletion that fails is repeated.
+- An outage of the API server ends no replica and changes no replica's health.
 - Kubernetes never restarts a pod. That is the executor's decision.
 """
 
@@ -18,9 +21,10 @@ import math
 import secrets
 import time
 from collections import deque
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import closing, suppress
 from datetime import datetime
+from functools import partial
 from typing import Final
 
 from msgspec.structs import replace
@@ -62,7 +66,10 @@ CONNECT_RETRY_S, CONNECT_TIMEOUT_S = 0.1, 2.0
 UNSCHEDULABLE_S: Final = 20.0
 """How long a pod may wait for a machine before colla tries another node."""
 KUBELET_TIMEOUT_S: Final = 10.0
-"""How long after the grace period a pod is deleted by force, because its machine does not respond."""
+"""How long after the grace period a pod counts as stopped, although its machine does not respond."""
+SWEEP_S: Final = 30.0
+PODS_MAX: Final = 40
+"""Each pod holds two of the client library's 100 connections, for its status and its log."""
 LAST_LINES_TIMEOUT_S: Final = 3.0
 LOG_LINES_MAX, LOG_LINE_BYTES_MAX = 2000, 2000
 CONNECTIONS_MAX: Final = 1024
@@ -112,44 +119,61 @@ def find_pod_exit(pod: KubernetesObject | None, waited_s: float) -> ReplicaExit 
 
 
 async def delete_objects(cluster: NamespaceClient, replica: str) -> None:
-    """Delete a replica's pod without a grace period, and then its other objects. This can be repeated."""
+    """Delete a replica's pod without a grace period, and its other objects. This can be repeated.
+
+    The NetworkPolicy is kept if the pod's machine does not end the pod within `KUBELET_TIMEOUT_S`.
+    """
     name = manifests.format_object_name(replica)
     await cluster.delete(f"pods/{name}", gracePeriodSeconds="1")
+    await cluster.delete(f"secrets/{name}")
     # Without its policy, a program that is still running could reach the whole cluster.
     deadline_s = time.monotonic() + KUBELET_TIMEOUT_S
     while await cluster.list_objects("pods", f"{manifests.REPLICA_LABEL}={replica}"):
         if time.monotonic() > deadline_s:
-            log_warning(f"the machine of the pod {name} does not respond, so its NetworkPolicy is kept")
-            await cluster.delete(f"pods/{name}", gracePeriodSeconds="0")
-            await cluster.delete(f"secrets/{name}")
             return
-        await asyncio.sleep(2 * CONNECT_RETRY_S)
-    for resource in ("secrets", POLICIES):
-        await cluster.delete(f"{resource}/{name}")
+        await asyncio.sleep(RETRY_S / 5)
+    await cluster.delete(f"{POLICIES}/{name}")
+
+
+async def _repeat(work: Callable[[], Awaitable[None]], interval_s: float, purpose: str) -> None:
+    while True:
+        await asyncio.sleep(interval_s)
+        try:
+            await work()
+        except EnvironmentCallError as error:
+            log_warning(f"cannot {purpose} of the namespace: {error.message}")
 
 
 class KubernetesReplica:
-    """One pod, with the relay to its port and its most recent log lines."""
+    """One pod, with the relay to its port and its most recent log lines. `release` deletes its objects."""
 
     limits_enforced: tuple[LimitName, ...] = ("memory_bytes",)
 
-    def __init__(self, cluster: NamespaceClient, spec: ReplicaSpec, paths: ReplicaPaths) -> None:
+    def __init__(
+        self,
+        cluster: NamespaceClient,
+        spec: ReplicaSpec,
+        paths: ReplicaPaths,
+        release: Callable[[], Awaitable[None]],
+    ) -> None:
         ((container, image),) = resolve_containers(spec)
         declared, variable = get_primary_port(spec), container.env.get("PORT", "")
         self.handle = manifests.format_object_name(spec.replica)
         self.paths = paths
         self.lines: deque[ReplicaLogLine] = deque(maxlen=LOG_LINES_MAX)
-        self._cluster, self._spec = cluster, spec
+        self._cluster, self._spec, self._release = cluster, spec, release
         assumed = int(variable) if variable.isdecimal() and int(variable) <= 0xFFFF else image.port
         self._port = (declared.number or assumed) if declared else 0
         own_check = spec.specification.healthcheck
         self._check = own_check if own_check.command else container.healthcheck or HealthCheck()
         self._passed_s = -math.inf
+        self.health_error: str | None = None
+        """The result of the last health check command that could be run, or None before the first."""
         self._expects_root = (container.user or image.user).partition(":")[0] in ("", "0", "root")
         self._address = self._hint = ""
         self._numbers, self._last_stamp = itertools.count(1), ""
         self._connections: dict[asyncio.StreamWriter, None] = {}
-        self._stopping = False
+        self._stopping, self._stop_deadline_s = False, math.inf
         self._created, self._ended = asyncio.Event(), asyncio.Event()
 
     async def listen(self) -> None:
@@ -197,10 +221,7 @@ class KubernetesReplica:
         if exit.reason in ("exited", "out_of_memory"):
             with suppress(EnvironmentCallError, TimeoutError):  # The exit is reported without the last lines.
                 await asyncio.wait_for(self._read_log(), LAST_LINES_TIMEOUT_S)
-        try:
-            await delete_objects(self._cluster, self._spec.replica)
-        except EnvironmentCallError as error:
-            log_warning(f"cannot delete {self.handle} before the next start: {error.message}")
+        await self._release()
         self._ended.set()
         if self._stopping:
             return ReplicaExit(reason="stopped", code=exit.code)
@@ -208,6 +229,7 @@ class KubernetesReplica:
 
     async def _watch(self) -> ReplicaExit:
         began_s, selector = time.monotonic(), f"{manifests.REPLICA_LABEL}={self._spec.replica}"
+        logged = ""
         while True:
             try:
                 listed = await self._cluster.call("GET", "pods", labelSelector=selector)
@@ -216,11 +238,17 @@ class KubernetesReplica:
                 # A pod that colla is stopping has its grace period.
                 if exit and not (self._stopping and pod and pod["status"].get("phase") == "Running"):
                     return exit
+                if exit and time.monotonic() > self._stop_deadline_s:
+                    log_warning(f"the machine of {self.handle} does not respond, so the pod may still run")
+                    return exit
                 assert pod is not None, "a missing pod has an exit"
                 self.observe(pod)
                 await self._wait_for_change(selector, listed["metadata"]["resourceVersion"])
+                logged = ""
             except EnvironmentCallError as error:  # Pods keep running while the API server is down.
-                log_warning(f"cannot follow {self.handle}: {error.message}")
+                if error.code != logged:
+                    log_warning(f"cannot follow {self.handle}: {error.message}")
+                logged = error.code
                 await asyncio.sleep(RETRY_S)
 
     def observe(self, pod: KubernetesObject) -> None:
@@ -233,9 +261,10 @@ class KubernetesReplica:
 
     async def _wait_for_change(self, selector: str, version: str) -> None:
         query = {"watch": "true", "labelSelector": selector, "resourceVersion": version}
+        has_deadline = self._stopping or not self._created.is_set()
         with suppress(TimeoutError):
             async with (
-                asyncio.timeout(WATCH_S if self._created.is_set() else UNSCHEDULABLE_S / 4),
+                asyncio.timeout(UNSCHEDULABLE_S / 4 if has_deadline else WATCH_S),
                 self._cluster.stream("pods", **query) as events,
             ):
                 await anext(events, None)
@@ -266,12 +295,10 @@ class KubernetesReplica:
 
     async def stop(self, signal: StopSignal, grace_s: float) -> None:
         """Delete the pod. Kubernetes always sends the image's own stop signal, and not `signal`."""
-        self._stopping, path = True, f"pods/{self.handle}"
-        for seconds in (max(1, math.ceil(grace_s)), 0):
-            await self._cluster.delete(path, gracePeriodSeconds=str(seconds))
-            with suppress(TimeoutError):
-                await asyncio.wait_for(self._ended.wait(), seconds + KUBELET_TIMEOUT_S)
-                return
+        self._stopping, seconds = True, max(1, math.ceil(grace_s))
+        await self._cluster.delete(f"pods/{self.handle}", gracePeriodSeconds=str(seconds))
+        self._stop_deadline_s = min(self._stop_deadline_s, time.monotonic() + seconds + KUBELET_TIMEOUT_S)
+        await self._ended.wait()
 
     async def exec(self, request: ReplicaExecRequest) -> AsyncIterator[ReplicaExecOutput]:
         """Run a command in the pod. Kubernetes cannot kill it, so a timeout only closes its output."""
@@ -303,15 +330,18 @@ class KubernetesReplica:
         try:
             request = ReplicaExecRequest(command=check.command, timeout_s=check.timeout_s + RETRY_S)
             (code,) = [one.exit_code async for one in self.exec(request) if one.exit_code is not None]
+            if code:  # A timeout looks the same as a failure, so ask whether the API server responds at all.
+                await self._cluster.list_objects("pods", f"{manifests.REPLICA_LABEL}={self._spec.replica}")
         except EnvironmentCallError as error:
-            if error.retryable and self._passed_s > -math.inf:
-                return ""  # An outage of the API server says nothing about the program.
-            problem = f"the health check command could not be run: {error.message.rstrip('.')}"
+            if error.retryable and self.health_error is not None:
+                problem = self.health_error  # An outage of the API server says nothing about the program.
+            else:
+                problem = f"the health check command could not be run: {error.message.rstrip('.')}"
         else:
             if not code:
-                self._passed_s = time.monotonic()
+                self._passed_s, self.health_error = time.monotonic(), ""
                 return ""
-            problem = f"the health check command exited with code {code}"
+            problem = self.health_error = f"the health check command exited with code {code}"
         await asyncio.sleep(RETRY_S / 2)  # The server repeats a failed check at once during the start.
         return problem
 
@@ -330,6 +360,8 @@ class KubernetesDriver:
     def __init__(self, instance: str, directory: RuntimeDirectory) -> None:
         self._directory = directory
         self._replicas: dict[str, KubernetesReplica] = {}
+        self._live: set[str] = set()
+        """The replicas whose objects must stay."""
         self.capacity: EnvironmentCapacity | None = None
         id_file = directory.path / "node-id"
         if not id_file.exists():
@@ -345,7 +377,7 @@ class KubernetesDriver:
             not_contained=("network", "fork_bomb"),
             limits_enforced=("memory_bytes",),
             capabilities=("recover", "logs", "exec", "check_command", "secrets", "capacity"),
-            secrets_on_disk="Kubernetes stores a replica's variables in a Secret, and its command in its pod",
+            secrets_on_disk="Kubernetes stores them in a Secret, and may log a health check's command",
         )
 
     async def probe(self) -> None:
@@ -360,13 +392,24 @@ class KubernetesDriver:
             self.info = replace(self.info, isolation="container")
         self.info = replace(self.info, engine=f"the Kubernetes namespace {self._cluster.name}")
         records = (paths.read_record() for paths in self._directory.list_replica_paths())
-        live = {one.spec.replica for one in records if one and one.exit is None}
-        for resource in ("pods", POLICIES):
-            for one in await self._cluster.list_objects(resource, f"{manifests.NODE_LABEL}={self._node}"):
-                if (replica := one["metadata"]["labels"][manifests.REPLICA_LABEL]) not in live:
-                    await delete_objects(self._cluster, replica)
+        self._live = {one.spec.replica for one in records if one and one.exit is None}
+        await self._sweep()
         await self._read_capacity()
-        self._refreshing = spawn(self._refresh_capacity())
+        self._tasks = [
+            spawn_restarting(partial(_repeat, self._read_capacity, WATCH_S / 4, "read the quota")),
+            spawn_restarting(partial(_repeat, self._sweep, SWEEP_S, "delete the unused objects")),
+        ]
+
+    async def _sweep(self) -> None:
+        found = [
+            one["metadata"]["labels"][manifests.REPLICA_LABEL]
+            for resource in ("pods", POLICIES)
+            for one in await self._cluster.list_objects(resource, f"{manifests.NODE_LABEL}={self._node}")
+        ]
+        # A Secret cannot be listed, but it is created after its policy and deleted before it.
+        for replica in dict.fromkeys(found):
+            if replica not in self._live:
+                await delete_objects(self._cluster, replica)
 
     async def _is_root_refused(self) -> bool:
         """Ask in a dry run whether the namespace enforces the restricted Pod Security Standard."""
@@ -384,19 +427,15 @@ class KubernetesDriver:
 
     async def _read_capacity(self) -> None:
         others = await self._cluster.list_objects("pods", f"{manifests.NODE_LABEL}!={self._node}")
-        self.capacity = compute_capacity(await self._cluster.list_objects("resourcequotas"), others)
-
-    async def _refresh_capacity(self) -> None:
-        while True:
-            await asyncio.sleep(WATCH_S / 4)
-            try:
-                await self._read_capacity()
-            except EnvironmentCallError as error:
-                log_warning(f"cannot read the namespace's quota: {error.message}")
+        left = compute_capacity(await self._cluster.list_objects("resourcequotas"), others)
+        self.capacity = replace(left, replicas=left.replicas and min(left.replicas, PODS_MAX))
 
     def check(self, spec: ReplicaSpec, allow_unsandboxed: bool) -> None:
         if obstacle := find_kubernetes_obstacle(spec.specification):
             raise make_error("not_supported", f"It was declined: {obstacle}.", "Run it on another node.")
+        if len(self._live - {spec.replica}) >= PODS_MAX:
+            message = f"A node runs at most {PODS_MAX} replicas in a Kubernetes cluster."
+            raise make_error("too_many_replicas", message, "Run it on another node.", retryable=True)
         resolve_containers(spec)
 
     prepare = staticmethod(count_artifact)
@@ -409,7 +448,9 @@ class KubernetesDriver:
         variables = {"COLLA_SERVICE": spec.specification.name, "COLLA_REPLICA": spec.replica} | container.env
         if not spec.specification.containers and "HOST" not in spec.variables:
             variables["HOST"] = "0.0.0.0"  # The node connects from outside the pod.
+        variables |= {name: word for word, name in manifests.name_secret_words(spec, container).items()}
         metadata = {"metadata": manifests.build_metadata(spec, self._node)}
+        self._live.add(spec.replica)
         try:
             await self._cluster.call(
                 "POST", POLICIES, metadata | {"spec": manifests.build_network_policy(spec)}
@@ -426,9 +467,12 @@ class KubernetesDriver:
     async def adopt(self, spec: ReplicaSpec, paths: ReplicaPaths, handle: str) -> KubernetesReplica:
         """Follow the pod that has the replica's label. If there is none, the replica is reported as lost."""
         self._replicas = {key: one for key, one in self._replicas.items() if one.paths.path.exists()}
-        replica = self._replicas[spec.replica] = KubernetesReplica(self._cluster, spec, paths)
+        replica = self._replicas[spec.replica] = KubernetesReplica(
+            self._cluster, spec, paths, partial(self.abandon, paths)
+        )
         await replica.listen()
         if handle:  # The server reports a recovered replica as ready at once, so it needs its address now.
+            replica.health_error = ""
             for pod in await self._cluster.list_objects("pods", f"{manifests.REPLICA_LABEL}={spec.replica}"):
                 replica.observe(pod)
         return replica
@@ -437,10 +481,13 @@ class KubernetesDriver:
         try:
             await delete_objects(self._cluster, paths.path.name)
         except EnvironmentCallError as error:
-            log_warning(f"cannot delete the pod of {paths.path.name} before the next start: {error.message}")
+            log_warning(f"cannot delete the pod of {paths.path.name} yet: {error.message}")
+        finally:
+            self._live.discard(paths.path.name)
 
     async def close(self) -> None:
-        self._refreshing.cancel()
+        for task in self._tasks:
+            task.cancel()
 
     def logs(self, paths: ReplicaPaths, after: int) -> list[ReplicaLogLine]:
         # This runs in a thread. Copying a deque is atomic, and iterating over it is not.

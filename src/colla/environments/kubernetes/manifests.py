@@ -27,9 +27,12 @@ SCRATCH_LIMIT: Final = "1Gi"
 ACCOUNT_FILE_BYTES_MAX: Final = 1 << 20
 PRIVATE_NETWORKS: Final = (
     "0.0.0.0/8", "10.0.0.0/8", "100.64.0.0/10", "127.0.0.0/8", "169.254.0.0/16", "172.16.0.0/12",
-    "192.0.0.0/24", "192.168.0.0/16", "198.18.0.0/15", "224.0.0.0/3",
+    "192.0.0.0/24", "192.168.0.0/16", "198.18.0.0/15", "224.0.0.0/3", "168.63.129.16/32",
 )  # fmt: skip
-"""What Internet access excludes: the cluster, its LAN, and the metadata service of a cloud (RFC 6890)."""
+"""What Internet access excludes: the cluster, its LAN, and the metadata service of a cloud (RFC 6890).
+
+The last entry looks public, but is the agent of the host on Azure, which hands out a machine's credentials.
+"""
 SMTP_PORT: Final = 25
 
 
@@ -92,14 +95,27 @@ def _read_passwd(image: ContainerImage) -> str:
     return ""
 
 
+def name_secret_words(spec: ReplicaSpec, container: ContainerSpec) -> dict[str, str]:
+    """Return a variable name for each word of the command that contains a secret.
+
+    These words go into the Secret, because many more users and tools may read a pod than a Secret.
+    """
+    return {
+        word: f"COLLA_ARGUMENT_{number}"
+        for number, word in enumerate((*(container.entrypoint or ()), *container.command))
+        if any(value and value in word for value in spec.secrets.values())
+    }
+
+
 def build_pod(spec: ReplicaSpec, container: ContainerSpec, user: tuple[int, int | None]) -> dict[str, Any]:
     """Return the `spec` of a replica's pod, which meets the restricted Pod Security Standard unless the user
     ID is 0.
     """
     uid, gid = user
+    hidden = name_secret_words(spec, container)
     # Kubernetes expands $(NAME) in commands, and Compose does not.
     command, arguments = (
-        [word.replace("$", "$$") for word in words]
+        [f"$({hidden[word]})" if word in hidden else word.replace("$", "$$") for word in words]
         for words in (container.entrypoint or (), container.command)
     )
     if container.entrypoint == ():
