@@ -18,7 +18,8 @@ from aiosmtpd.smtp import SMTP
 class AlertServers:
     """What the servers have received. Each message is (subject or title, text).
 
-    The webhook responds to `/status/N` with that status, and redirects `/redirect` to `/hook`.
+    The webhook responds to `/status/N` with that status, and redirects `/redirect` to `/hook`, or as its
+    parameters `status` and `to` say.
     """
 
     smtp_port: int = 0
@@ -44,7 +45,8 @@ class AlertServers:
         if request.path.startswith("/status/"):
             return web.Response(status=int(request.path.split("/")[2]), text=str(request.url))
         if request.path == "/redirect":
-            raise web.HTTPFound("/hook")
+            status, target = int(request.query.get("status", 302)), request.query.get("to", "/hook")
+            return web.Response(status=status, headers={"Location": target})
         if request.method == "POST":
             body = await request.json()
             self.hooks.append((body["title"], body["message"]))

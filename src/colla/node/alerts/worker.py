@@ -6,6 +6,7 @@ confines trusted code that has untrusted input. It is not a sandbox for untruste
 
 Invariants:
 - For another member, the process connects only to the addresses that the egress rules allow a service.
+- A server on the public Internet cannot redirect it to any other address, even for the node's owner.
 - It starts no program, writes no file, and reads only Python's own files and public system tables.
 - The result quotes no part of the URL and nothing that the server sent, because all members can read it.
 """
@@ -38,10 +39,13 @@ from colla.platforms.processes import limit_own_resources
 HTTP_TIMEOUT_S: Final = 10.0
 MEMORY_BYTES_MAX: Final = 1 << 30
 """A server can respond without end, and Apprise reads the whole response."""
+TEXT_CHARS_MAX: Final = 4000
+"""A longer message loses its explanations. ntfy's server accepts less than Apprise assumes."""
+FILE_REFUSAL: Final = "the URL refers to a file, which alerts must not use"
 LOCAL_PLUGINS: Final = ("blink1", "cups", "dbus", "deltachat", "glib", "gnome", "macosx", "syslog", "windows")
 """The modules of Apprise that act on the computer itself, partly through libraries that no hook sees."""
 FILE_PARAMETERS: Final = ("keyfile", "subfile", "pgpkey", "pgppub", "pgpprv")
-"""URL parameters that always name a file. The hook stops the others, such as `template`."""
+"""URL parameters that always name a file. The others, such as `template`, are attachments."""
 REFUSED_EVENTS: Final = (
     *("subprocess.", "os.exec", "os.fork", "os.posix_spawn", "os.spawn", "os.startfile", "os.system"),
     *("os.remove", "os.rename", "os.mkdir", "syslog."),
@@ -74,19 +78,29 @@ class DeliveryGuard(logging.Handler):
         self._own_networks = own_networks
         self._errors: list[BaseException] = []
         self._status = 0
+        self._is_peer_external = self._is_redirected = False
         code = [*filter(None, sys.path), str(Path(__file__).parents[2])]
         self._readable = [Path(one).resolve() for one in (*code, *zoneinfo.TZPATH, "/etc/localtime")]
 
     def install(self) -> None:
         """Start confining the process. This cannot be undone."""
-        send = requests.Session.send
+        send, get_redirect_target = requests.Session.send, requests.Session.get_redirect_target
 
         def send_and_note(session: requests.Session, request: Any, **options: Any) -> requests.Response:
             response = send(session, request, **options)
             self._status = response.status_code
             return response
 
+        def check_redirect(session: requests.Session, response: requests.Response) -> str | None:
+            # Other redirects turn the request into a GET, which succeeds without delivering anything.
+            if response.request.method != "GET" and response.status_code not in (307, 308):
+                return None
+            target = get_redirect_target(session, response)
+            self._is_redirected |= bool(target) and self._is_peer_external
+            return target
+
         requests.Session.send = send_and_note  # type: ignore[method-assign, assignment]
+        requests.Session.get_redirect_target = check_redirect  # type: ignore[method-assign, assignment]
         os.environ["NETRC"] = str(Path(__file__) / "none")  # The owner's passwords are not the subscriber's.
         sys.dont_write_bytecode = True
         mimetypes.init()
@@ -119,7 +133,7 @@ class DeliveryGuard(logging.Handler):
         elif event == "open" and not isinstance(arguments[0], int):
             path = Path(os.fsdecode(arguments[0])).resolve()
             if arguments[2] & WRITE_FLAGS or not any(map(path.is_relative_to, self._readable)):
-                refusal = "the URL refers to a file, which alerts must not use"
+                refusal = FILE_REFUSAL
         elif event.startswith(REFUSED_EVENTS):
             refusal = "the URL would act on the sending computer"
         if refusal:
@@ -131,10 +145,13 @@ class DeliveryGuard(logging.Handler):
             return "the URL would act on the sending computer"
         if self._job.is_dry_run:
             return "the URL refers to a file on a server, which alerts must not use"
+        # A host name counts as internal, because the address that it resolves to could not be checked.
+        self._is_peer_external = is_external_address(str(address[0]), self._own_networks)
+        if self._is_redirected and not self._is_peer_external:
+            return "the server redirected to an address that is not on the public Internet"
         if self._job.is_own:
             return ""
-        # A host name is refused too, because the address that it resolves to could not be checked.
-        if not is_external_address(str(address[0]), self._own_networks):
+        if not self._is_peer_external:
             return "the address is not on the public Internet, so only your own nodes may use it"
         return f"its egress rules block port {address[1]}" if address[1] in self._job.closed_ports else ""
 
@@ -149,14 +166,8 @@ def _request(job: DeliveryJob, kind: str) -> tuple[str, Callable[[], bool]]:
         raise DeliveryUrlError("it is not a valid http:// or https:// address") from None
 
     def send() -> bool:
-        # A redirect would turn the POST into a GET, which succeeds without delivering anything.
         with requests.request(
-            method,
-            job.url.text,
-            json=body_or_none,
-            timeout=HTTP_TIMEOUT_S,
-            stream=True,
-            allow_redirects=method == "GET",
+            method, job.url.text, json=body_or_none, timeout=HTTP_TIMEOUT_S, stream=True
         ) as response:
             return response.status_code < 300
 
@@ -167,7 +178,14 @@ class DeliveryUrlError(Exception):
     """The URL cannot be used. The message is a clause that does not quote it."""
 
 
-def _prepare(job: DeliveryJob) -> tuple[str, Callable[[], bool]]:
+def shorten_text(text: str, chars_max: int) -> str:
+    """Return `text`, or only the first sentence of each paragraph if it is longer than `chars_max`."""
+    if len(text) <= chars_max:
+        return text
+    return "\n\n".join(one.partition(". ")[0].removesuffix(".") + "." for one in text.split("\n\n"))
+
+
+def _prepare(job: DeliveryJob, guard: DeliveryGuard) -> tuple[str, Callable[[], bool]]:
     """Return the kind of destination, and a function that delivers the message and says whether it did."""
     url = job.url.text
     is_http = url.lower().startswith(("http://", "https://"))
@@ -177,6 +195,12 @@ def _prepare(job: DeliveryJob) -> tuple[str, Callable[[], bool]]:
         return _request(job, "heartbeat")
     import apprise
 
+    def refuse_attachment(*arguments: object, **options: object) -> bool:
+        # Apprise would look for the file before it opens it, and so reveal whether it exists.
+        guard.refusal = FILE_REFUSAL
+        return False
+
+    apprise.AppriseAttachment.add = refuse_attachment  # type: ignore[method-assign]
     parameters = [name.lower() for name, _ in parse_qsl(url.partition("?")[2].replace(";", "&"))]
     if not is_http and any(name in FILE_PARAMETERS for name in parameters):
         raise DeliveryUrlError("it refers to a file, which alerts must not use")
@@ -188,9 +212,13 @@ def _prepare(job: DeliveryJob) -> tuple[str, Callable[[], bool]]:
         raise DeliveryUrlError("Apprise does not know its scheme or its format, or cannot use it here")
     if type(plugin).__module__.split(".")[2] in LOCAL_PLUGINS:
         raise DeliveryUrlError("it would act on the sending computer instead of sending a message")
+    # A service rejects a message that is too long, however often it is repeated.
+    text = shorten_text(job.text, min(plugin.body_maxlen, TEXT_CHARS_MAX))
+    if plugin.overflow_mode == apprise.OverflowMode.UPSTREAM:
+        plugin.overflow_mode = apprise.OverflowMode.SPLIT
     sender = apprise.Apprise(asset=asset)
     sender.add(plugin)
-    return str(plugin.service_name), lambda: bool(sender.notify(job.text, job.title, job.severity, "text"))
+    return str(plugin.service_name), lambda: bool(sender.notify(text, job.title, job.severity, "text"))
 
 
 def run(job: DeliveryJob) -> DeliveryResult:
@@ -201,7 +229,7 @@ def run(job: DeliveryJob) -> DeliveryResult:
     guard = DeliveryGuard(job, networks)
     guard.install()
     try:
-        kind, send = _prepare(job)
+        kind, send = _prepare(job, guard)
         if guard.refusal:
             return DeliveryResult(guard.refusal)
         return DeliveryResult("" if job.is_dry_run or send() else guard.explain_failure(), kind)
