@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, NamedTuple
 
-from colla.core.alerts.conditions import classify_tolerance
+from colla.core.alerts.conditions import classify_tolerance, find_incident_cause
 from colla.core.contract.effects import DeliverAlert, SurveyServices
 from colla.core.contract.events import AlertDeliveryEnded, ServiceRisk, ServicesSurveyed
 from colla.core.services.fault_tolerance import GroupObservation, forecast_failure
@@ -85,5 +85,10 @@ class SimAlertService:
         for service in active:
             own = [(one.outcome, one.blocked_by) for one in forecasts if one.service == service]
             trouble = observed.volumes[service].trouble if service in observed.volumes else ""
-            risks.append(ServiceRisk(service, classify_tolerance(own) if own else "", "", trouble))
+            # In the daemon, the master pushes its observations to all nodes.
+            hosts = [one for one in peers if one and one.is_up]
+            spans = [span for one in hosts for span in one.core.dispatcher.list_observations(service)]
+            incident = find_incident_cause(spans, self._host.clock.now().wall_ms)
+            tolerance = classify_tolerance(own) if own else ""
+            risks.append(ServiceRisk(service, tolerance, "", trouble, incident=incident))
         process.post(ServicesSurveyed(effect.id, tuple(risks)))

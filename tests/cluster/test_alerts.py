@@ -157,6 +157,7 @@ async def test_jobs_backups_disks_and_upgrades_are_reported(cluster: AlertCluste
     await colla(attic, "deploy", project, "--timeout", 300)
     added = await colla(attic, "alert", "add", servers.make_http_url(), "--via", "ben")
     assert "cellar does not send to webhook: its owner does not allow egress" in added
+    assert "if attic fails or sleeps, you get no alerts" in " ".join(added.split())
     await cellar.ask(lambda client: client.contribute(replace(NO_CONTRIBUTION, egress=True)))
     refused = await colla(attic, "alert", "test", "webhook", "--via", "cellar", code=1)
     assert "not on the public Internet" in refused and not servers.requests
@@ -193,6 +194,12 @@ async def test_jobs_backups_disks_and_upgrades_are_reported(cluster: AlertCluste
         "Resolved: The volume of wiki has enough space again",
         "Resolved: The upgrade to colla 99.0.0 on attic is no longer pending",
     )
+
+    (project := cluster.base / "broken").mkdir()
+    (project / "colla.toml").write_text('command = ["sh", "-c", "exit 7"]\n')
+    await colla(attic, "deploy", project, "--timeout", 300, code=1)
+    await cluster.expect(inboxes, "Alert: broken is down")
+    assert "exited with code 7" in servers.hooks[-1][1]
     await colla(attic, "alert", "rm", "webhook")
     assert "You get no alerts" in await colla(attic, "alert", "ls")
 

@@ -30,6 +30,7 @@ from colla.model.ids import ServiceId
 from colla.model.processes import PROCESSES_LABEL, PROCESSES_VALUE
 from colla.model.record import TOPIC_ALERTS, RecordKey, encode_body
 from colla.model.service import AllowedNodes, JobSpec, SecretText, VolumeSpec
+from colla.node.api.alerts import describe_subscription
 from sim.group import DEFAULT_CONTRIBUTION, SimGroup
 from sim.host import SimHost
 
@@ -114,6 +115,11 @@ def expect_silence(group: SimGroup, seconds: float = BOUND_S) -> None:
 def find_sender(group: SimGroup, subscription: bytes) -> SimHost:
     core = group.get_first_up_host().core
     return group.get_host(core.alerts.rank_senders(core.subscriptions.get(subscription))[0])
+
+
+def fail_deliveries(group: SimGroup, error: str = "the server refused the connection") -> None:
+    for host in group.hosts:
+        host.alerts.error = error
 
 
 def check_kill(seed: int) -> None:
@@ -249,7 +255,9 @@ def test_group_without_a_subscription_does_nothing() -> None:
 
 def test_largest_log_fits_in_a_record() -> None:
     label = logs.clip_label("\U0001f600" * 500)
-    entry = logs.NotificationEntry(bytes(16), "c" * 12, bytes(16), label, "firing", WALL_MS_MAX, bytes(32))
+    entry = logs.NotificationEntry(
+        bytes(16), "c" * 12, bytes(16), label, "firing", WALL_MS_MAX, bytes(32), WALL_MS_MAX
+    )
     assert (
         len(encode_body(logs.NotificationLogBody((entry,) * logs.ENTRIES_MAX)))
         <= RecordConfig().body_bytes_max
@@ -298,8 +306,9 @@ def test_crash_loop_is_reported_and_stopping_the_service_ends_the_alert() -> Non
         group[0].environment.crash(web)
         group.run(1.0)
     assert list_titles(group) == [DOWN.format("web")]
+    assert "exit status 1" in group[0].alerts.delivered[0].effect.text
     group.set_active(web, False)
-    expect(group, 'Resolved: "web is down" no longer applies, because the service was stopped')
+    expect(group, 'Resolved: "web is down" no longer applies')
 
 
 @pytest.mark.extended
@@ -307,8 +316,7 @@ def test_another_node_sends_if_the_first_cannot_and_failures_are_retried() -> No
     group = start_group(5)
     web = deploy_with_job(group, "web", group[0])
     subscribe(group, group[0])
-    for host in group.hosts:
-        host.alerts.error = "the server refused the connection"
+    fail_deliveries(group)
     group[0].post(JobOutcomeReported(web, "cleanup", "exit code 1"))
     expect_silence(group)
     for host in group.hosts[1:]:
@@ -411,3 +419,133 @@ def test_subscription_can_leave_out_the_services_of_others() -> None:
         group[1].post(JobOutcomeReported(service, "cleanup", "exit code 1"))
     expect(group, "Alert: The job cleanup of mine failed")
     expect_silence(group, 30.0)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("cause", ["unconfirmed", "start"])
+def test_slowest_causes_are_reported_in_time_although_the_sender_dies(cause: str, monkeypatch) -> None:
+    group = start_group(4)
+    subscription = subscribe(group, group[0])
+    deploy_on(group, "pair", group[2], group[3])
+    group.run(30.0)
+    if cause == "start":
+        specification = replace(group.make_specification("new", group[3]), environment="wasm")
+        group[3].put_object(specification.object, specification.object_bytes)
+        group.call(group[3], CreateService(specification, 1, True))
+    else:
+        monkeypatch.setattr("sim.alerts.classify_tolerance", lambda forecasts: "unverified")
+    expect_silence(group, 58.0)
+    group.crash(find_sender(group, subscription))
+    group.run(BOUND_S - 58.0)
+    assert list_titles(group) == [DOWN.format("new") if cause == "start" else AT_RISK.format("pair")]
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("count", [2, 5])
+def test_causes_that_end_while_deliveries_fail_are_reported_later(count: int) -> None:
+    group = start_group(count)
+    web = deploy_on(group, "web", group[0])
+    deploy_on(group, "pinned", group[1])
+    subscribe(group, group[0])
+    group.run(20.0)
+    fail_deliveries(group)
+    group[0].post(BackupOutcomeReported(web, "See the log."))
+    group.crash(group[1])
+    group.run(BOUND_S)
+    group[0].post(BackupOutcomeReported(web))
+    group.restart(group[1])
+    group.run(30.0)
+    group.crash(*group.hosts)
+    group.restart(*group.hosts)
+    expect_silence(group, 60.0)
+    fail_deliveries(group, "")
+    backup = ("Alert: The backup of web failed", "Resolved: The backup of web no longer fails")
+    expect(group, DOWN.format("pinned"), UP.format("pinned"), *backup)
+    assert [one.partition(":")[0] for one in list_titles(group)] == ["Alert"] * 2 + ["Resolved"] * 2
+    expect_silence(group)
+
+
+@pytest.mark.extended
+def test_long_failure_of_the_server_does_not_delay_the_next_message() -> None:
+    group = start_group(1)
+    subscribe(group, group[0])
+    fail_deliveries(group)
+    group[0].post(NodeInspected((("disk", "", "It is 95% full."),)))
+    (state,) = group[0].core.alerts._states.values()
+    while state.failures < 12:
+        group.run(5.0)
+    fail_deliveries(group, "")
+    expect(group, "Alert: The disk of n0 is filling up")
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("offline_s", [100, 103])
+def test_sender_that_was_without_a_network_reports_no_outage_afterward(offline_s: int) -> None:
+    group = start_group(3)
+    laptop = group[0]
+    deploy_on(group, "pinned", group[1])
+    group.deploy("wiki", 1, volume=VolumeSpec(consistency="consistent"))
+    group.run(20.0)
+    subscribe(group, laptop, allows_any_node=False)
+    group.run(20.0)
+    laptop.alerts.error = "the server's name could not be resolved"
+    group.partition([laptop], group.hosts[1:])
+    group.run(offline_s)
+    group.heal()
+    group.run_until(lambda: len(laptop.core.presence.present()) == 3, 60.0, "the laptop is back")
+    group.run(4.0)  # A delivery that began without a network fails.
+    laptop.alerts.error = ""
+    expect_silence(group, 80.0)
+
+
+@pytest.mark.extended
+def test_job_that_succeeds_right_after_a_failure_is_reported() -> None:
+    group = start_group(2)
+    web = deploy_with_job(group, "web", group[1])
+    subscribe(group, group[0])
+    group.run(20.0)
+    for _ in range(3):
+        group[1].post(JobOutcomeReported(web, "cleanup", "exit code 1"))
+        group.run(2.0)
+        group[1].post(JobOutcomeReported(web, "cleanup"))
+        group.run(61.0)
+    job = ["Alert: The job cleanup of web failed", "Resolved: The job cleanup of web no longer fails"]
+    assert list_titles(group) == job * 3
+
+
+@pytest.mark.extended
+def test_alert_that_is_no_longer_watched_is_not_called_repaired() -> None:
+    group = start_group(2)
+    deploy_on(group, "theirs", group[1])
+    subscribe(group, group[0])
+    group.crash(group[1])
+    expect(group, DOWN.format("theirs"))
+    subscribe(group, group[0], is_own_only=True)
+    expect(group, 'Resolved: "theirs is down" no longer applies')
+
+
+@pytest.mark.extended
+def test_alerts_about_others_cannot_crowd_out_those_about_the_subscriber(monkeypatch) -> None:
+    monkeypatch.setattr(logs, "FIRING_MAX", 8)
+    group = start_group(2)
+    subscribe(group, group[0])
+    group[1].post(NodeInspected(tuple(("certificate", f"{n}.org", "No.") for n in range(20))))
+    group.run(60.0)
+    group[0].post(NodeInspected((("disk", "", "It is 95% full."),)))
+    expect(group, "Alert: The disk of n0 is filling up")
+
+
+def test_subscriber_with_one_sender_is_told_what_to_do() -> None:
+    group = start_group(3)
+    group[1].contribute(DEFAULT_CONTRIBUTION)
+
+    def warn(**options: Any) -> str:
+        subscription = group[0].core.subscriptions.get(subscribe(group, group[0], **options))
+        return describe_subscription(group[0].core, subscription).warning
+
+    alone = warn(allows_any_node=False)
+    assert "if n0 fails or sleeps, you get no alerts" in alone
+    assert "`colla alert add URL --via n2`" in alone and "`colla alert add --heartbeat URL`" in alone
+    closed = warn(allows_any_node=False, senders=AllowedNodes(nodes=(group[1].node.hex(),)))
+    assert "`colla node contribute --egress` on n1" in closed
+    assert warn() == ""

@@ -20,10 +20,20 @@ from colla.core.contract.events import EffectOutcome, PresenceChanged, ServiceRi
 from colla.core.contract.time import NEVER, Instant
 from colla.core.contract.views import PresenceChange
 from colla.core.services.discovery import UserAgent
+from colla.core.services.outages import has_majority
+from colla.model.availability import AvailabilitySpan
 from colla.model.ids import MemberId, NodeId, ServiceId
 from colla.model.service import Service, unset_secrets_message
 
 NODES_NAMED_MAX = 4
+RECENT_INCIDENT_MS = 60_000
+"""A master reports a lasting outage only every 30 s, and a service in a crash loop is up at times."""
+
+
+def find_incident_cause(timeline: Sequence[AvailabilitySpan], now_ms: int) -> str:
+    """Return the cause of the incident that is under way or has just ended at `now_ms` (Unix time), or ""."""
+    latest = next((one for one in reversed(timeline) if one.state == "down" and one.is_trusted), None)
+    return latest.cause.removesuffix(".") if latest and now_ms - latest.end_ms < RECENT_INCIDENT_MS else ""
 
 
 def classify_tolerance(
@@ -48,6 +58,7 @@ class AlertCondition(msgspec.Struct, frozen=True):
         is_failing: None if that is unknown.
         hold_s: For how long it must fail before a message is sent.
         text: Sentences that explain the failure and say what to do.
+        is_doubtful: Whether it may only seem to fail, because this node is cut off from the others.
     """
 
     key: bytes
@@ -58,6 +69,7 @@ class AlertCondition(msgspec.Struct, frozen=True):
     is_failing: bool | None
     hold_s: float = 0.0
     text: str = ""
+    is_doubtful: bool = False
 
 
 class ConditionEvaluator:
@@ -69,8 +81,8 @@ class ConditionEvaluator:
         self._user = user
         self._problems = problems
         self._risks: dict[ServiceId, ServiceRisk] = {}
-        self._surveyed_s = self._evaluated_s = self._departed_s = NEVER
-        self._is_surveying = False
+        self._surveyed_s = self._evaluated_s = self._departed_s = self._reconnected_s = NEVER
+        self._is_surveying = self._is_cut_off = False
         self._first_seen_s: dict[ServiceId, float] = {}
         self._starting: dict[ServiceId, None] = {}
         """The services that were started while this node was watching, and have not been ready yet."""
@@ -83,7 +95,7 @@ class ConditionEvaluator:
     def may_have_been_tolerant(self, service: ServiceId, now: Instant) -> bool:
         """Return whether a node has just gone offline, possibly before the service was first assessed."""
         first_seen_s = self._first_seen_s.get(service, now.boot_s) - self._config.check_interval_s
-        return self._departed_s >= max(first_seen_s, now.boot_s - self._config.start_hold_s)
+        return self._departed_s >= max(first_seen_s, now.boot_s - self._config.slow_hold_s)
 
     def has_new_services(self, now: Instant) -> bool:
         """Return whether a service was first seen just now, and should be assessed before any node fails."""
@@ -102,6 +114,9 @@ class ConditionEvaluator:
         }
         self._first_seen_s = {one.id: self._first_seen_s.get(one.id, now.boot_s) for one in active}
         self._evaluated_s = now.boot_s
+        was_cut_off, self._is_cut_off = self._is_cut_off, self._may_be_cut_off()
+        if was_cut_off and not self._is_cut_off:
+            self._reconnected_s, self._surveyed_s = now.boot_s, NEVER
         if now.boot_s - self._surveyed_s > 3 * config.survey_interval_s:
             self._risks = {}
         is_due = now.boot_s - self._surveyed_s >= config.survey_interval_s or self.has_new_services(now)
@@ -112,6 +127,17 @@ class ConditionEvaluator:
         conditions += self._evaluate_disks()
         conditions += filter(None, map(self._evaluate_problem, self._problems.list_open()))
         return list({one.key: one for one in conditions}.values())
+
+    def _may_be_cut_off(self) -> bool:
+        """Return whether so many nodes are missing that this node has probably lost its own network."""
+        context, presence = self._context, self._context.presence
+        usual = [
+            one.id
+            for one in context.membership.nodes()
+            if (entry := presence.entry(one.id)) is None or entry.announcement.stable
+        ]
+        sees_half = context.me in usual and 2 * sum(map(presence.is_present, usual)) >= len(usual)
+        return not (sees_half or has_majority(context))
 
     def _on_surveyed(self, outcome: EffectOutcome, now: Instant) -> None:
         assert isinstance(outcome, ServicesSurveyed)
@@ -128,16 +154,21 @@ class ConditionEvaluator:
 
         def make(cause: str, is_failing: bool | None, hold_s: float, text: str) -> AlertCondition:
             key, members = make_alert_key(cause, service.id), (service.owner, *service.delegates)
-            return AlertCondition(key, cause, service.id, name, members, is_failing, hold_s, text)
+            if now.boot_s - self._reconnected_s < config.settle_s:
+                is_failing = None  # This node has yet to learn what runs on the nodes that it was missing.
+            return AlertCondition(
+                key, cause, service.id, name, members, is_failing, hold_s, text, self._is_cut_off
+            )
 
         self._user.watch(service.id, now)
         is_down = not self._user.locations(service.id) or bool(risk.volume_trouble)
         reason = unset_secrets_message(service) if service.unset_secrets else risk.volume_trouble
+        reason = "; ".join(filter(None, (risk.incident, reason.removesuffix("."))))
         advice = f"{self._describe_offline_nodes(service)}Run `colla why {name}` for details."
-        hold_s = config.start_hold_s if service.id in self._starting else config.hold_s
+        hold_s = config.slow_hold_s if service.id in self._starting else config.hold_s
         yield make("down", is_down, hold_s, f"It cannot serve: {reason or 'no replica is ready'}. {advice}")
         is_assessed = bool(risk.tolerance) and not is_down
-        hold_s = config.unverified_hold_s if risk.tolerance == "unverified" else config.hold_s
+        hold_s = config.slow_hold_s if risk.tolerance == "unverified" else config.hold_s
         is_intolerant = risk.tolerance != "tolerant" if is_assessed else None
         yield make("tolerance", is_intolerant, hold_s, f"{risk.summary} {advice}")
         if service.volume_replicas:

@@ -2,7 +2,8 @@
 
 The log is a last-writer-wins map, as in Prometheus Alertmanager. Each sender writes the whole map in one
 record, and concurrent records are merged entry by entry. After a partition, the log therefore holds the
-latest message that the subscriber received, and a sender corrects it if it is no longer true.
+latest message that the subscriber received, and a sender corrects it if it is no longer true. The log
+is also the queue: an entry can say that an alert is due, which then outlasts its cause and any sender.
 """
 
 from __future__ import annotations
@@ -23,6 +24,8 @@ ENTRIES_MAX = 240
 """This many entries of the largest size fit in one record."""
 FIRING_MAX = 200
 """While this many alerts are firing, a subscriber is not told about further ones."""
+OTHERS_SHARE = 0.75
+"""The share of `FIRING_MAX` that the services and nodes of other members can take."""
 LABEL_CHARS_MAX = 80
 EXEMPT_MS, TOLERANT_MS = 1, 2
 """The times of entries for which no message was sent. They lose against the entry of any message."""
@@ -47,10 +50,11 @@ class NotificationEntry(msgspec.Struct, frozen=True, array_like=True):
 
     Attributes:
         service: The service that it concerns, or empty.
-        state: `ended` is like `ok`, but the service was stopped or removed instead of repaired. `exempt`
+        state: `ended` is like `ok`, but its subject is no longer watched instead of repaired. `exempt`
             marks a service that has never tolerated a failure, and so cannot cease to.
         at_ms: When the message was sent, as Unix time in milliseconds, and later than the previous entry.
         node: The sender.
+        queued_ms: Since when (Unix time) an alert has been waiting to follow this entry, or 0.
     """
 
     key: AlertKey
@@ -60,17 +64,22 @@ class NotificationEntry(msgspec.Struct, frozen=True, array_like=True):
     state: Literal["firing", "ok", "ended", "exempt"]
     at_ms: Annotated[int, Meta(ge=0, le=WALL_MS_MAX)]
     node: Annotated[NodeId, Meta(max_length=KEY_BYTES)]
+    queued_ms: Annotated[int, Meta(ge=0, le=WALL_MS_MAX)] = 0
 
     @property
     def is_firing(self) -> bool:
         return self.state == "firing"
 
     @property
+    def is_queued(self) -> bool:
+        return bool(self.queued_ms) and not self.is_firing and self.cause in TITLES
+
+    @property
     def title(self) -> str:
         """The state as a sentence without a period."""
         firing, resolved = TITLES.get(self.cause, ("{} has a problem", "{} no longer has a problem"))
         if self.state == "ended":
-            return f'"{firing.format(self.label)}" no longer applies, because the service was stopped'
+            return f'"{firing.format(self.label)}" no longer applies'
         return (firing if self.is_firing else resolved).format(self.label)
 
 
@@ -97,7 +106,8 @@ def clip_label(label: str) -> str:
 
 def merge_entries(entries: Iterable[NotificationEntry]) -> dict[bytes, NotificationEntry]:
     """Return the latest entry of each alert, by key."""
-    return {one.key: one for one in sorted(entries, key=lambda one: (one.at_ms, one.node, one.state))}
+    ordered = sorted(entries, key=lambda one: (one.at_ms, one.node, one.state, one.queued_ms))
+    return {one.key: one for one in ordered}
 
 
 def trim_entries(
@@ -106,7 +116,8 @@ def trim_entries(
     """Return the `ENTRIES_MAX` entries that matter most, because later decisions depend on them."""
 
     def rank(one: NotificationEntry) -> tuple[bool, bool, int, bytes]:
-        return one.is_firing, one.cause == "tolerance" and not is_removed(one.service), one.at_ms, one.key
+        is_open = one.is_firing or one.is_queued
+        return is_open, one.cause == "tolerance" and not is_removed(one.service), one.at_ms, one.key
 
     return tuple(sorted(entries, key=rank, reverse=True)[:ENTRIES_MAX])
 

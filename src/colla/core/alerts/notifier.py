@@ -7,6 +7,8 @@ they are sending themselves. The node then delivers what is still missing, and l
 
 Invariants:
 - A message is logged only after it was delivered, so the death of a sender can repeat one but not lose it.
+- An alert that is due is queued in the log, so it is sent even if its cause ends first. A node that may be
+  cut off from the group queues no outage, because it would report its own loss of the network afterward.
 - Two senders that exchange messages never deliver to one subscriber at once, and the later one knows what the
   earlier one sent. A sender that does not reply in time counts as dead or partitioned.
 - While the sender of an alert keeps watching, no other node resolves it, so two nodes that see the group
@@ -21,7 +23,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Annotated
+from typing import Annotated, NamedTuple
 
 import msgspec
 from msgspec import Meta
@@ -30,6 +32,7 @@ from msgspec.structs import replace
 from colla.core.alerts import notification_log as logs
 from colla.core.alerts.conditions import AlertCondition, ConditionEvaluator
 from colla.core.alerts.notification_log import AlertChange, NotificationEntry
+from colla.core.alerts.problems import KIND_PROBLEM
 from colla.core.alerts.subscriptions import (
     KIND_KEYS,
     KIND_STATUS,
@@ -65,8 +68,9 @@ from colla.model.record import TOPIC_ALERTS, RecordKey, encode_body
 CHANGES_PER_MESSAGE_MAX = 20
 CHECK_PAUSE_S_MIN = 1.0
 NO_EGRESS = "its owner does not allow egress"
-RETRY_DELAYS_S = (15, 15, 30, 30, 60, 60, 60, 60, 120, 300)
-"""The pauses after consecutive failed deliveries."""
+RETRY_DELAYS_S = (15, 15, 30, 30, 60)
+"""The pauses after consecutive failed deliveries. The last one leaves time to report a new cause."""
+ENDED_TEXT = "It was stopped or removed, or this subscription no longer covers it."
 
 
 class AlertClaim(PeerMessage, frozen=True):
@@ -130,6 +134,17 @@ class _OpenClaim(msgspec.Struct):
     """For each change, the time of the log entry on which it was based."""
 
 
+class _HoldProgress(NamedTuple):
+    """For how long an alert has differed from its log entry, whose time is `known_ms`.
+
+    `part` is the share of its hold time that has passed. A message is due since `complete_s` (boot clock).
+    """
+
+    known_ms: int
+    part: float
+    complete_s: float | None
+
+
 @dataclass
 class _SenderState:
     """What this node keeps in memory as a sender of one subscription.
@@ -138,8 +153,6 @@ class _SenderState:
         error: Why its latest delivery failed, or "".
         next_s: No delivery starts before this time (boot clock).
         unwritten: The log entries that it knows but has not found in a record.
-        progress: For each alert that differs from the log: the time of its entry, the part of its hold time
-            that has passed, and when that was complete (boot clock).
     """
 
     error: str
@@ -149,7 +162,7 @@ class _SenderState:
     is_delivering: bool = False
     is_testing: bool = False
     unwritten: dict[bytes, NotificationEntry] = field(default_factory=dict)
-    progress: dict[bytes, tuple[int, float, float | None]] = field(default_factory=dict)
+    progress: dict[bytes, _HoldProgress] = field(default_factory=dict)
 
 
 class AlertNotifier:
@@ -238,9 +251,8 @@ class AlertNotifier:
 
     @handles(RecordsChanged)
     def on_records_changed(self, changes: Sequence[RecordChange], now: Instant) -> None:
-        if any(
-            one.topic == TOPIC_ALERTS and one.key.kind in (KIND_SUBSCRIPTION, KIND_KEYS) for one in changes
-        ):
+        kinds = (KIND_SUBSCRIPTION, KIND_KEYS, KIND_PROBLEM)
+        if any(one.topic == TOPIC_ALERTS and one.key.kind in kinds for one in changes):
             self._check_soon(now)
 
     @handles(MembershipChanged)
@@ -291,44 +303,66 @@ class AlertNotifier:
         state, context = self._states[subscription.id], self._context
         if state.claim is not None:
             self._finish_claim_if_ready(subscription, now)
-        relevant = {
-            one.key: one
-            for one in conditions
-            # Only a node's owner can accept an upgrade.
-            if subscription.member in one.members
-            or not (subscription.options.is_own_only or one.cause == "upgrade")
-        }
+        # Only a node's owner can accept an upgrade.
+        is_own_only = subscription.options.is_own_only
+        own = {one.key: one for one in conditions if subscription.member in one.members}
+        others = {one.key: one for one in conditions if not (is_own_only or one.cause == "upgrade")}
+        relevant, existing = own | others, {one.key for one in conditions}
         self._note_tolerance(subscription, list(relevant.values()), now)
         log, before, state.progress = self.read_log(subscription), state.progress, {}
         stagger_s = watchers.index(context.me) * self._config.stagger_s
         statuses, due = self.get_statuses(subscription), []
         working = [node for node in watchers if node != context.me and not statuses[node].error]
-        free = logs.FIRING_MAX - sum(one.is_firing for one in log.values())
+        taken = sum(one.is_firing or one.is_queued for one in log.values())
         for key in dict.fromkeys((*relevant, *log)):
             entry, condition = log.get(key), relevant.get(key)
-            at_ms, differs = entry.at_ms if entry else 0, self._differs(entry, condition)
-            known_ms, part, complete_s = before.get(key, (-1, 0.0, None))
-            is_firing = entry is not None and entry.is_firing
-            hold_s = self._config.resolve_hold_s if is_firing or condition is None else condition.hold_s
-            if known_ms != at_ms:
-                part, complete_s = 0.0 if hold_s else 1.0, None
-            elif differs:
-                part = min(1.0, part + passed_s / hold_s) if hold_s else 1.0
-            elif differs is not None:
-                # A failure fades slowly, so that a service that keeps crashing is reported too.
-                part = 0.0 if is_firing or not hold_s else part - passed_s / hold_s / 2
-            if not differs:
-                if known_ms == at_ms and part > 0:
-                    state.progress[key] = (at_ms, part, None)
+            if (progress := self._advance(before.get(key), entry, condition, passed_s, now)) is None:
                 continue
-            complete_s = None if part < 1 else now.boot_s if complete_s is None else complete_s
-            state.progress[key] = (at_ms, part, complete_s)
-            is_mine = entry.node not in working if entry and is_firing else free > 0
-            if complete_s is not None and now.boot_s >= complete_s + stagger_s and is_mine:
-                due.append(self._make_change(entry, condition, now))
-                free -= not is_firing
+            state.progress[key] = progress
+            if (complete_s := progress.complete_s) is None:
+                continue
+            if entry is not None and entry.is_firing:
+                if now.boot_s >= complete_s + stagger_s and entry.node not in working:
+                    due.append(self._make_resolution(entry, condition, key in existing, now))
+                continue
+            if entry is None or not entry.is_queued:
+                assert condition is not None
+                if taken >= logs.FIRING_MAX * (1 if key in own else logs.OTHERS_SHARE):
+                    continue
+                taken, entry = taken + 1, self._queue(entry, condition, now)
+                if not condition.is_doubtful and now.boot_s >= self._settled_s:
+                    state.unwritten[key] = entry
+            if now.boot_s >= complete_s + stagger_s:
+                due.append(self._make_alert(entry, condition, now))
         if due and self._is_idle(state, now):
             self._claim(subscription, due[:CHANGES_PER_MESSAGE_MAX], log, now)
+
+    def _advance(
+        self,
+        before: _HoldProgress | None,
+        entry: NotificationEntry | None,
+        condition: AlertCondition | None,
+        passed_s: float,
+        now: Instant,
+    ) -> _HoldProgress | None:
+        """Return an alert's progress after another `passed_s` seconds, or None if there is none."""
+        at_ms, is_firing = entry.at_ms if entry else 0, entry is not None and entry.is_firing
+        known_ms, part, complete_s = before if before and before.known_ms == at_ms else (-1, 0.0, None)
+        differs = self._differs(entry, condition)
+        hold_s = self._config.resolve_hold_s if is_firing or condition is None else condition.hold_s
+        if entry is not None and entry.is_queued:
+            differs, part = True, 1.0
+        elif known_ms != at_ms:
+            part = 0.0 if hold_s else 1.0
+        elif differs:
+            part = min(1.0, part + passed_s / hold_s) if hold_s else 1.0
+        elif differs is not None:
+            # A failure fades slowly, so that a service that keeps crashing is reported too.
+            part = 0.0 if is_firing or not hold_s else part - passed_s / hold_s / 2
+        if not differs:
+            return _HoldProgress(at_ms, part, None) if known_ms == at_ms and part > 0 else None
+        complete_s = None if part < 1 else now.boot_s if complete_s is None else complete_s
+        return _HoldProgress(at_ms, part, complete_s)
 
     def _differs(self, entry: NotificationEntry | None, condition: AlertCondition | None) -> bool | None:
         """Return whether the subscriber's knowledge of one alert is outdated, or None if that is unknown."""
@@ -364,22 +398,43 @@ class AlertNotifier:
                     one.key, one.cause, one.service, label, "ok" if is_tolerant else "exempt", at_ms, node
                 )
 
-    def _make_change(
-        self, entry: NotificationEntry | None, condition: AlertCondition | None, now: Instant
+    def _queue(
+        self, entry: NotificationEntry | None, condition: AlertCondition, now: Instant
+    ) -> NotificationEntry:
+        """Return the entry with an alert queued behind it. It keeps its time, so any delivery replaces it."""
+        key, cause, label = condition.key, condition.cause, logs.clip_label(condition.label)
+        entry = entry or NotificationEntry(key, cause, condition.service, label, "ok", 0, NodeId(b""))
+        return replace(entry, label=label, queued_ms=min(max(now.wall_ms, 1), WALL_MS_MAX))
+
+    def _follow(self, entry: NotificationEntry, now: Instant) -> NotificationEntry:
+        at_ms = min(max(now.wall_ms, entry.at_ms + 1, logs.TOLERANT_MS + 1), WALL_MS_MAX)
+        return replace(entry, at_ms=at_ms, node=self._context.me, queued_ms=0)
+
+    def _make_alert(
+        self, entry: NotificationEntry, condition: AlertCondition | None, now: Instant
     ) -> AlertChange:
-        me = self._context.me
-        at_ms = min(max(now.wall_ms, (entry.at_ms if entry else logs.TOLERANT_MS) + 1), WALL_MS_MAX)
-        if entry is not None and entry.is_firing:
-            service = self._context.catalog.service(entry.service)
-            is_stopped = entry.service and condition is None and not (service and service.active)
-            has_ended = is_stopped and (entry.cause != "backup" or not service or service.trashed_ms)
-            return AlertChange(replace(entry, state="ended" if has_ended else "ok", at_ms=at_ms, node=me), "")
-        assert condition is not None
-        label = logs.clip_label(condition.label)
-        firing = NotificationEntry(
-            condition.key, condition.cause, condition.service, label, "firing", at_ms, me
-        )
-        return AlertChange(firing, condition.text)
+        sentences = [condition.text] if condition is not None and condition.is_failing else []
+        if (minutes := (now.wall_ms - entry.queued_ms) // 60_000) > 1:
+            sentences.append(f"This message was due {minutes} minutes ago, but could not be delivered.")
+        if entry.cause == "down" and not (condition and condition.is_failing):
+            sentences.append(f"Run `colla service incidents {entry.label}` to see the cause.")
+        return AlertChange(replace(self._follow(entry, now), state="firing"), " ".join(sentences))
+
+    def _make_resolution(
+        self, entry: NotificationEntry, condition: AlertCondition | None, exists: bool, now: Instant
+    ) -> AlertChange:
+        """Return the end of an alert. `exists` says whether it has a condition for any subscriber."""
+        # Only a problem disappears when it is repaired. Any other condition stays, and ceases to fail.
+        service = self._context.catalog.service(entry.service)
+        is_repaired = {
+            "job": service is not None and service.active,
+            "backup": service is not None and not service.trashed_ms,
+            "certificate": True,
+            "upgrade": True,
+        }.get(entry.cause, False)
+        if condition is not None or (is_repaired and not exists):
+            return AlertChange(replace(self._follow(entry, now), state="ok"), "")
+        return AlertChange(replace(self._follow(entry, now), state="ended"), ENDED_TEXT)
 
     def _publish(self, subscription: AlertSubscription, now: Instant) -> None:
         """Write this node's status, its new log entries and missing keys. The next check retries."""
@@ -486,7 +541,8 @@ class AlertNotifier:
         assert url is not None
         is_own = context.membership.owner_of(context.me) == subscription.member
         severity = "heartbeat" if subscription.options.is_heartbeat else kind
-        context.outbox.put(DeliverAlert(context.outbox.new_id(then), url, is_own, severity, title, text))
+        effect_id = context.outbox.new_id(then)
+        context.outbox.put(DeliverAlert(effect_id, url, is_own, severity, title, text, subscription.member))
 
     def _deliver(self, subscription: AlertSubscription, changes: list[AlertChange], now: Instant) -> None:
         """Deliver a message about `changes`, or a heartbeat if there are none."""

@@ -792,10 +792,8 @@ class AlertConfig(msgspec.Struct, frozen=True):
     """The pause, in seconds, between a sender's assessments of fault tolerance."""
     hold_s: float = 30.0
     """A service must be down or at risk for this many seconds, so that a failover alerts nobody."""
-    start_hold_s: float = 90.0
-    """The same time, in seconds, for a service that was just started and has not been ready yet."""
-    unverified_hold_s: float = 300.0
-    """The same time, in seconds, if fault tolerance is merely unconfirmed, as during a slow deploy."""
+    slow_hold_s: float = 60.0
+    """The same time, in seconds, during a first start, or if fault tolerance is merely unconfirmed."""
     resolve_hold_s: float = 15.0
     """A cause must be absent for this many seconds before its alert is resolved."""
     settle_s: float = 15.0

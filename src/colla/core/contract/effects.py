@@ -12,7 +12,7 @@ from typing import Any, Literal, assert_never
 import msgspec
 
 from colla.core.contract.codec import NO_PROOF, LivenessProof, PeerMessage, Timer
-from colla.model.ids import NodeId, ObjectId, ReplicaId, ServiceId
+from colla.model.ids import MemberId, NodeId, ObjectId, ReplicaId, ServiceId
 from colla.model.record import SignedRecord
 from colla.model.service import SecretText, SignedSpecification
 from colla.model.volume import GateState, VolumeBallot, VolumePosition
@@ -371,6 +371,7 @@ class DeliverAlert(Effect, frozen=True):
     severity: AlertSeverity
     title: str
     text: str
+    subscriber: MemberId
 
 
 class SurveyServices(Effect, frozen=True):

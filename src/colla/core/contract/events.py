@@ -428,6 +428,7 @@ class ServiceRisk(msgspec.Struct, frozen=True):
         summary: The same as a sentence.
         volume_trouble: Why its volume is not writable, or "".
         volume_warning: A sentence that says that its volume is nearly full, or "".
+        incident: The cause of its current or very recent incident, as a clause, or "".
     """
 
     service: ServiceId
@@ -435,6 +436,7 @@ class ServiceRisk(msgspec.Struct, frozen=True):
     summary: str = ""
     volume_trouble: str = ""
     volume_warning: str = ""
+    incident: str = ""
 
 
 class ServicesSurveyed(EffectOutcome, frozen=True):

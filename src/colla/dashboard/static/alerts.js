@@ -65,8 +65,8 @@ function Subscription({ subscription, status, refresh }) {
     return response
   }
   const focusForm = () => document.querySelector('#new-subscription input').focus()
-  // The last sentence of a warning names a command, for which the dashboard has buttons.
-  const problem = warning.replace(/ (Run|To allow more nodes, run|To cover that, run) `.*$/, '')
+  // The last sentences of a warning name commands, for which the dashboard has buttons.
+  const problem = warning.replace(/ (Run `|To allow more nodes|To cover that|An outside monitor).*$/, '')
   return html`<${Card} title=${name}>
     <p class="muted">${labels.summary(subscription)}</p>
     ${warning && html`<${Warning} text=${problem} severe=${!senders.some(one => one.state === 'ready')}>

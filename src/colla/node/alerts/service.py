@@ -2,28 +2,31 @@
 
 Invariants:
 - Each effect ends in exactly one event, even if it fails.
-- Nothing is inspected, and no child process runs, while the group has no subscription.
-- The URLs of other members never delay those of this node's owner.
+- While the group has no subscription, no child process runs, and only open problems cause an inspection.
+- The URLs of other members never delay those of this node's owner, and no one member delays another.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import shutil
+from collections import defaultdict
 from collections.abc import Iterator
 from typing import Final
 
-from colla.core.alerts.conditions import classify_tolerance
+from colla.core.alerts.conditions import classify_tolerance, find_incident_cause
 from colla.core.contract.effects import DeliverAlert, SurveyServices
 from colla.core.contract.events import AlertDeliveryEnded, NodeInspected, ServiceRisk, ServicesSurveyed
 from colla.gateway.egress_proxy import PORTS_REFUSED
 from colla.model.errors import CollaError
-from colla.model.ids import ServiceId
+from colla.model.ids import MemberId, ServiceId
 from colla.node.api.fault_tolerance import describe_fault_tolerance, observe_group
 from colla.node.api.routes import ApiCall, NodeComponents
 from colla.node.api.upgrades import describe_upgrade
 from colla.node.links.addresses import host_names
+from colla.node.runner import now
 from colla.version import build_version
 
 log = logging.getLogger(__name__)
@@ -50,6 +53,7 @@ class AlertService:
     def __init__(self, node: NodeComponents) -> None:
         self._node = node
         self._slots = {is_own: asyncio.Semaphore(DELIVERIES_MAX) for is_own in (False, True)}
+        self._member_locks = defaultdict[MemberId, asyncio.Lock](asyncio.Lock)
 
     async def execute(self, effect: DeliverAlert | SurveyServices) -> AlertDeliveryEnded | ServicesSurveyed:
         """Perform an effect and return its outcome."""
@@ -66,7 +70,8 @@ class AlertService:
             own_hosts=tuple(host_names(self._node.links.my_addresses())),
             closed_ports=() if self._node.core.contribution.port_25 is True else tuple(PORTS_REFUSED),
         )
-        async with self._slots[effect.is_own]:
+        turn = contextlib.nullcontext() if effect.is_own else self._member_locks[effect.subscriber]
+        async with turn, self._slots[effect.is_own]:
             return AlertDeliveryEnded(effect.id, (await run_delivery(job)).error)
 
     async def _survey(self) -> tuple[ServiceRisk, ...]:
@@ -77,18 +82,24 @@ class AlertService:
         for service in (one for one in call.core.catalog.services() if one.active):
             report, volume = reports.get(call.core.display_name(service)), observed.volumes.get(service.id)
             trouble = volume.trouble if volume else ""
+            timeline = self._node.monitoring.history.get_timeline(service.id)
+            incident = find_incident_cause(timeline, now().wall_ms)
             if report is None or (service.volume_replicas and volume is None):
-                risks.append(ServiceRisk(service.id, volume_trouble=trouble))
+                risks.append(ServiceRisk(service.id, volume_trouble=trouble, incident=incident))
                 continue
             tolerance = classify_tolerance((one.outcome, one.blocked_by) for one in report.forecasts.values())
-            risks.append(ServiceRisk(service.id, tolerance, report.summary, trouble, report.volume_warning))
+            risks.append(
+                ServiceRisk(service.id, tolerance, report.summary, trouble, report.volume_warning, incident)
+            )
         return tuple(risks)
 
     async def inspect_periodically(self) -> None:
         """Tell the core about this node's disk, certificates and upgrade. Runs until canceled."""
         while True:
             await asyncio.sleep(INSPECTION_INTERVAL_S)
-            if self._node.core.subscriptions.list_all():
+            core = self._node.core
+            has_problem = any(one.subject == core.context.me for one in core.problems.list_open())
+            if has_problem or core.subscriptions.list_all():
                 try:
                     self._node.runner.post(NodeInspected(await self.inspect()))
                 except (OSError, CollaError) as error:

@@ -38,7 +38,7 @@ routes = RouteTable()
 @routes.get("alerts")
 async def _list_subscriptions(call: ApiCall[None]) -> tuple[types.AlertSubscriptionInfo, ...]:
     """List the caller's subscriptions to alerts, with their senders and their latest alerts."""
-    return tuple(_describe(call.core, one) for one in call.core.subscriptions.list_own())
+    return tuple(describe_subscription(call.core, one) for one in call.core.subscriptions.list_own())
 
 
 @routes.post(
@@ -68,7 +68,7 @@ async def _add_subscription(call: ApiCall[types.AlertAddRequest]) -> types.Alert
 @routes.delete("alerts/{name}", "not_found", *WRITE_ERRORS)
 async def _remove_subscription(call: ApiCall[None]) -> types.AlertSubscriptionInfo:
     """Remove one of the caller's subscriptions."""
-    removed = _describe(call.core, call.core.subscriptions.require_own(call.path["name"]))
+    removed = describe_subscription(call.core, call.core.subscriptions.require_own(call.path["name"]))
     await call.submit(RemoveSubscription(removed.name))
     return removed
 
@@ -116,7 +116,7 @@ def _resolve_senders(call: ApiCall[types.AlertAddRequest]) -> AllowedNodes:
 def _describe_id(call: ApiCall[Any], subscription_id: bytes) -> types.AlertSubscriptionInfo:
     if (subscription := call.core.subscriptions.get(subscription_id)) is None:
         raise CollaError("not_found", "The subscription was removed meanwhile.", "Add it again.")
-    return _describe(call.core, subscription)
+    return describe_subscription(call.core, subscription)
 
 
 def _describe_sender(core: Core, subscription: AlertSubscription, node: NodeId) -> types.AlertSenderInfo:
@@ -130,7 +130,8 @@ def _describe_sender(core: Core, subscription: AlertSubscription, node: NodeId) 
     return types.AlertSenderInfo(name, "unconfirmed" if status is None else "ready")
 
 
-def _describe(core: Core, subscription: AlertSubscription) -> types.AlertSubscriptionInfo:
+def describe_subscription(core: Core, subscription: AlertSubscription) -> types.AlertSubscriptionInfo:
+    """Return one of the local member's subscriptions with its senders, latest alerts and warning."""
     options = subscription.options
     senders = sorted(
         (_describe_sender(core, subscription, n) for n in subscription.allowed), key=lambda s: s.node
@@ -161,7 +162,7 @@ def _describe(core: Core, subscription: AlertSubscription) -> types.AlertSubscri
         via,
         tuple(senders),
         tuple(alerts),
-        _describe_failure(options.name, senders) or _describe_single_sender(core, options, senders),
+        _describe_failure(options.name, senders) or _describe_single_sender(core, subscription, senders),
     )
 
 
@@ -176,24 +177,41 @@ def _describe_failure(name: str, senders: list[types.AlertSenderInfo]) -> str:
 
 
 def _describe_single_sender(
-    core: Core, options: SubscriptionOptions, senders: list[types.AlertSenderInfo]
+    core: Core, subscription: AlertSubscription, senders: list[types.AlertSenderInfo]
 ) -> str:
-    ready = [one.node for one in senders if one.state == "ready"]
-    if len(ready) > 1 or (len(core.membership.nodes()) == 1 and options.is_heartbeat):
+    options, ready = subscription.options, [one.node for one in senders if one.state == "ready"]
+    has_heartbeat = any(one.options.is_heartbeat for one in core.subscriptions.list_own())
+    if len(ready) > 1 or (len(core.membership.nodes()) == 1 and has_heartbeat):
         return ""
     if len(core.membership.nodes()) == 1:
         return "Nobody reports it if this node fails. To cover that, run `colla alert add --heartbeat URL`."
-    who = f"Only {ready[0]} can" if ready else "No node can"
-    effect = (
-        "its failure looks like the loss of the group"
-        if options.is_heartbeat
-        else "nobody reports its failure"
-    )
-    closed = [one.node for one in senders if one.reason == NO_EGRESS]
-    advice = "To allow more nodes, run `colla alert add URL --via NODE`." * (not options.allows_any_node)
-    if closed:
-        advice = f"Run `colla node contribute --egress` on {closed[0]}."
-    return f"{who} send to {options.name} now{f', so {effect}' * bool(ready)}. {advice}".rstrip()
+    sentences = [f"No node can send to {options.name} now."]
+    if ready:
+        effect = "it looks like the loss of the group" if options.is_heartbeat else "you get no alerts"
+        sentences = [
+            f"Only {ready[0]} can send to {options.name} now, so if {ready[0]} fails or sleeps, {effect}."
+        ]
+    if closed := [one.node for one in senders if one.reason == NO_EGRESS]:
+        sentences.append(f"Run `colla node contribute --egress` on {closed[0]}.")
+    elif failing := [one.node for one in senders if one.state == "failing"]:
+        sentences.append(f"Run `colla alert test {options.name} --via {failing[0]}` to try that node again.")
+    elif not options.allows_any_node:
+        entries = filter(None, map(core.presence.entry, core.presence.present()))
+        others = [
+            core.node_name(one.node)
+            for one in entries
+            if one.node not in subscription.allowed and one.announcement.contribution.allows_egress
+        ]
+        command = (
+            f"colla alert add {'--heartbeat ' * options.is_heartbeat}URL --via {min(others, default='NODE')}"
+        )
+        sentences.append(f"To allow more nodes, run `{command}` with the same URL.")
+        sentences += ["The owner of that node must allow egress."] * (not others)
+    if not has_heartbeat:
+        sentences.append(
+            "An outside monitor also notices the failure: run `colla alert add --heartbeat URL`."
+        )
+    return " ".join(sentences)
 
 
 def list_alert_warnings(core: Core) -> list[str]:

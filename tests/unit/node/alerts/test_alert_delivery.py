@@ -2,16 +2,22 @@
 
 from __future__ import annotations
 
+import asyncio
 import ipaddress
+import subprocess
+import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from urllib.parse import quote
 
 import pytest
 from alert_servers import AlertServers, serve_alerts
 
+from colla.core.contract.effects import DeliverAlert
 from colla.core.contract.events import NodeInspected
+from colla.model.contribution import NO_CONTRIBUTION
 from colla.model.service import SecretText
 from colla.node.alerts.delivery import DeliveryJob, DeliveryResult, run_delivery
 from colla.node.alerts.service import AlertService, is_filling
@@ -83,6 +89,8 @@ async def test_url_can_use_no_local_plugin_and_no_file(
     assert "refers to a file" in (await deliver(f"{servers.mail_url}&pgpkey={secret}")).error
     workflow = f"{servers.make_http_url('flow/signature', 'workflow')}?template={secret}"
     assert "refers to a file" in (await deliver(workflow)).error
+    # The error must not reveal whether a file exists.
+    assert await deliver(workflow) == await deliver(f"{workflow}.missing")
     assert not (await deliver(servers.make_http_url())).error
     assert ["Authorization" in one.headers for one in servers.requests] == [False]
 
@@ -92,10 +100,75 @@ async def test_errors_are_specific_and_quote_nothing(servers: AlertServers) -> N
     for url, error in {
         servers.make_http_url("status/401/token", "json"): "the server responded with HTTP status 401",
         servers.make_http_url("redirect"): "the server responded with HTTP status 302",
+        servers.make_http_url("redirect", "json"): "the server responded with HTTP status 302",
         servers.mail_url.replace(f":{servers.smtp_port}", ":1"): "the server refused the connection",
         "nonsense://token": "Apprise does not know its scheme or its format, or cannot use it here",
     }.items():
         assert (await deliver(url)).error == error
+
+
+PUBLIC_SERVER = """
+import sys
+from colla.model.service import SecretText
+from colla.node.alerts import delivery, worker
+
+worker.is_external_address = lambda address, own=(): address == "127.0.0.1"
+_, url, severity, is_own = sys.argv
+job = delivery.DeliveryJob(SecretText(url), severity, "Title", "Text", is_own=is_own == "True")
+print(worker.run(job).error, end="")
+"""
+"""Delivers as if 127.0.0.1 were on the public Internet, and 127.0.0.2 were not."""
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("is_own", [True, False])
+async def test_public_server_cannot_redirect_into_the_local_network(servers, is_own: bool) -> None:
+    async def redirect(target: str, scheme: str, severity: str) -> str:
+        url = servers.make_http_url(f"redirect?-status=307&-to={quote(target, safe='')}", scheme)
+        arguments = (url.replace("-", "") if scheme == "http" else url, severity, str(is_own))
+        command = (sys.executable, "-c", PUBLIC_SERVER, *arguments)
+        return await asyncio.to_thread(subprocess.check_output, command, text=True)
+
+    assert await redirect("/hook", "json", "info") == ""
+    assert servers.hooks == [("Title", "Text")]
+    for scheme, severity in (("json", "info"), ("http", "heartbeat")):
+        error = await redirect("http://127.0.0.2:1/", scheme, severity)
+        assert error == "the server redirected to an address that is not on the public Internet"
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(("scheme", "count", "chars_max"), [("ntfy", 20, 4000), ("json", 1500, 32768)])
+async def test_long_message_fits_the_limit_of_its_service(
+    servers, scheme: str, count: int, chars_max: int
+) -> None:
+    titles = [f"Alert: service-{number} is down." for number in range(count)]
+    text = "\n\n".join(title + " It cannot serve." * 15 for title in titles)
+    job = DeliveryJob(SecretText(servers.make_http_url("topic", scheme)), "failure", "T", text, is_own=True)
+    assert not (await run_delivery(job)).error
+    assert max(len(text) for _, text in servers.hooks) <= chars_max
+    assert " ".join(text for _, text in servers.hooks).split() == " ".join(titles).split()
+
+
+async def test_slow_servers_of_one_member_do_not_delay_another_member(monkeypatch) -> None:
+    async def hang_if_slow(job: DeliveryJob) -> DeliveryResult:
+        if job.url.text == "slow":
+            await asyncio.Event().wait()
+        return DeliveryResult()
+
+    monkeypatch.setattr("colla.node.alerts.delivery.run_delivery", hang_if_slow)
+    core, links = SimpleNamespace(contribution=NO_CONTRIBUTION), SimpleNamespace(my_addresses=tuple)
+    service = AlertService(SimpleNamespace(core=core, links=links))
+    tasks = [
+        asyncio.create_task(
+            service.execute(DeliverAlert(1, SecretText(url), False, "info", "", "", url.encode()))
+        )
+        for url in ("slow", "slow", "slow", "fast")
+    ]
+    try:
+        assert not (await asyncio.wait_for(tasks[-1], 30)).error
+    finally:
+        for task in tasks:
+            task.cancel()
 
 
 @pytest.mark.parametrize(
@@ -123,3 +196,19 @@ def test_disk_stays_a_problem_until_it_is_clearly_below_the_threshold() -> None:
         group.run(6.0)
         texts.append([one.text[:15] for one in group[0].core.problems.list_open()])
     assert texts == [[], ["It is 95% full,"], ["It is 95% full,"], []]
+
+
+async def test_problem_is_resolved_although_the_group_has_no_subscription(monkeypatch) -> None:
+    """Otherwise a later subscriber would be told about it."""
+    group, posted = SimGroup(), asyncio.Queue[NodeInspected]()
+    group[0].post(NodeInspected((("certificate", "a.org", "No."),)))
+    group.run(6.0)
+    runner = SimpleNamespace(post=posted.put_nowait)
+    service = AlertService(SimpleNamespace(core=group[0].core, runner=runner))
+    monkeypatch.setattr("colla.node.alerts.service.INSPECTION_INTERVAL_S", 0.01)
+    monkeypatch.setattr(service, "inspect", lambda: asyncio.sleep(0, ()))
+    task = asyncio.create_task(service.inspect_periodically())
+    try:
+        assert await asyncio.wait_for(posted.get(), 10) == NodeInspected(())
+    finally:
+        task.cancel()
