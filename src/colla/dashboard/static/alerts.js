@@ -52,7 +52,8 @@ const labels = {
 export default function Alerts({ status }) {
   const [subscriptions, refresh] = usePoll('alerts')
   return html`<${Loaded} value=${subscriptions}>${list => html`
-    ${list.map(one => html`<${Subscription} key=${one.name} subscription=${one} ...${{ status, refresh }} />`)}
+    ${list.map(one => html`
+      <${Subscription} key=${one.name} subscription=${one} ...${{ status, refresh }} />`)}
     <${SubscriptionForm} key="form" ...${{ status, refresh }} />`}
   <//>`
 }

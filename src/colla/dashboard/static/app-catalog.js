@@ -168,8 +168,6 @@ export function InstallResult({ result, status }) {
   const secrets = Object.entries(result.generated)
   const url = isRunning && (service.specification.base_url || service.specification.user_header)
     && serviceUrl(service)
-  const url = isRunning && (service.specification.base_url || service.specification.user_header)
-    && serviceUrl(service)
   return html`<h1 aria-live="polite">${result.name} <em class=${isRunning ? 'good' : ''}>${headline}</em></h1>
     <${ErrorNotice} error=${isRefused ? { message: phase.reason,
       hint: phase.restored_version ? labels.restored : '' }

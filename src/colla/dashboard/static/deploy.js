@@ -1,6 +1,6 @@
 // The Deploy view: uploads a dropped directory or files to the local node and deploys them as a service.
 
-import { encode, request, serviceUrl, serviceUrl } from './api.js'
+import { encode, request, serviceUrl } from './api.js'
 import {
   AppCatalog, InstallOptions, InstallResult, NameField, readInstallForm, slugify, SubmitButtons,
   VariableFields,
