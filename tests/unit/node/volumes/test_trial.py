@@ -15,8 +15,11 @@ from volume_replicas import SERVICE, VolumeHost, real_capture, three_hosts
 from colla.core.contract.effects import LaunchReplica
 from colla.model.errors import CollaError
 from colla.model.release_phase import ReleasePhase
+from colla.model.service import Service
+from colla.node.release_output import ReleaseOutputStore
 from colla.node.release_phase import ReleasePhaseRunner
 from colla.node.volumes import warm_cache
+from colla.node.volumes.snapshots.service import SnapshotService
 from colla.node.volumes.trial import ReleaseMarker, VolumeTrial, read_marker
 
 pytestmark = pytest.mark.extended
@@ -95,3 +98,14 @@ async def test_lower_version_starts_only_if_it_belongs_to_the_release_of_the_dat
     runner = ReleasePhaseRunner(tmp_path, lambda: core, replicas, host.data, *[Mock()] * 4)
     outcome = await runner.launch_stateful(LaunchReplica(1, b"r" * 16, SERVICE, specification, ()))
     assert replicas.start.called if starts else "the later version 2" in outcome.why
+
+
+async def test_missing_snapshot_is_reported_in_the_output(host: VolumeHost, tmp_path: Path) -> None:
+    snapshots = Mock(_volumes=host.data, list_snapshots=lambda _: [])
+    snapshots._take_snapshot = AsyncMock(side_effect=CollaError("no_capacity", "No node has room.", ""))
+    service = Service(SERVICE, Mock(), True, 1, release=ReleasePhase(7, "pending"))
+    outputs = ReleaseOutputStore(tmp_path)
+    warning = await SnapshotService.take_before_release(snapshots, service)
+    await outputs.begin(SERVICE, 7, "attic").add_warning(warning)
+    (line,) = outputs.read(SERVICE, 7)
+    assert line.text.startswith("[warning] No snapshot was kept") and "No node has room." in line.text
