@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import io
+import subprocess
 import tarfile
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -15,6 +16,7 @@ import pytest_asyncio
 from container_harness import ContainerHarness, isolated_podman, run_in, shell
 from waiting import eventually
 
+from colla.environments.container.engine import container_name
 from colla.environments.container.plan import get_secrets_dir
 from colla.environments.runtime import ReplicaPaths
 from colla.model.service import (
@@ -187,6 +189,20 @@ async def test_failing_container_is_restarted_and_then_reported(bench: Container
         'The container api exited with code 4. Its last log line was "no table".',
     )
     assert "The container api exited with code 3. Restarting it." in lines(bench, place)
+
+
+@pytest.mark.nightly
+async def test_container_whose_prepared_process_is_discarded_ends_the_pod(bench: ContainerHarness) -> None:
+    """Podman's cleanup makes the next start create another process, which colla would not supervise."""
+    check = HealthCheck(command=shell("test -e /well"), timeout_s=60.0)
+    programs = (ContainerSpec("db", healthcheck=check), ContainerSpec("web", depends_on={"db": "healthy"}))
+    spec = bench.pod_spec(image(), *programs, ports=(ContainerPort("web"),), stop_grace_s=1.0)
+    replica, _ = await bench.launch(spec)
+    await eventually(lambda: "db is not healthy" in replica.explain_not_listening())
+    cleanup = ["podman", "container", "cleanup", container_name(spec.replica, "web")]
+    await asyncio.to_thread(subprocess.run, cleanup, check=True)
+    await run_in(replica, "db", "touch /well")
+    assert "the engine replaced its process" in (await replica.wait_for_exit()).message
 
 
 @pytest.mark.nightly

@@ -76,6 +76,8 @@ POLL_S: Final = 0.1
 """The polling interval. No event signals that a program listens or that the engine has noticed an exit."""
 LINE_BYTES_MAX: Final = 8000
 OUTPUT_DRAIN_S: Final = 2.0
+CLEANUP_WAIT_S: Final = 60.0
+"""How long a restart waits for Podman to clean up after the container's previous run."""
 """How long to wait for a container's remaining output after it exits."""
 FAILURES_MAX: Final = 3
 """The number of consecutive failures, each within `STARTUP_WINDOW_S` of its start, that is permanent."""
@@ -155,6 +157,8 @@ class PodContainer:
         self._last_line = ""
         self._early_signal = 0
         """A signal that arrived while Docker was starting the container, before its pid was known."""
+        self._conmon: ProcessIdentity | None = None
+        """Podman's monitor of the latest run. It exits when it has cleaned up after that run."""
         self._output: asyncio.Task[None] | None = None
         self._cleanup = ExitStack()
 
@@ -168,6 +172,10 @@ class PodContainer:
         program does not run yet. Raises `EnvironmentCallError` if the engine refuses.
         """
         pod = self.pod
+        if self._conmon is not None:
+            # A late cleanup would discard the process that attaching creates, and with it the network.
+            with suppress(TimeoutError):
+                await asyncio.wait_for(wait_for_process_exit(self._conmon), CLEANUP_WAIT_S)
         try:
             reader, writer = await open_stream(
                 pod.engine.url, f"/containers/{self.name}/attach?stream=1&stdout=1&stderr=1"
@@ -183,6 +191,7 @@ class PodContainer:
             if self.init_process is None:
                 return
             network_pid = self.init_process.pid
+            self._conmon = processes.find_parent(network_pid)
             pod.publish_report()
             if pod.root_host_id:
                 processes.make_stdio_accessible(network_pid)
@@ -363,7 +372,11 @@ class PodContainer:
         out_of_memory = self.cgroups is not None and self.cgroups.ran_out_of_memory()
         self.init_process, self.cgroups, self.network, self.port_targets = None, None, None, {}
         self._set_status("has exited")
-        while (found := (await self._call("GET", "json"))["State"])["Running"]:  # noqa: ASYNC110 - see POLL_S
+        while (found := (await self._call("GET", "json"))["State"])["Running"]:
+            if unknown := ProcessIdentity.of(found["Pid"]):
+                unknown.send_signal(signal.SIGKILL)  # It has no network, and no freeze would include it.
+                reason = "the engine replaced its process after colla had prepared it."
+                raise self._make_start_error(make_error("not_started", reason, ""))
             await asyncio.sleep(POLL_S)
         assert self._output is not None, "the container was attached"
         await asyncio.wait([self._output], timeout=OUTPUT_DRAIN_S)

@@ -14,8 +14,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+import psutil
+
 from colla.environments.cgroups import FREEZER_FILES, ROOT
 from colla.environments.container.jail import NAMESPACES, system_call
+from colla.process_identity import ProcessIdentity
 
 UNRECLAIMABLE_MEMORY: Final = ("anon", "shmem", "rss")
 """The keys in `memory.stat`, of either cgroup version, for memory that the kernel cannot reclaim."""
@@ -54,6 +57,14 @@ def enter_rootless_docker(url: str) -> None:
 def is_other_users(pid: int) -> bool:
     """Return whether a process exists that this one may not inspect, such as one of a root Docker daemon."""
     return not _namespace(str(pid)) and Path(f"/proc/{pid}").exists()
+
+
+def find_parent(pid: int) -> ProcessIdentity | None:
+    """Return the parent of a process, or None if either has exited."""
+    try:
+        return ProcessIdentity.of(psutil.Process(pid).ppid())
+    except psutil.NoSuchProcess:
+        return None
 
 
 def make_stdio_accessible(pid: int) -> None:
