@@ -692,17 +692,28 @@ async def kill_exec(engine: ContainerEngine, container: str, exec_id: str) -> No
 
 
 def kill_session(session_id: int, init_pid: int) -> None:
-    """Kill the processes of a session, but only those in the PID namespace of the container's init."""
+    """Kill the processes of a session, but only those in the PID namespace of the container's init.
+
+    This blocks until they have exited, or for `CODE_WAIT_S` if they are frozen.
+    """
     container = _process_namespace(init_pid)
     if not container or container == _process_namespace(os.getpid()):
         return
-    for entry in Path("/proc").iterdir():
-        if not entry.name.isdigit():
-            continue
+    deadline_s = time.monotonic() + CODE_WAIT_S
+    # One pass is not enough, because a process may start another while /proc is being read.
+    while _signal_session(session_id, container) and time.monotonic() < deadline_s:
+        time.sleep(CODE_POLL_S)
+
+
+def _signal_session(session_id: int, namespace: str) -> bool:
+    """Send SIGKILL to a session's live processes in a PID namespace, and return whether there were any."""
+    was_found = False
+    for pid in (int(entry.name) for entry in Path("/proc").iterdir() if entry.name.isdigit()):
         with suppress(ProcessLookupError, PermissionError):
-            pid = int(entry.name)
-            if os.getsid(pid) == session_id and _process_namespace(pid) == container:
+            if os.getsid(pid) == session_id and _process_namespace(pid) == namespace:
                 os.kill(pid, signal.SIGKILL)
+                was_found |= ProcessIdentity.of(pid) is not None
+    return was_found
 
 
 def _process_namespace(pid: int) -> str:
