@@ -62,7 +62,6 @@ from colla.node.group_directory import GroupJoiner, reconcile_founding_records
 from colla.node.installer_server import BUNDLE_STREAM, InstallerServer
 from colla.node.jobs.service import JobService
 from colla.node.links import LinkStream
-from colla.node.links.addresses import host_names
 from colla.node.links.discovery import LanDiscovery
 from colla.node.links.forwarding import FORWARDING_STREAMS, CoreForwardingPolicy, PacketForwarding
 from colla.node.links.iroh_links import IrohLinks
@@ -313,7 +312,7 @@ class NodeDaemon:
             core,
             replicas,
             self.forwards.connect,
-            lambda: host_names(links.my_addresses()),
+            links.list_own_hosts,
             self.volumes,
             tunnels.oidc.open_back_channel,
         )

@@ -25,7 +25,6 @@ from colla.model.ids import MemberId, ServiceId
 from colla.node.api.fault_tolerance import describe_fault_tolerance, observe_group
 from colla.node.api.routes import ApiCall, NodeComponents
 from colla.node.api.upgrades import describe_upgrade
-from colla.node.links.addresses import host_names
 from colla.node.runner import now
 from colla.version import build_version
 
@@ -67,7 +66,7 @@ class AlertService:
             effect.title,
             effect.text,
             is_own=effect.is_own,
-            own_hosts=tuple(host_names(self._node.links.my_addresses())),
+            own_hosts=self._node.links.list_own_hosts(),
             closed_ports=() if self._node.core.contribution.port_25 is True else tuple(PORTS_REFUSED),
         )
         turn = contextlib.nullcontext() if effect.is_own else self._member_locks[effect.subscriber]

@@ -197,6 +197,10 @@ class Links(Protocol):
         """Return the addresses at which other nodes may reach this node, most promising first."""
         ...
 
+    def list_own_hosts(self) -> tuple[str, ...]:
+        """Return the IP addresses and host names that may lead back to this node or to its router."""
+        ...
+
     def is_reachable(self) -> bool:
         """Return whether this node is known to accept unsolicited connections from the Internet."""
         ...

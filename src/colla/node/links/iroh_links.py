@@ -39,7 +39,13 @@ from colla.node.links import (
     LinkEvents,
     PathInfo,
 )
-from colla.node.links.addresses import ADDRESSES_MAX, classify_addresses, resolve, resolve_public_relay
+from colla.node.links.addresses import (
+    ADDRESSES_MAX,
+    classify_addresses,
+    host_names,
+    resolve,
+    resolve_public_relay,
+)
 from colla.node.links.endpoint import bind_endpoint, describe_error
 from colla.node.links.link import (
     UNTRUSTED_LINKS_MAX,
@@ -637,6 +643,8 @@ class IrohLinks:
         self._incarnation = secrets.token_bytes(INCARNATION_BYTES)
         self._next_serial = itertools.count(1).__next__
         self._peers: dict[NodeId, PeerLinkState] = {}
+        self._observed_by: dict[NodeId, str] = {}
+        """The `ip:port` at which each member's node has last observed this node."""
         self._quotas = AddressQuotas()
         self._counters = LinkCounters()
         self._background = BackgroundTasks()
@@ -786,6 +794,14 @@ class IrohLinks:
     def my_addresses(self) -> tuple[str, ...]:
         """Return the addresses at which other nodes may reach this node, most promising first."""
         return self._reachability.addresses()
+
+    def list_own_hosts(self) -> tuple[str, ...]:
+        """Return the IP addresses and host names that may lead back to this node or to its router.
+
+        Only a few addresses are advertised, so one peer's false reports can displace all others there. Here,
+        a peer replaces only its own report.
+        """
+        return host_names((*self.my_addresses(), *self._observed_by.values()))
 
     def is_reachable(self) -> bool:
         """Return whether this node is known to accept unsolicited connections from the Internet."""
@@ -1040,11 +1056,11 @@ class IrohLinks:
 
         Behind a NAT, others may reach it there.
         """
-        if (
-            peer_state.accepted
-            and peer_state.observed_address
-            and self._reachability.is_new_external_address(peer_state.observed_address)
-        ):
+        if not peer_state.accepted:
+            return
+        for address in classify_addresses((peer_state.observed_address,)).numeric:
+            self._observed_by[peer_state.node_id] = address
+        if self._reachability.is_new_external_address(peer_state.observed_address):
             self._background.spawn(self._reachability.add_external_address(peer_state.observed_address))
 
     # -- accepting connections --------------------------------------------------------------------------

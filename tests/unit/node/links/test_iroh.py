@@ -9,6 +9,7 @@ import socket
 
 import iroh
 import pytest
+from waiting import eventually
 
 from colla.model.errors import CollaError
 from colla.node.links import FRAME_BYTES_MAX, LinkError, endpoint, iroh_calls
@@ -113,6 +114,23 @@ async def test_observed_address_is_learned_only_from_members(bind, monkeypatch) 
     a.set_accepted(b.node_id, True)
     assert await learnt.get() == "192.0.2.77:4100"
     assert a.my_addresses() == ("192.0.2.77:4100", f"127.0.0.1:{a.port}")
+
+
+async def test_member_cannot_displace_what_another_has_observed(bind, monkeypatch) -> None:
+    """Egress blocks these hosts, so forgetting the true one would open the router to services."""
+    receive, claims = LinkListener._receive, ["192.0.2.77:4100"]
+    monkeypatch.setattr(
+        LinkListener, "_receive", lambda self, incoming, _: receive(self, incoming, claims[-1])
+    )
+    (a, _), (honest, _), (liar, _) = await bind(1), await bind(2), await bind(3)
+    for number, peer in enumerate((honest, *[liar] * 5)):
+        a.close_link(peer.node_id, "idle")
+        a.set_accepted(peer.node_id, True)
+        assert await a.dial(peer.node_id, (f"127.0.0.1:{peer.port}",))
+        await eventually(lambda: claims[-1] in a.my_addresses(), "the claim is advertised")
+        claims.append(f"198.51.100.{number}:4100")
+    assert claims[0] not in a.my_addresses()
+    assert "192.0.2.77" in a.list_own_hosts()
 
 
 async def test_local_addresses_are_not_learned_as_external(bind, monkeypatch) -> None:
