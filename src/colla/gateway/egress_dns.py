@@ -36,6 +36,7 @@ from colla.gateway.egress_proxy import (
     describe_block,
     is_external_address,
     list_blocked_networks,
+    may_be_public_name,
 )
 
 QUERY_BYTES_MAX: Final = 4096
@@ -49,12 +50,8 @@ FORWARDED_TYPES: Final = frozenset(
     RdataType[name] for name in ("CAA", "CNAME", "MX", "NAPTR", "NS", "PTR", "SOA", "SRV", "TLSA", "TXT")
 )
 """The other record types that are looked up. None of them contains an address."""
-LOCAL_DOMAINS: Final = tuple(
-    map(dns.name.from_text, ("local", "localdomain", "lan", "home", "internal", "fritz.box"))
-)
-"""Domains that only a LAN defines. Of `arpa`, only the reverse names of public addresses are looked up."""
 ARPA: Final = dns.name.from_text("arpa")
-LOCALHOST: Final = dns.name.from_text("localhost")
+"""Of this domain, only the reverse names of public addresses are looked up."""
 
 
 async def serve_dns(
@@ -78,7 +75,10 @@ async def serve_dns(
             async with asyncio.timeout(IDLE_S_MAX):
                 if (size := int.from_bytes(await reader.readexactly(2))) > QUERY_BYTES_MAX:
                     return
-                query = dns.message.from_wire(await reader.readexactly(size), question_only=True)
+                wire = await reader.readexactly(size)
+            if int.from_bytes(wire[4:6]) > 1:  # Hundreds of compressed questions would be slow to parse.
+                return
+            query = dns.message.from_wire(wire, question_only=True)
             response = dns.message.make_response(query, recursion_available=True)
         except (TimeoutError, asyncio.IncompleteReadError, dns.exception.DNSException):
             return
@@ -94,6 +94,7 @@ async def serve_dns(
                 response.set_rcode(dns.rcode.SERVFAIL)
         writer.write(response.to_wire(max_size=0xFFFF, prepend_length=True, want_shuffle=False))
         await writer.drain()
+        await asyncio.sleep(0)  # Neither reading nor writing yields while the buffers allow it.
 
 
 def _block(response: dns.message.Message, reason: str) -> None:
@@ -108,10 +109,10 @@ async def _resolve(response: dns.message.Message, own_hosts: Sequence[str], thre
     """Fill in the answer to the question in `response`. Raises `OSError` or `DNSException` on failure."""
     question, loop = response.question[0], asyncio.get_running_loop()
     name, kind = question.name, question.rdtype
-    if any(map(name.is_subdomain, LOCAL_DOMAINS)):
-        _block(response, NOT_PUBLIC)
-    elif question.rdclass != dns.rdataclass.IN or not await _may_be_public(name, own_hosts):
+    if question.rdclass != dns.rdataclass.IN or not await _may_exist(name, own_hosts):
         response.set_rcode(dns.rcode.NXDOMAIN)
+    elif not name.is_subdomain(ARPA) and not may_be_public_name(name.to_text()):
+        _block(response, NOT_PUBLIC)
     elif kind in (RdataType.A, RdataType.AAAA):
         found = await loop.run_in_executor(threads, _look_up_addresses, name.to_text(omit_final_dot=True))
         blocked = await list_blocked_networks(own_hosts)
@@ -131,10 +132,10 @@ async def _resolve(response: dns.message.Message, own_hosts: Sequence[str], thre
             response.answer += [one for one in answer.answer if one.rdtype in FORWARDED_TYPES]
 
 
-async def _may_be_public(name: dns.name.Name, own_hosts: Sequence[str]) -> bool:
+async def _may_exist(name: dns.name.Name, own_hosts: Sequence[str]) -> bool:
     """Return False for a name without a domain, and for the reverse name of an address that is not public."""
     if not name.is_subdomain(ARPA):
-        return len(name.labels) > 2 and not name.is_subdomain(LOCALHOST)
+        return len(name.labels) > 2
     try:
         address = dns.reversename.to_address(name)
     except dns.exception.SyntaxError:

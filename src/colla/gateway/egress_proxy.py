@@ -16,15 +16,17 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import ipaddress
+import re
 import socket
-from collections.abc import Callable, Collection, Iterable, Sequence
-from concurrent.futures import Executor
+from collections.abc import Collection, Iterable, Sequence
+from concurrent.futures import Executor, ThreadPoolExecutor
 from functools import partial
 from typing import Final
 from urllib.parse import urlsplit
 
 import msgspec
 
+from colla.fair_pool import PoolSlot
 from colla.gateway.local_networks import Address, Network, list_local_networks, widen_to_site
 from colla.gateway.tunnels import BUFFER_BYTES, SocketStream, pump
 from colla.http_head import HEAD_END, encode_head, encode_text_response, parse_request_head
@@ -45,6 +47,18 @@ GLOBAL_UNICAST: Final = ipaddress.ip_network("2000::/3")
 """All public IPv6 addresses. `is_global` also accepts site-local ones and the prefixes of NAT64 and SIIT."""
 INTERNAL_IPV4_NETWORKS: Final = tuple(map(ipaddress.ip_network, ("192.0.0.0/24", "168.63.129.16/32")))
 """Addresses that `is_global` accepts but a nearby device answers: DS-Lite gateways, Azure hosts."""
+LOCAL_DOMAINS: Final = (
+    ".arpa", ".corp", ".fritz.box", ".home", ".internal", ".intranet", ".lan", ".local", ".localdomain",
+    ".localhost", ".private",
+)  # fmt: skip
+"""Domains that only a LAN defines. Source: RFC 6762, appendix G, and the defaults of common routers."""
+KEEPALIVE_OPTIONS: Final = {"TCP_KEEPIDLE": 60, "TCP_KEEPINTVL": 15, "TCP_KEEPCNT": 8}
+"""A silent connection is probed after a minute, and ends after two more without a response."""
+
+_RULE_THREADS = ThreadPoolExecutor(4, "colla-egress-rules")
+"""Services decide how often the rules are read, so that must not occupy the node's other threads."""
+_own_addresses: dict[str, list[str]] = {}
+"""The addresses of each host name that the node's owner has configured, as of its last successful lookup."""
 
 
 class EgressRejectedError(Exception):
@@ -88,7 +102,7 @@ async def serve_egress(
     writer: asyncio.StreamWriter,
     public_addresses: Sequence[str] = (),
     resolver_threads: Executor | None = None,
-    on_bytes: Callable[[int], object] | None = None,
+    slot: PoolSlot | None = None,
     ports_refused: Collection[int] = PORTS_REFUSED,
     block_reason: str = "",
 ) -> None:
@@ -101,7 +115,7 @@ async def serve_egress(
         public_addresses: The public IP addresses or host names of this machine, which replicas must not
             reach.
         resolver_threads: The threads that look up the destination, which a slow DNS server can block.
-        on_bytes: Called with the size of each relayed chunk.
+        slot: The connection's place in a pool, which evicts it if too many are idle or stalled.
         ports_refused: The destination ports that the node's owner keeps closed.
         block_reason: Why the replica may not use the Internet at all, or "" if it may.
     Raises:
@@ -118,14 +132,28 @@ async def serve_egress(
         await client.finish()
         return
     try:
+        _enable_keepalive(upstream.writer.get_extra_info("socket"))
         await (
             upstream.write(destination.initial_bytes)
             if destination.initial_bytes
             else client.write(b"HTTP/1.1 200 Connected\r\n\r\n")
         )
-        await pump(client, upstream, on_bytes)
+        await pump(client, upstream, slot=slot)
+    except OSError as error:  # A host that stops responding causes ETIMEDOUT or EHOSTUNREACH.
+        raise ConnectionResetError(str(error)) from error
     finally:
         await upstream.abort()
+
+
+def _enable_keepalive(sock: socket.socket) -> None:
+    """Keep a router from forgetting an idle connection, and notice a dead host.
+
+    The program's own keepalive probes get no further than its sandbox.
+    """
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    for name, value in KEEPALIVE_OPTIONS.items():
+        if hasattr(socket, name):
+            sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
 
 
 async def _receive_head(reader: asyncio.StreamReader) -> bytes:
@@ -175,7 +203,7 @@ async def _connect(
 ) -> SocketStream:
     try:
         async with asyncio.timeout(CONNECT_S_MAX):
-            return await _connect_checked(destination, await resolve_to_networks(public_addresses), threads)
+            return await _connect_checked(destination, public_addresses, threads)
     except TimeoutError:
         raise EgressRejectedError(
             "504 Gateway Timeout", f"The connection to {destination.host_name} timed out."
@@ -192,19 +220,18 @@ async def _connect(
 
 
 async def _connect_checked(
-    destination: EgressTarget, public: list[Network], threads: Executor | None
+    destination: EgressTarget, public_addresses: Sequence[str], threads: Executor | None
 ) -> SocketStream:
     """Resolve the destination and connect to an allowed address.
 
     Raises `OSError` or `EgressRejectedError`.
     """
-    loop = asyncio.get_running_loop()
-    found = await loop.run_in_executor(
-        threads, partial(socket.getaddrinfo, destination.host_name, destination.port, type=socket.SOCK_STREAM)
-    )
-    addresses = dict.fromkeys(str(sockaddr[0]) for _, _, _, _, sockaddr in found)
+    name = destination.host_name
+    if not _is_ip_address(name) and not may_be_public_name(name):
+        raise destination.make_block_error(NOT_PUBLIC)
+    addresses = await _look_up(name, threads)
     # Read the routes last, because the name's owner decides how long the lookup takes.
-    own = public + await asyncio.to_thread(list_local_networks)
+    own = await list_blocked_networks(public_addresses)
     allowed = [address for address in addresses if is_external_address(address, own)]
     if not allowed:
         raise destination.make_block_error(NOT_PUBLIC)
@@ -217,6 +244,33 @@ async def _connect_checked(
         else:
             return SocketStream(*pair)
     raise problem
+
+
+def _is_ip_address(text: str) -> bool:
+    try:
+        ipaddress.ip_address(text)
+    except ValueError:
+        return False
+    return "%" not in text  # A scope would choose the interface.
+
+
+async def _look_up(host: str, threads: Executor | None) -> list[str]:
+    """Return the IP addresses of a host name, or the host if it is one. Raises `OSError`, `UnicodeError`."""
+    if _is_ip_address(host):
+        return [host]
+    look_up = partial(socket.getaddrinfo, host, None, type=socket.SOCK_STREAM)
+    found = await asyncio.get_running_loop().run_in_executor(threads, look_up)
+    return list(dict.fromkeys(str(sockaddr[0]).partition("%")[0] for *_, sockaddr in found))
+
+
+def may_be_public_name(name: str) -> bool:
+    """Return False for a host name that has no domain or one of `LOCAL_DOMAINS`, which is never looked up.
+
+    The result is also False for other than plain characters, because resolvers decode escapes and Unicode.
+    """
+    name = name.lower().rstrip(".")
+    is_plain = re.fullmatch(r"[a-z0-9_.-]+", name) is not None
+    return is_plain and "." in name and not f".{name}".endswith(LOCAL_DOMAINS)
 
 
 def is_external_address(text: str, own: Iterable[Network] = ()) -> bool:
@@ -248,20 +302,22 @@ def is_external_address(text: str, own: Iterable[Network] = ()) -> bool:
 
 async def list_blocked_networks(public_addresses: Iterable[str]) -> list[Network]:
     """Return this machine's networks and public addresses, for `is_external_address`. Raises `OSError`."""
-    return await resolve_to_networks(public_addresses) + await asyncio.to_thread(list_local_networks)
+    public = await resolve_to_networks(public_addresses)
+    return public + await asyncio.get_running_loop().run_in_executor(_RULE_THREADS, list_local_networks)
 
 
 async def resolve_to_networks(public_addresses: Iterable[str]) -> list[Network]:
     """Resolve this machine's public host names and IP addresses to IPv4 hosts and IPv6 site prefixes.
 
-    The proxy for outgoing traffic blocks these, so that replicas cannot connect back into the LAN. Names that
-    do not resolve are skipped.
+    The proxy for outgoing traffic blocks these, so that replicas cannot connect back into the LAN. A name
+    that does not resolve keeps its last addresses, or is skipped if it has never had any.
     """
-    loop = asyncio.get_running_loop()
-    found: dict[str, None] = {}
+    found: list[str] = []
     for name in public_addresses:
-        # A name that does not resolve has no address to block.
+        if _is_ip_address(name):
+            found.append(name)
+            continue
         with contextlib.suppress(OSError, UnicodeError):
-            for *_, sockaddr in await loop.getaddrinfo(name, None, type=socket.SOCK_STREAM):
-                found[str(sockaddr[0]).partition("%")[0]] = None
+            _own_addresses[name] = await _look_up(name, _RULE_THREADS)
+        found += _own_addresses.get(name, ())
     return [widen_to_site(ipaddress.ip_network(address)) for address in found]

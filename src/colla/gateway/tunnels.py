@@ -88,6 +88,10 @@ class SocketStream:
     async def finish(self) -> None:
         if self._finished:
             return
+        if self.writer.transport.get_write_buffer_size():
+            # Data left in the buffer would be lost by an abort, or keep the socket open outside any limit.
+            self.writer.transport.set_write_buffer_limits(0)
+            await self.writer.drain()
         self._finished = True
         if self.reader.at_eof():
             self.writer.close()
@@ -192,25 +196,36 @@ class ConnectionLimiter:
         await asyncio.gather(*running, return_exceptions=True)
 
 
-async def pump(one: ByteStream, other: ByteStream, on_bytes: Callable[[int], object] | None = None) -> None:
+async def pump(
+    one: ByteStream,
+    other: ByteStream,
+    on_bytes: Callable[[int], object] | None = None,
+    slot: PoolSlot | None = None,
+) -> None:
     """Copy bytes between two streams in both directions until both directions have ended.
 
     On failure or cancellation, both streams are aborted.
 
     Args:
         on_bytes: Called with the size of each copied chunk.
+        slot: The slot that is told of progress and of stalls, so that its pool can bound the buffered data.
     Raises:
         ConnectionError: One of the streams failed.
     """
 
-    async def copy_stream(source: ByteStream, sink: ByteStream) -> None:
+    async def copy_stream(source: ByteStream, sink: ByteStream, direction: str) -> None:
         while data := await source.read(CHUNK_BYTES):
+            if slot is not None:
+                slot.begin_wait(direction, len(data))
             await sink.write(data)
+            if slot is not None:
+                slot.end_wait(direction)
+                slot.record_progress(len(data))
             if on_bytes is not None:
                 on_bytes(len(data))
         await sink.finish()
 
-    both = [spawn_awaited(copy_stream(one, other)), spawn_awaited(copy_stream(other, one))]
+    both = [spawn_awaited(copy_stream(one, other, "in")), spawn_awaited(copy_stream(other, one, "out"))]
     try:
         await asyncio.gather(*both)
     finally:

@@ -22,6 +22,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, TypeVar
+from weakref import WeakValueDictionary
 
 import msgspec
 from aiohttp import web
@@ -460,7 +461,8 @@ class EgressServer:
         self._connections = ConnectionLimiter(
             self._route_connection, fit_to_file_limit(CONNECTIONS_MAX, FILES_DIVISOR), "an egress connection"
         )
-        self._resolver_threads: dict[ServiceId, ThreadPoolExecutor] = {}
+        self._resolver_threads: WeakValueDictionary[ServiceId, ThreadPoolExecutor] = WeakValueDictionary()
+        """The threads of each service that has a connection. They end with its last one."""
         self._server: asyncio.Server | None = None
 
     async def open(self) -> None:
@@ -494,12 +496,12 @@ class EgressServer:
         if destination in (EGRESS_USE, DNS_DESTINATION):
             await self._serve_internet(service.id, destination, workload, slot)
         elif destination == OIDC_DESTINATION and specification.oidc_redirects:
-            await pump(workload, self._open_oidc(service.id), slot.record_progress)
+            await pump(workload, self._open_oidc(service.id), slot=slot)
         elif destination in specification.services_used:
             await pump(
                 wrap_in_output_gate(self._volumes, service.id, found[0], workload),
                 await self._connect(destination, ServiceCaller(service.id)),
-                slot.record_progress,
+                slot=slot,
             )
 
     async def _serve_internet(
@@ -516,9 +518,7 @@ class EgressServer:
             await serve_dns(*streams, self._own_hosts, threads, find_block)
         else:
             refused = () if self._core().contribution.port_25 is True else PORTS_REFUSED
-            await serve_egress(
-                *streams, self._own_hosts(), threads, slot.record_progress, refused, find_block()
-            )
+            await serve_egress(*streams, self._own_hosts(), threads, slot, refused, find_block())
 
     def _find_block_reason(self, service: ServiceId) -> str:
         """Return why a service may not use the Internet on this node, or "" if it may."""

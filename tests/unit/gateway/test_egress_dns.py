@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from types import SimpleNamespace
+from typing import Any
 
 import dns.message
 import dns.rcode
@@ -98,7 +100,9 @@ async def test_questions_about_the_lan_never_reach_its_name_server(resolver: Res
 async def test_hostile_queries_get_no_lookup_and_no_crash(resolver: ResolverUnderTest) -> None:
     query = dns.message.make_query("both.example.org", "A").to_wire()
     response, pointer_loop = query[:2] + b"\x81" + query[3:], query[:12] + b"\xc0\x0c\0\1\0\1"
-    for nonsense in (b"", query[:15], response, pointer_loop):
+    # Each compressed question costs a few bytes to send, and a whole name to parse.
+    many_questions = query[:4] + (600).to_bytes(2) + query[6:] + b"\xc0\x0c\0\1\0\1" * 599
+    for nonsense in (b"", query[:15], response, pointer_loop, many_questions):
         assert await resolver.send(nonsense) == b""
     update, no_question = query[:2] + b"\x20" + query[3:], query[:4] + bytes(8)
     for unsupported in (update, no_question):
@@ -108,3 +112,22 @@ async def test_hostile_queries_get_no_lookup_and_no_crash(resolver: ResolverUnde
         3
     ] & 0xF == dns.rcode.NXDOMAIN
     assert resolver.lookups == []
+
+
+async def test_other_tasks_run_between_pipelined_queries() -> None:
+    """Even a service without egress can send thousands at once, which must not delay heartbeats."""
+    reader, answers = asyncio.StreamReader(), []
+    reader.feed_data(dns.message.make_query("example.org", "A").to_wire(prepend_length=True) * 20)
+    reader.feed_eof()
+
+    async def drain() -> None:
+        """Return at once, as a real writer does while its buffer has room."""
+
+    writer: Any = SimpleNamespace(write=answers.append, drain=drain)
+    serving = asyncio.create_task(
+        egress_dns.serve_dns(reader, writer, tuple, None, lambda: egress_proxy.NOT_REQUESTED)
+    )
+    await asyncio.sleep(0)
+    assert len(answers) <= 1
+    await serving
+    assert len(answers) == 20

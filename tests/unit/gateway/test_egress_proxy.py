@@ -3,7 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import ipaddress
+import socket
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from typing import Any
 
 import pytest
 
@@ -15,6 +21,7 @@ from colla.gateway.egress_proxy import (
     serve_egress,
 )
 from colla.gateway.local_networks import list_local_networks
+from colla.gateway.tunnels import SocketStream
 
 
 @pytest.mark.parametrize(
@@ -155,3 +162,69 @@ async def test_a_name_that_cannot_be_encoded_gets_an_error_response() -> None:
         writer.write(b"CONNECT a..b:443 HTTP/1.1\r\n\r\n")
         assert (await reader.readline()).startswith(b"HTTP/1.1 400")
         writer.close()
+
+
+async def test_names_of_the_lan_are_not_looked_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A program can call the proxy itself, and would tell from 403 or 502 which devices exist."""
+    lookups: list[str] = []
+    monkeypatch.setattr(socket, "getaddrinfo", lambda name, *_, **__: lookups.append(name) or [])
+    for name in ("nas", "nas.", "NAS.lan.", "tv.local", "nas.home.arpa", "fritz.box", "nas.l\\097n"):
+        assert b"HTTP/1.1 40" in await send_to_proxy(f"CONNECT {name}:80 HTTP/1.1\r\n\r\n".encode()), name
+    assert lookups == []
+
+
+async def test_own_name_stays_blocked_while_it_does_not_resolve(monkeypatch: pytest.MonkeyPatch) -> None:
+    answers = [[(0, 0, 0, "", ("93.184.216.34", 0))]]
+
+    def look_up(*_: object, **__: object) -> Any:
+        if not answers:
+            raise socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution")
+        return answers.pop()
+
+    monkeypatch.setattr(socket, "getaddrinfo", look_up)
+    for _ in range(2):
+        found = await egress_proxy.resolve_to_networks(["home.example.org"])
+        assert found == [ipaddress.ip_network("93.184.216.34")]
+
+
+async def test_connection_to_an_address_needs_no_shared_thread() -> None:
+    """Slow lookups must not delay it, and a flood of connections must not delay the node's disk work."""
+    busy, done = ThreadPoolExecutor(1), threading.Event()
+    busy.submit(done.wait)
+    asyncio.get_running_loop().set_default_executor(busy)
+    serve = partial(serve_egress, public_addresses=["93.184.216.34"], resolver_threads=busy)
+    try:
+        async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
+            reader, writer = await asyncio.open_connection(*server.sockets[0].getsockname())
+            writer.write(b"CONNECT 93.184.216.34:80 HTTP/1.1\r\n\r\n")
+            assert (await reader.readline()).startswith(b"HTTP/1.1 403")
+            writer.close()
+    finally:
+        done.set()
+
+
+async def test_dead_host_is_noticed_and_ends_the_connection(monkeypatch: pytest.MonkeyPatch) -> None:
+    ended: asyncio.Future[BaseException | None] = asyncio.Future()
+    upstreams: list[SocketStream] = []
+    connect = egress_proxy._connect
+
+    async def note(*arguments: Any) -> SocketStream:
+        upstreams.append(await connect(*arguments))
+        return upstreams[0]
+
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        ended.set_result(*await asyncio.gather(serve_egress(reader, writer), return_exceptions=True))
+
+    monkeypatch.setattr(egress_proxy, "_connect", note)
+    monkeypatch.setattr(egress_proxy, "is_external_address", lambda address, own: True)
+    with socket.create_server(("127.0.0.1", 0)) as far:
+        async with await asyncio.start_server(serve, "127.0.0.1", 0) as near:
+            reader, writer = await asyncio.open_connection(*near.sockets[0].getsockname())
+            writer.write(f"CONNECT 127.0.0.1:{far.getsockname()[1]} HTTP/1.1\r\n\r\n".encode())
+            await reader.readuntil(b"\r\n\r\n")
+            sock = upstreams[0].writer.get_extra_info("socket")
+            assert sock.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
+            # This is how the kernel reports unanswered probes. It is not a `ConnectionError`.
+            upstreams[0].reader.set_exception(OSError(errno.ETIMEDOUT, "Connection timed out"))
+            assert isinstance(await ended, ConnectionError)
+            writer.close()

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import shutil
 import socket
 import tempfile
+import threading
 from collections.abc import AsyncIterator, Sequence
+from functools import partial
 from pathlib import Path
 from random import Random
 from types import SimpleNamespace
@@ -16,8 +19,10 @@ import aiohttp
 import dns.message
 import msgspec
 import pytest
+from waiting import eventually
 
 from colla.core.contract.effects import LocalEvent
+from colla.fair_pool import FairPool
 from colla.gateway.egress_proxy import NOT_ALLOWED, NOT_PUBLIC, NOT_REQUESTED, PORT_CLOSED
 from colla.gateway.interface import (
     ByteStream,
@@ -258,6 +263,65 @@ async def test_egress_needs_declaration_and_node_permission(open_socket: Any) ->
     query = dns.message.make_query("example.org", "A").to_wire(prepend_length=True)
     answer = await ask(await open_socket("back", contribution=lets_out), "right network:dns", query)
     assert NOT_REQUESTED.encode() in answer
+
+
+async def test_slow_reader_gets_the_end_of_a_download(
+    open_socket: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Both sides have finished sending while the last bytes are still in the node's buffer."""
+    sizes: list[int] = []
+
+    async def send(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writer.write(bytes(sizes[-1]))
+        writer.close()
+
+    monkeypatch.setattr("colla.gateway.egress_proxy.is_external_address", lambda address, own: True)
+    path = await open_socket(EGRESS_USE, contribution=Contribution(egress=True))
+    async with await asyncio.start_server(send, "127.0.0.1", 0) as far:
+        target = f"127.0.0.1:{far.sockets[0].getsockname()[1]}"
+        for size in range(200_000, 500_000, 25_000):  # What is left over depends on the socket's buffer.
+            sizes.append(size)
+            with socket.socket(socket.AF_UNIX) as program:
+                program.connect(str(path))
+                program.sendall(f"right {EGRESS_USE}\nCONNECT {target} HTTP/1.1\r\n\r\n".encode())
+                program.shutdown(socket.SHUT_WR)
+                program.setblocking(False)
+                received = bytearray()
+                while data := await asyncio.get_running_loop().sock_recv(program, 4096):
+                    received += data
+                    await asyncio.sleep(0)
+            assert received.count(0) == size
+
+
+async def test_stalled_egress_connections_are_evicted(
+    open_socket: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Their buffers are in the node's memory, where no limit of the service counts them."""
+    monkeypatch.setattr("colla.gateway.tunnels.FairPool", partial(FairPool, stalled_max=1))
+    monkeypatch.setattr("colla.fair_pool.BULK_STALL_S", 0.0)
+    monkeypatch.setattr("colla.fair_pool.SWEEP_S", 0.01)
+    monkeypatch.setattr("colla.gateway.egress_proxy.is_external_address", lambda address, own: True)
+    path, writers = await open_socket(EGRESS_USE, contribution=Contribution(egress=True)), []
+    with socket.create_server(("127.0.0.1", 0)) as never_reads:
+        request = f"right {EGRESS_USE}\nCONNECT 127.0.0.1:{never_reads.getsockname()[1]} HTTP/1.1\r\n\r\n"
+        for _ in range(3):
+            writers.append((await asyncio.open_unix_connection(path))[1])
+            writers[-1].write(request.encode() + bytes(16 << 20))
+        await eventually(lambda: sum(one.is_closing() for one in writers) == 2, "two are evicted", 5)
+    for writer in writers:
+        writer.transport.abort()
+
+
+async def test_lookup_threads_end_with_the_connections_of_a_service(
+    open_socket: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    threads: list[threading.Thread] = []
+    monkeypatch.setattr(
+        "socket.getaddrinfo", lambda *_, **__: threads.append(threading.current_thread()) or []
+    )
+    path = await open_socket(EGRESS_USE, contribution=Contribution(egress=True))
+    await ask(path, f"right {EGRESS_USE}", b"CONNECT example.org:80 HTTP/1.1\r\n\r\n")
+    await eventually(lambda: gc.collect(1) >= 0 and not threads[0].is_alive(), "the thread ends", 5)
 
 
 def test_node_without_egress_refuses_service_that_needs_it() -> None:
