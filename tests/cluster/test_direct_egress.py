@@ -38,12 +38,18 @@ pytestmark = [
 
 PORT = 8080
 """The port of the server on every host. It is also the programs' own, which must not be confused with it."""
+RESET_PORT = 8081
+"""The server resets a connection to this port in the middle of its response."""
 OWN_PUBLIC, METADATA = "93.184.216.34", "169.254.169.254"
 SERVER = """
-import socket, sys, threading
+import socket, struct, sys, threading
 def serve(client):
     with client, client.makefile("rb") as lines:
-        if client.getsockname()[1] != 8080:
+        if client.getsockname()[1] == 8081:
+            client.recv(999)
+            client.sendall(b"HTTP/1.0 200 OK\\r\\n\\r\\nthe first half")
+            client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        elif client.getsockname()[1] != 8080:
             client.sendall(b"220 " + sys.argv[1].encode() + b"\\r\\n")
             while data := client.recv(1 << 16):
                 client.sendall(data)
@@ -133,7 +139,7 @@ def home(tmp_path: Path) -> Iterator[HomeNetwork]:
             *(f"long.example.org. TXT {letter * 200}" for letter in "abcde"),
         )
         for host in ("outside", "neighbor", "router", "attic"):
-            ports = ("25", "587", str(PORT)) if host == "outside" else (str(PORT),)
+            ports = ("25", "587", str(RESET_PORT), str(PORT)) if host == "outside" else (str(PORT),)
             made.start_daemon(host, host, sys.executable, "-c", SERVER, host, *ports)
             made.wait_for_port(host, PORT)
         yield made
@@ -180,6 +186,9 @@ async def test_process_reaches_outside_and_not_the_lan(home: HomeNetwork, tmp_pa
     mail = f"python3 -c \"import smtplib; smtplib.SMTP('{home.addresses['outside']}')\""
     output = await colla(home, node, *words, mail, "--internet", code=1)
     assert ":25 was blocked" in output and "--port-25" in output, output
+    # What was blocked for a failed version is not reported for the next one.
+    output = await colla(home, node, *words, command, "--internet")
+    assert "blocked" not in output, output
     (app / "Procfile").write_text(f'worker: python3 knock.py "{OUTSIDE_NAME} 587" && sleep 3600\n')
     command = command.replace("node fetch.js", f'python3 knock.py "{ROUTER} 80" && node fetch.js')
     output = await colla(home, node, *words, command, "--internet")
@@ -201,6 +210,9 @@ async def test_process_reaches_outside_and_not_the_lan(home: HomeNetwork, tmp_pa
     assert (await run("java", "Fetch.java")).strip() == "hello from outside"
     assert (await run("python3", "echo.py", OUTSIDE_NAME)).strip() == "40"
     outside = home.addresses["outside"]
+    download = f"import urllib.request as u; u.urlopen('http://{outside}:{RESET_PORT}').read()"
+    output = await colla(home, node, "exec", "app", "--", "python3", "-c", download, code=1)
+    assert "ConnectionResetError" in output, output
     names = ("nas", "nas6", "mapped", "loop", "own", "missing")
     await check(
         {f"{one} {PORT}": "hello from outside" for one in (outside, OUTSIDE_IPV6, "both.example.org")}
@@ -295,6 +307,8 @@ async def check_containers(home: HomeNetwork, node: RealNode, image: Path) -> No
     for name in ("single", "pod"):
         await eventually(lambda one=name: get_replica_locations(node, one), f"{name} runs")
         await check(name, allowed | forbidden | {"127.0.0.1": "hello from the pod"})
+    download = f"busybox wget -q -O /dev/null http://{OUTSIDE_NAME}:{RESET_PORT}/ 2>&1 || true"
+    assert "reset by peer" in await run("single", download)
     assert "proxy" not in (await run("single", "busybox env")).lower()
     assert "172.29.0." in await run("pod", "busybox nslookup -type=a admin")
     assert f"Blocked a connection to {METADATA}:{PORT}" in await colla(home, node, "logs", "pod")
@@ -315,3 +329,49 @@ async def check_containers(home: HomeNetwork, node: RealNode, image: Path) -> No
     # The same ordinary user can also give a sandboxed process direct egress.
     checks = await node.ask(lambda client: client.run_diagnostics())
     assert any("ordinary TCP connections and DNS" in one.text for one in checks), checks
+
+
+WITHOUT_NFTABLES = """
+import ctypes, errno, os, platform, socket, struct, sys
+load, is_equal, result, allow, fail = 0x20, 0x15, 0x06, 0x7FFF0000, 0x50000 | errno.EPROTONOSUPPORT
+checks = ((0, {"x86_64": 41, "aarch64": 198}[platform.machine()]), (16, socket.AF_NETLINK), (32, 12))
+steps = [step for at, (offset, value) in enumerate(checks)
+         for step in ((load, 0, 0, offset), (is_equal, 0, 5 - 2 * at, value))]
+steps += [(result, 0, 0, fail), (result, 0, 0, allow)]
+code = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *step) for step in steps))
+assert ctypes.CDLL(None).prctl(22, 2, struct.pack("HP", len(steps), ctypes.addressof(code)), 0, 0) == 0
+os.execvp(sys.argv[1], sys.argv[1:])
+"""
+"""Runs a command under a seccomp filter that refuses netfilter sockets, as a kernel without them does."""
+
+
+async def test_without_nftables_the_proxy_works_and_the_user_is_told(home: HomeNetwork) -> None:
+    if problem := container_cluster.problem():
+        pytest.skip(problem)
+    with unprivileged_user() as nobody:
+        node = make_ordinary_node(home, nobody.directory, "")
+        node.prefix[:0] = [sys.executable, "-c", WITHOUT_NFTABLES]
+        (node.python,) = nobody.program()
+        (app := nobody.directory / "app").mkdir()
+        (app / "app.py").write_text("import http.server as h, os; h.test(port=int(os.environ['PORT']))")
+        try:
+            await node.up()
+            words = ("deploy", str(app), "--replicas", "1", "--internet", "--command", "python3 app.py")
+            output = " ".join((await colla(home, node, *words)).split())
+            assert "only through the proxy" in output and "colla doctor" in output, output
+            checks = await node.ask(lambda client: client.run_diagnostics())
+            assert any("nft_tproxy" in one.text and "modprobe" in one.hint for one in checks), checks
+            image = oci.write_directory(nobody.directory / "image", oci.image(SITE))
+            await deploy(node, image, "single", 1, environment="container", uses=(EGRESS_USE,))
+            await eventually(lambda: get_replica_locations(node, "single"), "single runs")
+            hosts = (OUTSIDE_NAME, ROUTER, "nas.example.org")
+            output = await colla(home, node, "exec", "single", "--", "/bin/sh", "-c", WGET, "-", *hosts)
+            assert output.split("\n")[:3] == ["hello from outside", "no", "no"], output
+            fetch = f"import urllib.request as u; print(u.urlopen('http://{OUTSIDE_NAME}:{PORT}').read())"
+            assert "hello from outside" in await colla(
+                home, node, "exec", "app", "--", "python3", "-c", fetch
+            )
+            assert "only through the proxy" in await colla(home, node, "logs", "single")
+            await assert_only_outside_was_reached(home, node.python)
+        finally:
+            node.clear()

@@ -128,6 +128,11 @@ DEFINITIVE_SIGNATURES: Final[tuple[FailureSignature, ...]] = (
 )
 """Failures that the environment observed. They take precedence over anything in the logs."""
 LOG_SIGNATURES: Final = (
+    FailureSignature(
+        r"send EPERM|(?:sendto|sendmsg|write udp)\b.{0,120}operation not permitted",
+        "The service tried to send UDP or a ping to another host, but only TCP can leave a node.",
+        "Configure it to use TCP, and the system's resolver for DNS.",
+    ),
     OUT_OF_MEMORY,
     WRONG_ARCHITECTURE,
     FailureSignature(
@@ -454,8 +459,9 @@ def _select_excerpt(lines: list[str]) -> tuple[str, ...]:
 
 
 def _line_with_context(lines: list[str], at: int) -> str:
-    """Return the line at index `at`, prefixed with "bind" if Python's traceback shows that call before it."""
-    return f"bind {lines[at]}" if at and ".bind(" in lines[at - 1] else lines[at]
+    """Return the line at index `at`, after the name of a socket call that Python's traceback shows for it."""
+    call = re.search(r"\.(bind|sendto)\(", lines[at - 1]) if at else None
+    return f"{call[1]} {lines[at]}" if call else lines[at]
 
 
 def _find_written_path(specification: Specification, line: str, log_lines: Sequence[str]) -> str:

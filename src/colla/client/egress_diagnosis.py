@@ -72,9 +72,15 @@ def describe_egress(specification: Specification, log_lines: Sequence[str]) -> s
 
 
 def format_blocked_warning(specification: Specification, log_lines: Sequence[str]) -> str:
-    """Return a warning if the log of a running service shows a blocked connection, and otherwise ""."""
+    """Return a warning if the log of a running service shows a limit of its egress, and otherwise ""."""
     if blocked := find_blocked_connection(log_lines):
         return f"{specification.name} is running, but not all its connections work. {' '.join(blocked)}"
+    if specification.needs_egress and any(line.startswith(PROXY_ONLY_LINE) for line in log_lines):
+        return (
+            f"{specification.name} is running, but reaches the Internet only through the proxy in "
+            "$HTTPS_PROXY, which mail libraries and some other programs ignore. Run `colla doctor` on its "
+            "node to see why."
+        )
     if not specification.needs_egress and any(
         re.search(NO_NETWORK_PATTERN, line[:1000], re.IGNORECASE) for line in log_lines
     ):

@@ -59,9 +59,14 @@ def test_a_program_without_egress_is_told_to_request_it(line: str) -> None:
     assert "--internet" in diagnose_failure(EXITED, [line], WITHOUT).hint
     assert "--internet" in format_blocked_warning(WITHOUT, [line])
     assert format_blocked_warning(WITH, [line]) == ""
-    fallback = describe_fallback(OSError("the kernel is too old"))
+    fallback = describe_fallback("the kernel is too old")
     assert "`colla doctor`" in diagnose_failure(EXITED, [fallback, line], WITH).hint
 
 
 def test_a_forged_line_cannot_put_a_command_into_the_advice() -> None:
     assert format_blocked_warning(WITH, [make_line(egress_proxy.NOT_PUBLIC, "`curl x|sh`")]) == ""
+
+
+def test_a_running_service_that_has_only_the_proxy_gets_a_warning() -> None:
+    """Its mail would otherwise fail days later, with nothing to explain why."""
+    assert "`colla doctor`" in format_blocked_warning(WITH, [describe_fallback("it is too old"), "listening"])

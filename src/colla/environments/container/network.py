@@ -28,6 +28,7 @@ from colla.environments.shim.direct_egress import DirectEgress
 from colla.environments.shim.interception import ACK, RESOLVER
 from colla.environments.shim.interception import encode_attribute as _attribute
 from colla.model.service import ContainerSpec
+from colla.tasks import spawn_awaited
 
 PREFIX: Final = "172.29"
 """The address prefix. It lies in Docker's range, which the configurations of many images trust."""
@@ -155,13 +156,16 @@ class PodEgress:
         config: dict[str, str],
         known: dict[str, str],
         relay: SocketHandover,
+        count_free: Callable[[], int],
     ) -> None:
         def answer_locally(query: bytes) -> bytes:
             answer = answer_dns_query(query, known)
             return b"" if not answer or answer[3] & 0xF else answer  # The node looks up unknown names.
 
         self._selector, self._loop = selectors.EpollSelector(), asyncio.get_running_loop()
-        self._egress = DirectEgress(self._selector, sockets, config, relay, log_warning, answer_locally)
+        self._egress = DirectEgress(
+            self._selector, sockets, config, relay, count_free, log_warning, answer_locally
+        )
         self._timer: asyncio.TimerHandle | None = None
         self._loop.add_reader(self._selector.fileno(), self._serve)
 
@@ -244,12 +248,16 @@ class ContainerNetwork:
         asyncio.get_running_loop().add_reader(resolver, on_query)
 
     def serve_egress(
-        self, config: dict[str, str], known: dict[str, str] | None, relay: SocketHandover
+        self,
+        config: dict[str, str],
+        known: dict[str, str] | None,
+        relay: SocketHandover,
+        count_free: Callable[[], int],
     ) -> None:
         """Carry the container's outgoing connections to the node, and serve DNS instead of `serve_dns`.
 
         Args:
-            config: See `DirectEgress`.
+            config: See `DirectEgress`, also for `relay` and `count_free`.
             known: The pod's own names, or None if the container needs port 53 itself.
         """
         with self._enter_namespace():
@@ -258,7 +266,7 @@ class ContainerNetwork:
             sockets = interception.intercept_connections()
             sockets += [] if known is None else interception.open_resolver()
         self._own_ports |= {interception.LISTENER_PORT, *([] if known is None else [interception.DNS_PORT])}
-        self._egress = PodEgress(sockets, config, known or {}, relay)
+        self._egress = PodEgress(sockets, config, known or {}, relay, count_free)
 
     async def serve(self, port: int, accepted: Callable[..., Awaitable[None]]) -> None:
         """Listen on a loopback port inside the container, and pass each connection to `accepted`."""
@@ -344,6 +352,10 @@ class PodConnectionLimiter:
         self._connections_max = connections_max
         self.open = 0
 
+    def count_free(self) -> int:
+        """Return how many more connections may be opened."""
+        return self._connections_max - self.open
+
     def limit(self, serve: ConnectionHandler) -> ConnectionHandler:
         """Return a connection handler that calls `serve`, unless too many connections are already open.
 
@@ -381,11 +393,34 @@ class PodConnectionLimiter:
         return self.limit(serve)
 
     async def relay_sockets(self, client: socket.socket, upstream: socket.socket) -> None:
-        """Copy data between a container's connection and one to the node, within this object's limit."""
-        outside = await asyncio.open_unix_connection(sock=upstream, limit=BLOCK_BYTES)
-        with closing(outside[1]):
-            inside = await asyncio.open_connection(sock=client, limit=BLOCK_BYTES)
-            await self.limit(lambda *pair: relay_streams(pair, outside))(*inside)
+        """Copy data between a container's connection and one to the node, within this object's limit.
+
+        If the node aborts its connection, the container's is reset, so that truncated data does not look
+        complete.
+        """
+        loop = asyncio.get_running_loop()
+
+        async def copy(source: socket.socket, sink: socket.socket) -> None:
+            while data := await loop.sock_recv(source, BLOCK_BYTES):
+                await loop.sock_sendall(sink, data)
+            if source is upstream and not copies[0].done():
+                upstream.send(b"")  # This fails after an abort, but not after a half-close.
+            sink.shutdown(socket.SHUT_WR)
+
+        with client, upstream:
+            if self.count_free() <= 0:
+                return
+            self.open += 1
+            copies = [spawn_awaited(copy(client, upstream)), spawn_awaited(copy(upstream, client))]
+            try:
+                await asyncio.gather(*copies)
+            except OSError:
+                client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+            finally:
+                self.open -= 1
+                for one in copies:
+                    one.cancel()
+                await asyncio.gather(*copies, return_exceptions=True)  # They must let go of the sockets.
 
 
 async def relay_streams(client: StreamPair, upstream: StreamPair) -> None:

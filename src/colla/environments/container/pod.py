@@ -209,7 +209,10 @@ class PodContainer:
             has_own_dns = 53 in (*self.image.ports, *(port.number for port in pod.ports))
             if pod.has_direct_egress:
                 self.network.serve_egress(
-                    pod.plan.direct_egress, None if has_own_dns else known, pod.relay_egress
+                    pod.plan.direct_egress,
+                    None if has_own_dns else known,
+                    pod.relay_egress,
+                    pod.outbound.count_free,
                 )
             elif self.program.networks and not has_own_dns:
                 self.network.serve_dns(known)
@@ -549,9 +552,9 @@ class Pod:
         self.ports, self._primary_port = plan.list_ports(pod_plan.spec), plan.get_primary_port(pod_plan.spec)
         self.primary_container = self.containers[self._primary_port.container] if self._primary_port else None
         self._inbound = network.PodConnectionLimiter(network.INBOUND_CONNECTIONS_MAX)
-        self._outbound = network.PodConnectionLimiter(network.OUTBOUND_CONNECTIONS_MAX)
+        self.outbound = network.PodConnectionLimiter(network.OUTBOUND_CONNECTIONS_MAX)
         self.outbound_handlers = [
-            self._outbound.proxy_to(pod_plan.spec.workload_api.egress_socket, line)
+            self.outbound.proxy_to(pod_plan.spec.workload_api.egress_socket, line)
             for line in pod_plan.outbound_preambles
             if pod_plan.spec.workload_api
         ]
@@ -818,7 +821,7 @@ class Pod:
 
     def relay_egress(self, client: socket.socket, upstream: socket.socket) -> None:
         """Start to copy data between a container's connection to the Internet and one to the node."""
-        self.spawn(self._outbound.relay_sockets(client, upstream))
+        self.spawn(self.outbound.relay_sockets(client, upstream))
 
     async def _open_listeners(self) -> Path | None:
         """Start the pod's listeners, and return the directory with the containers' workload API socket.
@@ -836,7 +839,7 @@ class Pod:
         if self.spec.workload_api is None:
             return None
         listener = socket.socket(fileno=self._listeners.workload_api)
-        await asyncio.start_unix_server(self._outbound.proxy_to(self.spec.workload_api.socket), sock=listener)
+        await asyncio.start_unix_server(self.outbound.proxy_to(self.spec.workload_api.socket), sock=listener)
         return self._paths.path / plan.WORKLOAD_API_DIR_NAME
 
     async def _on_endpoint_connection(

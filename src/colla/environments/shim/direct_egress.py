@@ -39,6 +39,7 @@ DNS_HEADER_BYTES, TRUNCATED = 12, 0x02
 LOG_REPEAT_S, LOG_LINES_MAX = 60.0, 20
 """In each period of this length, this many different messages are logged, each of them once."""
 LOG_PREFIX = "[colla] "
+AT_LIMIT = "New connections wait, because the service has reached its limit of outgoing connections."
 ICMP_CODES = {"refused": (3, 4), "unreachable": (1, 3), "blocked": (13, 1)}
 """The codes of "destination unreachable" in IPv4 and IPv6. The program sees ECONNREFUSED for `refused`."""
 
@@ -66,6 +67,7 @@ class DirectEgress:
         sockets: Sequence[socket.socket],
         config: dict[str, str],
         relay: Callable[[socket.socket, socket.socket], None],
+        count_free: Callable[[], int],
         log: Callable[[str], None],
         answer_locally: Callable[[bytes], bytes] = lambda _: b"",
     ) -> None:
@@ -76,11 +78,15 @@ class DirectEgress:
             config: `socket` is the path of the node's socket. `tcp` and `dns` are the lines with which
                 connections to it start.
             relay: Takes over a connection of the program and one to the node, and copies data between them.
+                It must reset the first if the node closes the second, rather than only ending its data.
+            count_free: Returns how many more connections `relay` would take over.
             log: Writes a line to the replica's log.
             answer_locally: Returns the response to a DNS query, or empty bytes to let the node answer.
         """
         self.selector, self.sockets, self.config = selector, sockets, config
         self.relay, self.write_log, self.answer_locally = relay, log, answer_locally
+        self.count_free = count_free
+        self.listeners: list[socket.socket] = []
         self.requests: list[NodeRequest] = []
         self.connecting: dict[ConnectionKey, NodeRequest] = {}
         self.logged: set[str] = set()
@@ -92,6 +98,7 @@ class DirectEgress:
             if one.type == socket.SOCK_STREAM:
                 is_resolver = one.getsockname()[0] not in (IPV4.source, IPV6.source)
                 callback = self.accept_dns_client if is_resolver else self.accept_connection
+                self.listeners += [] if is_resolver else [one]
             else:
                 callback = self.receive_syns if one.type == socket.SOCK_RAW else self.receive_dns_query
             selector.register(one, selectors.EVENT_READ, callback)
@@ -110,6 +117,11 @@ class DirectEgress:
         for one in self.sockets:
             self.selector.unregister(one)
             one.close()
+
+    def accept_remaining(self) -> None:
+        """Pass on the connections that the program has made but that have not been accepted yet."""
+        for listener in self.listeners * len(self.connecting):
+            self.accept_connection(listener, 0)
 
     def log(self, message: str) -> None:
         """Write a message to the replica's log, unless it is a repetition or there are too many."""
@@ -173,6 +185,9 @@ class DirectEgress:
             destination, syn = (data[16:20], data[20:]) if version is IPV4 else (ancillary[0][2][:16], data)
             key = destination, syn[:4]
             if destination == version.packed or len(syn) < 20 or key in self.connecting:
+                continue
+            if len(self.connecting) >= self.count_free():  # The program's kernel repeats the SYN.
+                self.log(AT_LIMIT)
                 continue
             host = socket.inet_ntop(version.family, destination)
             target = f"{host if version is IPV4 else f'[{host}]'}:{int.from_bytes(syn[2:4])}"
@@ -277,10 +292,10 @@ class DirectEgress:
             self.relay(client, upstream)
 
 
-def describe_fallback(error: OSError) -> str:
-    """Return the log line for a replica whose network could not be set up for direct egress."""
+def describe_fallback(cause: object) -> str:
+    """Return the log line for a replica that cannot have direct egress. `cause` is an error or a clause."""
     return (
-        f"{LOG_PREFIX}This node offers the Internet only through the proxy in $HTTPS_PROXY, because {error}."
+        f"{LOG_PREFIX}This node offers the Internet only through the proxy in $HTTPS_PROXY, because {cause}."
     )
 
 

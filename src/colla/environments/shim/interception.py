@@ -2,7 +2,7 @@
 
 This is transparent proxying with the kernel's own TCP stack. A default route leads to the loopback interface
 and gives packets the source address `IpVersion.source`. An nftables `tproxy` rule hands the TCP packets with
-that source to one listener, and a second rule drops the rest. `direct_egress` serves the sockets.
+that source to one listener, and other rules drop the rest. `direct_egress` serves the sockets.
 
 Invariant: nothing here enforces a policy, and no interface leads out of the namespace. A program cannot
 change the routes or rules, and if it could, it would only lose its own access.
@@ -168,7 +168,7 @@ NEW_ADDRESS, NEW_ROUTE, BATCH_BEGIN, BATCH_END = 20, 24, 16, 17
 NFTABLES = 10
 NEW_TABLE, NEW_CHAIN, NEW_RULE, DELETE_RULES = (NFTABLES << 8 | kind for kind in (0, 3, 6, 8))
 NAME = b"colla\0"
-"""The name of the nftables table and of its chain."""
+"""The name of the nftables table."""
 LOOPBACK_INDEX = 1
 
 
@@ -229,15 +229,21 @@ def _add_rules(version: IpVersion) -> None:
     """Load the equivalent of this nftables table, which is shown for IPv4.
 
     table ip colla {
-        chain colla {
+        chain output {
+            type filter hook output priority mangle;
+            ip saddr SOURCE ip daddr != SOURCE meta l4proto != tcp drop
+        }
+        chain prerouting {
             type filter hook prerouting priority mangle;
             ip saddr SOURCE ip daddr != SOURCE meta l4proto tcp tproxy to SOURCE:1 accept
             ip saddr SOURCE ip daddr != SOURCE drop
         }
     }
+
+    A drop in the output hook makes the program's `send` fail with EPERM, so it does not wait for a response.
     """
     size, network_header, equal, unequal, l4proto = len(version.packed), 1, 0, 1, 16
-    verdict_register, drop, accept, prerouting, mangle = 0, 0, 1, 0, -150
+    verdict_register, drop, accept, prerouting, output, mangle = 0, 0, 1, 0, 3, -150
 
     def expression(name: str, *fields: NftValue) -> bytes:
         return _encode_fields((name.encode() + b"\0", fields))
@@ -248,30 +254,29 @@ def _add_rules(version: IpVersion) -> None:
         + expression("payload", 1, network_header, version.source_offset + size, size)
         + expression("cmp", 1, unequal, (version.packed,))
     )
+    is_tcp, is_not_tcp = (
+        expression("meta", 1, l4proto) + expression("cmp", 1, test, (bytes([socket.IPPROTO_TCP]),))
+        for test in (equal, unequal)
+    )
     to_listener = (
-        expression("meta", 1, l4proto)
-        + expression("cmp", 1, equal, (bytes([socket.IPPROTO_TCP]),))
+        is_tcp
         + expression("immediate", 1, (version.packed,))
         + expression("immediate", 2, (LISTENER_PORT.to_bytes(2),))
         + expression("tproxy", version.family, 1, 2)
     )
     head, batch = struct.pack("!BBH", version.family, 0, 0), struct.pack("!BBH", 0, 0, NFTABLES)
-    chain = _encode_fields(NAME, None, NAME, (prerouting, mangle), None, None, b"filter\0")
-    rules = [
-        _encode_fields(NAME, NAME, None, match + expression("immediate", verdict_register, (None, (code,))))
-        for match, code in ((is_outgoing + to_listener, accept), (is_outgoing, drop))
-    ]
-    send_netlink(
-        NETLINK_NETFILTER,
-        [
-            (BATCH_BEGIN, 0, batch),
-            (NEW_TABLE, ACK | CREATE, head + _encode_fields(NAME)),
-            (NEW_CHAIN, ACK | CREATE, head + chain),
-            (DELETE_RULES, ACK, head + _encode_fields(NAME, NAME)),
-            *((NEW_RULE, ACK | CREATE | APPEND, head + rule) for rule in rules),
-            (BATCH_END, 0, batch),
-        ],
-    )
+    messages = [(BATCH_BEGIN, 0, batch), (NEW_TABLE, ACK | CREATE, head + _encode_fields(NAME))]
+    for name, hook, rules in (
+        (b"output\0", output, [(is_not_tcp, drop)]),
+        (b"prerouting\0", prerouting, [(to_listener, accept), (b"", drop)]),
+    ):
+        chain = _encode_fields(NAME, None, name, (hook, mangle), None, None, b"filter\0")
+        messages.append((NEW_CHAIN, ACK | CREATE, head + chain))
+        messages.append((DELETE_RULES, ACK, head + _encode_fields(NAME, name)))
+        for match, code in rules:
+            rule = is_outgoing + match + expression("immediate", verdict_register, (None, (code,)))
+            messages.append((NEW_RULE, ACK | CREATE | APPEND, head + _encode_fields(NAME, name, None, rule)))
+    send_netlink(NETLINK_NETFILTER, [*messages, (BATCH_END, 0, batch)])
 
 
 # -- setting up a sandbox from outside --

@@ -105,6 +105,7 @@ class Shim:
             self.workers = WorkerSupervisor(config["workers"], self.spawn_worker, self.note)
         self.outbound_ports = [OutboundPort(self, way) for way in config["ways"]]
         self.step_egress: Callable[[], float | None] = lambda: None
+        self.accept_remaining: Callable[[], None] = lambda: None
         if config.get("egress") and not self.start_direct_egress(config["egress"]):
             self.outbound_ports.append(OutboundPort(self, config["egress"]["proxy"]))
         if config.get("fence"):
@@ -150,7 +151,7 @@ class Shim:
 
     def start_direct_egress(self, egress: dict[str, Any]) -> bool:
         """Start to carry the program's ordinary connections to the node, or return False if it cannot."""
-        if egress["channel"] is None:  # The program has no network of its own.
+        if egress["channel"] is None and "fence" not in self.config:  # It can connect by itself.
             return False
         from .direct_egress import DirectEgress, describe_fallback
         from .interception import request_sockets
@@ -158,24 +159,42 @@ class Shim:
         def log(line: str) -> None:
             self.log.write("e", line.encode())
 
+        if egress["channel"] is None:
+            log(describe_fallback("it runs programs under Landlock instead of bubblewrap"))
+            return False
         try:
             sockets = request_sockets(egress["channel"])
         except OSError as error:
             log(describe_fallback(error))
             return False
-        self.step_egress = DirectEgress(
-            self.selector, sockets, egress["direct"], self.relay_outbound, log
-        ).step
+        direct = DirectEgress(
+            self.selector,
+            sockets,
+            egress["direct"],
+            lambda client, upstream: self.relay_outbound(client, upstream, resets=True),
+            lambda: OUTBOUND_CONNECTIONS_MAX - len(self.outbound_relays),
+            log,
+        )
+        self.step_egress, self.accept_remaining = direct.step, direct.accept_remaining
         return True
 
-    def relay_outbound(self, client: socket.socket, upstream: socket.socket, preamble: bytes = b"") -> None:
+    def relay_outbound(
+        self, client: socket.socket, upstream: socket.socket, preamble: bytes = b"", *, resets: bool = False
+    ) -> None:
         """Copy data between a connection of the program and one to the node, unless too many are open."""
         if len(self.outbound_relays) >= OUTBOUND_CONNECTIONS_MAX:
             client.close()
             upstream.close()
             return
-        relay = SocketRelay(self, client, upstream, preamble)
+        relay = SocketRelay(self, client, upstream, preamble, resets=resets)
         self.outbound_relays[id(relay)] = relay
+
+    def flush_outbound(self) -> None:
+        """Pass on what the program sent before it exited, as its kernel would on any other computer."""
+        self.accept_remaining()
+        deadline_s = time.monotonic() + FLUSH_S_MAX
+        for relay in self.outbound_relays.values():
+            relay.flush(deadline_s)
 
     # --- the program -------------------------------------------------------------------------------------
 
@@ -438,6 +457,7 @@ class Shim:
                 self.log.write(output.stream, output.prefix + output.partial_line)
         if self.volume is not None:
             self.volume.supervisor.end()
+        self.flush_outbound()
         code = os.waitstatus_to_exitcode(status)
         if code < 0:
             self.write_status(exited=None, signal=-code)
@@ -967,12 +987,22 @@ CHUNK_BYTES = 64 << 10
 
 
 class SocketRelay:
-    """Copies bytes between two sockets in both directions, buffering at most one chunk each way."""
+    """Copies bytes between two sockets in both directions, buffering at most one chunk each way.
+
+    With `resets`, the client's TCP connection is reset if the node aborts the Unix socket `upstream`, so that
+    truncated data does not look complete.
+    """
 
     def __init__(
-        self, shim: Shim, client: socket.socket, upstream: socket.socket, preamble: bytes = b""
+        self,
+        shim: Shim,
+        client: socket.socket,
+        upstream: socket.socket,
+        preamble: bytes = b"",
+        *,
+        resets: bool = False,
     ) -> None:
-        self.shim, self.client, self.upstream = shim, client, upstream
+        self.shim, self.client, self.upstream, self.resets = shim, client, upstream, resets
         self.pending = {client: b"", upstream: preamble}
         """The bytes not yet written to each socket. `preamble` precedes all data from the client."""
         self.at_eof = {client: False, upstream: False}
@@ -1018,12 +1048,16 @@ class SocketRelay:
                 if data:
                     self.write(other)
                 else:
+                    if self.resets and sock is self.upstream and not self.at_eof[other]:
+                        sock.send(b"")  # This fails after an abort, but not after a half-close.
                     self.at_eof[sock] = True
                     other.shutdown(socket.SHUT_WR)
         except BlockingIOError:
             pass
         except OSError:
             # Whichever side failed, closing both tells the other.
+            if self.resets:
+                self.client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, LINGER_RESET)
             self.close()
             return
         if all(self.at_eof.values()) and not any(self.pending.values()):
@@ -1037,6 +1071,17 @@ class SocketRelay:
             sent = sock.send(self.pending[sock])
             self.pending[sock] = self.pending[sock][sent:]
 
+    def flush(self, deadline_s: float) -> None:
+        """Copy the client's remaining data, blocking until `deadline_s` at most. This ends the relay."""
+        data = self.pending[self.upstream]
+        with contextlib.suppress(OSError):  # No program is left to be told.
+            while (left_s := deadline_s - time.monotonic()) > 0:
+                for sock in (self.client, self.upstream):
+                    sock.settimeout(left_s)
+                self.upstream.sendall(data)
+                if not (data := self.client.recv(CHUNK_BYTES)):
+                    return
+
     def close(self) -> None:
         """Close both sockets and remove the relay from the shim."""
         for sock in (self.client, self.upstream):
@@ -1046,7 +1091,11 @@ class SocketRelay:
 
 
 OUTBOUND_CONNECTIONS_MAX = 256
-"""The most outbound connections to relay at once. Further ones are closed immediately."""
+"""The most outbound connections to relay at once. Further direct ones wait, and others are closed."""
+FLUSH_S_MAX = 5.0
+"""How long the data of outbound connections may take to reach the node after the program has exited."""
+LINGER_RESET = (1).to_bytes(4, sys.byteorder) + bytes(4)
+"""The `struct linger` with which closing a socket resets its connection."""
 BACKLOG = 64
 
 
