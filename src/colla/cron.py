@@ -6,7 +6,6 @@ of a change: at the first of two equal local times, or right after a gap. Other 
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator
 from datetime import datetime
 from functools import lru_cache
@@ -28,7 +27,6 @@ ALIASES: Final = {
     "@yearly": "0 0 1 1 *",
     "@annually": "0 0 1 1 *",
 }
-ZONE_NAME: Final = re.compile(r"[A-Za-z0-9_+-]{1,32}(/[A-Za-z0-9_+-]{1,32}){0,2}")
 SCHEDULE_HINT: Final = (
     'Write the five fields minute, hour, day of month, month and day of week, as in "30 3 * * MON-FRI", or '
     "one of @hourly, @daily, @weekly, @monthly and @yearly."
@@ -41,14 +39,13 @@ def load_time_zone(name: str) -> ZoneInfo:
 
     The rules come from the tzdata package and not from the system, so that nodes of one version agree.
     """
-    message, hint = f"There is no time zone {name!r}.", "Use an IANA name, such as Europe/Berlin or UTC."
-    if not ZONE_NAME.fullmatch(name):
-        raise CollaError("bad_job", message, hint)
-    try:
-        with resources.files("tzdata").joinpath(f"zoneinfo/{name}").open("rb") as file:
-            return ZoneInfo.from_file(file, key=name)
-    except (OSError, ValueError):
-        raise CollaError("bad_job", message, hint) from None
+    package = resources.files("tzdata")
+    # Opening the file is no test, because Windows and macOS ignore case, and Windows has devices like CON.
+    if name not in package.joinpath("zones").read_text("ascii").split():
+        hint = "Use an IANA name, such as Europe/Berlin or UTC."
+        raise CollaError("bad_job", f"There is no time zone {name!r}.", hint)
+    with package.joinpath(f"zoneinfo/{name}").open("rb") as file:
+        return ZoneInfo.from_file(file, key=name)
 
 
 def iterate_times(job: JobSpec, after_s: float) -> Iterator[int]:

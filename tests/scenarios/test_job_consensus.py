@@ -21,6 +21,7 @@ from colla.core.services.job_consensus import (
 from colla.core.services.requests import (
     CreateService,
     ForceJobFailover,
+    SetActive,
     SetAllowedNodes,
     SetDelegates,
     SetJob,
@@ -34,7 +35,9 @@ from sim.group import DEFAULT_CONTRIBUTION, SimGroup
 from sim.host import HostObserver, SimHost, SimRequest
 from sim.network import BROADBAND
 
-CAPABLE = replace(DEFAULT_CONTRIBUTION, labels=((PROCESSES_LABEL, PROCESSES_VALUE),))
+CAPABLE = replace(
+    DEFAULT_CONTRIBUTION, environments=("process",), labels=((PROCESSES_LABEL, PROCESSES_VALUE),)
+)
 JOB, PERIOD_S, STEP_S = "tick", 5, 0.25
 TOKENS = count(1)
 
@@ -112,6 +115,57 @@ def test_the_second_of_two_nodes_needs_a_handover_or_force(is_clean: bool) -> No
         group.call(group[1], ForceJobFailover(service))
         assert claim(group, service, group[1], 120)
     assert not claim(group, service, group[1], 60)
+
+
+def test_the_node_with_the_replica_breaks_the_tie_before_any_job_has_run() -> None:
+    group, service = start_group(2)
+    laptop, server = group.hosts
+    program = laptop.core.catalog.service(service).specification
+    server.put_object(program.object, program.object_bytes)
+    laptop.contribute(replace(CAPABLE, environments=()))
+    group.run(1.0)
+    group.call(laptop, SetActive(service, True))
+    group.run(4.0)
+    assert server.core.executor.replicas()
+    group.crash(laptop)
+    group.run(5.0)
+    assert claim(group, service, server, 60)
+
+
+def test_a_forced_failover_keeps_the_spent_times_even_if_another_node_proposes_first() -> None:
+    group, service = start_group(4)
+    voters = list_voters(group, service, group[0])
+    outsider = next(one for one in group.hosts if one not in voters)
+    group.crash(outsider)
+    assert claim(group, service, group[0], 60)
+    for host in voters[1:]:
+        group.crash(host)
+    group.run(5.0)
+    group.call(group[0], ForceJobFailover(service))
+    group.restart(outsider)
+    group.run(2.0)
+    assert outsider.core.jobs.replicas[service].ledger.number == 0
+    assert not claim(group, service, outsider, 60)
+    assert claim(group, service, outsider, 120)
+
+
+def test_a_voter_with_a_full_disk_does_not_count_toward_the_quorum() -> None:
+    group, service = start_group(2)
+    assert claim(group, service, group[0], 60)
+    group[0].disk.fill()
+    assert not claim(group, service, group[0], 120)
+    assert not claim(group, service, group[1], 120)
+    assert not group[1].core.jobs.replicas[service].has_quorum
+
+
+def test_a_node_votes_again_after_it_has_slept() -> None:
+    group, service = start_group(2)
+    group.call(group[0], HandOverJobVotes())
+    assert list_voters(group, service, group[0]) == [group[1]]
+    group.call(group[0], HandOverJobVotes(leaving=False))
+    group.run(11.0)
+    assert claim(group, service, group[0], 60)
+    assert list_voters(group, service, group[0]) == group.hosts
 
 
 def test_a_node_that_may_not_run_the_service_cannot_write_its_ledger() -> None:

@@ -54,7 +54,7 @@ class JobListResponse(msgspec.Struct, frozen=True):
     Attributes:
         voters: The names of the nodes that vote on which node starts a run.
         lacks_quorum: Whether this node reaches too few of them.
-        problems: Why jobs do not run, as sentences for users.
+        problems: Why jobs do not run, or which node's failure would stop them, as sentences for users.
     """
 
     service: str

@@ -364,7 +364,7 @@ class Core:
             lambda: sum(holdings.contributed_objects().values()),
             key_distributor.send_to_standby,
         )
-        self.jobs = JobLedgers(context)
+        self.jobs = JobLedgers(context, self.executor.replicas)
         holdings.volume_bytes = self.volumes.disk_bytes
         self.release_phases = ReleasePhaseCoordinator(
             context,

@@ -480,7 +480,7 @@ class NodeDaemon:
             spawn(self.backups.run)
             spawn(self.jobs.run)
             spawn(self._watch_disk_space)
-            spawn(partial(hand_over_on_sleep, lambda: bool(self.core.volumes.controllers), self._hand_over))
+            spawn(partial(hand_over_on_sleep, self._has_votes, self._hand_over))
             spawn(partial(self.corruption.verify_periodically, self.replicas))
             spawn(self.installer_server.run)
             spawn(UnusedFilePruner(self.directory, self._list_needed_objects).run)
@@ -649,8 +649,14 @@ class NodeDaemon:
         """Raise the error with which `leave` would be refused at once. See `GroupDeparture.check`."""
         await GroupDeparture(self).check()
 
+    def _has_votes(self) -> bool:
+        return bool(self.core.volumes.controllers or self.core.jobs.replicas)
+
     async def _hand_over(self, leaving: bool) -> None:
-        await self.core_client.submit(HandOverVolumes(leaving), self.core.config.volumes.hand_over_s)
+        try:
+            await self.core_client.submit(HandOverVolumes(leaving), self.core.config.volumes.hand_over_s)
+        finally:
+            await self.core_client.submit(HandOverJobVotes(leaving), JOB_HANDOVER_S)
 
     # -- periodic tasks -------------------------------------------------------------------------------------
 

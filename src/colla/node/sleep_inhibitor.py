@@ -51,7 +51,7 @@ def _has_logind() -> bool:
 
 
 async def hand_over_on_sleep(
-    has_volume_replicas: Callable[[], bool], hand_over: Callable[[bool], Awaitable[object]]
+    has_votes: Callable[[], bool], hand_over: Callable[[bool], Awaitable[object]]
 ) -> None:
     """Delay each system suspend until this node has moved its roles in replicated volumes to other nodes.
 
@@ -59,14 +59,14 @@ async def hand_over_on_sleep(
     systemd-logind is not available.
 
     Args:
-        has_volume_replicas: Returns whether this node takes part in any volume. Monitoring starts once it
+        has_votes: Returns whether this node takes part in any volume or job ledger. Monitoring starts once it
             does.
         hand_over: Called with True before a suspend, to give up this node's primary roles and quorum votes.
             Called with False after waking up, to take part again.
     """
     if not _has_logind():
         return
-    while not has_volume_replicas():  # noqa: ASYNC110 (a restart replaces the core, so it has no event to await)
+    while not has_votes():  # noqa: ASYNC110 (a restart replaces the core, so it has no event to await)
         await asyncio.sleep(POLL_S)
     async with _run_subprocess(MONITOR_COMMAND) as signals, contextlib.AsyncExitStack() as inhibitor:
         await inhibitor.enter_async_context(_run_subprocess(INHIBIT_COMMAND))
@@ -76,7 +76,7 @@ async def hand_over_on_sleep(
             try:
                 await hand_over(SLEEP_SIGNAL in line)
             except CollaError as error:
-                log.warning("volume handover at sleep or wake-up failed: %s", error)
+                log.warning("the handover at sleep or wake-up failed: %s", error)
             await inhibitor.aclose()
             if WAKE_SIGNAL in line:
                 await inhibitor.enter_async_context(_run_subprocess(INHIBIT_COMMAND))

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from importlib import resources
 from pathlib import Path
 
 import pytest
 
 from colla.client.deploy_plan import DeployOptions, plan_deploy
 from colla.client.diagnosis import diagnose_failure
+from colla.cron import load_time_zone
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, ObjectId
 from colla.model.processes import PROCESSES_LABEL, get_main_worker
@@ -82,6 +84,16 @@ def test_mistakes_are_refused(tmp_path: Path, procfile: str | None, toml: str, c
     with pytest.raises(CollaError, match=words) as raised:
         plan(tmp_path, procfile, toml)
     assert raised.value.code == code
+
+
+def test_a_time_zone_must_be_spelled_as_on_linux(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    # Windows and macOS find a file whatever its case, and the node that runs the job would not.
+    (tmp_path / "zoneinfo").mkdir()
+    (tmp_path / "zoneinfo/utc").write_bytes(resources.files("tzdata").joinpath("zoneinfo/UTC").read_bytes())
+    (tmp_path / "zones").write_text("UTC\n")
+    monkeypatch.setattr(resources, "files", lambda _: tmp_path)
+    with pytest.raises(CollaError, match="no time zone"):
+        load_time_zone("utc")
 
 
 def test_a_workers_error_is_not_blamed_for_the_exit_of_the_program() -> None:

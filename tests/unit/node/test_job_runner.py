@@ -8,19 +8,23 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 from virtual_time import VirtualTimeLoop, now_s
 
 from colla.core.contract.time import Instant
-from colla.core.services.job_consensus import RecordJobRun
+from colla.core.services.discovery import LocateService
+from colla.core.services.job_consensus import FetchJobLedger, RecordJobRun
 from colla.environments.protocol import ReplicaExecOutput, ReplicaExecRequest
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId
-from colla.model.job_ledger import RUN_LEASE_S, RUN_RENEW_S, JobLedger, record_run
+from colla.model.job_ledger import RUN_LEASE_S, RUN_RENEW_S, JobLedger, JobRun, record_run
 from colla.model.location import ReplicaPhase
 from colla.model.service import JobSpec
 from colla.node.jobs import job_runner
+from colla.node.jobs.report import list_job_problems
 
 ME, SERVICE, MIDNIGHT_S = NodeId(bytes(32)), b"service", 20_000 * 86400
+OTHER = NodeId(b"o" * 32)
 
 
 class FakeJobHost:
@@ -28,27 +32,42 @@ class FakeJobHost:
 
     def __init__(self) -> None:
         self.ledger, self.is_first_voter, self.has_quorum = JobLedger(1, 0, (ME,)), True, True
-        self.loses_responses = False
+        self.loses_responses, self.may_vote, self.missing_voters = False, True, [OTHER]
+        self.slept_s, self.changed_s = 0.0, MIDNIGHT_S - 1.0
+        self.local_replicas, self.locations = [(b"r", self)], list[object]()
         self.duration_s, self.phase, self.replicates = 1.0, ReplicaPhase.READY, True
         self.events: list[tuple[str, int]] = []
         self.failures: list[str] = []
         specification = SimpleNamespace(jobs={"tick": JobSpec("* * * * *", ("x",))})
         service = SimpleNamespace(id=SERVICE, name="it", active=True, replicas=1, specification=specification)
-        service.is_held_back = False
+        service.is_held_back, self.service = False, service
         self.core = SimpleNamespace(
             identity=SimpleNamespace(node=ME),
             catalog=SimpleNamespace(services=lambda: [service], service=lambda _: service),
             jobs=SimpleNamespace(replicas={SERVICE: self}),
             executor=SimpleNamespace(replicas=lambda: [SimpleNamespace(id=b"r", phase=self.phase)]),
+            user=SimpleNamespace(locations=lambda _: self.locations),
+            context=SimpleNamespace(
+                records=SimpleNamespace(
+                    versions=lambda *_: [
+                        SimpleNamespace(stamp=SimpleNamespace(wall_ms=self.changed_s * 1000))
+                    ]
+                ),
+                executors_for=lambda _: (ME, OTHER),
+            ),
+            node_name={ME: "attic", OTHER: "shed"}.get,
+            display_name=lambda one: one.name,
         )
         self.core_client = self.volumes = self
-        self.replicas = SimpleNamespace(list_for_service=lambda _: [(b"r", self)])
+        self.replicas = SimpleNamespace(list_for_service=lambda _: self.local_replicas)
         self.runner = SimpleNamespace(post=lambda event: self.failures.append(event.failure))
         self.node_events = SimpleNamespace(publish=lambda event: None)
         host: Any = self
         self.jobs = job_runner.JobRunner(host)
 
-    async def submit(self, request: RecordJobRun, timeout_s: float) -> JobLedger:
+    async def submit(self, request: RecordJobRun, timeout_s: float = 0.0) -> JobLedger:
+        if isinstance(request, FetchJobLedger | LocateService):
+            return self.ledger
         if self.has_quorum:
             self.ledger = record_run(self.ledger, request.job, request.run)
         if self.loses_responses or not self.has_quorum:
@@ -126,7 +145,67 @@ async def a_claim_whose_response_was_lost_runs_once(host: FakeJobHost) -> None:
 async def nothing_runs_without_a_quorum(host: FakeJobHost) -> None:
     host.has_quorum = False
     await host.tick(80)
-    assert not host.events and host.failures == [f"skipped: {job_runner.NO_QUORUM_DETAIL}"]
+    assert not host.events and host.failures == [f"skipped: {job_runner.NO_QUORUM_DETAIL} (missing: shed)"]
+
+
+async def a_skip_is_taken_back_if_the_other_side_of_a_partition_ran_the_job(host: FakeJobHost) -> None:
+    host.service.specification.jobs["tick"], host.has_quorum = JobSpec("@daily", ("x",)), False
+    await host.tick(400)
+    for state in ("running", "succeeded"):
+        host.ledger = record_run(host.ledger, "tick", JobRun(1, MIDNIGHT_S, OTHER, 0, state))
+    host.has_quorum = True
+    await host.tick(60)
+    await host.tick(60)
+    assert [one[:7] for one in host.failures] == ["skipped", ""]
+
+
+async def a_time_that_passed_while_the_node_was_off_is_reported(host: FakeJobHost) -> None:
+    host.service.specification.jobs["tick"] = JobSpec("@daily", ("x",))
+    await asyncio.sleep(2 * 86400 + 3600)
+    await host.tick(60)
+    await host.tick(60)
+    assert [one.scheduled_s for one in host.ledger.get_history("tick").runs] == [MIDNIGHT_S + 2 * 86400]
+    assert not host.events and host.failures == [f"skipped: {job_runner.MISSED_DETAIL}"]
+
+
+async def a_time_before_the_service_was_started_is_not_reported(host: FakeJobHost) -> None:
+    host.service.specification.jobs["tick"], host.changed_s = JobSpec("@daily", ("x",)), MIDNIGHT_S + 1800
+    await asyncio.sleep(3600)
+    await host.tick(60)
+    assert not host.states and not host.failures
+
+
+async def a_voter_whose_clock_is_ahead_reports_no_skip_while_a_replica_runs(host: FakeJobHost) -> None:
+    host.local_replicas, host.locations = [], [SimpleNamespace(node=OTHER)]
+    await host.tick(120)
+    assert not host.states and not host.failures
+    host.locations = []
+    await host.tick(70)
+    assert host.failures == ["skipped: no replica was ready"]
+
+
+async def a_suspend_is_not_blamed_on_the_voters(host: FakeJobHost) -> None:
+    host.duration_s = 1000
+    await host.tick(5.5)
+    host.slept_s = 3600.0
+    await asyncio.sleep(5)
+    assert host.events == [("start", 0), ("end", 6)] and "suspended" in host.failures[0]
+
+
+async def users_are_told_why_jobs_are_or_would_be_skipped(host: FakeJobHost) -> None:
+    def describe() -> str:
+        return " ".join(list_job_problems(host.core, host.service, MIDNIGHT_S))
+
+    host.ledger, host.missing_voters = replace(host.ledger, voters=(ME, OTHER)), []
+    assert "would be skipped while attic is offline" in describe()
+    host.ledger = replace(host.ledger, voters=(ME, OTHER, NodeId(b"3" * 32)))
+    assert not describe()
+    for at_s in (MIDNIGHT_S + 60, MIDNIGHT_S + 7200):
+        for state in ("running", "succeeded"):
+            host.ledger = record_run(host.ledger, "tick", JobRun(at_s, at_s, OTHER, 0, state))
+    assert "clock" in describe()
+    host.has_quorum, host.missing_voters = False, [OTHER]
+    assert "(missing: shed)" in describe() and "`colla job failover it --force`" in describe()
 
 
 async def unreplicated_writes_are_a_failure(host: FakeJobHost) -> None:
@@ -151,11 +230,18 @@ async def a_job_of_an_unreleased_version_waits(host: FakeJobHost) -> None:
         a_run_is_killed_when_its_lease_ends,
         a_claim_whose_response_was_lost_runs_once,
         nothing_runs_without_a_quorum,
+        a_skip_is_taken_back_if_the_other_side_of_a_partition_ran_the_job,
+        a_time_that_passed_while_the_node_was_off_is_reported,
+        a_time_before_the_service_was_started_is_not_reported,
+        a_voter_whose_clock_is_ahead_reports_no_skip_while_a_replica_runs,
+        a_suspend_is_not_blamed_on_the_voters,
+        users_are_told_why_jobs_are_or_would_be_skipped,
         unreplicated_writes_are_a_failure,
         a_job_of_an_unreleased_version_waits,
     ],
 )
 def test_job_runner(case: Callable[[FakeJobHost], Awaitable[None]], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(job_runner, "now", lambda: Instant(now_s(), MIDNIGHT_S + now_s()))
+    host = FakeJobHost()
+    monkeypatch.setattr(job_runner, "now", lambda: Instant(now_s(), MIDNIGHT_S + now_s()).later(host.slept_s))
     with asyncio.Runner(loop_factory=VirtualTimeLoop) as loop:
-        loop.run(case(FakeJobHost()))
+        loop.run(case(host))

@@ -204,6 +204,9 @@ class ConditionEvaluator:
             return None
         label, members = self._label(service), (service.owner, *service.delegates)
         if cause == "job":
-            text = f"Its last run failed: {text}. Run `colla logs {label}` to see its output."
+            if text.startswith(("skipped: ", "lost: ")):
+                text = f"Its last run was {text}. Run `colla job ls {label}` to see what to do."
+            else:
+                text = f"Its last run failed: {text}. Run `colla logs {label}` to see its output."
             label = f"{problem.name} of {label}"
         return AlertCondition(key, cause, service.id, label, members, True, 0.0, text)

@@ -17,7 +17,7 @@ Sources: Lamport, "Paxos Made Simple" (2001); Lamport, Malkhi and Zhou, "Reconfi
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, assert_never
 
@@ -28,11 +28,11 @@ from colla.core.contract.codec import PeerMessage, Timer
 from colla.core.contract.context import Context
 from colla.core.contract.dispatch import handles
 from colla.core.contract.effects import DropLocalEntry, RequestRefusal, Respond, StoreLocalEntry
-from colla.core.contract.events import CatalogChanged, ContributionChanged, CoreRequest
+from colla.core.contract.events import CatalogChanged, ContributionChanged, CoreRequest, ReplicaReady
 from colla.core.contract.outbox import DeadlineTimer
 from colla.core.contract.time import NEVER, TIMER_SLACK_S, Instant
 from colla.model.errors import DECODE_ERRORS, CollaError
-from colla.model.ids import NodeId, ServiceId
+from colla.model.ids import NodeId, ReplicaId, ServiceId
 from colla.model.job_ledger import (
     JOB_VOTERS_MAX,
     LOST_DETAIL,
@@ -41,6 +41,7 @@ from colla.model.job_ledger import (
     JobRun,
     record_run,
 )
+from colla.model.location import Replica, ReplicaPhase
 from colla.model.processes import PROCESSES_LABEL
 from colla.model.rendezvous import rank_nodes_by_hash
 from colla.model.volume import COUNT_MAX, NO_VOLUME_BALLOT, Count, VolumeBallot
@@ -67,9 +68,13 @@ class JobLedgerMessage(PeerMessage, frozen=True):
 
 
 class JobLedgerQuery(JobLedgerMessage, frozen=True):
-    """Asks for a newer version. With `wants_reply`, a node that has none says so."""
+    """Asks for a newer version. With `wants_reply`, a node that has none says so.
+
+    `runs_service` tells the other voters whether the sender has a ready replica of the service.
+    """
 
     wants_reply: bool = False
+    runs_service: bool = False
 
 
 class JobLedgerUpdate(JobLedgerMessage, frozen=True):
@@ -137,7 +142,12 @@ class FetchJobLedger(CoreRequest, frozen=True):
 
 
 class HandOverJobVotes(CoreRequest, frozen=True):
-    """A request to give up this node's votes before it stops. Response: None, once that is done or futile."""
+    """A request to give up this node's votes before it stops or sleeps, or to vote again after sleep.
+
+    Response: None, once that is done or futile.
+    """
+
+    leaving: bool = True
 
 
 class JobLedgersDue(Timer, frozen=True):
@@ -177,8 +187,17 @@ class WaitingLedgerRequest(NamedTuple):
 class JobLedgerReplica:
     """This node's copy of one service's ledger, and its roles as voter and proposer."""
 
-    def __init__(self, context: Context, service: ServiceId, stored: StoredJobVoter, now: Instant) -> None:
-        self._context, self.service, self._stored = context, service, stored
+    def __init__(
+        self,
+        context: Context,
+        list_local: Callable[[], Sequence[Replica]],
+        service: ServiceId,
+        stored: StoredJobVoter,
+        now: Instant,
+    ) -> None:
+        self._context, self._list_local, self.service, self._stored = context, list_local, service, stored
+        self._running_voters: list[NodeId] = []
+        """The other voters that have last said that they run the service."""
         self.is_leaving = False
         self.wants_review = False
         """Whether this node should propose other voters and lost runs, even though no request needs it."""
@@ -196,8 +215,23 @@ class JobLedgerReplica:
 
     @property
     def has_quorum(self) -> bool:
-        """Whether enough voters appear to be reachable. No safety rule depends on this."""
-        return self.ledger.has_quorum(list(filter(self._context.can_reach, self.ledger.voters)))
+        """Whether enough voters appear to be able to vote. No safety rule depends on this."""
+        return self.ledger.has_quorum(list(filter(self._can_vote, self.ledger.voters)))
+
+    @property
+    def missing_voters(self) -> list[NodeId]:
+        """The voters that appear to be unreachable or to have a full disk."""
+        return [node for node in self.ledger.voters if not self._can_vote(node)]
+
+    @property
+    def runs_service(self) -> bool:
+        """Whether this node has a ready replica of the service."""
+        return any(
+            one.service == self.service and one.phase == ReplicaPhase.READY for one in self._list_local()
+        )
+
+    def _can_vote(self, node: NodeId) -> bool:
+        return self._context.can_reach(node) and not self._context.disk_full(node)
 
     @property
     def may_vote(self) -> bool:
@@ -207,7 +241,7 @@ class JobLedgerReplica:
     @property
     def is_first_voter(self) -> bool:
         """Whether this node is the first reachable voter, which does what no replica's node has to do."""
-        return next(filter(self._context.can_reach, self.ledger.voters), None) == self._context.me
+        return next(filter(self._can_vote, self.ledger.voters), None) == self._context.me
 
     @property
     def is_handing_over(self) -> bool:
@@ -253,6 +287,16 @@ class JobLedgerReplica:
             if self._context.presence.is_present(node):
                 self._context.outbox.send(node, message)
 
+    def _query(self, nodes: Sequence[NodeId], wants_reply: bool = False) -> None:
+        if nodes:
+            self._send(nodes, JobLedgerQuery(*self._version, wants_reply, self.runs_service))
+
+    def _note_running_voter(self, peer: NodeId, runs_service: bool) -> None:
+        if peer in self.ledger.voters and runs_service != (peer in self._running_voters):
+            others = [one for one in self._running_voters if one != peer and one in self.ledger.voters]
+            self._running_voters = others + [peer] * runs_service
+            self.wants_review = self.wants_review or self.is_first_voter
+
     def review(self) -> None:
         """Compare versions with other nodes, and let the first voter propose what has become necessary."""
         me, voters = self._context.me, self.ledger.voters
@@ -260,13 +304,15 @@ class JobLedgerReplica:
         if not self.has_quorum:
             peers = self._list_capable_peers()
             asked += self._context.rng.sample(peers, min(len(peers), PEERS_ASKED))
-        self._send(asked, JobLedgerQuery(*self._version))
+        self._query(asked)
         self.wants_review = self.is_first_voter
 
     def on_message(self, peer: NodeId, message: AnyLedgerMessage, now: Instant) -> None:
         """Handle a message of this ledger's epoch. Any member may read, but only trusted nodes may write."""
         number = self.ledger.number
         is_trusted = peer in self.ledger.voters or self._context.may_master(self.service, peer)
+        if isinstance(message, JobLedgerQuery):
+            self._note_running_voter(peer, message.runs_service)
         if isinstance(message, JobLedgerUpdate):
             for one in self._waiting.values():
                 one.unanswered.pop(peer, None)
@@ -282,7 +328,7 @@ class JobLedgerReplica:
             if isinstance(message, JobLedgerQuery) and message.wants_reply:
                 self._send([peer], JobLedgerUpdate(*self._version))
             if message.number > number and is_trusted:
-                self._send([peer], JobLedgerQuery(*self._version))
+                self._query([peer])
         elif is_trusted and not self._context.own.disk_full:
             self._on_paxos_message(peer, message, now)
 
@@ -333,6 +379,7 @@ class JobLedgerReplica:
         # All nodes learn of new voters, because any of them may have to find the ledger after a failover.
         told = self._list_capable_peers() if decided.voters != self.ledger.voters else decided.voters
         self.store(StoredJobVoter(decided), now)
+        self.wants_review = decided.number == 1  # After a forced failover, it still has a single voter.
         others = [node for node in told if node != self._context.me]
         self._send(others, JobLedgerUpdate(*self._version, decided))
 
@@ -355,7 +402,7 @@ class JobLedgerReplica:
         return replace(ledger, voters=self._choose_voters(runs_here))
 
     def _choose_voters(self, runs_here: bool = False) -> tuple[NodeId, ...]:
-        """Choose among the nodes that will probably stay online. The one that runs the jobs breaks a tie."""
+        """Choose among the nodes that will probably stay online. One that runs the service breaks a tie."""
         context, current = self._context, self.ledger.voters
         stays = not (self.is_leaving or context.own.leaving)
         stable: dict[NodeId, bool] = {}
@@ -366,7 +413,13 @@ class JobLedgerReplica:
                 if offer.is_voting and not (offer.paused or offer.draining or context.disk_full(node)):
                     stable[node] = entry.announcement.stable
         chosen = [node for node in stable if stable[node]] or list(stable)
-        preferred = (*[context.me] * runs_here, *current, *chosen)
+        running = [*self._running_voters, *[context.me] * self.runs_service]
+        preferred = (
+            *[context.me] * runs_here,
+            *(one for one in current if one in running),
+            *current,
+            *chosen,
+        )
         return tuple(sorted(chosen, key=preferred.index)[:JOB_VOTERS_MAX]) or current
 
     # Requests.
@@ -377,7 +430,7 @@ class JobLedgerReplica:
             raise CollaError("busy", "Too many requests are waiting for these jobs.", "Try again soon.")
         is_fetch = isinstance(request, FetchJobLedger)
         asked = self._list_capable_peers() if is_fetch or not self.has_quorum else []
-        self._send(asked, JobLedgerQuery(*self._version, is_fetch))
+        self._query(asked, is_fetch)
         deadline_s = now.boot_s + (FETCH_TIMEOUT_S if is_fetch else RECORD_TIMEOUT_S)
         self._waiting[request_id] = WaitingLedgerRequest(request, deadline_s, dict.fromkeys(asked))
 
@@ -430,8 +483,8 @@ class JobLedgerReplica:
 class JobLedgers:
     """The subsystem that holds this node's copies of the ledgers of all services that have had a job."""
 
-    def __init__(self, context: Context) -> None:
-        self._context = context
+    def __init__(self, context: Context, list_local: Callable[[], Sequence[Replica]]) -> None:
+        self._context, self._list_local = context, list_local
         self.replicas: dict[ServiceId, JobLedgerReplica] = {}
         self._timer = DeadlineTimer(context.outbox, JobLedgersDue)
         self._review_s = NEVER
@@ -452,7 +505,7 @@ class JobLedgers:
                 origin = known.job_origin if known and known.job_origin.epoch else None
                 first = (origin.epoch, 0, (origin.bootstrap_node,)) if origin else (0, 0, (self._context.me,))
                 stored = StoredJobVoter(JobLedger(*first), never)
-            self.replicas[service] = JobLedgerReplica(self._context, service, stored, now)
+            self.replicas[service] = JobLedgerReplica(self._context, self._list_local, service, stored, now)
         # The first review waits, so that a node that has just started first learns who is online.
         self._review_s = now.boot_s + REVIEW_INTERVAL_S
         self.on_catalog_changed([*self.replicas, *(one.id for one in self._context.catalog.services())], now)
@@ -468,11 +521,23 @@ class JobLedgers:
             elif known and known.job_origin.epoch not in (0, replica.ledger.epoch if replica else 0):
                 origin, jobs = known.job_origin, replica.ledger.jobs if replica else ()
                 stored = StoredJobVoter(JobLedger(origin.epoch, 0, (origin.bootstrap_node,), jobs))
-                replica = replica or JobLedgerReplica(self._context, service, stored, now)
+                if jobs and origin.bootstrap_node == self._context.me:
+                    # Each node fills version 0 from its own copy, which may be old. This node has fetched the
+                    # newest one, so it makes any proposer continue from that.
+                    stored = replace(stored, accepted=replace(stored.ledger, number=1))
+                replica = replica or JobLedgerReplica(self._context, self._list_local, service, stored, now)
                 self.replicas[service] = replica
                 replica.store(stored, now)
                 replica.review()
         self._advance(now)
+
+    @handles(ReplicaReady)
+    def on_replica_ready(self, replica: ReplicaId, now: Instant) -> None:
+        """Tell the other voters at once, because the node that has deployed may be about to go offline."""
+        for one in self._list_local() if self.replicas else ():
+            if one.id == replica and one.service in self.replicas:
+                self.replicas[one.service].review()
+                self._advance(now)
 
     @handles(ContributionChanged)
     def on_contribution_changed(self, now: Instant) -> None:
@@ -511,7 +576,7 @@ class JobLedgers:
     def on_hand_over(self, request_id: int, request: HandOverJobVotes, now: Instant) -> None:
         """Propose voters without this node, and respond when they are decided."""
         for replica in self.replicas.values():
-            replica.is_leaving = True
+            replica.is_leaving = request.leaving
         self._handovers.append(request_id)
         self._advance(now)
 

@@ -23,6 +23,7 @@ from colla.core.services.fault_tolerance import (
     list_unstable_nodes,
     list_unsupported_nodes,
 )
+from colla.core.services.job_consensus import FetchJobLedger
 from colla.core.volumes.requests import DescribeVolume
 from colla.model.domains import DNS_OWN_ZONE
 from colla.model.errors import CollaError
@@ -192,7 +193,9 @@ async def _describe_tolerance(
     return types.FaultToleranceInfo(
         name,
         "stops" if critical else "unknown" if uncertain else "survives",
-        " ".join(filter(None, (summary, platform_warning, offline_warning))),
+        " ".join(
+            filter(None, (summary, platform_warning, offline_warning, *await _describe_jobs(call, service)))
+        ),
         tuple(critical),
         tuple(uncertain),
         infos,
@@ -203,6 +206,17 @@ async def _describe_tolerance(
         often_offline_nodes=tuple(unstable),
         offline_warning=offline_warning,
     )
+
+
+async def _describe_jobs(call: ApiCall[Any], service: Service) -> list[str]:
+    if not service.specification.jobs:
+        return []
+    from colla.node.jobs.report import lacks_job_quorum, list_job_problems
+
+    if lacks_job_quorum(call.core, service):
+        with contextlib.suppress(CollaError):  # This node's copy of the ledger is reported instead.
+            await call.submit(FetchJobLedger(service.id))
+    return list_job_problems(call.core, service, now().wall_s)
 
 
 def _describe_unstable(display_name: str, nodes: list[str], blocker: Blocker) -> str:

@@ -35,6 +35,7 @@ from colla.model import legacy_names
 from colla.model.encryption import DecryptionKey
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId
+from colla.model.processes import with_processes_label
 from colla.model.service import SecretText, Service, VolumeSpec
 from colla.model.service_settings import ServiceSettings
 from colla.model.volume import VolumeBranch, VolumeContents, VolumeReplicaStatus, VolumeStatus, add_reserve
@@ -608,6 +609,8 @@ async def _clone_volume(call: ApiCall[types.VolumeCloneRequest]) -> types.Servic
     specification = replace(
         specification, name=name, volume=clone_volume, public=False, domains=(), uses=(), used_by=()
     )
+    # A job that deletes expired data would remove what the user is looking for.
+    specification = with_processes_label(replace(specification, jobs={}))
     written: ServiceWritten = await call.submit(CreateService(specification, 1, False))
     clone = Service(written.service, specification, False, 1)
     try:

@@ -19,6 +19,7 @@ import random
 import secrets
 import time
 from datetime import UTC, datetime
+from itertools import islice, takewhile
 from typing import Final, Protocol
 
 from msgspec.structs import replace
@@ -26,7 +27,10 @@ from msgspec.structs import replace
 from colla.core.contract.effects import LocalEvent
 from colla.core.contract.events import JobOutcomeReported
 from colla.core.node import Core
-from colla.core.services.job_consensus import RecordJobRun
+from colla.core.services.catalog import KIND_SPEC, KIND_WANTED
+from colla.core.services.deploy_keys import KIND_DEPLOYMENT, deployment_key
+from colla.core.services.discovery import LocateService
+from colla.core.services.job_consensus import FetchJobLedger, RecordJobRun
 from colla.cron import iterate_times
 from colla.environments.client import EnvironmentClient
 from colla.environments.protocol import ReplicaExecRequest
@@ -35,6 +39,7 @@ from colla.model.ids import ReplicaId, ServiceId
 from colla.model.job_ledger import RUN_LEASE_S, RUN_RENEW_S, JobHistory, JobLedger, JobRun, to_detail
 from colla.model.location import ReplicaPhase
 from colla.model.processes import JOB_LOG_PREFIX
+from colla.model.record import TOPIC_CATALOG, RecordKey
 from colla.model.service import JobSpec, Service
 from colla.node.background import BackgroundTasks
 from colla.node.logs import NodeEventLog
@@ -56,7 +61,13 @@ REPLICATION_WAIT_S: Final = 600.0
 """How long the writes of a finished command may take to be replicated."""
 RESULT_ATTEMPTS_MAX: Final = 30
 OVERLAP_DETAIL: Final = "the previous run was still in progress"
-NO_QUORUM_DETAIL: Final = "too few of the nodes that vote on its runs were reachable"
+NO_QUORUM_DETAIL: Final = "too few of the nodes that vote on its runs were available"
+SUSPENDED_DETAIL: Final = "its node was suspended or stalled"
+MISSED_DETAIL: Final = "no node was able to start it at that time"
+MISSED_AFTER_S: Final = START_DEADLINE_S + 60.0
+"""By then, the nodes that were online have reported why they skipped a time."""
+MISSED_TIMES_MAX: Final = 1000
+"""How many missed times of a job are examined per minute."""
 
 
 class JobRunnerHost(Protocol):
@@ -77,10 +88,15 @@ class JobRunner:
         self._node = node
         self.tasks = BackgroundTasks()
         self._reported_lost: dict[tuple[ServiceId, str], int] = {}
+        self._unconfirmed_skips: dict[tuple[ServiceId, str], int] = {}
+        """The time of each job that this node has reported as skipped without hearing from a quorum."""
 
     def start_due_jobs(self, after_s: float, now_s: float) -> None:
         """Begin to compete for each job's latest time in `(after_s, now_s]`, in Unix seconds."""
         reported, self._reported_lost = self._reported_lost, {}
+        self._unconfirmed_skips = {
+            key: at_s for key, at_s in self._unconfirmed_skips.items() if self._get_job(*key)
+        }
         for service in self._node.core.catalog.services():
             for name, job in self._list_jobs(service).items():
                 history = self._get_history(service.id, name)
@@ -95,8 +111,13 @@ class JobRunner:
                         due_s, deadline_s = at_s, at_s + START_DEADLINE_S
                 except CollaError as error:  # A modified or newer node has written the schedule.
                     log.debug("the job %s of %s cannot be scheduled: %s", name, service.name, error)
+                    continue
                 if due_s:
                     self.tasks.spawn(self._run_scheduled(service.id, name, due_s, deadline_s - now_s))
+                elif missed_s := self._find_missed_time(service.id, job, history, now_s):
+                    self.tasks.spawn(self._record_missed_time(service.id, name, missed_s))
+                if (service.id, name) in self._unconfirmed_skips and self._has_quorum(service.id):
+                    self.tasks.spawn(self._review_skip(service.id, name))
 
     async def start_now(self, service: ServiceId, name: str) -> int:
         """Start a job in a local replica without waiting for its end, and return the token of the run.
@@ -141,22 +162,74 @@ class JobRunner:
                         return
                     detail = OVERLAP_DETAIL
                 except CollaError as error:
-                    detail = NO_QUORUM_DETAIL if error.code == "no_quorum" else error.message.rstrip(".")
+                    is_quorum = error.code == "no_quorum"
+                    detail = self._explain_no_quorum(service) if is_quorum else error.message.rstrip(".")
             await asyncio.sleep(POLL_S)
         await self._skip(service, name, due_s, detail, has_tried=asked_s is not None)
 
     async def _skip(self, service: ServiceId, name: str, due_s: int, detail: str, *, has_tried: bool) -> None:
-        ledger, history = self._node.core.jobs.replicas.get(service), self._get_history(service, name)
-        # A node without a quorum cannot know what the others did. It reports only what it tried itself.
-        is_witness = ledger is not None and ledger.is_first_voter and ledger.has_quorum
-        if history.is_spent(due_s) or not (has_tried or is_witness):
+        history = self._get_history(service, name)
+        if history.is_spent(due_s) or not (has_tried or await self._should_report_skip(service)):
             return
         detail = OVERLAP_DETAIL if history.running and not has_tried else detail
         run = replace(self._make_run(due_s), state="skipped", detail=to_detail(detail))
+        is_confirmed = False
         with contextlib.suppress(CollaError):  # Without a quorum, only this node's report remains.
             await self._record(service, name, run)
+            is_confirmed = True
         if not self._get_history(service, name).is_spent(due_s):
             self._report(service, name, run)
+            if not is_confirmed:
+                self._unconfirmed_skips[service, name] = due_s
+
+    async def _should_report_skip(self, service: ServiceId) -> bool:
+        """Return whether this node should report a skipped time that it has not tried to claim."""
+        node = self._node
+        if not self._has_quorum(service):  # It cannot know what the others did.
+            return False
+        if node.replicas.list_for_service(service):
+            return True
+        if not node.core.jobs.replicas[service].is_first_voter:
+            return False
+        # A node with a replica reports for itself, and by its clock the time may not have come yet.
+        with contextlib.suppress(CollaError):  # The cached locations remain.
+            await node.core_client.submit(LocateService(service))
+        return not node.core.user.locations(service)
+
+    async def _review_skip(self, service: ServiceId, name: str) -> None:
+        """Take back the report of a skip if the other side of a partition has run the job."""
+        with contextlib.suppress(CollaError):  # This is repeated every minute.
+            await self._node.core_client.submit(FetchJobLedger(service))
+        due_s, runs = self._unconfirmed_skips.get((service, name)), self._get_history(service, name).runs
+        if due_s and any(one.scheduled_s >= due_s for one in runs) and runs[-1].state != "running":
+            del self._unconfirmed_skips[service, name]
+            if runs[-1].state == "succeeded":
+                self._report(service, name, runs[-1])
+
+    def _find_missed_time(self, service: ServiceId, job: JobSpec, history: JobHistory, now_s: float) -> int:
+        """Return the latest time that passed unnoticed, as when all nodes were off or asleep, or else 0.
+
+        Only a node with a replica looks, because its clock is the one that starts the runs.
+        """
+        if not self._has_quorum(service) or self._find_replica(service) is None:
+            return 0
+        # Before the service was last changed or started, the job may not have been due.
+        keys = [RecordKey(kind, service) for kind in (KIND_SPEC, KIND_WANTED)]
+        known_s = [
+            record.stamp.wall_ms / 1000
+            for key in (*keys, deployment_key(KIND_DEPLOYMENT, service))
+            for record in self._node.core.context.records.versions(TOPIC_CATALOG, key)
+        ]
+        known_s += [one.scheduled_s for one in history.runs if one.scheduled_s <= now_s]
+        times = iterate_times(job, min(max(known_s, default=now_s), now_s))
+        missed = takewhile(lambda at_s: at_s < now_s - MISSED_AFTER_S, islice(times, MISSED_TIMES_MAX))
+        return max((at_s for at_s in missed if not history.is_spent(at_s)), default=0)
+
+    async def _record_missed_time(self, service: ServiceId, name: str, missed_s: int) -> None:
+        run = replace(self._make_run(missed_s), state="skipped", detail=MISSED_DETAIL)
+        with contextlib.suppress(CollaError):  # This is repeated every minute.
+            if await self._record(service, name, run):
+                self._report(service, name, run)
 
     async def _record(self, service: ServiceId, name: str, run: JobRun, timeout_s: float = 15.0) -> bool:
         """Report a run to the ledger, and return whether it now has that state. Raises `CollaError`."""
@@ -171,14 +244,17 @@ class JobRunner:
     ) -> None:
         """Run the command while renewing the lease, which began at `leased_s`, and record the result."""
         command: asyncio.Task[tuple[int | None, str]] | None = None
+        cause = SUSPENDED_DETAIL
         try:
             while not (command and command.done()):
                 if (asked_s := now().boot_s) >= leased_s + RUN_RENEW_S:
                     run = replace(run, renewals=run.renewals + 1)
                     left_s = leased_s + RUN_LEASE_S - asked_s if command else RUN_RENEW_S
-                    with contextlib.suppress(CollaError):  # The lease then runs out.
+                    try:
                         if left_s > 0 and await self._record(service, name, run, left_s):
-                            leased_s = asked_s
+                            leased_s, cause = asked_s, SUSPENDED_DETAIL
+                    except CollaError:  # The lease runs out unless a later attempt succeeds.
+                        cause = NO_QUORUM_DETAIL
                 if now().boot_s >= leased_s + RUN_LEASE_S:
                     break
                 command = command or spawn_awaited(self._execute(service, name, job, run))
@@ -188,7 +264,7 @@ class JobRunner:
                 command.cancel()
                 await asyncio.wait([command])
         if command is None or command.cancelled():
-            code, detail = None, f"it was stopped, because {NO_QUORUM_DETAIL}"
+            code, detail = None, f"it was stopped, because {cause}"
         else:
             code, detail = command.result()
         run = replace(run, finished_ms=now().wall_ms, exit_code=code, detail=to_detail(detail))
@@ -237,7 +313,14 @@ class JobRunner:
 
     # Reporting.
 
+    def _explain_no_quorum(self, service: ServiceId) -> str:
+        core = self._node.core
+        ledger = core.jobs.replicas.get(service)
+        missing = ", ".join(map(core.node_name, ledger.missing_voters if ledger else ()))
+        return f"{NO_QUORUM_DETAIL} (missing: {missing})" if missing else NO_QUORUM_DETAIL
+
     def _report(self, service: ServiceId, name: str, run: JobRun) -> None:
+        self._unconfirmed_skips.pop((service, name), None)
         known = self._node.core.catalog.service(service)
         text = f"The job {name} of {known.name if known else 'a removed service'}"
         failure = run.detail if run.state == "failed" else f"{run.state}: {run.detail}"
@@ -277,6 +360,10 @@ class JobRunner:
         if service.is_held_back:
             specification = self._node.core.catalog.previous_specification(service.id) or specification
         return specification.jobs if service.active else {}
+
+    def _has_quorum(self, service: ServiceId) -> bool:
+        ledger = self._node.core.jobs.replicas.get(service)
+        return ledger is not None and ledger.has_quorum
 
     def _get_history(self, service: ServiceId, name: str) -> JobHistory:
         found = self._node.core.jobs.replicas.get(service)

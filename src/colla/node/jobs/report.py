@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from typing import Final
 
 from colla.api.jobs import JobInfo, JobListResponse, JobRunInfo
 from colla.core.node import Core
@@ -11,6 +12,11 @@ from colla.model.errors import CollaError
 from colla.model.job_ledger import JobRun
 from colla.model.service import Service
 from colla.model.service_settings import JOB_PREFIX
+
+CLOCK_SKEW_S_MAX: Final = 300.0
+"""A run whose time is further in the future than this is reported."""
+TIME_SHOWN_S_MAX: Final = 2**34
+"""Times come from other nodes, and `time.gmtime` fails on large ones."""
 
 
 def describe_jobs(core: Core, service: Service) -> JobListResponse:
@@ -29,17 +35,57 @@ def describe_jobs(core: Core, service: Service) -> JobListResponse:
         next_s = next_s if service.active else 0
         jobs.append(JobInfo(job_name, job, "command" if is_by_command else "files", next_s, described))
     voters = replica.ledger.voters if replica else ()
-    lacks_quorum = bool(jobs) and not (replica and replica.has_quorum and replica.may_vote)
-    if lacks_quorum:
-        missing = ", ".join(core.node_name(one) for one in voters if not core.context.can_reach(one))
+    problems += list_job_problems(core, service, time.time())
+    names = tuple(map(core.node_name, voters))
+    return JobListResponse(name, tuple(jobs), names, lacks_job_quorum(core, service), tuple(problems))
+
+
+def lacks_job_quorum(core: Core, service: Service) -> bool:
+    """Return whether the service has jobs, and this node could not have a run of them decided."""
+    replica = core.jobs.replicas.get(service.id)
+    return bool(service.specification.jobs) and not (replica and replica.has_quorum and replica.may_vote)
+
+
+def list_job_problems(core: Core, service: Service, now_s: float) -> list[str]:
+    """Return sentences that say why the service's jobs are skipped, or which node's failure would cause that.
+
+    `now_s` is Unix time in seconds.
+    """
+    replica, name = core.jobs.replicas.get(service.id), core.display_name(service)
+    if lacks_job_quorum(core, service):
+        missing = ", ".join(map(core.node_name, replica.missing_voters if replica else ()))
+        return [
+            f"The jobs of {name} are being skipped, because too few of the nodes that vote on their runs are "
+            f"available (missing: {missing or 'all'}). If those nodes are only unreachable, they may be "
+            f"running the jobs. If they are permanently lost, run `colla job failover {name} --force`."
+        ]
+    if replica is None or not service.specification.jobs:
+        return []
+    problems = []
+    for job in service.specification.jobs:
+        ahead = [one for one in replica.ledger.get_history(job).spent if one[1] > now_s + CLOCK_SKEW_S_MAX]
+        if ahead:
+            first, last = (
+                time.strftime("%Y-%m-%d %H:%M", time.gmtime(min(max(at_s, now_s), TIME_SHOWN_S_MAX)))
+                for at_s in (ahead[0][0], ahead[-1][1])
+            )
+            problems.append(
+                f"The job {job} of {name} has run on a node whose clock was ahead of this node's, so its "
+                f"times from {first} to {last} UTC may not run again. Correct the clocks. To run those times "
+                "anyway, give the job another name."
+            )
+    voters = [node for node in replica.ledger.voters if node not in replica.missing_voters]
+    needed = [
+        node for node in voters if not replica.ledger.has_quorum([one for one in voters if one != node])
+    ]
+    # With a single node that can run the service, users already know that everything depends on it.
+    if needed and any(node != needed[0] for node in core.context.executors_for(service.id)):
         problems.append(
-            f"The jobs are skipped here, because too few of the nodes that vote on their runs are reachable "
-            f"(missing: {missing or 'all'}). Those nodes may be running the jobs. If they are permanently "
-            f"lost, run `colla job failover {name} --force`."
+            f"The jobs of {name} would be skipped while {' or '.join(map(core.node_name, needed))} is offline "
+            "after a crash, because no other node could rule out that it still runs them. With three nodes "
+            "that stay online and may run the service, any one of them can fail."
         )
-    return JobListResponse(
-        name, tuple(jobs), tuple(map(core.node_name, voters)), lacks_quorum, tuple(problems)
-    )
+    return problems
 
 
 def _describe_run(core: Core, run: JobRun) -> JobRunInfo:
