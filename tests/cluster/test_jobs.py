@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import pty
 import subprocess
 import sys
+import termios
 from collections import Counter
 from contextlib import ExitStack
 from pathlib import Path
@@ -37,19 +40,21 @@ command = "echo $COLLA_SCHEDULED_AT $KEY | tee -a $COLLA_DATA/ticks"
 """
 
 
-async def colla(node: RealNode, *words: object, code: int = 0) -> str:
+def build_command(node: RealNode, *words: object) -> list[str]:
+    return [*node.prefix, "env", f"COLLA_HOME={node.home}", sys.executable, "-m", "colla", *map(str, words)]
+
+
+async def colla(node: RealNode, *words: object, code: int = 0, stdin: str | None = None) -> str:
     """Run a command on the node, check its exit code, and return its stdout and stderr."""
-    command = [
-        *node.prefix,
-        "env",
-        f"COLLA_HOME={node.home}",
-        sys.executable,
-        "-m",
-        "colla",
-        *map(str, words),
-    ]
     done = await asyncio.to_thread(
-        subprocess.run, command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False
+        subprocess.run,
+        build_command(node, *words),
+        input=stdin,
+        stdin=subprocess.DEVNULL if stdin is None else None,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        check=False,
     )
     assert done.returncode == code, done.stdout
     return done.stdout
@@ -158,3 +163,64 @@ async def test_a_worker_alone_is_an_app_and_the_dashboard_manages_its_jobs(tmp_p
         assert "nothing to force" in await colla(shed, "job", "failover", "bot", "--force", code=1)
         await eventually(lambda: shed.ask(lambda client: jobs.start_job(client, "bot", "greet")))
         await wait_for_run(shed, "bot", "greet", "succeeded", "attic")
+
+
+ASK = "import getpass, os; print(len(getpass.getpass('Password: ')), os.get_terminal_size().columns); exit(4)"
+
+
+async def test_a_one_off_command_takes_input_and_a_terminal(tmp_path: Path) -> None:
+    settings = 'volume.paths = ["/data"]\njobs.tidy = {schedule = "@yearly", command = "true"}'
+    project = write_project(tmp_path / "bot", "bot: sleep 1000\n", settings)
+    async with wiki_cluster(tmp_path, 2) as cluster:
+        printed = await colla(cluster.nodes[0], "deploy", project)
+        (location,) = (await cluster.nodes[0].ask(lambda client: client.get_service("bot"))).locations
+        primary = cluster.named(location.node_name)
+        (other,) = cluster.running_except(primary)
+        for text in (printed, await colla(other, "status"), await colla(other, "job", "ls", "bot")):
+            assert f"would be skipped while {primary.name} is offline" in " ".join(text.split())
+
+        # The owner of the replica's node needs no consent, and input waits for a command that is busy.
+        big = "x" * (4 << 20)
+        assert await colla(primary, "run", "bot", "wc -c", stdin="abc") == "3\n"
+        assert "colla node contribute --exec" in await colla(
+            other, "run", "bot", "wc -c", code=1, stdin="abc"
+        )
+        await colla(primary, "node", "contribute", "--exec")
+        assert await colla(other, "run", "bot", "sleep 12; wc -c", stdin=big) == f"{len(big)}\n"
+        assert await colla(other, "run", "bot", "head -c 2", stdin=big) == "xx"
+
+        master, terminal = pty.openpty()
+        with os.fdopen(master, "r+b", buffering=0) as screen, os.fdopen(terminal, "rb"):
+            os.set_blocking(master, False)
+            termios.tcsetwinsize(master, (20, 77))
+            mode, shown = termios.tcgetattr(terminal), bytearray()
+
+            def shows(text: bytes) -> bool:
+                shown.extend(screen.read(4096) or b"")
+                return text in shown
+
+            command = build_command(other, "run", "bot", "--", "python3", "-c", ASK)
+            asking = await asyncio.create_subprocess_exec(*command, stdin=terminal, stdout=terminal)
+            await eventually(lambda: shows(b"Password: "))
+            screen.write(b"hush\r")
+            assert await asking.wait() == 4
+            await eventually(lambda: shows(b"4 77"), limit_s=10.0)
+            assert b"hush" not in shown and termios.tcgetattr(terminal) == mode
+        logs = await colla(other, "logs", "bot")
+        assert "run | [colla] The command exited with code 4" in logs and "Password" not in logs
+
+        # A command ends when the node's owner withdraws the consent.
+        waiting = asyncio.ensure_future(colla(other, "run", "bot", "echo begun; sleep 900", code=1))
+
+        async def has_begun() -> bool:
+            return "run | begun" in await colla(other, "logs", "bot")
+
+        await eventually(has_begun)
+        await colla(primary, "node", "contribute", "--no-exec")
+        assert "does not allow" in await waiting
+
+        # A clone is for looking at old data, which a job could delete.
+        owner = cluster.nodes[0]
+        snapshot = (await owner.ask(lambda client: client.create_snapshot("bot"))).snapshot
+        await colla(owner, "snapshot", "clone", f"bot@{snapshot}")
+        assert "tidy" not in await colla(owner, "job", "ls", "bot-old")

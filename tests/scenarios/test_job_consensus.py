@@ -143,7 +143,8 @@ def test_a_forced_failover_keeps_the_spent_times_even_if_another_node_proposes_f
     group.run(5.0)
     group.call(group[0], ForceJobFailover(service))
     group.restart(outsider)
-    group.run(2.0)
+    forced = group[0].core.jobs.replicas[service].ledger
+    group.run_until(lambda: outsider.core.jobs.replicas[service].ledger.epoch == forced.epoch, 30.0)
     assert outsider.core.jobs.replicas[service].ledger.number == 0
     assert not claim(group, service, outsider, 60)
     assert claim(group, service, outsider, 120)

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Literal
+from typing import Annotated, Final, Literal
 
 import msgspec
 from msgspec import Meta
 
 from colla.model.job_ledger import JobRunState
 from colla.model.service import JOB_TIMEOUT_S, SECONDS_MAX, JobSpec
+
+INPUT_BYTES_MAX: Final = 64 << 10
+_Size = Annotated[int, Meta(ge=0, le=1000)]
 
 
 class JobRunInfo(msgspec.Struct, frozen=True):
@@ -92,9 +95,29 @@ class OneOffRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         command: The arguments, or a command line. `/bin/sh` runs a line that uses shell syntax.
         node: The name of the node whose replica to use. If empty, one that allows commands is chosen.
         container: The container to run in, if the service has several. Defaults to the main one.
+        stdin: Whether the command gets no input, a stream, or a terminal of `rows` by `columns` characters.
+        input_id: A random text by which `OneOffInput` names the command, once its first output has arrived.
     """
 
     command: str | tuple[str, ...]
     node: str = ""
     timeout_s: Annotated[float, Meta(gt=0, le=SECONDS_MAX)] = JOB_TIMEOUT_S
     container: str = ""
+    stdin: Literal["none", "pipe", "terminal"] = "none"
+    input_id: Annotated[str, Meta(max_length=64)] = ""
+    rows: _Size = 24
+    columns: _Size = 80
+
+
+class OneOffInput(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Input for the one-off command with `input_id`, and its terminal's new size unless that is 0.
+
+    Attributes:
+        eof: Whether the input ends after `data`.
+    """
+
+    input_id: str
+    data: Annotated[bytes, Meta(max_length=INPUT_BYTES_MAX)] = b""
+    eof: bool = False
+    rows: _Size = 0
+    columns: _Size = 0

@@ -3,12 +3,24 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import os
 import shlex
+import sys
+import threading
 from typing import Annotated, Final
 
 import typer
 
-from colla.api.jobs import JobInfo, JobListResponse, JobRunInfo, OneOffRequest, SetJobRequest
+from colla.api.jobs import (
+    INPUT_BYTES_MAX,
+    JobInfo,
+    JobListResponse,
+    JobRunInfo,
+    OneOffInput,
+    OneOffRequest,
+    SetJobRequest,
+)
 from colla.cli.command import CommandContext, ServiceArgument, WaitOption, parse_option
 from colla.cli.completion import complete_nodes
 from colla.cli.output import format_duration, format_time, parse_duration
@@ -17,7 +29,11 @@ from colla.client.client import Client
 from colla.model.errors import CollaError
 from colla.model.processes import JOB_LOG_PREFIX
 from colla.model.service import SECONDS_MAX
+from colla.platforms import console
+from colla.tasks import spawn_linked, start_thread
 
+RESIZE_POLL_S: Final = 0.5
+TERMINAL_SIZE_MAX: Final = 1000
 RESULT_POLL_S: Final = 1.0
 RESULT_SLACK_S: Final = 720.0
 """How long after its time limit the result of a run may still arrive, because its writes are replicated."""
@@ -248,21 +264,35 @@ async def run_once(
 ) -> None:
     """Run a one-off command with a service's variables, secrets and volume.
 
-    The command runs in a replica and gets no input. Its output is streamed and also written to the logs.
-    colla exits with its exit code, once its writes to the volume are replicated. Ctrl-C stops it. If the
-    replica is on another node, that node's owner must allow this with `colla node contribute --exec`.
+    The command runs in a replica. It gets a terminal if this command has one, and otherwise its standard
+    input, in which case the output is also written to the logs. colla exits with its exit code, once its
+    writes to the volume are replicated. If the replica is on another node, that node's owner must allow this
+    with `colla node contribute --exec`.
 
     Examples:
-        colla run shop python3 manage.py clearsessions
+        colla run shop python3 manage.py createsuperuser
         colla run shop -- python3 manage.py migrate --noinput
         colla run shop 'du -sh $COLLA_DATA'
     """
     timeout_s = parse_option(_parse_time_limit, timeout, "--timeout")
-    request, code = OneOffRequest(_read_command(words), node_name, timeout_s, container), None
-    async with context.open_client() as client:
+    if (stdin := console.detect_input()) == "terminal" and context.out.json:
+        stdin = "pipe"
+    request = OneOffRequest(
+        _read_command(words), node_name, timeout_s, container, stdin, os.urandom(16).hex(), *_get_size()
+    )
+    code, sender = None, None
+    async with context.open_client() as client, contextlib.AsyncExitStack() as cleanup:
         async for output in jobs.run_once(client, service, request):
+            if sender is None and stdin != "none" and not output.error:
+                if stdin == "terminal":
+                    cleanup.enter_context(console.pass_keys_through())
+                sender = spawn_linked(_send_input(client, service, request))
+                cleanup.callback(sender.cancel)
             if context.out.json:
                 context.out.print_json(output)
+            elif stdin == "terminal":  # A program on a terminal needs its control characters.
+                sys.stdout.write(output.text)
+                sys.stdout.flush()
             else:
                 context.out.write_raw(output.text)
             if output.error:
@@ -273,3 +303,43 @@ async def run_once(
         raise CollaError("unreachable", "The connection was lost before the command finished.", hint)
     if code:
         raise typer.Exit(code if code > 0 else 128 - code)
+
+
+def _get_size() -> tuple[int, int]:
+    """Return the rows and columns of this terminal, or zeros if there is none."""
+    try:
+        columns, rows = os.get_terminal_size(console.STDOUT)  # Unlike $COLUMNS, this follows a resize.
+    except OSError:
+        return 0, 0
+    return min(rows, TERMINAL_SIZE_MAX), min(columns, TERMINAL_SIZE_MAX)
+
+
+async def _send_input(client: Client, service: str, request: OneOffRequest) -> None:
+    """Pass standard input and the terminal's size to the command, until the input ends."""
+    loop, pieces, may_read = asyncio.get_running_loop(), asyncio.Queue[bytes](), threading.Semaphore(2)
+
+    def read() -> None:
+        data = None
+        while data != b"" and may_read.acquire():
+            try:
+                data = os.read(console.STDIN, INPUT_BYTES_MAX)
+            except OSError:  # The terminal was closed, or `nohup` has made the input unreadable.
+                data = b""
+            with contextlib.suppress(RuntimeError):  # The command has ended, and the loop with it.
+                loop.call_soon_threadsafe(pieces.put_nowait, data)
+
+    start_thread(read, "standard input")
+    size = request.rows, request.columns
+    with contextlib.suppress(CollaError):  # The node has stopped, which the stream of output reports.
+        while True:
+            try:
+                async with asyncio.timeout(RESIZE_POLL_S):
+                    data = await pieces.get()
+            except TimeoutError:
+                if size != (size := _get_size()):
+                    await jobs.send_input(client, service, OneOffInput(request.input_id, b"", False, *size))
+                continue
+            await jobs.send_input(client, service, OneOffInput(request.input_id, data, not data))
+            if not data:
+                return
+            may_read.release()

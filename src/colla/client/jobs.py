@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from urllib.parse import quote
 
-from colla.api.jobs import JobListResponse, JobStartedResponse, OneOffRequest, SetJobRequest
+from colla.api.jobs import JobListResponse, JobStartedResponse, OneOffInput, OneOffRequest, SetJobRequest
 from colla.api.types import ServiceChangeResponse, ServiceExecOutput
 from colla.client.client import Client
 
@@ -42,3 +42,9 @@ async def force_job_failover(client: Client, service: str) -> ServiceChangeRespo
 def run_once(client: Client, service: str, request: OneOffRequest) -> AsyncIterator[ServiceExecOutput]:
     """Run a one-off command and yield its output. The last item holds the exit code or an error."""
     return client._stream_json_lines("POST", _build_path(service, "run"), ServiceExecOutput, request)
+
+
+async def send_input(client: Client, service: str, typed: OneOffInput) -> None:
+    """Pass input to a one-off command. This waits for as long as the command leaves earlier input unread."""
+    async for _ in client._stream_response("POST", _build_path(service, "run-input"), typed, None):
+        pass

@@ -565,7 +565,8 @@ class EnvironmentClient:
         """Send input to the terminal with the ID `terminal`. It is never sent twice.
 
         Raises:
-            EnvironmentCallError: The command does not read its input, or the connection is lost.
+            EnvironmentCallError: The connection is lost, or the command does not read its input. Only the
+                latter error is `retryable`.
         """
         with self._report_lost_connection():
             query = {"terminal": terminal}

@@ -6,7 +6,7 @@ import time
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from typing import Final
 
-from colla.environments.protocol import ReplicaExecOutput, ReplicaExecRequest
+from colla.environments.protocol import ReplicaExecOutput, ReplicaExecRequest, TerminalRequest
 
 LINE_CHARS_MAX: Final = 2000
 """Longer lines are split."""
@@ -16,13 +16,15 @@ BATCH_CHARS_MAX: Final = 12_000
 
 async def copy_to_log(
     outputs: AsyncIterator[ReplicaExecOutput],
-    request: ReplicaExecRequest,
+    request: ReplicaExecRequest | TerminalRequest,
     append: Callable[[list[str]], Awaitable[None]],
 ) -> AsyncIterator[ReplicaExecOutput]:
     """Yield `outputs` unchanged, and pass their lines to `append`, each preceded by the request's label.
 
     A first line says that the command has started, and a last one how it ended, also if it is interrupted.
+    Only those two are written for a terminal, which echoes what is typed.
     """
+    is_logged = not (isinstance(request, TerminalRequest) and request.tty)
     label, started_s, rest = " ".join(request.log_label[:64].split()), time.monotonic(), ""
 
     async def write(lines: list[str]) -> None:
@@ -50,7 +52,7 @@ async def copy_to_log(
     try:
         await write(["[colla] The command has started."])
         async for output in outputs:
-            *lines, rest = (rest + output.text).split("\n")
+            *lines, rest = (rest + output.text if is_logged else "").split("\n")
             if len(rest) > LINE_CHARS_MAX:
                 lines, rest = [*lines, rest], ""
             await write(lines)

@@ -22,7 +22,7 @@ import socket
 import subprocess
 import sys
 import tempfile
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import ExitStack, closing, suppress
 from functools import partial
 from pathlib import Path
@@ -660,14 +660,18 @@ class ProcessReplica:
         finally:
             writer.close()
 
-    async def exec(self, request: ReplicaExecRequest) -> AsyncIterator[ReplicaExecOutput]:
+    async def exec(
+        self, request: ReplicaExecRequest, input_id: str = ""
+    ) -> AsyncGenerator[ReplicaExecOutput, None]:
         """Run a command in the program's sandbox, like `docker exec`, and yield its output in chunks.
 
         The last chunk holds the exit code. Closing the iterator kills the command. Raises
-        `EnvironmentCallError` if the replica exits or too many commands are running.
+        `EnvironmentCallError` if the replica exits or too many commands are running. `input_id` names an
+        input that the shim has accepted.
         """
         reader, writer = await self._send_shim_request(
             {
+                "stdin": input_id,
                 "command": request.command,
                 "timeout_s": request.timeout_s,
                 "env": request.env,
@@ -705,9 +709,16 @@ class ProcessReplica:
         self, request: TerminalRequest, inputs: asyncio.Queue[TerminalInput]
     ) -> AsyncIterator[ReplicaExecOutput]:
         """Run a command on a terminal in the program's sandbox, as `SupportsTerminal` describes."""
-        from colla.environments.terminal import run_terminal
+        from colla.environments.terminal import run_terminal, run_with_input
 
-        return run_terminal(self._paths.control, request, inputs)
+        if request.tty:
+            return run_terminal(self._paths.control, request, inputs)
+        plain = ReplicaExecRequest(
+            command=request.command, timeout_s=request.timeout_s, log_label=request.log_label
+        )
+        return run_with_input(
+            self._paths.control, request.terminal, self.exec(plain, request.terminal), inputs
+        )
 
     async def get_health_error(self) -> str:
         """Return why the service's health check command last failed, or "" if it passed.

@@ -396,6 +396,10 @@ class TerminalRequest(ProtocolStruct, frozen=True, kw_only=True):
     container: str = ""
     rows: TerminalSize = 24
     columns: TerminalSize = 80
+    tty: bool = True
+    """If false, the command gets plain streams instead of a terminal, as with `docker exec -i`."""
+    log_label: str = ""
+    """As for `ReplicaExecRequest`, except that what appears on a terminal is not logged."""
 
 
 class TerminalInput(ProtocolStruct, frozen=True, kw_only=True):
@@ -404,6 +408,10 @@ class TerminalInput(ProtocolStruct, frozen=True, kw_only=True):
     text: Annotated[str, msgspec.Meta(max_length=16384)] = ""
     rows: TerminalSize = 0
     columns: TerminalSize = 0
+    data: Annotated[bytes, msgspec.Meta(max_length=65536)] = b""
+    """Input that follows `text`, and need not be UTF-8."""
+    eof: bool = False
+    """Whether the input ends after this. It is ignored on a terminal."""
 
 
 class FreezeRequest(ProtocolStruct, frozen=True, kw_only=True):

@@ -949,8 +949,10 @@ class EnvironmentServer:
             raise make_error("command_missing", message, "Correct the request.")
         inputs = self._terminals[requested.terminal] = asyncio.Queue(TERMINAL_INPUTS_MAX)
         try:
-            outputs = _with_keepalives(running.open_terminal(requested, inputs))
-            return await _stream(request, outputs, may_fail=True)
+            outputs = running.open_terminal(requested, inputs)
+            if requested.log_label and isinstance(running, SupportsLogAppend):
+                outputs = copy_to_log(outputs, requested, running.append_log)
+            return await _stream(request, _with_keepalives(outputs), may_fail=True)
         finally:
             del self._terminals[requested.terminal]
 
@@ -962,7 +964,7 @@ class EnvironmentServer:
                 await asyncio.wait_for(inputs.put(typed), TERMINAL_INPUT_WAIT_S)
             except TimeoutError:
                 message = "The command in the terminal does not read its input."
-                raise make_error("exec_failed", message, "Open a new terminal.") from None
+                raise make_error("exec_failed", message, "Open a new terminal.", retryable=True) from None
         return _json(EmptyProtocolResponse())
 
     async def on_freeze(self, request: web.Request) -> HttpResponse:

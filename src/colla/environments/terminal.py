@@ -12,8 +12,8 @@ from __future__ import annotations
 import asyncio
 import codecs
 import socket
-from collections.abc import AsyncIterator
-from contextlib import suppress
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import aclosing, suppress
 from pathlib import Path
 from typing import Final
 
@@ -39,7 +39,12 @@ async def run_terminal(
     """
     # A `StreamReader` would discard the last output if an input arrived just after the command had exited.
     with socket.socket(socket.AF_UNIX) as control:
-        await _connect(control, control_socket, request)
+        wanted = {
+            "command": request.command,
+            "timeout_s": request.timeout_s,
+            "logged": bool(request.log_label),
+        }
+        await _connect(control, control_socket, {**wanted, "terminal": (request.rows, request.columns)})
         writer = spawn_linked(_write_inputs(control, inputs))
         try:
             yield ReplicaExecOutput()
@@ -51,17 +56,16 @@ async def run_terminal(
                     yield ReplicaExecOutput(text=text)
             code = trailer.strip(b"\0\n")
             if len(trailer) > TRAILER_BYTES_MAX or not code.removeprefix(b"-").isdigit():
-                raise make_error("exec_failed", "The replica has stopped.", "Open a new terminal.")
+                raise make_error("exec_failed", "The replica has stopped.", "Try again when it runs.")
             yield ReplicaExecOutput(text=decoder.decode(b"", final=True), exit_code=int(code))
         finally:
             writer.cancel()
             await asyncio.wait({writer})  # It must stop watching the socket before that is closed.
 
 
-async def _connect(control: socket.socket, path: Path, request: TerminalRequest) -> None:
-    """Connect `control` to the shim, and have that start the command."""
-    loop, size = asyncio.get_running_loop(), (request.rows, request.columns)
-    line = msgspec.json.encode({"command": request.command, "timeout_s": request.timeout_s, "terminal": size})
+async def _connect(control: socket.socket, path: Path, request: dict[str, object]) -> None:
+    """Connect `control` to the shim, and wait until that has accepted the request."""
+    loop, line = asyncio.get_running_loop(), msgspec.json.encode(request)
     control.setblocking(False)
     with suppress(OSError):  # The error below covers a shim that is gone.
         await loop.sock_connect(control, str(path))
@@ -86,7 +90,45 @@ async def _receive(control: socket.socket, bytes_max: int) -> bytes:
 
 
 async def _write_inputs(control: socket.socket, inputs: asyncio.Queue[TerminalInput]) -> None:
+    decoder = codecs.getincrementaldecoder("utf-8")("replace")
     with suppress(ConnectionError):  # The command has exited, which the reader reports.
         while True:
-            line = msgspec.json.encode(msgspec.structs.asdict(await inputs.get())) + b"\n"
+            one = await inputs.get()
+            text = one.text + decoder.decode(one.data)
+            line = msgspec.json.encode({"text": text, "rows": one.rows, "columns": one.columns}) + b"\n"
             await asyncio.get_running_loop().sock_sendall(control, line)
+
+
+async def run_with_input(
+    control_socket: Path,
+    input_id: str,
+    outputs: AsyncGenerator[ReplicaExecOutput, None],
+    inputs: asyncio.Queue[TerminalInput],
+) -> AsyncIterator[ReplicaExecOutput]:
+    """Yield an empty chunk and then `outputs`, which starts a command whose standard input is `input_id`.
+
+    The input has a connection of its own, so a command that reads slowly slows the sender and loses nothing.
+
+    Raises:
+        EnvironmentCallError: `exec_failed` if the shim does not accept the input, or any error of `outputs`.
+    """
+    with socket.socket(socket.AF_UNIX) as stream:
+        await _connect(stream, control_socket, {"input": input_id})
+        writer = spawn_linked(_write_stream(stream, inputs))
+        try:
+            async with aclosing(outputs):
+                yield ReplicaExecOutput()
+                async for output in outputs:
+                    yield output
+        finally:
+            writer.cancel()
+            await asyncio.wait({writer})
+
+
+async def _write_stream(stream: socket.socket, inputs: asyncio.Queue[TerminalInput]) -> None:
+    while True:
+        one = await inputs.get()
+        with suppress(OSError):  # The command has closed its input, so the rest is discarded.
+            await asyncio.get_running_loop().sock_sendall(stream, one.text.encode() + one.data)
+            if one.eof:
+                stream.shutdown(socket.SHUT_WR)

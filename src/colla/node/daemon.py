@@ -290,9 +290,7 @@ class NodeDaemon:
         self._create_gateway(resolver, tunnels)
         self.relaying = RelayManager(core, links, self.settings)
         self.jobs = JobService(self)
-        self.replica_rpc = ReplicaRpc(
-            core, links, replicas, core_client.submit, self.jobs.start_now, self.volumes.wait_replicated
-        )
+        self.replica_rpc = ReplicaRpc(core, links, replicas, core_client.submit, self.jobs.start_now)
         self.workload_api = WorkloadApiServer(
             core, replicas, core_client, self.node_events, self.files, resolver, self.volumes
         )

@@ -28,12 +28,10 @@ from colla.core.node import Core
 from colla.core.services.catalog import may_change
 from colla.core.services.messages import ExecutorCapacity
 from colla.core.services.readiness import INDIRECT_LINKS_MAX, ReadinessReport
-from colla.environments.client import EnvironmentClient
-from colla.environments.protocol import ReplicaExecOutput, ReplicaExecRequest, ReplicaLogLine
+from colla.environments.protocol import ReplicaExecRequest, ReplicaLogLine, TerminalInput
 from colla.fair_pool import FairPool
 from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.ids import NodeId, ReplicaId, ServiceId
-from colla.model.processes import RUN_LOG_LABEL
 from colla.model.service import Service
 from colla.model.wheelhouse import WheelTarget
 from colla.node.links import LinkError, Links, LinkStream
@@ -81,7 +79,6 @@ class ReplicaRpcRequest(msgspec.Struct, frozen=True, omit_defaults=True):
         follow: For `logs`, whether to stream new lines too.
         command: For `exec`, the command, which may run for `timeout_s` seconds.
         container: For `exec`, the container to run in, or empty for the main one.
-        one_off: For `exec`, whether to log the output and wait until the command's writes are replicated.
         job: For `job`, the name of the scheduled job to start.
     """
 
@@ -94,7 +91,6 @@ class ReplicaRpcRequest(msgspec.Struct, frozen=True, omit_defaults=True):
     command: tuple[str, ...] = ()
     timeout_s: float = 0.0
     container: str = ""
-    one_off: bool = False
     job: str = ""
 
 
@@ -134,9 +130,10 @@ class ReplicaRpc:
         replicas: ReplicaManager,
         submit: Callable[[AuditExec], Awaitable[object]],
         start_job: Callable[[ServiceId, str], Awaitable[int]],
-        wait_replicated: Callable[[ServiceId, ReplicaId], Awaitable[None]],
     ) -> None:
-        self._submit, self._start_job, self._wait_replicated = submit, start_job, wait_replicated
+        self._submit, self._start_job = submit, start_job
+        self.run_inputs: dict[str, asyncio.Queue[TerminalInput]] = {}
+        """The input of each `colla run` that a client of this node has started, by the client's ID for it."""
         self.read_release_output: Callable[[ServiceId, int], Sequence[ServiceLogLine]] = lambda *_: ()
         """Returns the stored output of a release phase. The daemon sets it."""
         self._core = core
@@ -312,26 +309,23 @@ class ReplicaRpc:
         timeout_s: float,
         node_name: str,
         container: str = "",
-        *,
-        one_off: bool = False,
     ) -> AsyncIterator[ServiceExecOutput]:
         """Run a command in a replica and yield its output, followed by its exit code or an error.
 
         Args:
             node_name: The node to run on, or "" for any node that has a replica.
-            one_off: See `ReplicaRpcRequest`.
         Raises:
             CollaError: `not_running` if there is no such replica, or `bad_command` if the command is empty or
                 too long.
         """
         rpc_request = ReplicaRpcRequest(
-            service, "exec", command=command, timeout_s=timeout_s, container=container, one_off=one_off
+            service, "exec", command=command, timeout_s=timeout_s, container=container
         )
         if not command or len(msgspec.json.encode(rpc_request)) >= REQUEST_BYTES_MAX:
             raise CollaError(
                 "bad_command", "The command is empty or too long.", "Put a long command into a script file."
             )
-        node = self._choose_node(service, node_name)
+        node = self.choose_node(service, node_name)
         ended = False
         try:
             async for line in self._call(node, rpc_request):
@@ -353,7 +347,7 @@ class ReplicaRpc:
         Raises:
             CollaError: `not_running`, `unreachable`, or the reason why the node refused.
         """
-        node, token = self._choose_node(service, ""), None
+        node, token = self.choose_node(service, ""), None
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(JOB_START_TIMEOUT_S):
                 async for line in self._call(node, ReplicaRpcRequest(service, "job", job=job)):
@@ -368,7 +362,7 @@ class ReplicaRpc:
         is_local = node == self._core().identity.node
         return is_local or (entry is not None and entry.announcement.contribution.allows_exec)
 
-    def _choose_node(self, service: ServiceId, node_name: str) -> NodeId:
+    def choose_node(self, service: ServiceId, node_name: str) -> NodeId:
         """Return the named node, or any node with a replica, preferring one that would run a command."""
         for node in sorted(self._list_replica_nodes(service), key=lambda one: not self._allows_exec(one)):
             if node_name in ("", self._core().node_name(node)):
@@ -550,27 +544,6 @@ class ReplicaRpc:
         finally:
             slot.release()
 
-    async def _exec(
-        self, replica: ReplicaId, client: EnvironmentClient, rpc_request: ReplicaRpcRequest
-    ) -> AsyncIterator[ReplicaExecOutput]:
-        request = ReplicaExecRequest(
-            command=rpc_request.command,
-            timeout_s=rpc_request.timeout_s,
-            container=rpc_request.container,
-            log_label=RUN_LOG_LABEL if rpc_request.one_off else "",
-        )
-        async for output in client.exec(replica, request):
-            if rpc_request.one_off and output.exit_code is not None:
-                try:
-                    await self._wait_replicated(rpc_request.service, replica)
-                except CollaError as error:
-                    raise CollaError(
-                        error.code,
-                        f"Its exit code is {output.exit_code}, but its writes may be lost: {error.message}.",
-                        "Check its effects before you repeat it.",
-                    ) from None
-            yield output
-
     async def _handle_locally(
         self, caller: NodeId, rpc_request: ReplicaRpcRequest
     ) -> AsyncIterator[ReplicaRpcFrame]:
@@ -617,8 +590,14 @@ class ReplicaRpc:
             match rpc_request.method:
                 case "exec":
                     await self._submit(AuditExec(caller, rpc_request.service, rpc_request.command))
-                    async for output in self._exec(replica, client, rpc_request):
+                    request = ReplicaExecRequest(
+                        command=rpc_request.command,
+                        timeout_s=rpc_request.timeout_s,
+                        container=rpc_request.container,
+                    )
+                    async for output in client.exec(replica, request):
                         yield ReplicaRpcFrame(output=ServiceExecOutput(name, output.text, output.exit_code))
+                    return  # During an update, the node can have a second replica.
                 case "stats":
                     used = await client.stats(replica)
                     figures = (used.cpu_seconds, used.memory_bytes, used.processes, used.unpersisted_files)

@@ -1,12 +1,13 @@
 """The two ends of a terminal in a replica: the node of the member who types, and the node that runs it.
 
 A terminal uses one stream of its own, with JSON lines in both directions. This module is loaded when the
-first terminal opens.
+first terminal opens. `colla run` uses the same stream, with a command in place of the shell.
 
 Invariants:
 - A terminal opens only for the service's owner or an administrator, and only if the owner of the replica's
   node allows `exec`, even when that is the same person. It closes within `RECHECK_S` when either stops being
-  true.
+  true. Only `colla run` in a replica on the caller's own node needs neither, like `colla exec`.
+- The exit code of `colla run` is sent only when the command's writes to the volume are replicated.
 - No shell starts before its audit entry is on the disk of the replica's node.
 - A disconnect ends the shell.
 """
@@ -17,7 +18,7 @@ import asyncio
 import contextlib
 import secrets
 from collections.abc import AsyncGenerator, AsyncIterator
-from typing import Annotated, Final
+from typing import Annotated, Final, Literal
 
 import msgspec
 from msgspec import Meta
@@ -25,9 +26,19 @@ from msgspec import Meta
 from colla.core.messaging.group_events import AuditExec
 from colla.core.services.catalog import may_change
 from colla.environments.client import EnvironmentClient
-from colla.environments.protocol import TerminalInput, TerminalRequest, TerminalSize
+from colla.environments.protocol import (
+    EnvironmentCallError,
+    ReplicaExecOutput,
+    ReplicaExecRequest,
+    TerminalInput,
+    TerminalRequest,
+    TerminalSize,
+)
 from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.ids import NodeId, ReplicaId, ServiceId
+from colla.model.location import ReplicaPhase
+from colla.model.processes import RUN_LOG_LABEL
+from colla.model.service import SECONDS_MAX
 from colla.node.api.routes import NodeComponents
 from colla.node.links import LinkError, LinkStream
 from colla.node.replica_rpc import LINE_BYTES_MAX, RESPONSE_TIMEOUT_S, TERMINAL_STREAM, read_lines
@@ -44,12 +55,22 @@ class TerminalOpening(msgspec.Struct, frozen=True):
 
     Attributes:
         container: The container of a pod, or "" for the one that serves its requests.
+        command: The command of `colla run`, or empty for a shell.
+        stdin: How the command gets its input.
     """
 
     service: ServiceId
     rows: TerminalSize
     columns: TerminalSize
     container: Annotated[str, Meta(max_length=256)] = ""
+    command: tuple[str, ...] = ()
+    timeout_s: Annotated[float, Meta(gt=0, le=SECONDS_MAX)] = SESSION_S_MAX
+    stdin: Literal["none", "pipe", "terminal"] = "terminal"
+
+    @property
+    def retry_hint(self) -> str:
+        """What to do after the session was cut off."""
+        return "Check the command's effects before you repeat it." if self.command else "Open a new terminal."
 
 
 class TerminalFrame(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -100,7 +121,7 @@ async def _call(
                 yield (frame := msgspec.json.decode(line, type=TerminalFrame))
                 if frame.error or frame.exit_code is not None:
                     return
-                error = f"The connection to {name} was lost. Open a new terminal."
+                error = f"The connection to {name} was lost. {opening.retry_hint}"
         yield TerminalFrame(error=error)
     finally:
         sender.cancel()
@@ -133,23 +154,66 @@ async def serve_terminal(node: NodeComponents, peer: NodeId, stream: LinkStream)
         await stream.abort()
 
 
-def _check_permission(node: NodeComponents, caller: NodeId, service_id: ServiceId) -> None:
+def _check_permission(node: NodeComponents, caller: NodeId, opening: TerminalOpening) -> None:
     core = node.core
-    service, member = core.catalog.service(service_id), core.membership.owner_of(caller)
+    if opening.command and caller == core.identity.node:
+        return
+    service, member = core.catalog.service(opening.service), core.membership.owner_of(caller)
     if service is None or member is None or not may_change(core.membership, member, service.owner):
-        raise CollaError("not_allowed", "Only the service's owner and administrators may open a terminal.")
+        what = "run commands in its replicas" if opening.command else "open a terminal"
+        raise CollaError("not_allowed", f"Only the service's owner and administrators may {what}.")
     if not core.contribution.allows_exec:
         name = core.node_name(core.identity.node)
-        raise CollaError("not_allowed", f"The owner of {name} does not allow commands in its replicas.")
+        hint = f"To allow it, run `colla node contribute --exec` on {name}." if opening.command else ""
+        raise CollaError("not_allowed", f"The owner of {name} does not allow commands in its replicas.", hint)
 
 
-def _find_replica(node: NodeComponents, service: ServiceId) -> tuple[ReplicaId, EnvironmentClient]:
-    found = node.replicas.list_for_service(service)
+def _find_replica(node: NodeComponents, opening: TerminalOpening) -> tuple[ReplicaId, EnvironmentClient]:
+    found = node.replicas.list_for_service(opening.service)
     if not found:
         raise CollaError("not_running", "The service has no replica on that node.", "Choose another node.")
-    if "terminal" not in found[0][1].info.capabilities:
-        raise CollaError("not_supported", "The service's execution environment has no terminals.")
-    return found[0]
+    # During an update, a node can have two replicas, of which the old one is about to stop.
+    versions = {
+        one.id: one.version for one in node.core.executor.replicas() if one.phase == ReplicaPhase.READY
+    }
+    replica, client = max(found, key=lambda one: versions.get(one[0], 0))
+    if ("exec" if opening.command else "terminal") not in client.info.capabilities:
+        what = "cannot run commands" if opening.command else "has no terminals"
+        raise CollaError("not_supported", f"The service's execution environment {what}.")
+    if opening.stdin == "pipe" and "terminal" not in client.info.capabilities:
+        text = "The service's execution environment cannot pass input to a command."
+        raise CollaError("not_supported", text, "Redirect the input from /dev/null.")
+    return replica, client
+
+
+def _start_command(
+    replica: ReplicaId, client: EnvironmentClient, opening: TerminalOpening, terminal: str
+) -> AsyncIterator[ReplicaExecOutput]:
+    """Start the shell or command. Without the ID of a terminal, it gets no input."""
+    command, label = opening.command or SHELL, RUN_LOG_LABEL if opening.command else ""
+    timeout_s, container = opening.timeout_s, opening.container
+    if not terminal:
+        plain = ReplicaExecRequest(command=command, timeout_s=timeout_s, container=container, log_label=label)
+        return client.exec(replica, plain)
+    request = TerminalRequest(
+        terminal=terminal,
+        command=command,
+        rows=opening.rows,
+        columns=opening.columns,
+        timeout_s=timeout_s,
+        container=container,
+        tty=opening.stdin == "terminal",
+        log_label=label,
+    )
+    return client.open_terminal(replica, request)
+
+
+async def _wait_replicated(node: NodeComponents, service: ServiceId, replica: ReplicaId, code: int) -> None:
+    try:
+        await node.volumes.wait_replicated(service, replica)
+    except CollaError as error:
+        text = f"Its exit code is {code}, but its writes may be lost: {error.message.rstrip('.')}."
+        raise CollaError(error.code, text, "Check its effects before you repeat it.") from None
 
 
 async def _run(
@@ -186,38 +250,47 @@ async def _run_session(
     frames: asyncio.Queue[TerminalFrame],
 ) -> None:
     """Run until the shell exits, `inputs` ends or the permission is withdrawn. Raises `CollaError`."""
-    _check_permission(node, caller, opening.service)
-    replica, client = _find_replica(node, opening.service)
-    request = TerminalRequest(
-        terminal=secrets.token_hex(16),
-        command=SHELL,
-        rows=opening.rows,
-        columns=opening.columns,
-        timeout_s=SESSION_S_MAX,
-        container=opening.container,
-    )
-    started = asyncio.Event()
+    _check_permission(node, caller, opening)
+    replica, client = _find_replica(node, opening)
+    has_input = opening.stdin != "none" and "terminal" in client.info.capabilities
+    terminal, started = secrets.token_hex(16) if has_input else "", asyncio.Event()
 
     async def forward_output() -> None:
-        async for output in client.open_terminal(replica, request):
+        if not terminal:
             started.set()
+            await frames.put(TerminalFrame())
+        async for output in _start_command(replica, client, opening, terminal):
+            started.set()
+            if opening.command and output.exit_code is not None:
+                await _wait_replicated(node, opening.service, replica, output.exit_code)
             await frames.put(TerminalFrame(output.text, output.exit_code))
             if output.exit_code is not None:
                 return
-        raise CollaError("not_running", "The replica has stopped.", "Open a new terminal.")
+        raise CollaError("not_running", "The replica has stopped.", opening.retry_hint)
+
+    async def write(typed: TerminalInput) -> bool:
+        try:
+            await client.write_terminal(replica, terminal, typed)
+        except EnvironmentCallError as error:
+            if not (error.retryable and opening.command):
+                raise
+            return False
+        return True
 
     async def forward_input() -> None:
         await started.wait()
         async for one in inputs:
-            await client.write_terminal(replica, request.terminal, one)
+            # A command may take long to read a large input. Its time limit ends the wait.
+            while terminal and not await write(one):
+                await frames.put(TerminalFrame())  # Only sending can reveal that the caller has gone.
 
     with node.replica_rpc.hold_slot(caller, "exec"):
-        await node.core_client.submit(AuditExec(caller, opening.service, ("sh", "-i")))
+        await node.core_client.submit(AuditExec(caller, opening.service, opening.command or ("sh", "-i")))
         tasks = [spawn_awaited(forward_output()), spawn_awaited(forward_input())]
         try:
             while not any(one.done() for one in tasks):
                 await asyncio.wait(tasks, timeout=RECHECK_S, return_when=asyncio.FIRST_COMPLETED)
-                _check_permission(node, caller, opening.service)
+                _check_permission(node, caller, opening)
             next(one for one in tasks if one.done()).result()
         finally:
             for one in tasks:

@@ -3,6 +3,7 @@
 - `files`: descriptors, durable writes, locks, permissions and file names.
 - `local_sockets`: connections between the processes of one user.
 - `processes`: background processes, signals and resource limits.
+- `console`: standard input and the terminal's mode.
 - `interfaces`: the state of network interfaces.
 - `clock`: a monotonic clock that counts sleep.
 - `windows_account`: the `PATH` and the login commands of a Windows user.

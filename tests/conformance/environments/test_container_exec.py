@@ -215,3 +215,13 @@ async def test_a_terminal_takes_input_and_sizes_and_ends_with_its_caller(site) -
         await run_line(f"sleep {UNIQUE_SLEEP_S} & echo $((6 * 7))on", "42on")
         await eventually(sleeping)
     assert not sleeping()
+
+
+async def test_a_command_without_a_terminal_gets_its_input_unchanged(site) -> None:
+    inputs: asyncio.Queue[TerminalInput] = asyncio.Queue()
+    inputs.put_nowait(TerminalInput(data=bytes(range(256)) * 256))
+    inputs.put_nowait(TerminalInput(text="x", eof=True))
+    script = "test -t 0 || busybox wc -c; busybox sleep 1; echo late; exit 3"
+    request = TerminalRequest(terminal="a", command=("/bin/sh", "-c", script), tty=False, timeout_s=60.0)
+    outputs = [one async for one in site.open_terminal(request, inputs)]
+    assert "".join(one.text for one in outputs) == "65537\nlate\n" and outputs[-1].exit_code == 3

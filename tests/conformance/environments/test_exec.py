@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 
 import pytest
+from waiting import eventually
 
 from colla.environments.protocol import (
     EnvironmentCallError,
@@ -104,3 +105,32 @@ async def test_a_terminal_loses_nothing_of_a_long_paste_or_of_its_last_output(pr
     rest = [one async for one in outputs]
     lines = "".join(one.text for one in rest).replace("\0", "").split()
     assert lines == ["160000", "a0", *map(str, range(1, 100001))] and rest[-1].exit_code == 0
+
+
+async def test_a_command_without_a_terminal_gets_its_input_unchanged_and_loses_no_output(programs):
+    spec = programs.make_spec()
+    await programs.start_until_ready(spec)
+    script = "test -t 0 || wc -c; seq 40000; exit 3"
+    request = TerminalRequest(terminal="a", command=("/bin/sh", "-c", script), tty=False, log_label="run")
+    outputs = programs.client.open_terminal(spec.replica_id, request)
+    assert (await anext(outputs)).text == ""
+    await programs.client.write_terminal(spec.replica_id, "a", TerminalInput(data=bytes(range(256)) * 256))
+    await programs.client.write_terminal(spec.replica_id, "a", TerminalInput(text="x", eof=True))
+    rest = [one async for one in outputs]
+    assert "".join(one.text for one in rest).split() == ["65537", *map(str, range(1, 40001))]
+    assert rest[-1].exit_code == 3
+
+
+async def test_a_jobs_time_limit_also_kills_what_has_left_its_process_group(programs):
+    spec = programs.make_spec()
+    await programs.start_until_ready(spec)
+    command = ("/bin/sh", "-c", f"timeout 900 sleep {UNIQUE_SLEEP_S}; true")
+    job = programs.client.exec(
+        spec.replica_id, ReplicaExecRequest(command=command, timeout_s=1.0, log_label="job.x")
+    )
+    assert [one.exit_code async for one in job][-1] == -9
+
+    async def is_gone() -> bool:
+        return UNIQUE_SLEEP_S not in (await run(programs, spec, "/bin/sh", "-c", LIST_PROCESSES))[0]
+
+    await eventually(is_gone, limit_s=15.0)

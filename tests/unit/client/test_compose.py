@@ -538,3 +538,28 @@ def test_an_app_gets_the_client_secret_of_its_openid_connect_provider(read: Read
         assert project.plan.specification.oidc_redirects == ("/callback",)
         assert resolved_env(project)["SECRET"] == project.secrets["OIDC_CLIENT_SECRET"]
     assert by_file.plan.specification.user_header == "Remote-User"
+
+
+def test_jobs_run_in_the_container_under_which_they_are_listed(read: Read) -> None:
+    text = """
+        x-colla: {jobs: {tidy: {schedule: "@daily", command: [tidy, up], timeout_s: 90}}}
+        services:
+          web: {image: web}
+          db:
+            image: db
+            x-colla: {jobs: {dump: {schedule: "0 3 * * *", command: dump $$DB, time_zone: Asia/Tokyo}}}
+    """
+    jobs = read(text).plan.specification.jobs
+    assert {name: msgspec.structs.astuple(job) for name, job in jobs.items()} == {
+        "tidy": ("@daily", ("tidy", "up"), "UTC", 90, ""),
+        "dump": ("0 3 * * *", ("/bin/sh", "-c", "exec dump $DB"), "Asia/Tokyo", 3600, "db"),
+    }
+    for old, new, words in (
+        ("@daily", "daily", "not a valid schedule"),
+        ("timeout_s: 90", "container: cache", "container cache"),
+        ("timeout_s", "timeout", "unknown field"),
+        ("dump:", "tidy:", "two jobs"),
+        ("$$DB", "$DB_PASSWORD", "file's variables"),
+    ):
+        with pytest.raises(CollaError, match=words):
+            read(text.replace(old, new), options=DeployOptions(env={"DB_PASSWORD": "hush"}))

@@ -8,6 +8,7 @@ from __future__ import annotations
 import graphlib
 import shutil
 import tempfile
+import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
@@ -45,7 +46,14 @@ from colla.client.compose.mounts import PRIVATE_FILE, ComposeMounts
 from colla.client.compose.nested_keys import note_ignored_keys
 from colla.client.compose.ports import COMMON_HTTP_PORTS, NON_HTTP_PORTS, ComposePorts
 from colla.client.compose.variables import ADDRESS_VARIABLE, ComposeVariables
-from colla.client.deploy_plan import CONTAINER, SETTINGS_NAME, DeployPlan, request_privileges, to_dns_label
+from colla.client.deploy_plan import (
+    CONTAINER,
+    SETTINGS_NAME,
+    DeployPlan,
+    JobSettings,
+    request_privileges,
+    to_dns_label,
+)
 from colla.client.deploy_source import open_repository
 from colla.client.grants import request_read, require_grants
 from colla.client.image_variants import build_variants, list_image_platforms, pull_variants
@@ -58,6 +66,7 @@ from colla.model.errors import CollaError
 from colla.model.ids import check_name
 from colla.model.manifest import CACHE_NAMES, EXCLUDED_NAMES
 from colla.model.node_platform import NodePlatform
+from colla.model.processes import check_processes, split_command, with_processes_label
 from colla.model.service import (
     APP_DIGESTS_MAX,
     EGRESS_USE,
@@ -70,6 +79,7 @@ from colla.model.service import (
     ContainerPort,
     ContainerSpec,
     HealthCheck,
+    JobSpec,
     ResourceLimits,
     Specification,
     check_origins,
@@ -82,7 +92,7 @@ EXTENSION_KEYS: Final = (
     "port", "base_url", "protocol", "memory", "processes", "uses", "used_by", "allowed_origins", "public",
     "domains", "labels", "runs_on", "volume.paths", "volume.consistency", "volume.replicas", "volume.exclude",
     "volume.size", "volume.reads", "volume.background", "code", "request_timeout_s", "user_header",
-    "oidc_redirects", "public_ports",
+    "oidc_redirects", "public_ports", "jobs",
 )  # fmt: skip
 DEFAULT_CONTAINER_MEMORY_BYTES: Final = 256 << 20
 """The memory for each container without a limit, plus once for the pod.
@@ -245,11 +255,16 @@ class _ProjectReader:
 
     def _read_extension(self, document: YamlMapping) -> YamlMapping:
         extension: YamlMapping = {}
-        for section in (
-            document[EXTENSION_KEY],
-            *(as_mapping(one.get(EXTENSION_KEY)) for one in document["services"].values()),
+        for container, section in (
+            ("", document[EXTENSION_KEY]),
+            *((name, as_mapping(one.get(EXTENSION_KEY))) for name, one in document["services"].items()),
         ):
-            extension |= {key: value for key, value in section.items() if key != "volume"}
+            extension |= {key: value for key, value in section.items() if key not in ("volume", "jobs")}
+            with self.compose_context.collect_errors(f"{EXTENSION_KEY}.jobs"):
+                for name, job in as_mapping(section.get("jobs")).items():
+                    if name in extension.setdefault("jobs", {}):
+                        raise ComposeValueError(f"two jobs are named {name}")
+                    extension["jobs"][name] = {"container": container} | as_mapping(job)
             with self.compose_context.collect_errors(f"{EXTENSION_KEY}.volume"):
                 extension |= {
                     f"volume.{key}": value for key, value in as_mapping(section.get("volume")).items()
@@ -351,7 +366,7 @@ class _ProjectReader:
             as_text(extension.get("volume.reads")) or "relaxed",
             as_texts(extension.get("volume.background")),
         )
-        specification = self._build_specification()
+        specification = with_processes_label(self._build_specification())
         if self.mounts.volumes:
             specification = replace(
                 specification, volume=build_volume_spec(volume_settings, CONTAINER, compose_context.directory)
@@ -445,7 +460,34 @@ class _ProjectReader:
             expose=requested.expose,
             public_ports=requested.public_ports or as_texts(extension.get("public_ports")),
             labels={name: as_text(value) for name, value in as_mapping(extension.get("labels")).items()},
+            jobs=self._read_jobs(),
         )
+
+    def _read_jobs(self) -> dict[str, JobSpec]:
+        jobs = {}
+        for name, raw in self.extension.get("jobs", {}).items():
+            from colla.cron import check_schedule
+
+            with self.compose_context.collect_errors(f"{EXTENSION_KEY}.jobs.{name}"):
+                try:
+                    rest = {key: value for key, value in raw.items() if key != "container"}
+                    one = msgspec.convert(rest, JobSettings, strict=False)
+                    command = split_command(one.command) if isinstance(one.command, str) else one.command
+                    job = JobSpec(
+                        one.schedule, command, one.time_zone, one.timeout_s, as_text(raw["container"])
+                    )
+                    if SECRET_PLACEHOLDER.search(" ".join((*command, job.schedule, job.time_zone))):
+                        raise ComposeValueError(
+                            "a job cannot use the file's variables; write $$NAME for one of the container"
+                        )
+                    check_schedule(job, time.time())
+                    check_processes(
+                        Specification(self.name, CONTAINER, containers=self.containers, jobs={name: job})
+                    )
+                except (msgspec.ValidationError, CollaError) as error:
+                    raise ComposeValueError(str(error)) from None
+                jobs[name] = job
+        return jobs
 
     def _read_request_timeout(self) -> float:
         seconds = self.inputs.options.request_timeout_s

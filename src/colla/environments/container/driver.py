@@ -241,7 +241,7 @@ class ContainerReplica:
         from colla.environments.container.terminal import run_terminal
 
         container = self._container(request.container)
-        with self._count_command(is_logged=False):
+        with self._count_command(is_logged=bool(request.log_label)):
             async with aclosing(run_terminal(self._engine, container, request, inputs)) as outputs:
                 async for output in outputs:
                     yield output

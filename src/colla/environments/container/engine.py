@@ -287,14 +287,19 @@ class ContainerEngine:
         kill_session(session_id, self.get_init_pid(container))
 
     def create_exec(
-        self, container: str, command: tuple[str, ...], env: Sequence[str] = (), tty: bool = False
+        self,
+        container: str,
+        command: tuple[str, ...],
+        env: Sequence[str] = (),
+        tty: bool = False,
+        stdin: bool = False,
     ) -> str:
         """Create an exec session for a command in a container, without starting it, and return its ID."""
         wanted = {"Cmd": command, "AttachStdout": True, "AttachStderr": True}
         if env:
             wanted["Env"] = env
-        if tty:
-            wanted |= {"AttachStdin": True, "Tty": True}
+        if tty or stdin:
+            wanted |= {"AttachStdin": True, "Tty": tty}
         try:
             return str(self.call("POST", f"/containers/{container}/exec", wanted)["Id"])
         except EnvironmentCallError as error:

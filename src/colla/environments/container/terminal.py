@@ -50,7 +50,7 @@ async def run_terminal(
         yield ReplicaExecOutput()
         decoder = codecs.getincrementaldecoder("utf-8")("replace")
         with suppress(TimeoutError):
-            async with aclosing(read_stream_chunks(reader, multiplexed=False)) as chunks:
+            async with aclosing(read_stream_chunks(reader, multiplexed=not request.tty)) as chunks:
                 while code is None:
                     async with asyncio.timeout_at(deadline_s):
                         chunk = await anext(chunks, None)
@@ -69,14 +69,15 @@ async def run_terminal(
 async def _start(
     engine: ContainerEngine, container: str, request: TerminalRequest
 ) -> tuple[str, asyncio.StreamReader, asyncio.StreamWriter]:
-    env = [f"TERM={TERMINAL_TYPE}"]
+    env = [f"TERM={TERMINAL_TYPE}"] if request.tty else []
+    body = b'{"Detach":false,"Tty":%s}' % (b"true" if request.tty else b"false")
     until_s = time.monotonic() + RETRY_S
     while True:
         try:
-            exec_id = await asyncio.to_thread(engine.create_exec, container, request.command, env, tty=True)
-            return exec_id, *await open_stream(
-                engine.url, f"/exec/{exec_id}/start", b'{"Detach":false,"Tty":true}'
+            exec_id = await asyncio.to_thread(
+                engine.create_exec, container, request.command, env, tty=request.tty, stdin=True
             )
+            return exec_id, *await open_stream(engine.url, f"/exec/{exec_id}/start", body)
         except EnvironmentCallError as error:
             # Nothing can be started while the container is frozen for change capture.
             if "paused" not in error.message or time.monotonic() > until_s:
@@ -91,14 +92,18 @@ async def _write_inputs(
     writer: asyncio.StreamWriter,
     inputs: asyncio.Queue[TerminalInput],
 ) -> None:
-    await _resize(engine, exec_id, request.rows, request.columns)
+    if request.tty:
+        await _resize(engine, exec_id, request.rows, request.columns)
     with suppress(ConnectionError):  # The command has exited, which the reader reports.
         while True:
             one = await inputs.get()
-            if one.rows and one.columns:
+            if request.tty and one.rows and one.columns:
                 await _resize(engine, exec_id, one.rows, one.columns)
-            writer.write(one.text.encode())
+            writer.write(one.text.encode() + one.data)
             await writer.drain()
+            if one.eof and not request.tty:
+                writer.write_eof()
+                return
 
 
 async def _resize(engine: ContainerEngine, exec_id: str, rows: int, columns: int) -> None:

@@ -535,7 +535,7 @@ def exec_program(config: dict[str, Any], env: dict[str, str], writes: list[int])
             os.dup2(config["listener"], 3, inheritable=True)
             os.set_inheritable(3, True)
             env |= {"LISTEN_FDS": "1", "LISTEN_FDNAMES": "http", "LISTEN_PID": str(os.getpid())}
-        os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
+        os.dup2(config.get("stdin") or os.open(os.devnull, os.O_RDONLY), 0)
         os.dup2(writes[0], 1)
         os.dup2(writes[1], 2)
         if config.get("terminal"):
@@ -664,6 +664,8 @@ LOGGED_REQUESTS_MAX = 24
 CONTROL_CONNECTIONS_MAX = 64
 REQUEST_BYTES_MAX = 128 << 10
 TIMEOUT_S_MAX = 86400.0
+INPUT_WAIT_S = 60.0
+"""How long an input waits for its command."""
 FREEZE_S_MAX = 1.0
 """The longest freeze. It is short so that clients do not consider the program dead."""
 
@@ -725,6 +727,9 @@ class ShimControlRequest:
     The response is the command's output, followed by a zero byte, the exit code and a newline. `env`
     holds further variables, and `logged` marks the command of a job or of `colla run`.
 
+    `{"input": id}` is acknowledged with one byte. The rest of that connection is then the standard input of
+    the command whose request has `"stdin": id`.
+
     `{"log": [...]}` adds lines to the log, and closes the connection.
 
     With `"terminal": [rows, columns]`, the command runs on a new pseudoterminal instead, which a
@@ -739,7 +744,7 @@ class ShimControlRequest:
         self.request_bytes, self.pid, self.deadline_s = b"", 0, time.monotonic() + TIMEOUT_S_MAX
         self.freezes = self.is_logged = False
         self.terminal: TerminalRelay | None = None
-        self.trailer = b""
+        self.trailer, self.input_id = b"", ""
         self.shim.selector.register(connection, selectors.EVENT_READ, self.on_ready)
 
     def on_ready(self, _connection: Any, mask: int) -> None:
@@ -800,6 +805,11 @@ class ShimControlRequest:
                 self.shim.log.write("o", str(line).encode(errors="replace")[:LINE_BYTES_MAX])
             self.close()
             return
+        if request.get("input"):
+            self.input_id, self.deadline_s = str(request["input"]), time.monotonic() + INPUT_WAIT_S
+            self.shim.selector.unregister(self.connection)
+            self.connection.send(b"r", socket.MSG_DONTWAIT)
+            return
         if "freeze_s" in request:
             self.deadline_s = time.monotonic() + min(float(request["freeze_s"]), FREEZE_S_MAX)
             if not self.shim.freezer_lock.acquire(blocking=False):
@@ -818,11 +828,17 @@ class ShimControlRequest:
         if "terminal" in request:
             self.begin_terminal(command, request["terminal"])
             return
+        inputs = {one.input_id: one for one in self.requests.open}
+        source = inputs[request["stdin"]] if request.get("stdin") else None
         self.pid = self.shim.fork_while_thawed()
         if not self.pid:
             output = move_fd_above_3(os.dup(self.connection.fileno()))
-            exec_config = self.shim.config | {"command": command, "listen": "port"}
+            stdin = move_fd_above_3(os.dup(source.connection.fileno())) if source else None
+            exec_config = self.shim.config | {"command": command, "listen": "port", "stdin": stdin}
             exec_program(exec_config, self.shim.env | request.get("env", {}), [output] * 3)
+        if source:
+            self.requests.open.remove(source)
+            source.connection.close()
 
     def begin_terminal(self, command: list[str], size: list[int]) -> None:
         """Start a command on a new pseudoterminal of `size` (rows, columns)."""
@@ -866,8 +882,8 @@ class ShimControlRequest:
         if self.pid:
             with contextlib.suppress(ProcessLookupError, PermissionError):
                 os.killpg(self.pid, signal.SIGKILL)
-        # A shell on a terminal gives each of its jobs a process group of its own.
-        for pid in list_descendants() if self.pid and self.terminal else ():
+        # A shell on a terminal gives each of its jobs a process group of its own, and so does `timeout`.
+        for pid in list_descendants() if self.pid and (self.terminal or self.is_logged) else ():
             with contextlib.suppress(ProcessLookupError, PermissionError):
                 if os.getsid(pid) == self.pid:
                     os.kill(pid, signal.SIGKILL)
@@ -882,7 +898,8 @@ class ShimControlRequest:
             self.shim.freezer_lock.release()
         if self.terminal:
             self.terminal.close()
-        self.shim.selector.unregister(self.connection)
+        if not self.input_id:
+            self.shim.selector.unregister(self.connection)
         self.requests.open.remove(self)
         with contextlib.suppress(OSError):
             self.connection.shutdown(socket.SHUT_RDWR)

@@ -2,20 +2,27 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import time
 from collections.abc import AsyncIterator
-from typing import Any
+from typing import Any, Final
 
-from colla.api.jobs import JobListResponse, JobStartedResponse, OneOffRequest, SetJobRequest
-from colla.api.types import ServiceChangeResponse, ServiceExecOutput
+from colla.api.jobs import JobListResponse, JobStartedResponse, OneOffInput, OneOffRequest, SetJobRequest
+from colla.api.types import EmptyResponse, ServiceChangeResponse, ServiceExecOutput
 from colla.core.services.discovery import LocateService
 from colla.core.services.job_consensus import FetchJobLedger
 from colla.core.services.requests import ForceJobFailover, ServiceWritten, SetJob
+from colla.environments.protocol import TerminalInput
 from colla.model.errors import CollaError
+from colla.model.ids import NodeId
 from colla.model.processes import PROCESSES_LABEL, split_command
 from colla.model.service import JobSpec, Service
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, RouteTable
+from colla.node.replica_rpc import REQUEST_BYTES_MAX
+
+RUN_INPUTS_MAX: Final = 4
+"""How many pieces of input wait for a one-off command before the client has to."""
 
 routes = RouteTable()
 _JOB_WRITE_ERRORS = ("not_found", "not_owner", "guest", "no_effect", *WRITE_ERRORS)
@@ -95,12 +102,56 @@ async def _run_once(call: ApiCall[OneOffRequest]) -> AsyncIterator[ServiceExecOu
 
     The exit code is sent only when the command's writes to the volume are replicated.
     """
-    service, body = call.resolve_service(), call.body
+    from colla.node.terminals import TerminalOpening, open_terminal
+
+    service, body, waiting = call.resolve_service(), call.body, call.node.replica_rpc.run_inputs
+    command = _read_command(body.command)
+    if not command or len(repr(command)) >= REQUEST_BYTES_MAX or any("\0" in word for word in command):
+        text = "The command is empty, is too long or contains NUL."
+        raise CollaError("bad_command", text, "Put a long command into a script file.")
+    target = await _choose_run_node(call, service)
+    opening = TerminalOpening(
+        service.id, body.rows, body.columns, body.container, command, body.timeout_s, body.stdin
+    )
+    queue = waiting[body.input_id] = asyncio.Queue(RUN_INPUTS_MAX)
+
+    async def read_inputs() -> AsyncIterator[TerminalInput]:
+        while True:
+            yield await queue.get()
+
+    try:
+        async with contextlib.aclosing(open_terminal(call.node, target, opening, read_inputs())) as frames:
+            async for frame in frames:
+                yield ServiceExecOutput(call.core.node_name(target), frame.text, frame.exit_code, frame.error)
+    finally:
+        waiting.pop(body.input_id, None)
+        while not queue.empty():  # This releases a request that waits for space.
+            queue.get_nowait()
+
+
+@routes.post("services/{name}/run-input")
+async def _send_run_input(call: ApiCall[OneOffInput]) -> EmptyResponse:
+    """Pass input to a one-off command. It is dropped if the command has ended."""
+    body = call.body
+    if (queue := call.node.replica_rpc.run_inputs.get(body.input_id)) is not None:
+        await queue.put(TerminalInput(data=body.data, eof=body.eof, rows=body.rows, columns=body.columns))
+    return EmptyResponse()
+
+
+async def _choose_run_node(call: ApiCall[OneOffRequest], service: Service) -> NodeId:
+    name = call.core.display_name(service)
+    if not service.active:
+        text = f"{name} is stopped, and a command runs only in a running replica."
+        raise CollaError("not_running", text, f"Run `colla start {name}` first.")
     await _locate(call, service)
-    async for output in call.node.replica_rpc.exec_command(
-        service.id, _read_command(body.command), body.timeout_s, body.node, body.container, one_off=True
-    ):
-        yield output
+    try:
+        return call.node.replica_rpc.choose_node(service.id, call.body.node)
+    except CollaError as error:
+        hint = (
+            f"Run `colla why {name}` to see why. If it cannot start until this command has run, make that "
+            "its release command."
+        )
+        raise CollaError(error.code, error.message, error.hint if call.body.node else hint) from None
 
 
 def _read_command(command: str | tuple[str, ...]) -> tuple[str, ...]:

@@ -81,9 +81,9 @@ def list_job_problems(core: Core, service: Service, now_s: float) -> list[str]:
     # With a single node that can run the service, users already know that everything depends on it.
     if needed and any(node != needed[0] for node in core.context.executors_for(service.id)):
         problems.append(
-            f"The jobs of {name} would be skipped while {' or '.join(map(core.node_name, needed))} is offline "
-            "after a crash, because no other node could rule out that it still runs them. With three nodes "
-            "that stay online and may run the service, any one of them can fail."
+            f"The jobs of {name} would be skipped while {' or '.join(map(core.node_name, needed))} is "
+            "offline after a crash, because no other node could rule out that it still runs them. With three "
+            "nodes that stay online and may run the service, any one of them can fail."
         )
     return problems
 
