@@ -103,7 +103,7 @@ class FakeCluster:
         replicas: Any = SimpleNamespace(
             list_for_service=lambda service: [(REPLICA, self.programs[me])] if me in self.programs else []
         )
-        self.asking[name] = ReplicaRpc(lambda: core, links, replicas, self.trace, AsyncMock(), AsyncMock())
+        self.asking[name] = ReplicaRpc(lambda: core, links, replicas, self.trace, AsyncMock())
 
     async def trace(self, request: Any) -> None:
         if "untraced" in request.command:
