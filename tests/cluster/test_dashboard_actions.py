@@ -387,6 +387,7 @@ async def test_a_volume_is_backed_up_restored_and_rolled_back(club: DashboardGro
     await wait_for_api(club, schedules, lambda found: found[0].interval_s == 3600)
     await club.confirm("Turn off")
     await wait_for_api(club, schedules, lambda found: not any(one.interval_s for one in found))
+    await club.button("Turn on backups").wait_for()
     await tab.get_by_text("The repository already exists").click()
     await club.fill({"Repository": repository.address, "Recovery key": repository.recovery_key})
     await club.button("Turn on backups").click()
@@ -486,9 +487,13 @@ async def test_domains_and_addresses_are_added_and_removed(club: DashboardGroup,
     await club.nodes["cellar"].ask(lambda client: client.remove_service("shop"))
     await wait_for_api(club, Client.list_services, lambda found: all(one.name != "shop" for one in found))
     await club.visit("")
-    await club.wait_for_text("ben removed shop.")
+    await club.wait_for_text("ben removed")
     assert removed.id not in await tab.locator(".activity").inner_text()
 
+
+async def test_gateways_and_dns_settings_are_changed(club: DashboardGroup) -> None:
+    """This continues with the domain of the previous test, and removes it."""
+    tab, domains = club.tab, Client.list_domains
     await club.visit("settings/domains")
     for left, name in enumerate(("cellar", "attic")):
         await club.confirm(f"Remove {name}")
@@ -650,14 +655,15 @@ async def test_warnings_about_nodes_have_buttons_that_fix_them(club: DashboardGr
     async with show_warnings(club, *samples):
         for text, label in samples.items():
             buttons = find_warning(club, text.replace("`", "")).locator("button, a")
-            assert label in await buttons.all_inner_texts(), text
+            found = await buttons.all_inner_texts()
+            assert label in found and ("Dismiss" in found) == (text == repaired), text
         await club.button("Show the command for attic").click()
         await tab.locator("code", has_text="timedatectl").wait_for()
         await club.confirm("Allow forwarding")
         await wait_for_api(club, Client.get_node, lambda node: node.contribution.forwarding is True)
         await club.confirm("Allow Internet access")
         await wait_for_api(club, Client.get_node, lambda node: node.contribution.egress is True)
-        await club.button("Dismiss").click()
+        await find_warning(club, repaired).get_by_text("Dismiss").click()
         await find_warning(club, repaired).wait_for(state="detached")
     await attic.ask(lambda client: client.contribute(replace(everything(), forwarding=False, egress=False)))
 

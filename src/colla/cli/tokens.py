@@ -23,6 +23,24 @@ from colla.client.client import Client
 
 NETWORK_LABELS = {"internet": "from anywhere", "lan": "on the LAN", "vpn": "in the VPN"}
 
+DashboardOption = Annotated[
+    bool,
+    typer.Option(
+        "--dashboard",
+        help="The token also opens the dashboard, read-only, at the group's domains. This implies "
+        "--personal.",
+    ),
+]
+OperateOption = Annotated[
+    str,
+    typer.Option(
+        "--operate",
+        metavar="DOMAIN",
+        help="The token may also make changes in the dashboard at this domain, which only your own nodes may "
+        "ever have served. This implies --dashboard.",
+    ),
+]
+
 
 async def create_token(
     context: CommandContext,
@@ -45,23 +63,8 @@ async def create_token(
             help="The token is for your own device, so single sign-on opens your own accounts in apps.",
         ),
     ] = False,
-    dashboard: Annotated[
-        bool,
-        typer.Option(
-            "--dashboard",
-            help="The token also opens the dashboard, read-only, at the group's domains. This implies "
-            "--personal.",
-        ),
-    ] = False,
-    operator_domain: Annotated[
-        str,
-        typer.Option(
-            "--operate",
-            metavar="DOMAIN",
-            help="The token may also make changes in the dashboard at this domain, which only your own nodes "
-            "may ever have served. This implies --dashboard.",
-        ),
-    ] = "",
+    dashboard: DashboardOption = False,
+    operator_domain: OperateOption = "",
     lan_gateway: Annotated[
         bool | None,
         typer.Option(

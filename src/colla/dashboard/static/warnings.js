@@ -169,7 +169,7 @@ const PHRASES = [
     const others = context.status.nodes.filter(node => isUp(node) && !pair.includes(node.name))
     return fixOnNode(others.find(node => node.me) || others[0], 'colla node contribute --forwarding', context)
   }],
-  [/Ask (\S+) to run `colla group recovery/, ([, member], { status, delegate }) => {
+  [/Ask (\S+) to run \S+ group recovery export/, ([, member], { status, delegate }) => {
     const node = status.nodes.find(one => one.member === member)
     return node && delegate(node, 'colla group recovery export FILE')
   }],
