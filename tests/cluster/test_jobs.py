@@ -121,8 +121,9 @@ async def test_workers_and_jobs_continue_after_their_node_is_killed(tmp_path: Pa
         # A deploy keeps the job that a command added, and restores the one of colla.toml.
         await colla(other, "job", "rm", "shop", "tick")
         await colla(other, "deploy", project)
-        listed = await colla(other, "job", "ls", "shop")
-        assert [line.split("\t")[0] for line in listed.splitlines()] == ["slow", "tick"]
+        *listed, warning = (await colla(other, "job", "ls", "shop")).splitlines()
+        assert [line.split("\t")[0] for line in listed] == ["slow", "tick"]
+        assert "would be skipped while" in warning  # Only two nodes are left.
 
 
 @needs_browser

@@ -228,3 +228,12 @@ async def test_remote_errors_keep_their_code(group: FakeCluster) -> None:
         with pytest.raises(CollaError) as raised:
             await anext(group.asking[asker]._call(NodeId(b"b"), ReplicaRpcRequest(SERVICE, "exec")))
         assert raised.value.code == code
+
+
+async def test_a_command_runs_once_on_a_node_with_two_replicas(group: FakeCluster) -> None:
+    program = FakeEnvironment()
+    group.add("a", ANNA, program)
+    replicas: Any = group.asking["a"]._replicas
+    replicas.list_for_service = lambda _: [(REPLICA, program), (ReplicaId(b"n" * 16), program)]
+    outputs = [one async for one in group.asking["a"].exec_command(SERVICE, ("migrate",), 5.0, "")]
+    assert [(one.text, one.exit_code) for one in outputs] == [("migrate", None), ("", 3)]
