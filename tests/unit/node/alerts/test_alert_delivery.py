@@ -156,7 +156,7 @@ async def test_slow_servers_of_one_member_do_not_delay_another_member(monkeypatc
         return DeliveryResult()
 
     monkeypatch.setattr("colla.node.alerts.delivery.run_delivery", hang_if_slow)
-    core, links = SimpleNamespace(contribution=NO_CONTRIBUTION), SimpleNamespace(my_addresses=tuple)
+    core, links = SimpleNamespace(contribution=NO_CONTRIBUTION), SimpleNamespace(list_own_hosts=tuple)
     service = AlertService(SimpleNamespace(core=core, links=links))
     tasks = [
         asyncio.create_task(
