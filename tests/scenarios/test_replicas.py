@@ -17,6 +17,7 @@ from colla.core.services.messages import (
 from colla.core.services.requests import ModifyService
 from colla.model.contribution import AgentKind
 from colla.model.ids import ObjectId, digest
+from colla.model.service import VolumeSpec
 from sim.environment import ReplicaBehavior
 from sim.group import DEFAULT_CONTRIBUTION
 
@@ -99,6 +100,18 @@ def test_scaling_takes_effect_at_once(new_scenario):
     group.scale(web, 1)
     group.run_until(lambda: group.count_serving(web) == 1, 4.0)
     scenario.settle(20.0, stays_s=30.0)
+
+
+@pytest.mark.parametrize("volume", [None, VolumeSpec()], ids=["stateless", "volume"])
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_ordinary_deploy_and_update_report_no_missing_replica(new_scenario, nodes, volume):
+    group = new_scenario(nodes, replicas=0).group
+    web = group.deploy("web", replicas=1, at=group[0], volume=volume)
+    group.run_until(lambda: versions(group, web) == [1], 30.0)
+    modify(group, web, group[0], 2)
+    group.run_until(lambda: versions(group, web) == [2], 30.0)
+    notices = [notice for one in group.hosts for _, notice in one.notices]
+    assert [one.text for one in notices if one.kind == "missing_replicas"] == []
 
 
 def test_missing_replicas_are_reported_and_explained_per_node(new_scenario):

@@ -84,6 +84,8 @@ from colla.model.service import Service, held_back_message, unset_secrets_messag
 
 UNREADY = (ReplicaPhase.PREPARING, ReplicaPhase.STARTING)
 REPEATS_MAX = 3
+ROUTINE_WAIT_S = 15.0
+"""The seconds for which the ordinary steps of a deploy do not count as missing replicas."""
 FAILED_RETRY_S = 1.0
 """The seconds after which a node whose replica failed gets another offer.
 
@@ -745,12 +747,22 @@ class ReplicaSupervisor:
             return
         self._refresh_capacities(mastership, now)
         has_failed = bool(find_blocking_failure(self._context, mastership, service.specification.version))
+        if not has_failed and self._is_routine_wait(mastership, service, now):
+            return
         if not mastership.offers and mastership.reported_missing != (missing, has_failed):
             mastership.reported_missing = (missing, has_failed)
             why = self._explain_shortage(mastership, now)
             text = f"{missing} of {mastership.wanted} replicas are missing: {why}"
             self._add_history(mastership, text)
             outbox.notify("missing_replicas", text, service=mastership.service)
+
+    def _is_routine_wait(self, mastership: Mastership, service: Service, now: Instant) -> bool:
+        """Return whether a missing replica only waits for a node to respond or to stop its predecessor."""
+        if now.boot_s - (mastership.short_since_s or now.boot_s) >= ROUTINE_WAIT_S:
+            return False
+        fit = [one.node for one in self._verdicts(mastership, service, now) if one.fit]
+        is_stopping = any(one.stop_ordered_s is not None for one in mastership.replicas.values())
+        return is_stopping or any(self._may_become_free(mastership, node, now) for node in fit)
 
     def _explain_shortage(self, mastership: Mastership, now: Instant) -> str:
         """Return why no node takes a missing replica, as a clause for users."""
