@@ -244,7 +244,7 @@ def exit_codes() -> str:
 
 def client_calls() -> dict[tuple[str, str], str]:
     """Map each (HTTP method, path) to the method or function of the client that calls it, by parsing."""
-    found = {}
+    found, senders = {}, ("_call", "_stream_json_lines", "_stream_response")
     for file in sorted((ROOT / "src/colla/client").glob("*.py")):
         tree = ast.parse(file.read_text("utf-8"))
         functions = [one for one in ast.walk(tree) if isinstance(one, ast.FunctionDef | ast.AsyncFunctionDef)]
@@ -258,7 +258,7 @@ def client_calls() -> dict[tuple[str, str], str]:
             }
             for call in (one for one in ast.walk(function) if isinstance(one, ast.Call)):
                 receiver, _, method = ast.unparse(call.func).partition(".")
-                if method in ("_call", "_stream_json_lines") and isinstance(call.args[0], ast.Constant):
+                if method in senders and isinstance(call.args[0], ast.Constant):
                     prefix = f"client.{file.stem}." if receiver == "client" else ""
                     found[call.args[0].value, path_text(call.args[1], named)] = prefix + function.name
     return found
