@@ -7,6 +7,7 @@ Invariants:
 - A copy counts only if an online node reports it now. A draining node's copy does not count, because that
   node may be leaving at the same time and counting on this one.
 - A volume's store that this node has not read counts as the last copy, because its content is unknown.
+- Branches are never copied. One that would be kept forever refuses the departure at once.
 - Without `force`, the last check happens after this node's programs with volumes have stopped.
 - A departure that is refused or canceled leaves the node's contribution as it was.
 """
@@ -30,7 +31,7 @@ from colla.core.volumes.status import is_draining
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ObjectId, ServiceId, short_id
 from colla.model.service import Service
-from colla.model.volume import VolumePosition, VolumeStatus
+from colla.model.volume import VolumeBranch, VolumePosition, VolumeStatus
 from colla.node.api.routes import NodeComponents
 from colla.node.object_service import PLACE_TIMEOUT_S
 from colla.node.operations import ApiOperation
@@ -71,13 +72,37 @@ def has_other_copy(
     )
 
 
-def _make_refusal(last_copies: Sequence[str]) -> CollaError:
-    more = f" and {len(last_copies) - LISTED_MAX} more" if len(last_copies) > LISTED_MAX else ""
+def list_last_branches(
+    own: Sequence[VolumeBranch], status: VolumeStatus, others: Sequence[NodeId]
+) -> list[str]:
+    """Return the names of the branches in `own` that none of the nodes `others` stores.
+
+    A branch that expires is left out, because it holds no acknowledged write.
+    """
+    reported = (one.contents for one in status.replicas if one.node in others and one.contents)
+    elsewhere = [branch.name for contents in reported for branch in contents.branches]
+    return [one.name for one in own if not one.until_ms and one.name not in elsewhere]
+
+
+def _make_refusal(last_copies: Sequence[str], branches: Sequence[str] = ()) -> CollaError:
+    """Return the `last_copy` error for descriptions of data, and for branches written as SERVICE@BRANCH."""
+    listed, hints = [*last_copies, *(f"the branch {one}" for one in branches)], []
+    more = f" and {len(listed) - LISTED_MAX} more" if len(listed) > LISTED_MAX else ""
+    if last_copies:
+        hints.append(
+            "Start or invite a node that contributes disk space and is not draining, or remove what you no "
+            "longer need."
+        )
+    if branches:
+        service, _, name = branches[0].rpartition("@")
+        hints.append(
+            f"A branch stays on its node. Save it with `colla volume export {service} --at {name}` if you "
+            f"need it, and delete it with `colla snapshot rm {branches[0]}`."
+        )
     return CollaError(
         "last_copy",
-        f"No other online node has a copy of {', '.join(last_copies[:LISTED_MAX])}{more}.",
-        "Start or invite a node that contributes disk space and is not draining, or remove what you no "
-        "longer need. Pass --force to go ahead anyway; the group may then lose these data.",
+        f"No other online node has a copy of {', '.join(listed[:LISTED_MAX])}{more}.",
+        " ".join([*hints, "Pass --force to go ahead anyway; the group may then lose these data."]),
     )
 
 
@@ -110,16 +135,18 @@ class GroupDeparture:
             and time.time() - node.started_s < PEERS_WAIT_S
         ):
             await asyncio.sleep(POLL_S)
+        branches = await self._list_last_branches()
         try:
             self._check_administrators()
         except CollaError as error:
             # The user may answer with --force, and must know everything that it overrides.
-            if last_copies := await self._list_last_copies(copy=False):
-                text = f"{error.message} {_make_refusal(last_copies).message}"
+            if (last_copies := await self._list_last_copies(copy=False)) or branches:
+                text = f"{error.message} {_make_refusal(last_copies, branches).message}"
                 raise CollaError(error.code, text, error.hint) from None
             raise
-        if not self._has_receiver() and (last_copies := await self._list_last_copies(copy=False)):
-            raise _make_refusal(last_copies)
+        last_copies = [] if self._has_receiver() else await self._list_last_copies(copy=False)
+        if last_copies or branches:
+            raise _make_refusal(last_copies, branches)
 
     def _check_administrators(self) -> None:
         """Raise `last_administrator` unless the other members verifiably keep an administrator's key."""
@@ -188,8 +215,11 @@ class GroupDeparture:
             await ShutdownTimer().wait_for("the volume handover", handover, DRAIN_WAIT_S)
         if not (force and skip_drain):
             await self._wait_for_copies(SETTLE_S, force)
-        if self._last_copies:
-            log.warning("%s%s", STOPPING_LOG_PREFIX, _make_refusal(self._last_copies).message)
+        branches = await self._list_last_branches()  # The handover itself may have made one.
+        if branches and not force:
+            raise _make_refusal((), branches)
+        if self._last_copies or branches:
+            log.warning("%s%s", STOPPING_LOG_PREFIX, _make_refusal(self._last_copies, branches).message)
 
     async def _wait_for_copies(self, stall_s: float, force: bool) -> None:
         """Wait until others have all that this node stores now. Raise `last_copy` if not, unless `force`."""
@@ -247,6 +277,18 @@ class GroupDeparture:
                 found.append(service)
         return found
 
+    async def _list_last_branches(self) -> list[str]:
+        """Return the lasting branches that only this node stores, each as SERVICE@BRANCH."""
+        core, found = self._node.core, []
+        for service in core.catalog.services():
+            controller = core.volumes.controllers.get(service.id)
+            own = controller.voter.contents.branches if controller else ()
+            if any(not one.until_ms for one in own):
+                status: VolumeStatus = await self._submit(DescribeVolume(service.id))
+                names = list_last_branches(own, status, self._list_staying_nodes())
+                found += [f"{core.display_name(service)}@{name}" for name in names]
+        return found
+
     async def _list_last_volume_copies(self, service: Service, copy: bool) -> list[str]:
         node, found = self._node, []
         status: VolumeStatus = await self._submit(DescribeVolume(service.id))
@@ -262,10 +304,6 @@ class GroupDeparture:
         # A primary keeps the only vote of a volume with one replica until it has stopped the program.
         if wanted.number and not has_other_copy(status, wanted, others, as_voter=node.core.own.leaving):
             found.append(f"the volume of {service.name}")
-        elsewhere = [one.name for peer in others if peer in reported for one in reported[peer].branches]
-        found += [
-            f"the branch {one.name} of {service.name}" for one in own.branches if one.name not in elsewhere
-        ]
         holders = await node.snapshot_service.find_holders(status)
         retained = node.volumes.get_snapshots(service.id).digests
         snapshots = [
