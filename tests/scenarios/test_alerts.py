@@ -549,3 +549,18 @@ def test_subscriber_with_one_sender_is_told_what_to_do() -> None:
     closed = warn(allows_any_node=False, senders=AllowedNodes(nodes=(group[1].node.hex(),)))
     assert "`colla node contribute --egress` on n1" in closed
     assert warn() == ""
+
+
+def test_alert_that_is_sent_after_its_cause_has_ended_says_so() -> None:
+    group = start_group(2)
+    deploy_on(group, "web", group[0], group[1])
+    subscribe(group, group[0], allows_any_node=False)
+    group.run(20.0)
+    group[0].alerts.error = "the server is down"
+    group[1].kill()
+    group.run(50.0)
+    group.restart(group[1])
+    group.run(30.0)
+    group[0].alerts.error = ""
+    expect(group, AT_RISK.format("web"), SAFE.format("web"))
+    assert "has ended in the meantime. Run `colla why web`" in group[0].alerts.delivered[0].effect.text

@@ -414,10 +414,14 @@ class AlertNotifier:
         self, entry: NotificationEntry, condition: AlertCondition | None, now: Instant
     ) -> AlertChange:
         sentences = [condition.text] if condition is not None and condition.is_failing else []
+        if condition is not None and condition.is_failing is False:
+            sentences.append("This has ended in the meantime.")
         if (minutes := (now.wall_ms - entry.queued_ms) // 60_000) > 1:
             sentences.append(f"This message was due {minutes} minutes ago, but could not be delivered.")
         if entry.cause == "down" and not (condition and condition.is_failing):
             sentences.append(f"Run `colla service incidents {entry.label}` to see the cause.")
+        if entry.cause == "tolerance" and not (condition and condition.is_failing):
+            sentences.append(f"Run `colla why {entry.label}` to see its current state.")
         return AlertChange(replace(self._follow(entry, now), state="firing"), " ".join(sentences))
 
     def _make_resolution(
