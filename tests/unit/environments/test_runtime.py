@@ -412,3 +412,17 @@ async def test_http_health_check_classifies_responses(tmp_path, answer, problem)
 def test_invalid_health_paths_are_rejected(path):
     with pytest.raises(EnvironmentCallError):
         validate_health_check(HealthCheck(path=path))
+
+
+def test_reason_why_a_command_cannot_start_is_a_whole_line() -> None:
+    config = {
+        "command": ["nosuch"],
+        "contained": True,
+        "listen": "port",
+        "rlimits": {},
+        "cwd": "/",
+        "group": None,
+    }
+    code = f"from colla.environments.shim.main import exec_program; exec_program({config}, {{}}, [1, 2, 1])"
+    result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
+    assert (result.returncode, result.stdout) == (127, "nosuch: No such file or directory\n")

@@ -217,7 +217,7 @@ class Shim:
         problem = os.read(reads[2], 4096)
         os.close(reads[2])
         if problem:
-            self.write_status(failed=problem.decode(errors="replace"))
+            self.write_status(failed=problem.decode(errors="replace").removesuffix("\n"))
             os.waitpid(self.program_pid, 0)
             sys.exit(127)
         self.write_status(program=self.program_pid, port=self.port)
@@ -557,9 +557,9 @@ def exec_program(config: dict[str, Any], env: dict[str, str], writes: list[int])
             apply_landlock(config["fence"], int(env["PORT"]))
         os.execvpe(command[0], command, env)
     except OSError as problem:
-        os.write(writes[2], f"{config['command'][0]}: {problem.strerror or problem}".encode())
+        os.write(writes[2], f"{config['command'][0]}: {problem.strerror or problem}\n".encode())
     except BaseException as problem:
-        os.write(writes[2], repr(problem).encode())
+        os.write(writes[2], f"{problem!r}\n".encode())
     os._exit(127)
 
 
