@@ -196,8 +196,9 @@ LOG_SIGNATURES: Final = (
     ),
     FailureSignature(
         r"no such table|relation \S+ does not exist",
-        "The service's database has no tables yet.",
-        "Make the start command create them.{keep_database}",
+        "A table is missing from the service's database.",
+        "Make the release command or the start command create it before it is used.{keep_database}",
+        compose_hint="Run the migration that creates it before it is used.{keep_database}",
     ),
     FailureSignature(
         r"address already in use|EADDRINUSE",

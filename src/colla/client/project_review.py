@@ -86,6 +86,8 @@ def review_project(
     if specification.workers:
         where = "There is no web process. Each replica runs" if get_main_worker(specification) else "Workers:"
         notes.append(f"{where} {format_names(specification.workers)}.")
+    if specification.jobs:
+        notes.append(f"Scheduled jobs: {format_names(specification.jobs)}.")
     return ProjectReview(tuple(notes), tuple(warnings), report.denied)
 
 

@@ -101,5 +101,5 @@ async def _build_failure(client: Client, name: str, phase: ReleasePhaseInfo, tex
     return CollaError(
         "release_failed",
         f"{name}: version {phase.version} was not released. {phase.reason} {outcome}",
-        cause.hint or "Correct the cause, and deploy again.",
+        f"{cause.text} {cause.hint or 'Correct the cause, and deploy again.'}",
     )

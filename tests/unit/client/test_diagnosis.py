@@ -111,7 +111,7 @@ def test_containers_get_advice_that_they_can_follow(line: str, of_image: str, of
         ("OSError: [Errno 30] Read-only file system: '/state.db'", "write to $COLLA_DATA, which is /app"),
         ("mkdir: cannot create directory \u2018/var\u2019: Read-only file system", "--volume /var "),
         ("open /var/lib/x/a: read-only file system", "--volume /var/lib/x "),
-        ("no such table: users", "create them."),
+        ("no such table: users", "create it before it is used."),
         ("no such host", "It has Internet access"),
         ("API_KEY is required", "already has API_KEY"),
     ],

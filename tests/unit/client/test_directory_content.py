@@ -84,6 +84,10 @@ def test_a_directory_with_only_a_virtual_environment_runs(tmp_path: Path, name: 
         ({"index.php": "", "data/.user.ini": ""}, "data/.user.ini"),
         ({"Procfile": "release: migrate\nweb: run\nworker: work\n# old: x"}, "Workers: worker."),
         (
+            {"Procfile": "web: run", "colla.toml": "jobs.tick = {schedule = '@daily', command = 'tick'}"},
+            "Scheduled jobs: tick.",
+        ),
+        (
             {"colla.toml": "command = 'run'", "Procfile": "web: x", "compose.yaml": ""},
             "Procfile, compose.yaml",
         ),
