@@ -179,6 +179,16 @@ CommandHandler = Callable[..., Awaitable[None]]
 class WrappedHelpCommand(TyperCommand):
     """A command whose help wraps at word boundaries."""
 
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        """Parse `args`. If they include another program's command, an unknown option gets a hint."""
+        try:
+            return super().parse_args(ctx, args)
+        except Exception as error:  # Typer does not export `NoSuchOption`.
+            takes_command = any(one.metavar == "COMMAND" and one.nargs == -1 for one in self.params)
+            if takes_command and type(error).__name__ == "NoSuchOption":
+                ctx.fail(f"{str(error).rstrip('.')}. If it belongs to COMMAND, put `--` before COMMAND.")
+            raise
+
     def format_help(self, ctx: Any, formatter: Any) -> None:
         formatter.write(format_help(self, ctx))
 

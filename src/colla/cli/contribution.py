@@ -50,6 +50,7 @@ from colla.platforms import IS_LINUX, check_environments
 DEFAULT_DISK_BYTES_MAX = 10_000_000_000
 BUILT_IN_ENVIRONMENTS = ("static", "process", "wasm", "container", "kubernetes")
 ENVIRONMENTS_WAIT_S = 20.0
+FORWARDING_HINT = " (turn it on with --forwarding)"
 PANEL = "Contribution of this node"
 ANY, NONE = "any", "none"
 LOCAL_PROXIES = ("127.0.0.1", "::1")
@@ -722,7 +723,7 @@ def report_contribution_changes(out: CommandOutput, before: Contribution, after:
     """
     for (label, old), (_, new) in zip(*map(describe_contribution, (before, after)), strict=True):
         if old != new:
-            out.note(f"Changed {label}: {old} -> {new}")
+            out.note(f"Changed {label}: {old.removesuffix(FORWARDING_HINT)} -> {new}")
     old_lists, new_lists = _list_entries(before), _list_entries(after)
     for label, entries in old_lists.items():
         removed = [one for one in entries if one not in new_lists[label]]
@@ -787,7 +788,7 @@ def _describe_https(contribution: Contribution) -> str:
 
 def _describe_forwarding(contribution: Contribution) -> str:
     if contribution.forwarding is not True:
-        return "no (turn it on with --forwarding)"
+        return f"no{FORWARDING_HINT}"
     return "not while paused" if contribution.paused else "yes"
 
 

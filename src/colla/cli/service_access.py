@@ -208,6 +208,13 @@ async def execute(
     """
     code: int | None = None
     async with context.open_client() as client:
+        # In `colla exec shop sh -c LINE`, the option is colla's, and the shell would silently run nothing.
+        if container and (await client.get_service(name)).specification.environment == "process":
+            raise CollaError(
+                "bad_usage",
+                f"{name} has no containers, so --container (-c) does not apply.",
+                "If -c belongs to COMMAND, put `--` before COMMAND.",
+            )
         async for output in client.exec(
             name, tuple(words), node=node_name, timeout_s=timeout, container=container
         ):

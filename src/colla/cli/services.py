@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import re
 import shlex
 import time
@@ -49,6 +50,7 @@ from colla.cli.output import (
 )
 from colla.cli.service_access import check_active
 from colla.client.client import Client
+from colla.client.egress_diagnosis import REQUEST_HINT, format_blocked_warning, is_network_error
 from colla.model.errors import CollaError
 from colla.model.service import REPLICAS_MAX
 
@@ -178,6 +180,7 @@ async def inspect_service(
         context.out.print_json(report)
         return
     plain, size = context.out.hides_details(verbose), format_size(report.object_bytes)
+    release = report.specification.release_command
     context.out.print_pairs(
         (
             ("service", report.name),
@@ -190,6 +193,7 @@ async def inspect_service(
             ("public", "yes" if report.specification.public else "no"),
             ("domains", format_list(report.specification.domains)),
             *((("missing secrets", format_list(report.secrets_missing)),) if report.secrets_missing else ()),
+            *((("release command", shlex.join(release)),) if release else ()),
             *((f"worker {key}", shlex.join(words)) for key, words in report.specification.workers.items()),
             *((f"job {key}", job.schedule) for key, job in report.specification.jobs.items()),
             ("allowed", _format_allowed(report)),
@@ -514,7 +518,7 @@ async def show_logs(
         colla logs shop --tail 20
         colla logs shop --follow
     """
-    seen = False
+    seen = has_network_error = False
     async with context.open_client() as client:
         async for line in client.stream_logs(name, lines, follow=follow):
             if container and line.stream != "note" and not line.text.startswith(f"{container} | "):
@@ -527,6 +531,9 @@ async def show_logs(
             else:
                 clock = time.strftime("%H:%M:%S", time.localtime(line.at_s))
                 context.out.print_row((clock, line.node, line.text))
+                if not has_network_error and is_network_error(line.text):
+                    has_network_error = True
+                    await _note_missing_egress(context, client, name)
             seen = True
         report = await client.get_service(name) if not seen else None
     if report is not None and not context.out.json:
@@ -536,6 +543,22 @@ async def show_logs(
             else "No replica is running."
         )
         context.out.note(f"There are no logs. {runs}")
+
+
+async def _note_missing_egress(context: CommandContext, client: Client, name: str) -> None:
+    """Explain a network error in the logs if the service has no egress. Its node sees no such connection."""
+    if not (await client.get_service(name)).specification.needs_egress:
+        context.out.note(f"{name} cannot reach other hosts, because it has no network. {REQUEST_HINT}")
+
+
+async def _warn_about_blocked_connections(
+    context: CommandContext, client: Client, report: ServiceInfo
+) -> None:
+    """Warn if the recent logs that the user may read show a connection that egress rules prevented."""
+    with contextlib.suppress(CollaError):
+        log_lines = [line.text async for line in client.stream_logs(report.name) if line.number]
+        if warning := format_blocked_warning(report.specification, log_lines):
+            context.out.warn(warning)
 
 
 async def explain_service(
@@ -552,7 +575,9 @@ async def explain_service(
     async with context.open_client() as client:
         report = await client.explain_placement(name, advice=True)
         if report.serving_versions:
-            await warn_about_unpersisted_files(context, client, await client.get_service(name))
+            service = await client.get_service(name)
+            await warn_about_unpersisted_files(context, client, service)
+            await _warn_about_blocked_connections(context, client, service)
     if context.out.json:
         context.out.print_json(report)
     elif context.out.hides_details(verbose):

@@ -71,6 +71,11 @@ def describe_egress(specification: Specification, log_lines: Sequence[str]) -> s
     return "It has Internet access over TCP, so check the host's name and port."
 
 
+def is_network_error(log_line: str) -> bool:
+    """Return whether a program reports in this line that it found no host or no route."""
+    return re.search(NO_NETWORK_PATTERN, log_line[:1000], re.IGNORECASE) is not None
+
+
 def format_blocked_warning(specification: Specification, log_lines: Sequence[str]) -> str:
     """Return a warning if the log of a running service shows a limit of its egress, and otherwise ""."""
     if blocked := find_blocked_connection(log_lines):
@@ -81,9 +86,7 @@ def format_blocked_warning(specification: Specification, log_lines: Sequence[str
             "$HTTPS_PROXY, which mail libraries and some other programs ignore. Run `colla doctor` on its "
             "node to see why."
         )
-    if not specification.needs_egress and any(
-        re.search(NO_NETWORK_PATTERN, line[:1000], re.IGNORECASE) for line in log_lines
-    ):
+    if not specification.needs_egress and any(map(is_network_error, log_lines)):
         return (
             f"{specification.name} is running, but its log shows that it could not reach another host. "
             f"{REQUEST_HINT}"

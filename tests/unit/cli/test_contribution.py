@@ -20,7 +20,9 @@ from colla.cli.contribution import (
     describe_contribution,
     inspect_host,
     parse_agents,
+    report_contribution_changes,
 )
+from colla.cli.output import CommandOutput
 from colla.client.engine_probe import WorkingEngine
 from colla.model.contribution import ALL_AGENTS, NO_CONTRIBUTION, AgentKind
 from colla.model.errors import CollaError
@@ -255,3 +257,9 @@ def test_signs_edit_lists_and_raise_limits() -> None:
     for wrong in ({"environments": "+wasm,static"}, {"environments": "-proces"}, {"memory": "+13GiB"}):
         with pytest.raises(typer.BadParameter):
             apply_contribution_options(ContributionOptions(**wrong), base, BIG)
+
+
+def test_turning_forwarding_on_does_not_advise_turning_it_on(capsys: pytest.CaptureFixture[str]) -> None:
+    after = msgspec.structs.replace(NO_CONTRIBUTION, forwarding=True)
+    report_contribution_changes(CommandOutput(json=False), NO_CONTRIBUTION, after)
+    assert capsys.readouterr().err == "Changed forwarding: no -> yes\n"

@@ -15,6 +15,7 @@ import pytest
 from typer.testing import Result
 
 from colla.api import types
+from colla.model.service import EGRESS_USE
 
 RunColla = Callable[..., Result]
 
@@ -249,3 +250,43 @@ def test_the_first_help_fits_a_screen_and_names_only_real_commands(colla: RunCol
     assert len(text.splitlines()) < 24 and max(map(len, text.splitlines())) <= 80
     named = {words.strip() for words in re.findall(r"(?m)^  colla ([a-z]+(?: [a-z]+)?)", text)} - {"help"}
     assert len(named) > 10 and [one for one in named if colla(*one.split(), "--help").exit_code] == []
+
+
+@pytest.mark.parametrize("command", ["logs", "why"])
+@pytest.mark.parametrize(("uses", "hints"), [((), 1), ((EGRESS_USE,), 0)])
+def test_network_error_of_a_service_without_egress_is_explained_once(
+    colla: RunColla, node: Any, samples: Any, command: str, uses: tuple[str, ...], hints: int
+) -> None:
+    line = samples.line("vps", "URLError: <urlopen error [Errno 101] Network is unreachable>")
+    specification = types.Specification("blog", "container", uses=uses)
+    node.respond("GET services/blog", samples.service("blog", "vps", specification=specification))
+    node.respond("GET services/blog/logs", [line, line])
+    why = types.WhyResponse("blog", "vps", 3, 1, 1, (), (), serving_versions=(1,))
+    node.respond("GET services/blog/why", why)
+    result = colla(command, "blog")
+    assert (result.exit_code, result.stderr.count("deploy it with --internet")) == (0, hints)
+
+
+def test_inspect_shows_the_release_command(colla: RunColla, node: Any, samples: Any) -> None:
+    specification = types.Specification("blog", "process", release_command=("./migrate", "--all"))
+    node.respond("GET services/blog", samples.service("blog", "vps", specification=specification))
+    assert "release command\t./migrate --all\n" in colla("inspect", "blog").stdout
+
+
+@pytest.mark.parametrize(
+    ("line", "has_hint"), [("run blog ls -l", True), ("exec blog ls -l", True), ("ps blog -l", False)]
+)
+def test_unknown_option_after_a_remote_command_suggests_the_separator(
+    colla: RunColla, line: str, has_hint: bool
+) -> None:
+    result = colla(*line.split())
+    text = " ".join(result.stderr.replace("│", " ").split())
+    assert (result.exit_code, "-l" in text, "put `--` before COMMAND" in text) == (2, True, has_hint)
+
+
+def test_exec_does_not_drop_the_option_of_a_shell(colla: RunColla, node: Any, samples: Any) -> None:
+    specification = types.Specification("blog", "process")
+    node.respond("GET services/blog", samples.service("blog", "vps", specification=specification))
+    result = colla("exec", "blog", "sh", "-c", "date")
+    assert result.exit_code == 2 and "put `--` before COMMAND" in result.stderr
+    assert not node.bodies("POST services/blog/exec")
