@@ -105,4 +105,8 @@ def run_cluster(directory: Path) -> Iterator[KubernetesCluster]:
         process.communicate()
         remove = ("-depth", "-type", "d", "-path", f"*/{cgroup}*", "-delete")
         subprocess.run(["find", "/sys/fs/cgroup", "-ignore_readdir_race", *remove], check=True)
+        # Podman's overlay driver mounts its directory onto itself, and the next run could not delete that.
+        for mount in reversed(psutil.disk_partitions(all=True)):
+            if Path(mount.mountpoint).is_relative_to(directory):
+                subprocess.run(["umount", "--lazy", mount.mountpoint], check=True)
         shutil.rmtree(directory / "containerd", ignore_errors=True)
