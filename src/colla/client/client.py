@@ -1376,5 +1376,5 @@ def _absolute_path(path: Path) -> str:
 
 def _not_running_error() -> CollaError:
     return CollaError(
-        "not_running", "colla is not running for this group on this machine.", "Start it with `colla up`."
+        "not_running", "colla is not running for this group on this machine.", "Start it with `colla up -d`."
     )

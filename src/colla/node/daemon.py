@@ -551,7 +551,7 @@ class NodeDaemon:
         # the group.
         self.node_events.close()
         self.core_client.fail_all(
-            CollaError("not_running", "The node is shutting down.", "Start it with `colla up`.")
+            CollaError("not_running", "The node is shutting down.", "Start it with `colla up -d`.")
         )
         # Caddy stops before the gateway. A browser retries a refused connection elsewhere, but not a 502.
         await asyncio.gather(self.api.close(), self.https.close())

@@ -368,7 +368,7 @@ class VolumeStatusCollector:
             )
         if configuration.consistent and len(voting) < placement.CONSISTENT_VOTERS_MIN and len(disks) > 1:
             found.append(
-                "automatic failover needs three nodes that are usually online, or "
+                "automatic failover needs three nodes that accept the service and are usually online, or "
                 'consistency = "available" under [volume]'
             )
         return found
