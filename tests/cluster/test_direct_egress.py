@@ -46,8 +46,8 @@ import socket, struct, sys, threading
 def serve(client):
     with client, client.makefile("rb") as lines:
         if client.getsockname()[1] == 8081:
-            client.recv(999)
-            client.sendall(b"HTTP/1.0 200 OK\\r\\n\\r\\nthe first half")
+            body = b"" if b"/head" in client.recv(999) else b"the first half"
+            client.sendall(b"HTTP/1.0 200 OK\\r\\n\\r\\n" + body)
             client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         elif client.getsockname()[1] != 8080:
             client.sendall(b"220 " + sys.argv[1].encode() + b"\\r\\n")
@@ -307,7 +307,8 @@ async def check_containers(home: HomeNetwork, node: RealNode, image: Path) -> No
     for name in ("single", "pod"):
         await eventually(lambda one=name: get_replica_locations(node, one), f"{name} runs")
         await check(name, allowed | forbidden | {"127.0.0.1": "hello from the pod"})
-    download = f"busybox wget -q -O /dev/null http://{OUTSIDE_NAME}:{RESET_PORT}/ 2>&1 || true"
+    # BusyBox's wget ignores an error that the same `fread` returns along with data, so there is no body.
+    download = f"busybox wget -q -O /dev/null http://{OUTSIDE_NAME}:{RESET_PORT}/head 2>&1 || true"
     assert "reset by peer" in await run("single", download)
     assert "proxy" not in (await run("single", "busybox env")).lower()
     assert "172.29.0." in await run("pod", "busybox nslookup -type=a admin")
