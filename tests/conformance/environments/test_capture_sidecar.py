@@ -453,8 +453,12 @@ def test_postgresql_recovers_from_each_consistency_point(followed):
         ask = lambda what: int(run("psql", "-Atc", "select " + what))
         if new := not os.listdir(data):
             run("initdb", "-A", "trust", "--no-sync")
-        subprocess.Popen(["postgres", "-k", "/tmp"])
-        while subprocess.call(["pg_isready", "-q"]): time.sleep(0.2)
+        # In the new PID namespace, pg_isready may get the pid that this file names as the running server.
+        (data / "postmaster.pid").unlink(missing_ok=True)
+        server = subprocess.Popen(["postgres", "-k", "/tmp"])
+        while subprocess.call(["pg_isready", "-q"]):
+            assert server.poll() is None
+            time.sleep(0.2)
         if new:
             run("pgbench", "-iq")
         sums = dict(accounts="abalance", branches="bbalance", tellers="tbalance", history="delta")
