@@ -11,9 +11,7 @@ import itertools
 import json
 import os
 import shutil
-import socket
 import sqlite3
-import subprocess
 import sys
 import time
 from collections.abc import AsyncIterator, Iterator
@@ -24,14 +22,13 @@ import aiohttp
 import pytest
 from earlier_version import install_earlier_version, prepare_earlier_node
 from real_nodes import RealNode, everything, sees_nodes
+from s3_server import CREDENTIALS, serve_s3
 from waiting import eventually
 
 from colla.api import types
 from colla.model.contribution import NO_CONTRIBUTION, Contribution
 from demo import wiki
 
-RCLONE = Path(sys.prefix) / "rclone" / "bin" / "rclone"
-CREDENTIALS = {"AWS_ACCESS_KEY_ID": "anna-access", "AWS_SECRET_ACCESS_KEY": "anna-secret-for-the-bucket"}
 PROGRAM = Path(wiki.__file__).read_bytes()
 SECRET = "the password of the wiki"
 pytestmark = [
@@ -128,15 +125,8 @@ async def cluster(tmp_path: Path) -> AsyncIterator[BackupCluster]:
 
 @pytest.fixture
 def s3_port(tmp_path: Path) -> Iterator[int]:
-    if not RCLONE.exists():
-        pytest.skip("rclone from conda-forge is not installed")
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        port = probe.getsockname()[1]
-    (tmp_path / "s3").mkdir()
-    options = (f"--addr=127.0.0.1:{port}", f"--auth-key={','.join(CREDENTIALS.values())}", "--config=")
-    with subprocess.Popen([RCLONE, "serve", "s3", *options, tmp_path / "s3"]) as server:
+    with serve_s3(tmp_path / "s3") as port:
         yield port
-        server.kill()
 
 
 async def get_schedule(node: RealNode) -> types.BackupScheduleInfo:

@@ -164,7 +164,7 @@ class ContainerCluster:
 
 
 @contextmanager
-def _private_lan() -> Iterator[None]:
+def private_lan() -> Iterator[None]:
     """Move this thread, and the processes that it starts, into a private network namespace."""
     with Path("/proc/thread-self/ns/net").open("rb") as before:
         system_call("unshare", NAMESPACES["net"])
@@ -187,7 +187,7 @@ async def container_cluster(
     """
     async with AsyncExitStack() as stack:
         nobody = stack.enter_context(unprivileged_user())
-        stack.enter_context(_private_lan())
+        stack.enter_context(private_lan())
         variables = stack.enter_context(registry(nobody.directory))
         nodes = [
             ContainerNode(nobody.directory, f"home{number}", user, docker_modes.get(user, ""))

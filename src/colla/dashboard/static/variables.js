@@ -8,6 +8,9 @@ import { html, useRef, useState } from './vendor/preact-htm.js'
 const labels = {
   variables: 'Environment variables',
   variablesHint: 'Every member can read these. A change restarts the service, and later deploys keep it.',
+  podHint: 'A value that is set here is stored as a secret. A change restarts the service, and later deploys '
+    + 'keep it.',
+  storedAs: secret => `Stored as the secret ${secret}`,
   noVariables: 'No variables are set.',
   name: 'Variable name',
   value: 'Value',
@@ -38,6 +41,9 @@ const labels = {
   unreadable: name => `This node has no key for ${name}.`,
 }
 const NAME_PATTERN = '[A-Za-z_][A-Za-z0-9_.\\-]*'
+
+/** Return the name of the secret that holds a pod's value (see `model/service_variables.py`), if any. */
+const findOwnSecret = value => /^\{\{secret:(ENV_SET_\w+)\}\}$/.exec(value)?.[1]
 
 /** Put values into the form inside `card`, and move the focus to its value. */
 function prefill(card, values) {
@@ -70,17 +76,21 @@ function Variables({ service, variables, refresh }) {
     <${Warning} text=${result.warning}><${ActionButton} label=${labels.makeSecret(result.key)}
       action=${() => makeSecret(result)} done=${labels.moved(result.key)} refresh=${refresh} /><//>`
   const containers = (service.specification.containers || []).map(({ name }) => [name, name])
+  // A pod's new value is stored literally, so a saved placeholder would no longer stand for its secret.
+  const edit = (name, value, container) =>
+    prefill(card.current, { name, value: container && value.includes('{{secret:') ? '' : value, container })
   const renderItem = ({ name, value, container }) => html`
-    <${Item} key=${`${container} ${name}`} detail=${html`<samp>${value}</samp>`}
+    <${Item} key=${`${container} ${name}`}
+      detail=${findOwnSecret(value) ? labels.storedAs(findOwnSecret(value)) : html`<samp>${value}</samp>`}
       title=${html`${name}${container && html` <span class="tag">${container}</span>`}`}>
       ${service.can_modify && html`
         <button type="button" aria-label=${`${labels.edit} ${name}`}
-          onClick=${() => prefill(card.current, { name, value, container })}>${labels.edit}</button>
+          onClick=${() => edit(name, value, container)}>${labels.edit}</button>
         <${ActionButton} label=${labels.remove} name=${`${labels.remove} ${name}`} refresh=${refresh}
           question=${labels.confirmRemove(name)} action=${() => change({ unset: [name], container })} />`}
     <//>`
   return html`<div ref=${card}><${Card} title=${labels.variables}>
-    <p class="muted">${labels.variablesHint}</p>
+    <p class="muted">${containers.length ? labels.podHint : labels.variablesHint}</p>
     <${Loaded} value=${variables}>${all => {
       const present = all.filter(one => one.source !== 'removed')
       return present.length ? html`<ul class="list divided">${present.map(renderItem)}</ul>`

@@ -21,7 +21,7 @@ async def check_zone_delegation(core: Core, domain: GroupDomain) -> list[DoctorC
     entries = [core.presence.entry(one.node) for one in gateways if one.is_online and one not in servers]
     if any(one is not None and one.announcement.contribution.name_server is True for one in entries):
         return [DoctorCheck("waiting", "gateways", "A name server has not started yet.")]
-    hint = "Run `colla node contribute --name-server` on two gateways whose addresses never change."
+    hint = _suggest_name_server(core, domain, [one for one in gateways if one not in servers])
     if not servers:
         return [DoctorCheck("problem", "delegation", "No gateway is a name server.", hint)]
     online = [one for one in servers if one.is_online]
@@ -42,6 +42,15 @@ async def check_zone_delegation(core: Core, domain: GroupDomain) -> list[DoctorC
     if len(servers) == 1:
         found.append(DoctorCheck("warning", "delegation", "The domain has only one name server.", hint))
     return [delegation, *found]
+
+
+def _suggest_name_server(core: Core, domain: GroupDomain, candidates: Sequence[GatewayState]) -> str:
+    """Return how to get one more name server. It names a node, so that the dashboard can offer a button."""
+    needed = "The domain needs two, whose addresses never change."
+    if not candidates:
+        return f"{needed} Add a gateway: `colla domain add {domain.name} --gateway NODE`."
+    best = max(candidates, key=lambda one: (one.node == core.identity.node, one.is_online))
+    return f"{needed} Run `colla node contribute --name-server` on {core.node_name(best.node)}."
 
 
 async def _check_name_server(core: Core, domain: GroupDomain, server: GatewayState) -> DoctorCheck:
