@@ -177,25 +177,6 @@ async def test_hanging_health_check_is_killed(bench: ContainerHarness) -> None:
     assert not sleeping()
 
 
-def directories_with_secret(directory: Path) -> list[str]:
-    """Return the top-level directories that contain a file with the secret."""
-    found = []
-    for path in directory.rglob("*"):
-        if path.is_file() and not path.is_symlink() and SECRET.encode() in path.read_bytes():
-            found.append(path.relative_to(directory).parts[0])
-    return sorted(set(found))
-
-
-async def test_only_the_engine_stores_secrets_on_disk(bench: ContainerHarness, site) -> None:
-    """The engine stores them if the driver declares that. colla's own files never contain them."""
-    kept = directories_with_secret(bench.directory)
-    assert "runtime" not in kept
-    assert bool(kept) == bool(bench.driver.info.secrets_on_disk)
-    await site.stop("SIGTERM", 0.2)
-    await site.wait_for_exit()
-    assert "runtime" not in directories_with_secret(bench.directory)
-
-
 async def test_a_terminal_takes_input_and_sizes_and_ends_with_its_caller(site) -> None:
     inputs: asyncio.Queue[TerminalInput] = asyncio.Queue()
     request = TerminalRequest(terminal="a", command=("/bin/sh",), rows=11, columns=55)
@@ -225,3 +206,25 @@ async def test_a_command_without_a_terminal_gets_its_input_unchanged(site) -> No
     request = TerminalRequest(terminal="a", command=("/bin/sh", "-c", script), tty=False, timeout_s=60.0)
     outputs = [one async for one in site.open_terminal(request, inputs)]
     assert "".join(one.text for one in outputs) == "65537\nlate\n" and outputs[-1].exit_code == 3
+
+
+def directories_with_secret(directory: Path) -> list[str]:
+    """Return the top-level directories that contain a file with the secret."""
+    found = []
+    for path in directory.rglob("*"):
+        if path.is_file() and not path.is_symlink() and SECRET.encode() in path.read_bytes():
+            found.append(path.relative_to(directory).parts[0])
+    return sorted(set(found))
+
+
+async def test_only_the_engine_stores_secrets_on_disk(bench: ContainerHarness, site) -> None:
+    """The engine stores them if the driver declares that. colla's own files never contain them.
+
+    This test stops the shared container, so it must stay the last one in this module.
+    """
+    kept = directories_with_secret(bench.directory)
+    assert "runtime" not in kept
+    assert bool(kept) == bool(bench.driver.info.secrets_on_disk)
+    await site.stop("SIGTERM", 0.2)
+    await site.wait_for_exit()
+    assert "runtime" not in directories_with_secret(bench.directory)
