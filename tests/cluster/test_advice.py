@@ -432,7 +432,7 @@ WITHOUT_CASE = {
     "invite create",
         "invite create --file", "invite create --my-node", "node contribute", "object put", "service deploy",
         "service deploy --inactive", "service deploy --secrets", "service exec", "snapshot clone",
-        "metrics enable", "token create", "up --verbose",
+        "metrics enable", "token create", "token create --dashboard", "up --verbose",
     ),
     "The user must choose what to remove or stop, and the command does only that.": (
         "app catalog rm", "down", "environment rm", "group leave", "node autostart --remove", "node pause",
