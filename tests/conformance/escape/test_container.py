@@ -9,6 +9,7 @@ import socket
 import sys
 import tarfile
 from collections.abc import AsyncIterator, Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import oci
@@ -217,6 +218,11 @@ async def answer_as_the_agent(reader: asyncio.StreamReader, writer: asyncio.Stre
         await reader.readuntil(b"\r\n\r\n")
         writer.write(b"HTTP/1.0 200 OK\r\nContent-Length: %d\r\n\r\n" % len(body))
     writer.write(body)
+    if b"network:internet" in body:
+        # The node ends its data like this. Closing at once would mean that the remote host has reset.
+        writer.write_eof()
+        with suppress(ConnectionError):
+            await reader.read()
     writer.close()
 
 
