@@ -51,6 +51,12 @@ class EchoListener:
     def on_link_closed(self, peer: NodeId, reason: str) -> None:
         pass
 
+    def on_dial_slow(self, peer: NodeId) -> None:
+        pass
+
+    def on_addresses_changed(self) -> None:
+        pass
+
     def on_frame_received(self, peer: NodeId, frame: bytes) -> None:
         self.received += 1
         if self.echo:

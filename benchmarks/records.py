@@ -71,7 +71,7 @@ def receive_records(record_set: RecordSet, records: Sequence[Record]) -> list[fl
     for start in range(0, len(records), most):
         batch = [record.signed for record in records[start : start + most]]
         began = time.perf_counter()
-        record_set.receive(batch, NOW)
+        record_set.receive(batch)
         seconds.append(time.perf_counter() - began)
     return seconds
 
