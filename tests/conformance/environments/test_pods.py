@@ -194,6 +194,8 @@ async def test_failing_container_is_restarted_and_then_reported(bench: Container
 @pytest.mark.nightly
 async def test_container_whose_prepared_process_is_discarded_ends_the_pod(bench: ContainerHarness) -> None:
     """Podman's cleanup makes the next start create another process, which colla would not supervise."""
+    if not bench.engine.is_podman:
+        pytest.skip("only Podman prepares a process before the start")
     check = HealthCheck(command=shell("test -e /well"), timeout_s=60.0)
     programs = (ContainerSpec("db", healthcheck=check), ContainerSpec("web", depends_on={"db": "healthy"}))
     spec = bench.pod_spec(image(), *programs, ports=(ContainerPort("web"),), stop_grace_s=1.0)
