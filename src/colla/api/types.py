@@ -4,9 +4,9 @@ Bodies are JSON. IDs are hexadecimal strings, timestamps are Unix time in second
 its unit. Nodes, members and services appear by name unless a field is described as an ID. All types are
 frozen structs, so responses can be cached and compared. Later versions may add fields
 that have defaults.
-"""
 
-from __future__ import annotations
+Annotations are not postponed here, because evaluating them from strings slows down every command.
+"""
 
 from typing import Annotated, Any, Literal
 
@@ -398,7 +398,7 @@ class WhyResponse(msgspec.Struct, frozen=True):
     """Suggestions for improving the service's configuration."""
     missing_links: tuple[tuple[str, str], ...] = ()
     """The pairs of online nodes that cannot reach each other, by name."""
-    fault_tolerance: FaultToleranceInfo | None = None
+    fault_tolerance: "FaultToleranceInfo | None" = None
     """Whether the service would survive a node's failure. Set if it is running and advice was requested."""
 
 

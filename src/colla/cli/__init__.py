@@ -31,6 +31,8 @@ More
   colla help [COMMAND]      List all commands, or explain one
 """
 """The output of `colla --help`. It fits a screen of 80 columns by 24 lines."""
+LOCAL_COMMANDS = ("status", "ls", "ps")
+"""Frequent commands that connect only to the local node, and therefore need no TLS."""
 
 
 def main() -> None:
@@ -43,6 +45,8 @@ def main() -> None:
     # Imports are lazy so that commands start quickly. Imported objects live until exit, so the garbage
     # collector is told not to scan them.
     gc.disable()
+    if arguments[:1] and arguments[0] in LOCAL_COMMANDS:
+        _import_asyncio_without_tls()
     from colla.cli.app import build_cli
 
     if arguments[:1] == ["help"]:
@@ -51,6 +55,15 @@ def main() -> None:
     gc.freeze()
     gc.enable()
     app(arguments, prog_name="colla")
+
+
+def _import_asyncio_without_tls() -> None:
+    """Import asyncio as if Python had been built without OpenSSL, which makes it load faster."""
+    if "ssl" not in sys.modules:
+        sys.modules["ssl"] = None  # type: ignore[assignment]
+        import asyncio  # noqa: F401
+
+        del sys.modules["ssl"]
 
 
 def _print_first_help() -> None:

@@ -32,4 +32,4 @@ def test_status_in_a_pipe_imports_neither_rich_nor_other_commands(home: Path) ->
     assert done.returncode == 3, done.stderr
     modules = {target.partition(".")[0] for target in COMMANDS.values()}
     assert {name for name in modules if f"colla.cli.{name}" in imported} == {"nodes"}
-    assert not imported & {"rich", "aiohttp", "psutil", "colla.core"}
+    assert not imported & {"rich", "aiohttp", "psutil", "ssl", "colla.core"}
