@@ -81,6 +81,8 @@ def install() -> None:
         run([*pip, "install", "--quiet", "--no-deps", *FROM_LOCK, "-r", str(LOCK)])
     own = ["--no-deps", "--no-build-isolation", "--offline", "--python", PYTHON, "--editable", str(ROOT)]
     run([UV, "pip", "install", "--quiet", *own], environment)
+    # A node that has to compile its modules keeps 5 MB more for as long as it runs.
+    run([PYTHON, "-P", "-c", "import colla.node.__main__, colla.environments.__main__"])
     STAMP.touch()
 
 

@@ -58,7 +58,9 @@ if [ ! -d "$directory" ]; then
   sync -f "$fresh"
   mv -T "$fresh" "$directory"
 fi
-"$directory/bin/python" -I -c 'import colla.installation as i; i.activate_running_program()' </dev/null ||
+# Importing the node rejects a broken program, and spares the node the memory that compiling its modules takes.
+activate='import colla.node.__main__, colla.installation as i; i.activate_running_program()'
+"$directory/bin/python" -I -c "$activate" </dev/null ||
   fail "The program in $directory does not run on this computer (see above). Nothing else was changed."
 
 case $(readlink "$link") in "$programs"/*) rm "$link" ;; esac

@@ -29,7 +29,7 @@ LAUNCHER = r"""@setlocal
 @set /p colla_version=<"%~dp0..\current"
 @"%~dp0..\%colla_version%\python.exe" -m colla %*
 """.replace("\n", "\r\n")
-ACTIVATE = "import colla.installation as i; i.activate_running_program()"
+ACTIVATE = "import colla.node.__main__, colla.installation as i; i.activate_running_program()"
 
 
 def unpack(bundle: bytes, directory: Path) -> None:
