@@ -1,17 +1,12 @@
 """The certificate authorities that outgoing HTTPS requests trust, loaded only when a request needs them.
 
-aiohttp parses the system's certificates twice when it is imported, which costs 2 MB. The node and its
-environments therefore import this module first. In those processes, aiohttp's default context may trust
-nothing, so each HTTPS request must pass the result of `load_trusted_roots`.
+In the node and its environments, aiohttp's default context trusts nothing (see `colla.compact_imports`), so
+each HTTPS request must pass the result of `load_trusted_roots`.
 """
 
 from __future__ import annotations
 
-import importlib
-import os
 import ssl
-
-FILE_VARIABLE = "SSL_CERT_FILE"
 
 
 def load_trusted_roots() -> ssl.SSLContext:
@@ -21,18 +16,3 @@ def load_trusted_roots() -> ssl.SSLContext:
     context = ssl.create_default_context()
     context.load_verify_locations(certifi.where())
     return context
-
-
-def _import_aiohttp_without_roots() -> None:
-    configured = os.environ.get(FILE_VARIABLE)
-    os.environ[FILE_VARIABLE] = os.devnull
-    try:
-        importlib.import_module("aiohttp")
-    finally:
-        if configured is None:
-            del os.environ[FILE_VARIABLE]
-        else:
-            os.environ[FILE_VARIABLE] = configured
-
-
-_import_aiohttp_without_roots()

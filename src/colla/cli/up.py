@@ -25,7 +25,7 @@ import msgspec
 import typer
 
 from colla import service_units
-from colla.api.paths import LOG_NAME, START_ERRORS_NAME, list_group_directories
+from colla.api.paths import LOG_NAME, NODE_MODULE_ARGUMENTS, START_ERRORS_NAME, list_group_directories
 from colla.api.types import ApiError, LocalNodeInfo
 from colla.cli.autostart import AutostartOption, enable_autostart, offer_autostart
 from colla.cli.command import CommandContext, identify_node, poll_until, wait_for_exit
@@ -518,8 +518,8 @@ async def up(
         _pause_service(context, directory)
     words = [("--quiet", quiet), ("--verbose", verbose), ("--json", context.out.json)]
     # The node replaces this process, so that the CLI's libraries do not stay in memory.
-    line = [sys.executable, "-m", "colla.node", str(directory), *(word for word, wanted in words if wanted)]
-    replace_process(line)
+    options = [word for word, wanted in words if wanted]
+    replace_process([sys.executable, *NODE_MODULE_ARGUMENTS, str(directory), *options])
 
 
 def _pause_service(context: CommandContext, directory: Path) -> None:
@@ -645,7 +645,7 @@ def _terminate(process: subprocess.Popen[bytes]) -> None:
 
 
 def _spawn(directory: Path, errors: Path) -> subprocess.Popen[bytes]:
-    line = [sys.executable, "-m", "colla.node", str(directory.absolute()), "--quiet", "--json"]
+    line = [sys.executable, *NODE_MODULE_ARGUMENTS, str(directory.absolute()), "--quiet", "--json"]
     with errors.open("wb") as stream:
         return start_detached(
             line,

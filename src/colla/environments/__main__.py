@@ -10,6 +10,9 @@ The second form prints the OpenAPI document of the environment protocol.
 
 from __future__ import annotations
 
+import colla.compact_imports  # noqa: F401  # It affects only the modules that are imported after it.
+
+# isort: split
 import argparse
 import asyncio
 import os
@@ -20,7 +23,6 @@ from typing import Final
 
 import msgspec
 
-import colla.trusted_roots  # noqa: F401  # It must precede every import of aiohttp.
 from colla.environments import server
 from colla.environments.protocol import EnvironmentCallError
 from colla.environments.runtime import RuntimeDirectory

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import hashlib
 import hmac
+from functools import cached_property
 
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives import hpke
@@ -103,13 +104,20 @@ class DecryptionKey:
     It is derived from the node's Ed25519 signing key. Its `repr` never shows the private key.
     """
 
-    __slots__ = ("_key", "public")
-
     def __init__(self, seed: bytes) -> None:
         """Derive the key from the 32-byte seed of an Ed25519 key, so that no second key has to be stored."""
         # The secret scalar of RFC 8032, section 5.1.5; X25519 clears and sets the same bits.
-        self._key = X25519PrivateKey.from_private_bytes(hashlib.sha512(seed).digest()[:KEY_BYTES])
-        self.public: bytes = self._key.public_key().public_bytes_raw()
+        self._scalar = hashlib.sha512(seed).digest()[:KEY_BYTES]
+
+    @cached_property
+    def _key(self) -> X25519PrivateKey:
+        # The first such key loads 0.5 MB of the library, which a node without secrets does not need.
+        return X25519PrivateKey.from_private_bytes(self._scalar)
+
+    @property
+    def public(self) -> bytes:
+        """The X25519 public key."""
+        return self._key.public_key().public_bytes_raw()
 
     def unwrap(self, wrapped: bytes, info: bytes) -> bytes:
         """Decrypt a secret that `wrap_key` encrypted for this key, and return it.

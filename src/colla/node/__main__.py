@@ -6,6 +6,9 @@ MB). Other versions of colla execute it too (`upgrades/program_switch.py`), so i
 
 from __future__ import annotations
 
+import colla.compact_imports  # noqa: F401  # It affects only the modules that are imported after it.
+
+# isort: split
 import argparse
 import asyncio
 import logging
@@ -15,7 +18,6 @@ from pathlib import Path
 
 import msgspec
 
-import colla.trusted_roots  # noqa: F401  # It must precede every import of aiohttp.
 from colla.api.types import ApiError
 from colla.model.errors import CollaError
 from colla.node.daemon import run_node

@@ -13,13 +13,14 @@ from colla.platforms.processes import find_c_function
 
 ARENA_MAX_PARAMETER = -8
 """The value of `M_ARENA_MAX` for glibc's `mallopt`."""
-ARENAS = 2
+ARENAS = 1
+"""`malloc_trim` does not return the free memory at the end of any arena but the first."""
 FIRST_TRIM_S = 5.0
 TRIM_INTERVAL_S = 120.0
 
 
 def limit_arenas() -> None:
-    """Limit glibc to two malloc arenas, which reduces the memory that the process keeps.
+    """Limit glibc to one malloc arena, which reduces the memory that the process keeps.
 
     Call this before any thread starts. It does nothing if the C library has no `mallopt`.
     """

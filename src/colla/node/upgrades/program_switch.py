@@ -27,7 +27,7 @@ from typing import NoReturn
 import msgspec
 from msgspec.structs import replace
 
-from colla.api.paths import IDENTITY_NAME, START_CHECK_LOG_NAME
+from colla.api.paths import IDENTITY_NAME, NODE_MODULE_ARGUMENTS, START_CHECK_LOG_NAME
 from colla.atomic_file import write_atomically
 from colla.installation import (
     CURRENT,
@@ -110,7 +110,7 @@ def execute_node(directory: Path, python: Path | str, arguments: Sequence[str]) 
         for name in ("PYTHONHOME", "PYTHONPATH"):
             os.environ.pop(name, None)
     replace_process(
-        [str(python), "-P", "-m", "colla.node", *arguments],
+        [str(python), *NODE_MODULE_ARGUMENTS, *arguments],
         is_watched=UPGRADE_OPTION not in arguments,
         on_new_pid=record_process,
     )

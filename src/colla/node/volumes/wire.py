@@ -18,16 +18,18 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable, Iterator
-from typing import Annotated, Generic, TypeVar
+from typing import TYPE_CHECKING, Annotated, Generic, TypeVar
 
 import msgspec
-import zstandard
 from msgspec import Meta
 
 from colla.capture import protocol
 from colla.capture.protocol import FileChange, FileEntry, MalformedMessageError, PageWrite, PathDeletion
 from colla.model.errors import DECODE_ERRORS
 from colla.model.ids import NodeId, ServiceId
+
+if TYPE_CHECKING:
+    from zstandard import ZstdCompressionDict
 from colla.model.volume import Count, VolumeBallot, VolumePosition
 from colla.node.links import LinkError, LinkStream
 from colla.node.links.framing import FrameError, FrameReader, TruncatedStreamError, encode_frame
@@ -540,6 +542,8 @@ def _decode_chunk_write(encoded: bytes) -> ChunkWrite:
 
 def compress(data: bytes, reference: bytes = b"") -> bytes:
     """Compress `data` with zstd, using `reference`, which the receiver must also have, as the dictionary."""
+    import zstandard
+
     return zstandard.ZstdCompressor(dict_data=_dictionary(reference)).compress(data)
 
 
@@ -549,6 +553,8 @@ def decompress(data: bytes, reference: bytes = b"") -> bytes:
     Raises:
         MalformedMessageError: The data is invalid or would expand to more than 2 MiB.
     """
+    import zstandard
+
     try:
         if not 0 <= zstandard.frame_content_size(data) <= FRAME_BYTES_MAX:
             raise MalformedMessageError("the part is too large")
@@ -557,7 +563,9 @@ def decompress(data: bytes, reference: bytes = b"") -> bytes:
         raise MalformedMessageError("the part cannot be decompressed") from error
 
 
-def _dictionary(reference: bytes) -> zstandard.ZstdCompressionDict | None:
+def _dictionary(reference: bytes) -> ZstdCompressionDict | None:
+    import zstandard
+
     return (
         zstandard.ZstdCompressionDict(reference, dict_type=zstandard.DICT_TYPE_RAWCONTENT)
         if reference

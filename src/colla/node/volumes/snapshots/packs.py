@@ -22,7 +22,6 @@ from pathlib import Path
 from typing import Annotated, Final
 
 import msgspec
-import zstandard
 from msgspec import Meta
 
 from colla.capture import protocol
@@ -147,6 +146,8 @@ def encode_index(index: SnapshotIndex) -> bytes:
 
     Raises `CollaError` (`bad_volume_data`) if it is too large to be read back.
     """
+    import zstandard
+
     plain = msgspec.msgpack.encode(index)
     if len(plain) > INDEX_BYTES_MAX:
         raise bad_data_error("it is too large for a snapshot")
@@ -175,7 +176,7 @@ def decode_index(packed: bytes, volume_bytes_max: int = 0) -> SnapshotIndex:
             raise bad_data_error("the snapshot's secrets are too large")
         entries = tuple(IndexedFile(entry, _BLOCKS.decode(blocks)) for entry, blocks in outline.entries)
         index = SnapshotIndex(outline.packs, entries, _SECRETS.decode(outline.secrets), header.format_version)
-    except (zstandard.ZstdError, *DECODE_ERRORS) as error:
+    except DECODE_ERRORS as error:
         raise bad_data_error(f"the snapshot index is malformed ({error})") from None
     if any(block.pack >= len(index.packs) for block in _blocks(index)):
         raise bad_data_error("the snapshot index refers to a pack that it does not list")
@@ -183,9 +184,14 @@ def decode_index(packed: bytes, volume_bytes_max: int = 0) -> SnapshotIndex:
 
 
 def _decompress(packed: bytes, bytes_max: int) -> bytes:
-    if not 0 <= zstandard.frame_content_size(packed) <= bytes_max:
-        raise bad_data_error("a compressed part exceeds its size limit")
-    return zstandard.decompress(packed)
+    import zstandard
+
+    try:
+        if not 0 <= zstandard.frame_content_size(packed) <= bytes_max:
+            raise bad_data_error("a compressed part exceeds its size limit")
+        return zstandard.decompress(packed)
+    except zstandard.ZstdError as error:
+        raise bad_data_error(f"a compressed part is malformed ({error})") from None
 
 
 def _blocks(index: SnapshotIndex) -> Iterator[PackedBlock]:
@@ -240,6 +246,8 @@ class SnapshotWriter:
         scratch: Path,
         store: Callable[[Path], Awaitable[ObjectId]],
     ) -> None:
+        import zstandard
+
         self._reusable, self._scratch, self._store = reusable, scratch, store
         self._compress = zstandard.ZstdCompressor(level=3).compress
         self._numbers: dict[bytes, int] = {}
@@ -356,7 +364,7 @@ class SnapshotReader:
                     yield PageWrite(
                         entry.path, number * (BLOCK_BYTES // PAGE_BYTES), await self._read_block(block)
                     )
-        except (ValueError, zstandard.ZstdError) as error:
+        except ValueError as error:
             raise bad_data_error(str(error)) from None
 
     async def _read_block(self, block: PackedBlock) -> bytes:
