@@ -360,6 +360,7 @@ NODE_EVENTS = {
     "alert_failed": "This node could not deliver an alert, a heartbeat or a test. It says why.",
     "backup_failed": "A backup failed, lacks secrets, or its repository did not pass a check.",
     "snapshot_pruned": "This node deleted its copy of a snapshot early, because it needed the disk space.",
+    "release_failed": "The release of a new version failed or was canceled. It says why.",
     "release_not_recorded": "This node could not record the state of a release. It keeps trying.",
     "snapshot_failed": "A snapshot of a volume could not be created. It is retried in the next hour.",
     "key_write_delayed": (

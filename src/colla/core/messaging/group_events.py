@@ -98,6 +98,7 @@ GROUP_EVENT_KINDS = {
     "keys_given": "keys_given",
     "branched": "branched",
     "volume_consistent": "volume_consistent",
+    "release_failed": "release_failed",
 }
 """Maps the kinds of node events that concern the whole group to the kinds of the resulting group events."""
 AUDITED_KINDS = ("keys_given", "exec")

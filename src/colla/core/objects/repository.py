@@ -345,8 +345,7 @@ class ObjectReferences:
             editors = (service.specification.owner, service.owner, *service.delegates)
             for record in authorized_records(self._membership, versions, *editors):
                 yield decode_spec(record.body).specification
-            if (before := self._catalog.previous_specification(service.id)) is not None:
-                yield before
+            yield from self._catalog.list_rollback_targets(service.id)
             yield service.specification
 
     def object_owners(self) -> Iterator[tuple[ObjectId, MemberId]]:

@@ -4,7 +4,7 @@ A service's desired state is split over several record keys that share its id as
 changes to different aspects do not conflict:
 
 - `spec`: the specification.
-- `before`: the specification before the last update, for rollback.
+- `before`: the specification before the last update, for rollback, and the one before that in case it fails.
 - `fallback`: the specification that is in effect if the latest release phase has failed.
 - `release`: the reports on that phase (see `release_records`).
 - `wanted`: whether the service is active, inactive or in the trash.
@@ -37,6 +37,7 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
+from colla.core.contract.config import RecordConfig
 from colla.core.contract.dispatch import handles
 from colla.core.contract.events import CatalogChanged, InternalEvent, MembershipChanged, RecordsChanged
 from colla.core.contract.roles import Permission
@@ -160,6 +161,8 @@ class SpecificationBody(msgspec.Struct, frozen=True, array_like=True):
         release_id: The ID of the release phase that this version must pass, or 0 if it has none.
         is_released: Whether that phase had passed when the record was written.
         deployment: In the confirmation of a deployment that a deploy key signed, that deployment's mark.
+        earlier: In a `before` record, the encoded body that it replaced, or nothing. That body is the target
+            of a rollback if the update fails and `specification` is in effect again.
     """
 
     nonce: bytes
@@ -171,6 +174,7 @@ class SpecificationBody(msgspec.Struct, frozen=True, array_like=True):
     release_id: ReleaseId = 0
     is_released: bool = False
     deployment: DeploymentMark | None = None
+    earlier: bytes = b""
 
 
 class FallbackBody(msgspec.Struct, frozen=True, array_like=True):
@@ -321,7 +325,9 @@ def check_record(record: Record) -> None:
     if len(subject) != RANDOM_ID_BYTES:
         raise ValueError("the subject is not a valid service ID")
     if kind in (KIND_SPEC, KIND_BEFORE):
-        _check_spec(decode_spec(body), ServiceId(subject))
+        _check_spec(stored := decode_spec(body), ServiceId(subject))
+        if stored.earlier:
+            _check_spec(decode_spec(stored.earlier), ServiceId(subject))
     elif kind == KIND_FALLBACK:
         _check_spec(decode_fallback(body).previous, ServiceId(subject))
     elif kind == KIND_RELEASE:
@@ -607,10 +613,18 @@ class ServiceCatalog:
     def previous_specification(self, service: ServiceId) -> SignedSpecification | None:
         """Return the specification that the service had before its last update, for a rollback.
 
-        The result is None if none was saved. Raises `KeyError` if the service does not exist.
+        An update that failed and was undone does not count. The result is None if none was saved. Raises
+        `KeyError` if the service does not exist.
         """
         body = self._find_previous(service)
         return body.specification if body else None
+
+    def list_rollback_targets(self, service: ServiceId) -> list[SignedSpecification]:
+        """Return the specifications that a rollback needs, whether or not a pending release passes."""
+        bodies = [self._find_previous(service)]
+        if bodies[0] and bodies[0].earlier and self._entries[service].service.release.state == "pending":
+            bodies.append(decode_spec(bodies[0].earlier))
+        return [one.specification for one in bodies if one]
 
     def rollback_settings(self, service: ServiceId) -> ServiceSettings | None:
         """Return the settings that undo the service's last update, or None if no update was saved."""
@@ -626,8 +640,26 @@ class ServiceCatalog:
         return revert_update(current, before, body.outcome)
 
     def _find_previous(self, service: ServiceId) -> SpecificationBody | None:
-        records = self._valid(KIND_BEFORE, service, self._entries[service].authority)
-        return decode_spec(records[0].body) if records else None
+        entry = self._entries[service]
+        records = self._valid(KIND_BEFORE, service, entry.authority)
+        body = decode_spec(records[0].body) if records else None
+        if body and body.earlier and _has_same_program(body.specification, entry.service.specification):
+            return decode_spec(body.earlier)
+        return body
+
+    def _save_previous(
+        self, service: ServiceId, saved: SpecificationBody, after: SignedSpecification, has_release: bool
+    ) -> tuple[RecordKey, bytes]:
+        """Return the `before` record of an update to `after`, with the present target of a rollback in it."""
+        key, replace = RecordKey(KIND_BEFORE, service), msgspec.structs.replace
+        earlier = self._find_previous(service)
+        # Without a release phase, a failed version may have changed the volume, which a rollback restores.
+        can_be_undone = has_release or after.volume is None
+        if earlier and can_be_undone and not _has_same_program(saved.specification, after):
+            body = encode_body(replace(saved, earlier=encode_body(replace(earlier, earlier=b""))))
+            if len(body) <= RecordConfig().body_bytes_max:
+                return key, body
+        return key, encode_body(saved)
 
     def keyed_specification(self, service: ServiceId) -> KeyedSpecification | None:
         """Return the state against which deploy keys act, or None if there is no such service."""
@@ -797,7 +829,7 @@ class ServiceCatalog:
         if remember and (after, wanted.replicas) != (before, existing.replicas):
             outcome = UpdateOutcome(wanted.replicas, after.runs_on, after.volume)
             saved = SpecificationBody(entry.nonce, None, before, existing.origins, existing.replicas, outcome)
-            items.append((RecordKey(KIND_BEFORE, service), encode_body(saved)))
+            items.append(self._save_previous(service, saved, after, bool(release_id)))
         after = replace(after, runs_on=before.runs_on)
         if after != before or release_id:
             return items + self.modify(
@@ -845,7 +877,7 @@ class ServiceCatalog:
             )
             outcome = UpdateOutcome(existing.replicas, runs_on, body.specification.volume)
             saved = SpecificationBody(entry.nonce, None, before, existing.origins, existing.replicas, outcome)
-            items.append((RecordKey(KIND_BEFORE, service), encode_body(saved)))
+            items.append(self._save_previous(service, saved, body.specification, bool(body.release_id)))
             if body.release_id:
                 items.append(
                     (RecordKey(KIND_FALLBACK, service), encode_body(FallbackBody(body.release_id, previous)))
@@ -1499,6 +1531,11 @@ def with_program(specification: SignedSpecification, other: SignedSpecification)
 def is_update(before: SignedSpecification, after: SignedSpecification) -> bool:
     """Return whether two specifications differ in their files or runtime settings."""
     return with_program(before, after) != before
+
+
+def _has_same_program(one: SignedSpecification, other: SignedSpecification) -> bool:
+    # `colla job` changes jobs without an update, and the labels for older nodes can outlast a failed one.
+    return not is_update(one, msgspec.structs.replace(other, jobs=one.jobs, labels=one.labels))
 
 
 def _allowed_nodes(

@@ -111,7 +111,8 @@ class ReleasePhaseCoordinator:
                 self._try_write(service, body, now)
             elif _awaits_command(service):
                 if (assignment := self._choose_assignment(service, now)) is not None:
-                    self._try_write(service, assignment, now)
+                    if self._try_write(service, assignment, now):
+                        self._publish_failure(service, assignment)
                 elif phase.node == self._context.me and not phase.reason:
                     self._run_here(service, now)
             else:
@@ -143,6 +144,12 @@ class ReleasePhaseCoordinator:
         body = ReleaseReportBody(phase.id, request.state, attempt, node, request.reason[:REASON_CHARS_MAX])
         items = [(RecordKey(KIND_RELEASE, service.id), encode_body(body))]
         self._writes.submit_for_request(request_id, TOPIC_CATALOG, items, int, now)
+        self._publish_failure(service, body)
+
+    def _publish_failure(self, service: Service, body: ReleaseReportBody) -> None:
+        if body.state == "failed":
+            text = f"version {service.release.version} was not released. {body.reason}"
+            self._context.outbox.notify("release_failed", text, service=service.id)
 
     def _choose_assignment(self, service: Service, now: Instant) -> ReleaseReportBody | None:
         """As the master, return a new assignment if one is needed, or a failure if all nodes decline."""
@@ -185,9 +192,9 @@ class ReleasePhaseCoordinator:
     def _should_settle(self, service: Service) -> bool:
         return service.release.state != "pending" and not service.release.settled and self._is_editor(service)
 
-    def _try_write(self, service: Service, body: ReleaseReportBody, now: Instant) -> None:
+    def _try_write(self, service: Service, body: ReleaseReportBody, now: Instant) -> bool:
         if self._context.outbox.disk_full:
-            return
+            return False
         try:
             self._writes.submit(
                 TOPIC_CATALOG, [(RecordKey(KIND_RELEASE, service.id), encode_body(body))], now
@@ -197,6 +204,8 @@ class ReleasePhaseCoordinator:
             if error.code not in ("not_ready", "busy"):
                 text = f"{service.name}: the state of its release could not be recorded. {error}"
                 self._context.outbox.notify("release_not_recorded", text, service=service.id)
+            return False
+        return True
 
 
 def _awaits_command(service: Service) -> bool:

@@ -499,8 +499,21 @@ def _find_rollback_snapshot(call: ApiCall[Any], service: Service) -> VolumeSnaps
     )
 
 
-def _is_rollback_empty(call: ApiCall[Any], service: Service) -> bool:
-    return call.core.catalog.rollback_settings(service.id) == ServiceSettings.from_service(service)
+def _refuse_futile_rollback(call: ApiCall[types.RollbackRequest], service: Service, version: int) -> None:
+    """Raise `CollaError` (`no_version`) if a failed update has already been undone as far as requested."""
+    name, with_volume = call.core.display_name(service), call.body.restore_volume
+    is_empty = call.core.catalog.rollback_settings(service.id) == ServiceSettings.from_service(service)
+    hint = "No older version is kept. Deploy the version that you want."
+    if service.release.reverted and (with_volume or is_empty):
+        text = f"The last release of {name} failed, so the version before is already in effect with its data."
+        older = (
+            f"To go back to version {version}, roll back without `--with-volume`, then choose a snapshot "
+            f"from `colla snapshot ls {name}`."
+        )
+        raise CollaError("no_version", text, hint if is_empty else older)
+    if is_empty and not with_volume and not service.release.is_unresolved:
+        text = f"The files and settings of version {version} of {name} are already in effect."
+        raise CollaError("no_version", text, hint)
 
 
 @routes.post(
@@ -520,9 +533,7 @@ async def _rollback(call: ApiCall[types.RollbackRequest]) -> types.RollbackRespo
             f"{name} has no previous version to roll back to.",
             "Deploy the version that you want.",
         )
-    if service.release.reverted and (call.body.restore_volume or _is_rollback_empty(call, service)):
-        text = f"The last release of {name} failed, so the version before is already in effect with its data."
-        raise CollaError("no_version", text, "No older version is kept. Deploy the version that you want.")
+    _refuse_futile_rollback(call, service, before.version)
     if removed := sorted(set(before.secrets) - {one.name for one in service.secrets}):
         text = f"Version {before.version} of {name} needs secrets that are not set: {', '.join(removed)}."
         hint = (

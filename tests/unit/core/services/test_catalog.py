@@ -29,7 +29,8 @@ from colla.core.services.catalog import (
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId, ObjectId, ServiceId, digest
 from colla.model.record import TOPIC_CATALOG, Record, RecordKey, Stamp
-from colla.model.service import ResourceLimits, SignedSpecification
+from colla.model.service import ResourceLimits, SettingOrigins, SignedSpecification, VolumeSpec
+from colla.model.service_settings import ServiceSettings
 
 ADA, BEN, EVE = (MemberId(digest(name)) for name in (b"ada", b"ben", b"eve"))
 
@@ -485,6 +486,23 @@ def test_previous_version_is_tracked_only_from_authorized_writes(ada: CatalogNod
     eve.write(eve.catalog.modify(service, specification("renamed", ADA), ADA), 9.0)
     ada.sync_from(eve)
     assert ada.catalog.previous_specification(service) == specification("calendar", ADA)
+
+
+@pytest.mark.parametrize(
+    ("volume", "padding", "target"),
+    [(None, 0, b"1"), (VolumeSpec(), 0, b"2"), (None, 30_000, b"2")],
+    ids=["skipped", "its volume may need a rollback", "too large to keep"],
+)
+def test_rollback_target_after_an_update_that_failed_to_start(
+    ada: CatalogNode, volume: VolumeSpec | None, padding: int, target: bytes
+) -> None:
+    service = ada.create("calendar")
+    env = {f"K{number}": "x" * 1000 for number in range(padding // 1000)}
+    for files, remember in ((b"1", True), (b"2", True), (b"3", True), (b"2", False)):
+        program = specification("calendar", ADA, object=files * 32, volume=volume, env=env)
+        wanted = ServiceSettings(program, 3, SettingOrigins())
+        ada.write(ada.catalog.update(service, wanted, ADA, remember=remember))
+    assert ada.catalog.previous_specification(service).object == target * 32
 
 
 def test_only_activation_restores_service_from_trash(ada: CatalogNode) -> None:
