@@ -146,6 +146,12 @@ REFUSALS = {
     "cpus": ("node contribute --cpus 0", "", "", "node contribute --cpus"),
     "label": ("node contribute", "", 'labels.site = "my-home"', "node contribute --label"),
     "egress": ("node contribute --no-egress", "--internet", "", "node contribute --egress"),
+    "port-25": (
+        "node contribute --no-egress",
+        "--internet",
+        'labels."colla.port-25" = "yes"',
+        "node contribute --egress --port-25",
+    ),
     "paused": ("node pause", "", "", "node resume"),
     "draining": ("node drain --no-wait", "", "", "node drain --undo"),
     "no-executor": ("node contribute --agents -executor", "", "", "node contribute --agents"),

@@ -17,7 +17,7 @@ from colla.core.services.fault_tolerance import (
 )
 from colla.core.services.requests import CreateService
 from colla.model.contribution import AgentKind, Contribution
-from colla.model.service import VolumeSpec
+from colla.model.service import EGRESS_USE, VolumeSpec
 from colla.node.api.fault_tolerance import describe_fault_tolerance
 from sim.consistency import watch_active_services
 from sim.fault_tolerance import check_each_failure, observe_group
@@ -120,6 +120,42 @@ async def test_service_that_needs_nodes_that_are_often_offline_is_found() -> Non
     report = await sleep_and_report(group[1])
     assert report.outcome == "survives" and report.often_offline_nodes == ("n0", "n1")
     assert "often offline (n0, n1): without them, no other node can run it." in report.summary
+
+
+@pytest.mark.parametrize(
+    ("labels", "egress", "options"),
+    [
+        ({}, False, "--egress"),
+        ({}, True, ""),
+        ({"colla.port-25": "yes"}, True, "--egress --port-25"),
+    ],
+)
+async def test_report_says_how_to_let_another_node_run_a_service_with_egress(
+    labels: dict[str, str], egress: bool, options: str
+) -> None:
+    group = SimGroup(1, ElectionKind.HASHING)
+    first, is_open = group[0], replace(DEFAULT_CONTRIBUTION, egress=True, port_25=True)
+    first.contribute(is_open)
+    wanted = replace(group.make_specification("a", first), uses=(EGRESS_USE,), labels=labels)
+    first.put_object(wanted.object, wanted.object_bytes)
+    group.call(first, CreateService(wanted, 1, True))
+    group.run(2.0)
+    other = group.join(replace(DEFAULT_CONTRIBUTION, egress=egress))
+    group.join(replace(DEFAULT_CONTRIBUTION, paused=True))
+
+    async def report() -> FaultToleranceInfo:
+        watch_active_services(group, renew=True)
+        group.run(10.0)
+        (found,) = await describe_fault_tolerance(
+            SimpleNamespace(core=first.core), observe_group(group, first)
+        )
+        return found
+
+    before = await report()
+    assert before.outcome == ("stops" if options else "survives")
+    assert before.summary.endswith(f"run `colla node contribute {options}` on n1.") == bool(options)
+    other.contribute(is_open)
+    assert (await report()).summary == "a survives the failure of any one node."
 
 
 def test_tie_breaker_of_two_voters_is_critical() -> None:

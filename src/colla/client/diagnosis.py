@@ -563,6 +563,7 @@ def _suggest_node_change(specification: Specification, node: str, reason: str, w
         "not contribute the environment": f"Run `colla node contribute --environments +{kind}`{where}.",
         "is not available there": f"Run `colla doctor`{where} to see why {kind} does not work.",
         "Internet": f"Run `colla node contribute --egress`{where}.",
+        "port 25": f"Run `colla node contribute --egress --port-25`{where}.",
         "paused": f"Run `colla node resume`{where}.",
         "draining": f"Run `colla node drain --undo`{where}.",
         "no CPU": f"Run `colla node contribute --cpus 1`{where}.",

@@ -29,8 +29,9 @@ REQUEST_HINT: Final = "For Internet access, deploy it with --internet."
 BLOCK_REASONS: Final = {
     "port 25": (
         "port 25 is closed unless the node's owner opens it",
-        "Send mail through a provider on port 587 or 465. To deliver it directly, the owner of each node "
-        "that may run the service can run `colla node contribute --port-25`.",
+        "Send mail through a provider on port 587 or 465. To deliver it directly, a node's owner runs "
+        '`colla node contribute --port-25`, and you write labels."colla.port-25" = "yes" in colla.toml, so '
+        "that the service runs only on such nodes.",
     ),
     "not a public": (
         "that is a private address, the node itself, or a host in the node's own networks",

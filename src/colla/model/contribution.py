@@ -20,6 +20,8 @@ from colla.model.kubernetes import KUBERNETES
 from colla.model.public_json import public_names
 from colla.model.service import BYTES_MAX, CPUS_MAX, SignedSpecification
 
+PORT_25_LABEL, PORT_25_VALUE = "colla.port-25", "yes"
+"""A node announces this label while its port 25 is open, so that a service can require that."""
 UNTRUSTED_PROCESSES_MAX = 1024
 """The highest process limit for an untrusted member's service.
 

@@ -16,7 +16,13 @@ from colla.core.contract.outbox import Outbox
 from colla.core.contract.roles import Role
 from colla.core.contract.time import Instant
 from colla.core.contract.views import CatalogView, MembershipView, NodeIdentity, PresenceView, RecordsView
-from colla.model.contribution import HOST_ROOT_ISOLATION, AgentKind, Contribution
+from colla.model.contribution import (
+    HOST_ROOT_ISOLATION,
+    PORT_25_LABEL,
+    PORT_25_VALUE,
+    AgentKind,
+    Contribution,
+)
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId, ObjectId, ServiceId, short_id
 from colla.model.node_platform import UNKNOWN_PLATFORM, NodePlatform
@@ -83,6 +89,10 @@ class LocalNodeState:
             contribution = replace(contribution, labels=(*contribution.labels, label))
             label = (RELEASE_PHASE_LABEL, RELEASE_PHASE_VALUE)
             contribution = replace(contribution, labels=(*contribution.labels, label))
+        if contribution.port_25 is True:
+            contribution = replace(
+                contribution, labels=(*contribution.labels, (PORT_25_LABEL, PORT_25_VALUE))
+            )
         if contribution.root_containers is not True:
             # Masters cannot see the isolation level, and must not count on this node for others' containers.
             is_host_root = HOST_ROOT_ISOLATION in dict(self.isolation).values()

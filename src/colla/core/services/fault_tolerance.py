@@ -15,6 +15,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Literal
 
 import msgspec
+from msgspec.structs import replace
 
 from colla.core.contract.context import Context
 from colla.core.services.placement import PlacementCandidate, unfit_reason
@@ -22,7 +23,7 @@ from colla.core.services.readiness import ReadinessReport, ServiceReadiness
 from colla.core.volumes import quorum
 from colla.core.volumes.messages import VoterSet
 from colla.model import legacy_names
-from colla.model.contribution import AgentKind, Contribution
+from colla.model.contribution import PORT_25_LABEL, PORT_25_VALUE, AgentKind, Contribution
 from colla.model.ids import NodeId, ServiceId
 from colla.model.node_platform import UNKNOWN_PLATFORM, NodePlatform
 from colla.model.service import Service
@@ -175,6 +176,28 @@ def list_unsupported_nodes(context: Context, service: Service) -> list[tuple[Nod
         and context.may_run(offer.node, service.id)
         and offer.platform.find_mismatch(specification.platforms)
     ]
+
+
+def list_nodes_without_egress(context: Context, service: Service) -> list[NodeId]:
+    """Return the online nodes that would be fit for the service if they allowed its egress or port 25."""
+    owner, found = context.membership.member(service.owner), []
+    for node in context.executors_for(service.id) if service.specification.needs_egress else ():
+        entry, member = context.presence.entry(node), context.membership.owner_of(node)
+        if entry is None or member is None:
+            continue
+        offer = entry.announcement
+        labels = (*offer.contribution.labels, (PORT_25_LABEL, PORT_25_VALUE))
+        reason, remaining = (
+            unfit_reason(
+                PlacementCandidate(node, member, one, offer.environments, None, True, 0),
+                service.specification,
+                owner.name if owner else "",
+            )
+            for one in (offer.contribution, replace(offer.contribution, egress=True, labels=labels))
+        )
+        if reason and not remaining and not offer.platform.find_mismatch(service.specification.platforms):
+            found.append(node)
+    return found
 
 
 def _predict_data_loss(volume: VolumeStatus | None, failed: NodeId, keeps_primary: bool) -> DataLoss:

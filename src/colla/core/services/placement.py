@@ -33,7 +33,7 @@ from random import Random
 import msgspec
 
 from colla.core.services.messages import ExecutorCapacity
-from colla.model.contribution import HOST_ROOT_ISOLATION, Contribution, check_policy
+from colla.model.contribution import HOST_ROOT_ISOLATION, PORT_25_LABEL, Contribution, check_policy
 from colla.model.ids import MemberId, NodeId
 from colla.model.kubernetes import KUBERNETES, choose_environment, find_kubernetes_obstacle
 from colla.model.node_platform import UNKNOWN_PLATFORM, NodePlatform
@@ -343,6 +343,8 @@ def unfit_reason(candidate: PlacementCandidate, specification: SignedSpecificati
         return "its version of colla does not support workers and jobs"
     if RELEASE_PHASE_LABEL in specification.labels and not contribution.label(RELEASE_PHASE_LABEL):
         return "its version of colla does not support release commands"
+    if PORT_25_LABEL in specification.labels and not contribution.label(PORT_25_LABEL):
+        return "its owner has not opened port 25"
     if labels:
         return f"it lacks the label {labels[0]}"
     is_host_root = specification.environment == "container" and contribution.root_containers is False

@@ -20,11 +20,13 @@ from colla.core.services.fault_tolerance import (
     ServiceForecast,
     forecast_failure,
     forecast_without_unstable_nodes,
+    list_nodes_without_egress,
     list_unstable_nodes,
     list_unsupported_nodes,
 )
 from colla.core.services.job_consensus import FetchJobLedger
 from colla.core.volumes.requests import DescribeVolume
+from colla.model.contribution import PORT_25_LABEL
 from colla.model.domains import DNS_OWN_ZONE
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ServiceId
@@ -183,6 +185,8 @@ async def _describe_tolerance(
         nodes = " or ".join(at_risk[:NODES_NAMED_MAX]) + " or another node" * (len(at_risk) > NODES_NAMED_MAX)
         where = f"without {at_risk[0]}, " if len(at_risk) > 1 else ""
         summary = f"{name} {verb} if {nodes} failed: {where}{infos[at_risk[0]].reason}."
+        if infos[at_risk[0]].blocked_by in ("capacity", "data", "quorum"):
+            summary += _describe_missing_egress(call.core, service)
     else:
         lossy = any(one.data_loss not in ("", "none") for one in infos.values())
         summary = f"{name} survives the failure of any one node{', but may lose its latest writes' * lossy}."
@@ -217,6 +221,16 @@ async def _describe_jobs(call: ApiCall[Any], service: Service) -> list[str]:
         with contextlib.suppress(CollaError):  # This node's copy of the ledger is reported instead.
             await call.submit(FetchJobLedger(service.id))
     return list_job_problems(call.core, service, now().wall_s)
+
+
+def _describe_missing_egress(core: Core, service: Service) -> str:
+    """Return a sentence, after a space, that says which nodes could run the service if they had egress."""
+    if not (nodes := sorted(map(core.node_name, list_nodes_without_egress(core.context, service)))):
+        return ""
+    where = " or ".join(nodes[:NODES_NAMED_MAX])
+    if PORT_25_LABEL in service.specification.labels:
+        return f" It needs port 25, so run `colla node contribute --egress --port-25` on {where}."
+    return f" It needs Internet access, so run `colla node contribute --egress` on {where}."
 
 
 def _describe_unstable(display_name: str, nodes: list[str], blocker: Blocker) -> str:
