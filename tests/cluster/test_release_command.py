@@ -198,6 +198,7 @@ async def test_failed_release_restores_version_and_data_together(nodes: list[Rea
 
         code, output = await deploy(owner, "notes", "b", "command")
         assert code and "[release] no such column" in output and "exited with code 1" in output
+        assert "is serving on" in output and await get_replica_locations(owner, "notes")
         await writer.check(owner, "a", "a")
         code, output = await deploy(owner, "notes", "c", "start")
         assert code and "did not pass its health check" in output and "cannot start" in output
@@ -231,6 +232,10 @@ async def test_failed_release_restores_version_and_data_together(nodes: list[Rea
     code, output = await deploy(owner, "site", "c", "")
     assert code == 0 and output.count("migrating to c") == 1
     await read_page(owner, "site", "c")
+    assert (await deploy(owner, "site", "d", "command"))[0]
+    assert "site: version 4 was not released" in (await colla(owner, "events"))[1]
+    assert "to version 1." in (await colla(owner, "rollback", "site"))[1]
+    await read_page(owner, "site", "a")
 
 
 async def test_worker_that_exits_at_once_fails_its_release(tmp_path: Path) -> None:

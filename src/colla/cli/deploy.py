@@ -29,6 +29,7 @@ from colla.cli.command import (
     TimeoutOption,
     WaitOption,
     parse_option,
+    poll_until,
     wait_for_replicas,
 )
 from colla.cli.fault_tolerance import note_fault_tolerance
@@ -442,7 +443,7 @@ async def _deploy_plan(
     elapsed_s = None if wait_s is None else time.monotonic() - started_s
     _print_deploy_result(context, change, stored, report, elapsed_s)
     _note_oidc_settings(context, report, before)
-    await note_fault_tolerance(context, client, report.name)
+    await note_fault_tolerance(context, client, report.name, wait=wait_s is not None)
 
 
 async def _wait_for_rollout(
@@ -467,7 +468,12 @@ async def _wait_for_rollout(
         def show_status(text: str) -> None:
             progress.update(f"{report.name}: {text}")
 
-        await wait_for_release(client, change, wait_s, context.out.note_verbatim, show_status)
+        try:
+            await wait_for_release(client, change, wait_s, context.out.note_verbatim, show_status)
+        except CollaError as error:
+            if error.code != "release_failed" or before is None:
+                raise
+            raise await _wait_until_restored(client, report, error, progress, wait_s) from None
     try:
         return await wait_until_ready(
             context, client, report, progress, wait_s, old_replicas, watch_s, directory
@@ -481,7 +487,7 @@ async def _wait_for_rollout(
                 f"and its data, run `colla rollback {report.name} --with-volume`."
             )
             raise CollaError(error.code, f"{error.message}\n{text}", error.hint) from None
-        raise await _revert_failed_update(client, before, error) from None
+        raise await _revert_failed_update(client, before, report, error, progress, wait_s) from None
 
 
 def _warn_about_missing_copies(context: CommandContext, stored: ObjectPutResponse) -> None:
@@ -765,8 +771,46 @@ async def warn_about_unpersisted_files(context: CommandContext, client: Client, 
             context.out.warn(format_unpersisted_warning(report.specification, files))
 
 
-async def _revert_failed_update(client: Client, before: ServiceInfo, error: CollaError) -> CollaError:
-    """Redeploy the previous version if the failed update stopped it.
+async def _wait_until_restored(
+    client: Client, failed: ServiceInfo, error: CollaError, progress: StatusLine, wait_s: float
+) -> CollaError:
+    """Wait up to `wait_s` seconds for the version that replaced `failed`, and add the result to `error`."""
+    name, report = failed.name, await client.get_service(failed.name)
+    if report.version == failed.version or not report.active or report.secrets_missing:
+        return error
+    progress.update(f"{name}: the update failed; waiting for version {report.version}")
+    monitor = RolloutMonitor(client, report)
+
+    async def find_nodes() -> str:
+        await monitor.check()
+        try:
+            # This node may still list the replica that the update stopped, so the master is asked.
+            versions = (await client.explain_placement(name)).serving_versions
+        except CollaError as refusal:
+            if refusal.code not in ("no_master", "timeout"):
+                raise
+            return ""
+        found = await client.get_service(name)
+        return format_node_names(found) if report.version in versions and found.locations else ""
+
+    try:
+        nodes = await poll_until(find_nodes, bool, wait_s, FAILURE_CHECK_INTERVAL_S)
+        outcome = f"is serving on {nodes}." if nodes else f"is not serving after {wait_s:.0f} s."
+    except CollaError as cause:
+        nodes, outcome = "", f"is not known to be serving: {cause.message}"
+    advice = "" if nodes else f"\nThe group keeps trying. Run `colla why {name}` for details."
+    return CollaError(error.code, f"{error.message}\nVersion {report.version} {outcome}{advice}", error.hint)
+
+
+async def _revert_failed_update(
+    client: Client,
+    before: ServiceInfo,
+    failed: ServiceInfo,
+    error: CollaError,
+    progress: StatusLine,
+    wait_s: float,
+) -> CollaError:
+    """Redeploy the previous version if the failed update stopped it, and wait until it serves.
 
     Return `error` with the outcome added.
     """
@@ -793,7 +837,8 @@ async def _revert_failed_update(client: Client, before: ServiceInfo, error: Coll
     except CollaError as refusal:
         outcome = f"could not be restored: {refusal}"
     else:
-        outcome = f"is restarting as version {(await client.get_service(before.name)).version}."
-    return CollaError(
-        error.code, "\n".join([f"{first.rstrip('.')}; version {before.version} {outcome}", *more]), error.hint
+        outcome = f"was restored as version {(await client.get_service(before.name)).version}."
+    text = "\n".join([f"{first.rstrip('.')}; version {before.version} {outcome}", *more])
+    return await _wait_until_restored(
+        client, failed, CollaError(error.code, text, error.hint), progress, wait_s
     )

@@ -16,7 +16,7 @@ from colla.api.deploy_keys import (
     check_gateway_url,
     parse_credential,
 )
-from colla.cli.command import WAIT_S, CommandContext, ServiceArgument
+from colla.cli.command import WAIT_S, CommandContext, ServiceArgument, poll_until
 from colla.cli.output import format_replicas, format_size, format_stored_on, format_time
 from colla.client.deploy_keys import create_deploy_key, fetch_deploy_keys, revoke_deploy_key
 from colla.model.errors import CollaError
@@ -206,6 +206,14 @@ async def _wait_for_rollout(
         if state.release_failure:
             is_restored = state.specification != wanted
             outcome = "The previous version stays in effect." if is_restored else "It has no earlier version."
+            if is_restored:
+                state = await poll_until(
+                    lambda: client.fetch_state(rollout=True),
+                    lambda one: bool(one.ready or one.blocker),
+                    max(0.0, started_s + wait_s - now_s),
+                    ROLLOUT_POLL_S,
+                )
+                outcome += " It is serving." if state.ready else " It is not serving yet."
             text = f"The new version of {name} was not released. {state.release_failure} {outcome}"
             raise CollaError("release_failed", text, f"A member can run `colla logs {name}` for its output.")
         if state.specification.object != wanted.object:

@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 from colla.api.types import FaultToleranceInfo
-from colla.cli.command import CommandContext
+from colla.cli.command import CommandContext, poll_until
 from colla.client.client import Client
 from colla.model.errors import CollaError
+
+SETTLE_S, SETTLE_POLL_S = 5.0, 0.25
+"""How long a deploy waits for other nodes to get what they need to take over, and how often it asks."""
+TRANSIENT_BLOCKERS = ("unverified", "data", "quorum", "files", "secrets")
 
 
 async def fetch_fault_tolerance(client: Client) -> tuple[FaultToleranceInfo, ...]:
@@ -18,8 +22,34 @@ async def fetch_fault_tolerance(client: Client) -> tuple[FaultToleranceInfo, ...
         return ()
 
 
-async def note_fault_tolerance(context: CommandContext, client: Client, service: str) -> None:
-    """Print whether the service would survive the failure of a node, if it is running."""
-    for report in () if context.out.json else await fetch_fault_tolerance(client):
-        if report.service == service:
-            context.out.note(" ".join(filter(None, (report.summary, report.guarantee_warning))))
+async def note_fault_tolerance(context: CommandContext, client: Client, service: str, *, wait: bool) -> None:
+    """Print whether a service that was just deployed would survive the failure of a node, if it is running.
+
+    Args:
+        wait: Give the other nodes up to `SETTLE_S` seconds to get its files, keys and volume.
+    """
+
+    async def assess() -> tuple[FaultToleranceInfo | None, bool]:
+        report = next((one for one in await fetch_fault_tolerance(client) if one.service == service), None)
+        return report, report is not None and await _may_improve(client, report)
+
+    if context.out.json:
+        return
+    report, may_improve = await poll_until(assess, lambda found: not found[1], SETTLE_S * wait, SETTLE_POLL_S)
+    if report is not None:
+        later = f"Other nodes may still be preparing. Check again with `colla why {service}`." * may_improve
+        context.out.note(" ".join(filter(None, (report.summary, report.guarantee_warning, later))))
+
+
+async def _may_improve(client: Client, report: FaultToleranceInfo) -> bool:
+    """Return whether all that is missing takes only time, and another node could run the service."""
+    blockers = [one.blocked_by for one in report.forecasts.values() if one.outcome != "survives"]
+    if not blockers or not all(one in TRANSIENT_BLOCKERS for one in blockers):
+        return False
+    try:
+        why = await client.explain_placement(report.service)
+    except CollaError as error:
+        if error.code not in ("no_master", "timeout", "not_found"):
+            raise
+        return False
+    return sum(line.status not in ("ineligible", "refused") for line in why.nodes) > 1

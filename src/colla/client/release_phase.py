@@ -94,7 +94,7 @@ async def _build_failure(client: Client, name: str, phase: ReleasePhaseInfo, tex
             f"`colla secret set {name} {' '.join(service.secrets_missing)}`."
         )
     elif specification.volume is not None:
-        outcome = f"Version {phase.restored_version} starts again, with the volume as it was before."
+        outcome = f"Version {phase.restored_version} is in effect again, with the volume as it was before."
     else:
         outcome = f"Version {phase.restored_version} stays in effect."
     cause = diagnose_failure(phase.reason, texts, specification)

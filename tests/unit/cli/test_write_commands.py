@@ -14,7 +14,8 @@ import pytest
 from typer.testing import Result
 
 from colla.api import types
-from colla.cli import command
+from colla.api.release_phase import ReleasePhaseInfo
+from colla.cli import command, fault_tolerance
 from colla.model.contribution import NO_CONTRIBUTION
 
 RunColla = Callable[..., Result]
@@ -96,6 +97,58 @@ def test_deploy_times_out_without_any_replica(
     prepared.respond("GET services/blog", NOT_FOUND, samples.service("blog"))
     result = colla("deploy", site, "--name", "blog", "--timeout", "0")
     assert result.exit_code == 5 and "colla why blog" in result.stderr
+
+
+@pytest.mark.parametrize("returns", [True, False])
+@pytest.mark.parametrize("has_release", [True, False])
+def test_failed_deploy_says_whether_the_old_version_is_back(
+    colla: RunColla, prepared: Any, samples: Any, site: Path, has_release: bool, returns: bool
+) -> None:
+    restored = 1 if has_release else 3
+    failure = types.ReplicaFailureInfo("aa", 2, 0.0, "It exited.", "It crashed.", "Fix it.")
+    down = types.WhyResponse("blog", "aa", 1, 1, 0, (types.NodePlacementInfo("aa", "chosen", "", 0),), ())
+    up = msgspec.structs.replace(down, serving_versions=(restored,))
+    failing = [] if has_release else [msgspec.structs.replace(down, failures=(failure,))]
+    prepared.respond("GET services/blog/why", *failing, down, down, up if returns else down)
+    prepared.respond("GET services/blog/release", ReleasePhaseInfo(7, "failed", 2, restored_version=1))
+    prepared.respond(
+        "POST services", types.ServiceChangeResponse("11" * 16, "blog", 2, release=7 * has_release)
+    )
+    # The local node still lists the stopped replica, so only the master knows whether the service is back.
+    versions = (1, 1, 2, *[2] * (not has_release), restored)
+    prepared.respond("GET services/blog", *(samples.service("blog", "aa", version=one) for one in versions))
+    result = colla("deploy", site, "--name", "blog", "--timeout", "30" if returns else "0.4")
+    outcome = "is serving on aa." if returns else "is not serving after 0 s."
+    assert result.exit_code == 1 and f"Version {restored} {outcome}" in " ".join(result.stderr.split())
+
+
+@pytest.mark.parametrize(
+    ("status", "settles", "expected"),
+    [
+        ("candidate", True, "It survives."),
+        ("candidate", False, "may still be"),
+        ("ineligible", True, "It stops."),
+    ],
+)
+def test_first_deploy_waits_for_the_other_nodes_before_it_warns(
+    colla: RunColla,
+    prepared: Any,
+    samples: Any,
+    site: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    status: str,
+    settles: bool,
+    expected: str,
+) -> None:
+    monkeypatch.setattr(fault_tolerance, "SETTLE_S", 30.0 if settles else 0.0)
+    forecasts = {"aa": types.FailureForecastInfo("blog", blocked_by="data", outcome="stops")}
+    early = types.FaultToleranceInfo("blog", "stops", "It stops.", ("aa",), (), forecasts)
+    late = types.FaultToleranceInfo("blog", "survives", "It survives.") if settles else early
+    lines = (types.NodePlacementInfo("aa", "running", "", 0), types.NodePlacementInfo("bb", status, "", 0))
+    prepared.respond("GET fault-tolerance", (early,), (late,))
+    prepared.respond("GET services/blog/why", types.WhyResponse("blog", "aa", 1, 1, 1, lines, ()))
+    prepared.respond("GET services/blog", NOT_FOUND, samples.service("blog", "aa", desired_replicas=1))
+    assert expected in " ".join(colla("deploy", site, "--name", "blog", "--watch", "0").stderr.split())
 
 
 @pytest.mark.parametrize("option", ["--inactive", "--no-wait"])
