@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
 
+from colla.api.jobs import OneOffRequest
 from colla.api.types import DeployRequest, RollbackRequest
 from colla.core.contract.effects import RequestRefusal
 from colla.core.contract.events import ReplicaProgressed
 from colla.core.contract.views import ElectionKind
+from colla.core.messaging.group_events import ListEvents
+from colla.core.objects.repository import ObjectReferences
 from colla.core.objects.requests import PlaceObject
 from colla.core.services.release_phase import ReportReleasePhase
 from colla.core.services.release_records import KIND_RELEASE, ReleaseReportBody
@@ -18,6 +22,7 @@ from colla.core.services.replicas import AdmissionRefusal
 from colla.core.services.requests import (
     ModifyService,
     ServiceWritten,
+    SetActive,
     SetAllowedNodes,
     SetSecrets,
     UpdateService,
@@ -27,6 +32,7 @@ from colla.model.ids import ObjectId, digest
 from colla.model.record import TOPIC_CATALOG, RecordKey, encode_body
 from colla.model.service import AllowedNodes, SecretText, VolumeSpec
 from colla.model.service_settings import ServiceSettings
+from colla.node.api import jobs as job_routes
 from colla.node.api import services as service_routes
 from colla.node.api import volumes as volume_routes
 from sim.group import OBJECT_BYTES, SimGroup
@@ -261,6 +267,63 @@ async def test_rollback_after_a_failed_release_does_not_claim_to_change_anything
     group.run_until(lambda: group[0].core.catalog.service(service).release.reverted, 30.0, "it fails")
     with pytest.raises(CollaError, match="already in effect"):
         await volume_routes._rollback(make_api_call(group, service, RollbackRequest()))
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("sequel", ["nothing", "restart", "failure", "cancellation"])
+async def test_rollback_skips_failed_releases(sequel):
+    group, service = start_shop()
+    core = group[0].core
+    first = core.catalog.service(service).specification.object
+    second = deploy(group, service, "true").specification.object
+    group.run_until(lambda: list_versions(group, service) == [2, 2], 60.0, "version 2 serves")
+
+    async def roll_back():
+        await volume_routes._rollback(make_api_call(group, service, RollbackRequest()))
+        return core.catalog.service(service).specification.object
+
+    for _ in range(2 if sequel == "failure" else 1):
+        deploy(group, service, "false")
+        references = ObjectReferences(core.record_set, core.membership, core.catalog, core.names, dict)
+        assert first in references.service_objects(), "its files may still be needed"
+        group.run_until(lambda: core.catalog.service(service).release.reverted, 30.0, "it fails")
+    if sequel == "restart":
+        group.call(group[0], ModifyService(service, core.catalog.service(service).specification))
+    elif sequel == "cancellation":
+        deploy(group, service, "true")
+        assert await roll_back() == second
+    assert [await roll_back(), await roll_back()] == [first, second]
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("cause", ["command", "refusal"])
+def test_group_gets_one_event_for_a_failed_release(cause):
+    group, service = start_shop()
+    for host in group.hosts if cause == "refusal" else ():
+        host.core.release_phases._check_admission = lambda _: AdmissionRefusal("unbounded", "it is full")
+    deploy(group, service, "false")
+    group.run(25.0)
+    events = group.call(group[0], ListEvents()).events
+    reason = group[0].core.catalog.service(service).release.reason
+    assert [one.text for one in events if one.kind == "release_failed"] == [
+        f"shop: version 2 was not released. {reason}"
+    ]
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("route", [job_routes._run_once, service_routes._exec])
+async def test_command_without_a_replica_says_what_to_do(route):
+    group, service = start_shop()
+    deploy(group, service, "true")
+    call = make_api_call(group, service, OneOffRequest(("ls",)))
+    no_replica = Mock(side_effect=CollaError("not_running", "There is none."))
+    call.node = Mock(replica_rpc=Mock(choose_node=no_replica, exec_command=no_replica))
+    for code, advice in (("service_down", "`colla rollback shop`"), ("inactive", "`colla start shop`")):
+        with pytest.raises(CollaError) as refusal:
+            await anext(route(call))
+        # The code `not_running` would make the CLI exit as if its own node were down.
+        assert refusal.value.code == code and advice in refusal.value.hint
+        group.call(group[0], SetActive(service, False))
 
 
 def test_rollback_offers_no_snapshot_unless_the_release_has_passed():

@@ -62,6 +62,8 @@ EXIT_CODES = {
 }
 DEBUG_VARIABLE = "COLLA_DEBUG"
 WAIT_S = 60.0
+COMMANDS_WITH_ARGUMENTS = ("run", "exec")
+"""The commands whose arguments are a service, and then another program's command line."""
 
 T = TypeVar("T")
 RawValue = TypeVar("RawValue")
@@ -181,13 +183,31 @@ class WrappedHelpCommand(TyperCommand):
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         """Parse `args`. If they include another program's command, an unknown option gets a hint."""
+        takes_command = any(one.metavar == "COMMAND" and one.nargs == -1 for one in self.params)
+        if takes_command and self.name in COMMANDS_WITH_ARGUMENTS:
+            args = self._separate_command(args)
         try:
             return super().parse_args(ctx, args)
         except Exception as error:  # Typer does not export `NoSuchOption`.
-            takes_command = any(one.metavar == "COMMAND" and one.nargs == -1 for one in self.params)
             if takes_command and type(error).__name__ == "NoSuchOption":
                 ctx.fail(f"{str(error).rstrip('.')}. If it belongs to COMMAND, put `--` before COMMAND.")
             raise
+
+    def _separate_command(self, args: list[str]) -> list[str]:
+        """Put `--` before the word after SERVICE, so that later options are its own, as in `docker run`."""
+        with_value = [name for one in self.params if not getattr(one, "is_flag", True) for name in one.opts]
+        words, has_service = iter(enumerate(args)), False
+        for at, word in words:
+            if word == "--":
+                break
+            if word in with_value:
+                next(words, None)
+            elif not word.startswith("-"):
+                if has_service:
+                    # A quoted line for the shell is the whole command, so what follows it is colla's.
+                    return args if " " in word else [*args[:at], "--", *args[at:]]
+                has_service = True
+        return args
 
     def format_help(self, ctx: Any, formatter: Any) -> None:
         formatter.write(format_help(self, ctx))

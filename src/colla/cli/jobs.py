@@ -254,7 +254,12 @@ async def force_failover(
 async def run_once(
     context: CommandContext,
     service: ServiceArgument,
-    words: CommandArgument,
+    words: Annotated[
+        list[str],
+        typer.Argument(
+            metavar="COMMAND", help="The command and its options, or a quoted line for the shell."
+        ),
+    ],
     node_name: Annotated[
         str,
         typer.Option("--node", help="Use the replica on this node.", autocompletion=complete_nodes),
@@ -271,7 +276,7 @@ async def run_once(
 
     Examples:
         colla run shop python3 manage.py createsuperuser
-        colla run shop -- python3 manage.py migrate --noinput
+        colla run shop --timeout 2h python3 manage.py migrate --noinput
         colla run shop 'du -sh $COLLA_DATA'
     """
     timeout_s = parse_option(_parse_time_limit, timeout, "--timeout")

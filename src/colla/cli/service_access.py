@@ -182,7 +182,7 @@ async def execute(
     context: CommandContext,
     name: ServiceArgument,
     words: Annotated[
-        list[str], typer.Argument(metavar="COMMAND", help="The command and its arguments, after `--`.")
+        list[str], typer.Argument(metavar="COMMAND", help="The command and its arguments and options.")
     ],
     node_name: Annotated[
         str,
@@ -203,17 +203,16 @@ async def execute(
     and environment variables, and gets no input. Ctrl-C stops it. colla exits with the command's exit code.
 
     Examples:
-        colla exec shop -- ls -l
-        colla exec shop --node attic -- ps
+        colla exec shop ls -l
+        colla exec shop --node attic ps
     """
     code: int | None = None
     async with context.open_client() as client:
-        # In `colla exec shop sh -c LINE`, the option is colla's, and the shell would silently run nothing.
         if container and (await client.get_service(name)).specification.environment == "process":
             raise CollaError(
                 "bad_usage",
                 f"{name} has no containers, so --container (-c) does not apply.",
-                "If -c belongs to COMMAND, put `--` before COMMAND.",
+                "Leave the option out, or put it after the program's name if it belongs to COMMAND.",
             )
         async for output in client.exec(
             name, tuple(words), node=node_name, timeout_s=timeout, container=container

@@ -6,6 +6,7 @@ import contextlib
 import re
 import shlex
 import time
+from collections.abc import Callable
 from typing import Annotated
 
 import msgspec
@@ -180,7 +181,10 @@ async def inspect_service(
         context.out.print_json(report)
         return
     plain, size = context.out.hides_details(verbose), format_size(report.object_bytes)
-    release = report.specification.release_command
+    release, volume = report.specification.release_command, report.specification.volume
+    stored = (
+        f"{format_list(volume.paths)} (at most {format_size(volume.max_size_bytes)})" if volume else "none"
+    )
     context.out.print_pairs(
         (
             ("service", report.name),
@@ -192,6 +196,8 @@ async def inspect_service(
             ("size", size) if plain else ("object", f"{shorten_id(report.object)} ({size})"),
             ("public", "yes" if report.specification.public else "no"),
             ("domains", format_list(report.specification.domains)),
+            ("volume", stored),
+            ("internet", "yes" if report.specification.needs_egress else "no"),
             *((("missing secrets", format_list(report.secrets_missing)),) if report.secrets_missing else ()),
             *((("release command", shlex.join(release)),) if release else ()),
             *((f"worker {key}", shlex.join(words)) for key, words in report.specification.workers.items()),
@@ -506,7 +512,7 @@ async def show_logs(
         typer.Option(
             "--container",
             "-c",
-            help="Of these lines, show only those from this container, worker or `job.NAME`.",
+            help="Of these lines, show only those from this container, worker, `web` or `job.NAME`.",
         ),
     ] = "",
 ) -> None:
@@ -520,8 +526,9 @@ async def show_logs(
     """
     seen = has_network_error = False
     async with context.open_client() as client:
+        is_shown = await _build_log_filter(client, name, container)
         async for line in client.stream_logs(name, lines, follow=follow):
-            if container and line.stream != "note" and not line.text.startswith(f"{container} | "):
+            if line.stream != "note" and not is_shown(line.text):
                 continue
             if context.out.json:
                 context.out.print_json(line)
@@ -542,7 +549,20 @@ async def show_logs(
             if report.locations
             else "No replica is running."
         )
-        context.out.note(f"There are no logs. {runs}")
+        none = f"None of the last {lines} lines is from {container}." if container else "There are no logs."
+        context.out.note(f"{none} {runs}")
+
+
+async def _build_log_filter(client: Client, name: str, container: str) -> Callable[[str], bool]:
+    """Return a test for the log lines of `container`, or of all processes if it is empty."""
+    if (
+        container == "web"
+        and not (specification := (await client.get_service(name)).specification).containers
+    ):
+        # Only the lines of the other processes have a label.
+        others = (*(f"{one} | " for one in (*specification.workers, "run")), "[release] ")
+        return lambda text: not text.startswith(others) and not re.match(r"job\.\S+ \| ", text)
+    return lambda text: not container or text.startswith(f"{container} | ")
 
 
 async def _note_missing_egress(context: CommandContext, client: Client, name: str) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import shlex
 import subprocess
 import sys
 from collections.abc import Callable
@@ -15,7 +16,7 @@ import pytest
 from typer.testing import Result
 
 from colla.api import types
-from colla.model.service import EGRESS_USE
+from colla.model.service import EGRESS_USE, VolumeSpec
 
 RunColla = Callable[..., Result]
 
@@ -267,14 +268,35 @@ def test_network_error_of_a_service_without_egress_is_explained_once(
     assert (result.exit_code, result.stderr.count("deploy it with --internet")) == (0, hints)
 
 
+def test_logs_of_one_process(colla: RunColla, node: Any, samples: Any) -> None:
+    specification = types.Specification("blog", "process", workers={"mail": ("send",), "idle": ("true",)})
+    node.respond("GET services/blog", samples.service("blog", "vps", specification=specification))
+    texts = ("GET | 200", "mail | sent", "job.tick | done", "run | 5")
+    node.respond("GET services/blog/logs", [samples.line("vps", one) for one in texts])
+    assert [one.split("\t")[2] for one in colla("logs", "blog", "-c", "web").stdout.splitlines()] == [
+        texts[0]
+    ]
+    assert "None of the last 200 lines is from idle" in colla("logs", "blog", "-c", "idle").stderr
+
+
 def test_inspect_shows_the_release_command(colla: RunColla, node: Any, samples: Any) -> None:
     specification = types.Specification("blog", "process", release_command=("./migrate", "--all"))
     node.respond("GET services/blog", samples.service("blog", "vps", specification=specification))
     assert "release command\t./migrate --all\n" in colla("inspect", "blog").stdout
 
 
+def test_inspect_shows_the_volume_and_internet_access(colla: RunColla, node: Any, samples: Any) -> None:
+    specification = types.Specification(
+        "blog", "process", volume=VolumeSpec(("/a", "/b")), uses=(EGRESS_USE,)
+    )
+    node.respond("GET services/blog", samples.service("blog", specification=specification), samples.service())
+    assert "volume\t/a, /b (at most 10 GiB)\ninternet\tyes\n" in colla("inspect", "blog").stdout
+    assert "volume\tnone\ninternet\tno\n" in colla("inspect", "blog").stdout
+
+
 @pytest.mark.parametrize(
-    ("line", "has_hint"), [("run blog ls -l", True), ("exec blog ls -l", True), ("ps blog -l", False)]
+    ("line", "has_hint"),
+    [("job add blog x @daily ls -l", True), ("run blog -l ls", True), ("ps blog -l", False)],
 )
 def test_unknown_option_after_a_remote_command_suggests_the_separator(
     colla: RunColla, line: str, has_hint: bool
@@ -284,9 +306,30 @@ def test_unknown_option_after_a_remote_command_suggests_the_separator(
     assert (result.exit_code, "-l" in text, "put `--` before COMMAND" in text) == (2, True, has_hint)
 
 
-def test_exec_does_not_drop_the_option_of_a_shell(colla: RunColla, node: Any, samples: Any) -> None:
+@pytest.mark.parametrize("verb", ["run", "exec"])
+@pytest.mark.parametrize(
+    ("line", "command", "node_name"),
+    [
+        ("blog df -h", "df -h", ""),
+        ("blog sh -c date", "sh -c date", ""),
+        ("--node vps blog app --node x --json", "app --node x --json", "vps"),
+        ("blog --json --node=vps -gclub npm test -- -w", "npm test -- -w", "vps"),
+        ("blog -g club --node vps -- ls -l", "ls -l", "vps"),
+        ("blog 'du -sh .' --node vps", "'du -sh .'", "vps"),
+    ],
+)
+def test_options_after_a_remote_command_belong_to_it(
+    colla: RunColla, node: Any, verb: str, line: str, command: str, node_name: str
+) -> None:
+    colla(verb, *shlex.split(line))
+    (body,) = node.bodies(f"POST services/blog/{verb}")
+    words = [body["command"]] if isinstance(body["command"], str) else body["command"]
+    assert (shlex.join(words), body.get("node", "")) == (command, node_name)
+
+
+def test_exec_refuses_a_container_for_a_program(colla: RunColla, node: Any, samples: Any) -> None:
     specification = types.Specification("blog", "process")
     node.respond("GET services/blog", samples.service("blog", "vps", specification=specification))
-    result = colla("exec", "blog", "sh", "-c", "date")
-    assert result.exit_code == 2 and "put `--` before COMMAND" in result.stderr
+    result = colla("exec", "blog", "-c", "db", "date")
+    assert result.exit_code == 2 and "has no containers" in result.stderr
     assert not node.bodies("POST services/blog/exec")

@@ -15,10 +15,10 @@ from colla.core.services.job_consensus import FetchJobLedger
 from colla.core.services.requests import ForceJobFailover, ServiceWritten, SetJob
 from colla.environments.protocol import TerminalInput
 from colla.model.errors import CollaError
-from colla.model.ids import NodeId
 from colla.model.processes import PROCESSES_LABEL, split_command
 from colla.model.service import JobSpec, Service
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, RouteTable
+from colla.node.api.services import choose_command_node
 from colla.node.replica_rpc import REQUEST_BYTES_MAX
 
 RUN_INPUTS_MAX: Final = 4
@@ -96,7 +96,7 @@ async def _force_job_failover(call: ApiCall[None]) -> ServiceChangeResponse:
     return _respond(call, service, await call.submit(ForceJobFailover(service.id)))
 
 
-@routes.post("services/{name}/run", "not_found", "not_running", "bad_command")
+@routes.post("services/{name}/run", "not_found", "inactive", "service_down", "not_running", "bad_command")
 async def _run_once(call: ApiCall[OneOffRequest]) -> AsyncIterator[ServiceExecOutput]:
     """Run a one-off command in a replica, and stream its output, which is also written to the log.
 
@@ -109,7 +109,7 @@ async def _run_once(call: ApiCall[OneOffRequest]) -> AsyncIterator[ServiceExecOu
     if not command or len(repr(command)) >= REQUEST_BYTES_MAX or any("\0" in word for word in command):
         text = "The command is empty, is too long or contains NUL."
         raise CollaError("bad_command", text, "Put a long command into a script file.")
-    target = await _choose_run_node(call, service)
+    target = await choose_command_node(call, service, body.node)
     opening = TerminalOpening(
         service.id, body.rows, body.columns, body.container, command, body.timeout_s, body.stdin
     )
@@ -136,22 +136,6 @@ async def _send_run_input(call: ApiCall[OneOffInput]) -> EmptyResponse:
     if (queue := call.node.replica_rpc.run_inputs.get(body.input_id)) is not None:
         await queue.put(TerminalInput(data=body.data, eof=body.eof, rows=body.rows, columns=body.columns))
     return EmptyResponse()
-
-
-async def _choose_run_node(call: ApiCall[OneOffRequest], service: Service) -> NodeId:
-    name = call.core.display_name(service)
-    if not service.active:
-        text = f"{name} is stopped, and a command runs only in a running replica."
-        raise CollaError("not_running", text, f"Run `colla start {name}` first.")
-    await _locate(call, service)
-    try:
-        return call.node.replica_rpc.choose_node(service.id, call.body.node)
-    except CollaError as error:
-        hint = (
-            f"Run `colla why {name}` to see why. If it cannot start until this command has run, make that "
-            "its release command."
-        )
-        raise CollaError(error.code, error.message, error.hint if call.body.node else hint) from None
 
 
 def _read_command(command: str | tuple[str, ...]) -> tuple[str, ...]:

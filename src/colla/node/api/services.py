@@ -367,11 +367,38 @@ async def _stream_logs(call: ApiCall[types.LogsQuery]) -> AsyncIterator[types.Se
         yield line
 
 
-@routes.post("services/{name}/exec", "not_found", "not_running", "bad_command")
+async def choose_command_node(call: ApiCall[Any], service: Service, node_name: str) -> NodeId:
+    """Return the node in whose replica `colla run` or `colla exec` runs: the named one, or with "" any.
+
+    Raises:
+        CollaError: `inactive`, or `service_down` if there is no such replica.
+    """
+    name = call.core.display_name(service)
+    if not service.active:
+        text = f"{name} is stopped, and a command runs only in a running replica."
+        raise CollaError("inactive", text, f"Run `colla start {name}` first.")
+    await _refresh_locations(call, service)
+    try:
+        return call.node.replica_rpc.choose_node(service.id, node_name)
+    except CollaError as error:
+        if node_name:
+            raise CollaError("service_down", error.message, error.hint) from None
+        has_earlier = call.core.catalog.previous_specification(service.id) is not None
+        hint = (
+            f"Run `colla why {name}` to see why. "
+            + f"If an update broke it, run `colla rollback {name}`. " * has_earlier
+            + 'To run a command before the service starts, write release = "COMMAND" in its colla.toml and '
+            "deploy it."
+        )
+        text = f"{name} has no running replica, and a command runs only in one."
+        raise CollaError("service_down", text, hint) from None
+
+
+@routes.post("services/{name}/exec", "not_found", "inactive", "service_down", "not_running", "bad_command")
 async def _exec(call: ApiCall[types.ServiceExecRequest]) -> AsyncIterator[types.ServiceExecOutput]:
     """Run a command in a replica of a service and stream its output."""
     service, body = call.resolve_service(), call.body
-    await _refresh_locations(call, service)
+    await choose_command_node(call, service, body.node)
     async for output in call.node.replica_rpc.exec_command(
         service.id, body.command, body.timeout_s, body.node, body.container
     ):
