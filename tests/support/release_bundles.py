@@ -18,7 +18,7 @@ SourceEdit = tuple[str, str, str]
 CRASHES_ON_IMPORT = (
     ("node/daemon.py", "\nlog = logging", '\nraise ImportError("on purpose")\nlog = logging'),
 )
-HANGS = (("node/daemon.py", "    limit_arenas()\n", "    time.sleep(10**6)\n"),)
+HANGS = (("node/daemon.py", "    raise_open_file_limit()\n", "    time.sleep(10**6)\n"),)
 CONVERTS_FORMATS = (
     ("node/volumes/store.py", "\nSTORE_VERSION = 2", "\nSTORE_VERSION = 99"),
     ("node/volumes/store.py", "executescript(_UPGRADE_TO_VERSION_2)", 'execute("PRAGMA user_version = 99")'),

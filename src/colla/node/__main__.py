@@ -23,6 +23,7 @@ from colla.model.errors import CollaError
 from colla.node.daemon import run_node
 from colla.node.durable_files import translate_disk_errors
 from colla.node.logs import configure_logging
+from colla.node.memory import limit_arenas
 from colla.node.upgrades.program_switch import UPGRADE_OPTION, choose_program, execute_node
 from colla.node.upgrades.start_check import is_start_check
 from colla.tasks import disable_restarting_tasks
@@ -35,6 +36,7 @@ ERROR_CHARS_MAX = 300
 
 def main() -> int:
     """Run the node of the group directory given on the command line and return the exit code."""
+    limit_arenas()
     parser = argparse.ArgumentParser(
         prog="python -m colla.node", description="Run the node daemon for a group directory."
     )

@@ -68,7 +68,7 @@ from colla.node.links.iroh_links import IrohLinks
 from colla.node.links.port_mapping import PortMapper
 from colla.node.links.relays import RelayManager
 from colla.node.logs import NodeEventLog
-from colla.node.memory import limit_arenas, trim_periodically
+from colla.node.memory import trim_periodically
 from colla.node.monitoring.service import MONITORING_STREAM, MonitoringService
 from colla.node.object_service import ObjectService
 from colla.node.object_store import ChunkCorruption, ObjectStore, serve_objects
@@ -841,7 +841,6 @@ async def run_node(directory: Path, restart: Callable[[], object], *, after_upgr
     Raises:
         CollaError: If the node cannot start.
     """
-    limit_arenas()
     raise_open_file_limit()
     node = await NodeDaemon.open(directory)
     node.task_failures.install()
