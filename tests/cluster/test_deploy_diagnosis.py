@@ -336,8 +336,8 @@ def update_fails(node: RealNode, directory: Path, *words: str) -> str:
     result = deploy(node, directory, {"app.py": "print('so far'); import gone"})
     assert result.exit_code == 1
     first = (
-        "version 2 failed to start: the Python module gone is missing; version 1 is (still "
-        "running|restarting)"
+        "version 2 failed to start: the Python module gone is missing; version 1 "
+        "(is still running|was restored)"
     )
     assert re.search(first, result.stderr)
     assert asyncio.run(eventually(lambda: fetch_front_page(node, directory.name))) == "good"
@@ -347,12 +347,12 @@ def update_fails(node: RealNode, directory: Path, *words: str) -> str:
 
 
 def test_failed_update_restarts_previous_version_on_single_node(attic: RealNode, tmp_path: Path) -> None:
-    assert "is restarting" in update_fails(attic, tmp_path / "shop")
+    assert "is serving on" in update_fails(attic, tmp_path / "shop")
 
 
 @pytest.mark.nightly
 def test_failed_stateful_update_restarts_previous_version(attic: RealNode, tmp_path: Path) -> None:
-    assert "is restarting" in update_fails(attic, tmp_path / "diary", "--volume", ".")
+    assert "is serving on" in update_fails(attic, tmp_path / "diary", "--volume", ".")
 
 
 @pytest.mark.nightly
@@ -371,7 +371,7 @@ def test_failed_update_leaves_previous_version_running_elsewhere(tmp_path: Path)
     group = asyncio.run(make_group(tmp_path, "hashing", 3, ("process",)))
     try:
         assert colla(group[0], "node", "contribute", "--contribute", "nothing").exit_code == 0
-        assert "is restarting" not in update_fails(group[0], tmp_path / "shop")
+        assert "was restored" not in update_fails(group[0], tmp_path / "shop")
         assert (
             "home3: not enough free memory"
             in deploy(group[0], tmp_path / "shop", {}, "--memory", "2GiB").stderr

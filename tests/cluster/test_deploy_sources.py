@@ -177,7 +177,7 @@ async def test_ci_job_deploys_over_https_while_the_owner_is_offline(tmp_path: Pa
         assert await shows("two live 1")
         assert "shop is unchanged" in await run_job()
         write_app(app, "three", release="false")
-        assert "The previous version stays in effect" in await run_job(1)
+        assert "The previous version stays in effect. It is serving." in await run_job(1)
         write_app(app, "four", settings='uses = ["network:internet"]')
         assert "access to network:internet" in await run_job(1)
         assert await shows("two live 1")
