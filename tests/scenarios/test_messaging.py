@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 
 from colla.core.contract.effects import Effect, Persist
 from colla.core.contract.views import ElectionKind
@@ -374,3 +375,61 @@ def test_the_same_seed_gives_the_same_trace(new_scenario):
         return group.world.trace.digest()
 
     assert run() == run()
+
+
+def list_group_events(group, host, *kinds: str) -> list[str]:
+    events = group.call(host, ListEvents(topics=("group",))).events
+    return [one.text.partition(" (")[0] for one in events if one.kind in kinds]
+
+
+@pytest.mark.parametrize(
+    "victims",
+    [
+        (0,),
+        pytest.param((0, 1), marks=pytest.mark.extended),
+        pytest.param((1, 2, 3), marks=pytest.mark.extended),
+    ],
+)
+def test_node_that_goes_offline_and_returns_is_one_group_event_each(new_scenario, victims):
+    group = new_scenario(4, replicas=0).group
+    hosts = sorted(group.hosts, key=lambda one: one.node)
+    killed = [hosts[index] for index in victims]
+    group.crash(*killed)
+    group.run(25.0)
+    gone = list_group_events(group, group.get_first_up_host(), "node_went_offline", "node_returned")
+    assert sorted(gone) == sorted(f"{one.name} is offline" for one in killed)
+    group.restart(*killed)
+    group.run(20.0)
+    seen = list_group_events(group, killed[0], "node_went_offline", "node_returned")
+    assert sorted(seen) == sorted(gone + [f"{one.name} is online again" for one in killed])
+    killed[0].stop()
+    group.run(15.0)
+    gone_again = list_group_events(group, group.get_first_up_host(), "node_went_offline")
+    assert gone_again[len(gone) :] == [f"{killed[0].name} shut down"]
+
+
+@pytest.mark.extended
+def test_node_without_a_network_does_not_flood_the_group_events(new_scenario):
+    group = new_scenario(10, replicas=0).group
+    group.partition(group.hosts[:1], group.hosts[1:])
+    group.run(45.0)
+    gone = list_group_events(group, group[0], "node_went_offline")
+    assert 0 < len(gone) <= group.config.group_events.publish_burst_max
+
+
+def test_only_a_replaced_replica_is_called_repaired(new_scenario):
+    scenario = new_scenario(4, replicas=1)
+    group, service = scenario.group, scenario.services["web"]
+    if (master := group.get_master(service)) in group.get_serving_hosts(service):
+        master.contribute(replace(master.core.contribution, environments=()))
+        group.run(15.0)
+        assert group.get_master(service) is master and not master.is_serving(service)
+    else:
+        assert not list_group_events(group, master, "repaired"), "a first start repairs nothing"
+    before = list_group_events(group, master, "repaired")
+    group.crash(master)
+    group.run(20.0)
+    assert list_group_events(group, group.get_master(service), "repaired") == before
+    group.crash(*group.get_serving_hosts(service))
+    group.run(20.0)
+    assert len(list_group_events(group, group.get_master(service), "repaired")) == len(before) + 1

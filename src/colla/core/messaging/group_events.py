@@ -33,13 +33,14 @@ from colla.core.contract.effects import (
 from colla.core.contract.events import (
     CoreRequest,
     MembershipChanged,
+    PresenceChanged,
     RecordsChanged,
     SessionEnded,
     WriteRequest,
 )
 from colla.core.contract.outbox import Outbox
-from colla.core.contract.time import Instant
-from colla.core.contract.views import RecordChange
+from colla.core.contract.time import NEVER, Instant
+from colla.core.contract.views import PresenceChange, PresencePhase, RecordChange
 from colla.core.members.requests import (
     LeaveGroup,
     RemoveMember,
@@ -103,6 +104,11 @@ GROUP_EVENT_KINDS = {
 """Maps the kinds of node events that concern the whole group to the kinds of the resulting group events."""
 AUDITED_KINDS = ("keys_given", "exec")
 """Event kinds that belong to the audit log and are never rate-limited."""
+WENT_OFFLINE, RETURNED = "node_went_offline", "node_returned"
+DEPARTURE_STAGGER_S = 2.0
+"""A node waits this long for each online node with a lower id to report that another one went offline."""
+DEPARTURE_FRESH_S = 30.0
+"""A report that a node went offline covers the same observation by others for this long."""
 SUBSCRIBER_ENTRY_PREFIX = "subscriber/"
 POSITION_BYTES = 8
 AUDIT_ENTRY_PREFIX = "trace/"
@@ -286,6 +292,12 @@ class EventPollTimeout(Timer, frozen=True):
     request: int
 
 
+class DepartureReportDue(Timer, frozen=True):
+    """Timer to report that `node` went offline, unless another node has done so meanwhile."""
+
+    node: NodeId
+
+
 class GroupEvents:
     """The group's publish-subscribe system, as seen from one node.
 
@@ -318,6 +330,8 @@ class GroupEvents:
         self._audit_log = LocalAuditLog(self._config, outbox, durable)
         self._unpublished: deque[GroupEvent] = deque(maxlen=self._config.publish_pending_max)
         self._pending_changes: dict[int, GroupEvent] = {}
+        self._unreported_departures: dict[NodeId, PresencePhase] = {}
+        self._departure_reported_s: dict[NodeId, float] = {}
 
     def start(self, now: Instant) -> None:
         """Make stored events visible to readers that a crash left without a local sequence number.
@@ -330,7 +344,8 @@ class GroupEvents:
         """Update the journal after records or frontiers changed, and respond to long polls that now have
         results.
         """
-        if self.journal.update(changes).added:
+        if added := self.journal.update(changes).added:
+            self._note_presence_events(added, now)
             for request_id, request in self._long_polls.all():
                 found = self._read_page(request)
                 if found.events:
@@ -548,6 +563,49 @@ class GroupEvents:
             if kind in AUDITED_KINDS:
                 self._audit_log.append(AuditRecord(now.wall_ms, self._context.me, event))
             self._publish_group_event(event, now)
+
+    @handles(PresenceChanged)
+    def on_presence_changed(self, changes: Sequence[PresenceChange], now: Instant) -> None:
+        """Wait for this node's turn to report the nodes that went offline."""
+        context = self._context
+        for node, phase in ((one.node, one.phase) for one in changes if self._config.publish_group_events):
+            if phase not in (PresencePhase.ABSENT, PresencePhase.LEFT) or node == context.me:
+                continue
+            is_reported = now.boot_s - self._departure_reported_s.get(node, NEVER) < DEPARTURE_FRESH_S
+            if self._event_filter.admit(WENT_OFFLINE, node, now) and not is_reported:
+                self._unreported_departures[node] = phase
+                rank = sum(one < context.me for one in context.presence.present())
+                context.outbox.wake_in(rank * DEPARTURE_STAGGER_S, DepartureReportDue(node), now)
+
+    @handles(DepartureReportDue)
+    def on_departure_report_due(self, timer: DepartureReportDue, late_s: float, now: Instant) -> None:
+        """Publish that a node went offline. The text names this node, which may be the one cut off."""
+        context, node = self._context, timer.node
+        phase, member = self._unreported_departures.pop(node, None), context.membership.owner_of(node)
+        if phase is None or member is None:
+            return
+        # A node that has lost its own network would otherwise report all others.
+        if not self._event_filter.admit(WENT_OFFLINE, context.me, now):
+            return
+        seen = f"is offline ({context.node_name(context.me)} lost contact with it)"
+        text = f"{context.node_name(node)} {'shut down' if phase is PresencePhase.LEFT else seen}"
+        self._publish_group_event(GroupEvent(WENT_OFFLINE, text, node=node, member=member), now)
+
+    def _note_presence_events(self, added: Sequence[tuple[int, Record]], now: Instant) -> None:
+        """Drop this node's reports that another has made, and respond to a report about this node."""
+        context, is_reported_offline = self._context, False
+        for position, record in added:
+            one = self._try_decode(position, record) if record.log.topic == TOPIC_GROUP_EVENTS else None
+            if one is not None and one.kind == RETURNED:
+                self._departure_reported_s.pop(one.author, None)
+            elif one is not None and one.kind == WENT_OFFLINE and context.membership.node(one.about_node):
+                self._unreported_departures.pop(one.about_node, None)
+                self._departure_reported_s[one.about_node] = now.boot_s
+                is_reported_offline |= one.about_node == context.me
+        member = context.membership.owner_of(context.me)
+        if is_reported_offline and member is not None and self._event_filter.admit(RETURNED, context.me, now):
+            text = f"{context.node_name(context.me)} is online again"
+            self._publish_group_event(GroupEvent(RETURNED, text, node=context.me, member=member), now)
 
     def on_request(self, request_id: int, request: Any, now: Instant) -> None:
         """Prepare the event, such as "ana updated wiki", that tells the group about the change that an API
@@ -768,7 +826,11 @@ class GroupEventFilter:
         kind = GROUP_EVENT_KINDS.get(node_event.kind, "") if self._config.publish_group_events else ""
         if not kind or kind in AUDITED_KINDS:
             return kind
-        about = (kind, bytes(node_event.service or node_event.node))
+        return kind if self.admit(kind, node_event.service or node_event.node, now) else ""
+
+    def admit(self, kind: str, subject: bytes, now: Instant) -> bool:
+        """Return whether the rate limit allows another event about a service or node, and count it if so."""
+        about = (kind, bytes(subject))
         tokens, at_s = self._buckets.pop(about, (float(self._config.publish_burst_max), now.boot_s))
         tokens = min(
             float(self._config.publish_burst_max),
@@ -778,7 +840,7 @@ class GroupEventFilter:
         self._buckets[about] = (tokens - 1.0 if enough else tokens, now.boot_s)
         while len(self._buckets) > self._config.rate_limits_max:
             del self._buckets[next(iter(self._buckets))]
-        return kind if enough else ""
+        return enough
 
 
 # Turning API requests and node events into group events.

@@ -125,6 +125,10 @@ class Mastership(msgspec.Struct):
     """The desired number of replicas at the last reconciliation."""
     surplus_since_s: float | None = None
     short_since_s: float | None = None
+    reached: int = 0
+    """How many replicas the service had when none was last missing, or 0 during its first start."""
+    needs_repair: bool = False
+    """Whether one of those was lost since, as opposed to not having acknowledged this master yet."""
     reported_missing: tuple[int, bool] = (0, False)
     """How many replicas were last reported as missing, and whether a failure was given as the reason."""
     trim_now: bool = False

@@ -223,6 +223,9 @@ class ReplicaSupervisor:
         """
         began_s = mastership.survey.began_s if mastership.survey is not None else now.boot_s
         mastership.short_since_s = began_s
+        service = self._context.catalog.service(mastership.service)
+        is_new = mastership.survey is not None and mastership.survey.vacancy.kind is VacancyKind.ACTIVATED
+        mastership.reached, mastership.needs_repair = 0 if is_new or not service else service.replicas, False
         self._outages.begin(mastership, now)
         for replica in mastership.master_state.replicas if mastership.master_state is not None else ():
             if (
@@ -730,18 +733,23 @@ class ReplicaSupervisor:
         """Publish an event when replicas are missing, and when the desired number is restored."""
         outbox, short_s = self._context.outbox, mastership.short_since_s
         if not decision.missing:
-            mastership.reported_missing = (0, False)
+            is_repaired = mastership.needs_repair or mastership.reported_missing[0] > 0
+            mastership.reported_missing, mastership.needs_repair = (0, False), False
+            mastership.reached = mastership.wanted
             if short_s is not None:
                 mastership.short_since_s = None
                 wanted = mastership.wanted
                 text = f"{wanted} of {wanted} replicas are running after {now.boot_s - short_s:.1f} s"
                 self._add_history(mastership, text)
-                outbox.notify("repaired", text, service=mastership.service)
+                if is_repaired:
+                    outbox.notify("repaired", text, service=mastership.service)
             for reported in mastership.replicas.values():
                 reported.spare = reported.spare and decision.surplus > 0
             return
         if short_s is None:
             mastership.short_since_s = now.boot_s
+        is_lost = mastership.ready_count() < min(mastership.reached, mastership.wanted)
+        mastership.needs_repair |= is_lost or decision.spares > 0
         missing = decision.starts - started
         if missing <= 0:
             return
