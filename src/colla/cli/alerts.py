@@ -32,9 +32,13 @@ async def add_subscription(
     """Get a message when something is wrong, and another when it is resolved.
 
     The causes are a service that is down or no longer tolerates a failure, a disk that is filling up, a
-    failed backup, job or certificate renewal, and an available upgrade. The URL is a secret: only your own
-    nodes can read it, and those that you allow with --via or --any-node. Repeat the command with the same
-    URL to change the options. A heartbeat lets an outside monitor notice the loss of the whole group.
+    backup, job or certificate renewal that fails or does not happen, and an available upgrade of colla (not
+    of apps). Repeat the command with the same URL to change the options. A heartbeat lets an outside monitor
+    notice the loss of the whole group.
+
+    The URL is a secret: only your own nodes can read it, and those that you allow with --via or --any-node.
+    Other members' nodes use it under their egress rules. Your own nodes skip those rules, so they send even
+    with egress off, and can reach your LAN.
 
     Examples:
         colla alert add ntfys://ntfy.sh/our-secret-topic --any-node

@@ -5,7 +5,7 @@ checks what Apprise actually does, which covers all of its plugins, redirects an
 confines trusted code that has untrusted input. It is not a sandbox for untrusted code.
 
 Invariants:
-- For another member, the process connects only to the addresses that the egress rules allow a service.
+- For another member, the process makes only the TCP connections that the egress rules allow a service.
 - A server on the public Internet cannot redirect it to any other address, even for the node's owner.
 - It starts no program, writes no file, and reads only Python's own files and public system tables.
 - The result quotes no part of the URL and nothing that the server sent, because all members can read it.
@@ -130,6 +130,8 @@ class DeliveryGuard(logging.Handler):
         refusal = ""
         if event in ("socket.connect", "socket.sendto", "socket.sendmsg") and arguments[1] is not None:
             refusal = self._check_address(arguments[1])
+            if not (refusal or self._job.is_own) and arguments[0].type != socket.SOCK_STREAM:
+                refusal = "its egress rules allow only TCP"
         elif event == "open" and not isinstance(arguments[0], int):
             path = Path(os.fsdecode(arguments[0])).resolve()
             if arguments[2] & WRITE_FLAGS or not any(map(path.is_relative_to, self._readable)):

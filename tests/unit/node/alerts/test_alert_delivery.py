@@ -136,6 +136,35 @@ async def test_public_server_cannot_redirect_into_the_local_network(servers, is_
         assert error == "the server redirected to an address that is not on the public Internet"
 
 
+REBINDING = """
+import socket
+answers, resolve = ["127.0.0.1"], socket.getaddrinfo
+socket.getaddrinfo = lambda host, *rest, **named: resolve(answers.pop() if answers else "127.0.0.2", *rest, **named)
+"""
+"""Resolves a name to the public address once, and then to the private one."""
+
+
+async def deliver_for_another_member(url: str, prelude: str = "") -> str:
+    command = (sys.executable, "-c", prelude + PUBLIC_SERVER, url, "info", "False")
+    return await asyncio.to_thread(subprocess.check_output, command, text=True)
+
+
+@pytest.mark.extended
+async def test_name_that_changes_its_address_cannot_lead_into_the_local_network(servers) -> None:
+    path = f"redirect?-status=307&-to={quote('http://rebind.example:1/', safe='')}"
+    hook = servers.make_http_url(path, "json").replace("127.0.0.1", "rebind.example")
+    assert "not on the public Internet" in await deliver_for_another_member(hook, REBINDING)
+    assert [one.path for one in servers.requests] == ["/redirect"]
+    mail = servers.mail_url.replace("127.0.0.1", "rebind.example")
+    assert await deliver_for_another_member(mail, REBINDING + "answers.clear()") == NOT_PUBLIC
+    assert not servers.mails
+
+
+@pytest.mark.extended
+async def test_another_member_sends_no_datagram_even_to_a_public_address() -> None:
+    assert await deliver_for_another_member("rsyslog://127.0.0.1:9") == "its egress rules allow only TCP"
+
+
 @pytest.mark.extended
 @pytest.mark.parametrize(("scheme", "count", "chars_max"), [("ntfy", 20, 4000), ("json", 1500, 32768)])
 async def test_long_message_fits_the_limit_of_its_service(
