@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, NamedTuple
 
-from colla.core.alerts.conditions import classify_tolerance, find_incident_cause
+from colla.core.alerts.conditions import classify_tolerance, find_incident_cause, is_first_start_under_way
 from colla.core.contract.effects import DeliverAlert, SurveyServices
 from colla.core.contract.events import AlertDeliveryEnded, ServiceRisk, ServicesSurveyed
 from colla.core.services.fault_tolerance import GroupObservation, forecast_failure
@@ -90,5 +90,7 @@ class SimAlertService:
             spans = [span for one in hosts for span in one.core.dispatcher.list_observations(service)]
             incident = find_incident_cause(spans, self._host.clock.now().wall_ms)
             tolerance = classify_tolerance(own) if own else ""
-            risks.append(ServiceRisk(service, tolerance, "", trouble, incident=incident))
+            known = core.catalog.service(service)
+            is_starting = known is not None and is_first_start_under_way(core.context, known, observed, spans)
+            risks.append(ServiceRisk(service, tolerance, "", trouble, "", incident, is_starting))
         process.post(ServicesSurveyed(effect.id, tuple(risks)))

@@ -11,7 +11,7 @@ from sim_groups import EffectRecorder, inject_message, start_sim_group
 
 from colla.core.alerts import notification_log as logs
 from colla.core.alerts.notifier import AlertTestOrder, SendTestAlert
-from colla.core.alerts.problems import KIND_PROBLEM, ProblemBody
+from colla.core.alerts.problems import KIND_BACKUP_DEADLINE, KIND_PROBLEM, BackupDeadlineBody, ProblemBody
 from colla.core.alerts.subscriptions import (
     KIND_REMOVAL,
     KIND_SUBSCRIPTION,
@@ -21,16 +21,30 @@ from colla.core.alerts.subscriptions import (
 )
 from colla.core.contract.config import RecordConfig
 from colla.core.contract.effects import DeliverAlert, SurveyServices
-from colla.core.contract.events import BackupOutcomeReported, JobOutcomeReported, NodeInspected
+from colla.core.contract.events import (
+    BackupOutcomeReported,
+    BackupScheduled,
+    JobOutcomeReported,
+    NodeInspected,
+)
 from colla.core.contract.views import ElectionKind
+from colla.core.domains.registry import (
+    CertificateBody,
+    GatewayBody,
+    IssuedCertificate,
+    PublishGateway,
+    SetDomain,
+)
 from colla.core.objects.requests import PlaceObject
 from colla.core.records.topic import WALL_MS_MAX
 from colla.core.services.requests import CreateService
+from colla.model.domains import DomainSettings, GroupDomain
 from colla.model.ids import ServiceId
 from colla.model.processes import PROCESSES_LABEL, PROCESSES_VALUE
 from colla.model.record import TOPIC_ALERTS, RecordKey, encode_body
 from colla.model.service import AllowedNodes, JobSpec, SecretText, VolumeSpec
 from colla.node.api.alerts import describe_subscription
+from sim.environment import ReplicaBehavior
 from sim.group import DEFAULT_CONTRIBUTION, SimGroup
 from sim.host import SimHost
 
@@ -73,10 +87,10 @@ def deploy_on(group: SimGroup, name: str, owner: SimHost, *others: SimHost) -> S
     return group.call(owner, CreateService(specification, 1 + len(others), True)).service
 
 
-def deploy_with_job(group: SimGroup, name: str, owner: SimHost) -> ServiceId:
+def deploy_with_job(group: SimGroup, name: str, owner: SimHost, **fields: Any) -> ServiceId:
     """Deploy a service that has the job `cleanup`. The simulator never runs it."""
     jobs = {"cleanup": JobSpec(schedule="0 0 1 1 *", command=("true",))}
-    specification = replace(group.make_specification(name, owner), environment="process", jobs=jobs)
+    specification = replace(group.make_specification(name, owner), environment="process", jobs=jobs, **fields)
     owner.put_object(specification.object, specification.object_bytes)
     return group.call(owner, CreateService(specification, 1, True)).service
 
@@ -564,3 +578,166 @@ def test_alert_that_is_sent_after_its_cause_has_ended_says_so() -> None:
     group[0].alerts.error = ""
     expect(group, AT_RISK.format("web"), SAFE.format("web"))
     assert "has ended in the meantime. Run `colla why web`" in group[0].alerts.delivered[0].effect.text
+
+
+def start_slowly(group: SimGroup, step: str, release: str = "true") -> ServiceId:
+    """Deploy `new`, whose first start spends 200 s in the given step."""
+    specification = group.make_specification("new", group[0])
+    specification = replace(
+        specification,
+        environment="process",
+        healthcheck=replace(specification.healthcheck, start_period_s=300.0),
+        release_command=(release,) if step == "release" else (),
+        volume=VolumeSpec(consistency="consistent") if step == "volume" else None,
+    )
+    for host in group.hosts:
+        host.environment.behavior = ReplicaBehavior(
+            ready_s=0.25 if step == "release" else 200.0, release_s=200.0, jitter=0.0
+        )
+    group[0].put_object(specification.object, specification.object_bytes)
+    group.call(group[0], PlaceObject(specification.object, specification.object_bytes))
+    request = CreateService(specification, 1, True)
+    return group.call(group[0], replace(request, release="run") if step == "release" else request).service
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("step", ["program", "volume", "release"])
+def test_slow_first_start_is_neither_an_alert_nor_an_incident(step: str) -> None:
+    group = start_group(3)
+    new = start_slowly(group, step)
+    subscribe(group, group[1])
+    expect_silence(group, 190.0)
+    assert not group.count_serving(new)
+    expect_silence(group, 60.0)
+    assert [one.state for one in group.get_master(new).core.dispatcher.list_observations(new)] == ["up"]
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("release_s", range(6, 14))
+def test_end_of_the_first_release_command_is_no_incident(release_s: int) -> None:
+    group = start_group(3)
+    new = start_slowly(group, "release")
+    for host in group.hosts:
+        host.environment.behavior = ReplicaBehavior(release_s=release_s)
+    group.run(release_s + 8.0)
+    assert [one.state for one in group.get_master(new).core.dispatcher.list_observations(new)] == ["up"]
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("step", ["program", "release"])
+def test_slow_first_start_is_reported_when_it_fails(step: str) -> None:
+    group = start_group(3)
+    subscribe(group, group[1])
+    group.run(20.0)
+    new = start_slowly(group, step, release="false")
+    expect_silence(group, 195.0)
+    for host in group.hosts:
+        host.environment.crash(new)
+    expect(group, DOWN.format("new"))
+
+
+@pytest.mark.extended
+def test_first_start_that_never_ends_is_reported() -> None:
+    group = start_group(1)
+    subscribe(group, group[0])
+    start_slowly(group, "release")
+    group[0].environment.behavior = ReplicaBehavior(release_s=1e6)
+    expect_silence(group, 1790.0)
+    expect(group, DOWN.format("new"))
+
+
+@pytest.mark.extended
+def test_slow_start_after_a_failover_is_reported() -> None:
+    group = start_group(3)
+    new = start_slowly(group, "program")
+    group.run(210.0)
+    subscribe(group, group[0])
+    group.crash(*group.get_serving_hosts(new))
+    expect(group, DOWN.format("new"))
+
+
+OVERDUE = "Alert: The backup of web is overdue"
+
+
+def schedule_backup(host: SimHost, service: ServiceId, due_in_s: float | None, plan_ms: int = 1) -> None:
+    due_s = 0 if due_in_s is None else int(host.clock.now().wall_s + due_in_s)
+    host.post(BackupScheduled(service, plan_ms, due_s, 0 if due_in_s is None else 3600, 60))
+
+
+@pytest.mark.extended
+def test_backup_is_overdue_while_the_only_node_of_its_owner_is_gone() -> None:
+    group = start_group(3)
+    web = group.deploy("web", 1, at=group[2], active=False)
+    subscribe(group, group[0])
+    schedule_backup(group[2], web, 100.0)
+    group.run(2.0)
+    disabled = RecordKey(KIND_BACKUP_DEADLINE, web), encode_body(BackupDeadlineBody(2, 0, 0, 0))
+    group[1].core.writes.submit(TOPIC_ALERTS, [disabled], group[1].clock.now())  # It is not the owner's.
+    group.run(3.0)
+    group.crash(group[2])
+    expect_silence(group, 150.0)
+    expect(group, OVERDUE)
+    assert "Offline nodes of its owner: n2." in group[0].alerts.delivered[0].effect.text
+    group.restart(group[2])
+    expect_silence(group, 60.0)
+    schedule_backup(group[2], web, 3600.0)
+    expect(group, "Resolved: The backup of web is no longer overdue")
+
+
+@pytest.mark.extended
+def test_latest_backup_schedule_holds_unless_a_wrong_clock_made_it() -> None:
+    group = start_group(2)
+    web, laptop = deploy_on(group, "web", group[0]), group.join_own_host(group[0])
+    subscribe(group, group[0])
+    schedule_backup(group[0], web, 100.0)
+    group.run(5.0)
+    schedule_backup(laptop, web, -9000.0)  # It has not heard of the latest run.
+    expect_silence(group, 140.0)
+    schedule_backup(laptop, web, 400 * 86400.0)
+    expect(group, OVERDUE)
+    schedule_backup(laptop, web, None, plan_ms=2)
+    expect(group, 'Resolved: "The backup of web is overdue" no longer applies')
+
+
+@pytest.mark.extended
+def test_jobs_whose_voters_are_all_gone_are_reported() -> None:
+    group = start_group(3)
+    runs_on = AllowedNodes(nodes=(group[2].node.hex(),))
+    web = deploy_with_job(group, "web", group[2], runs_on=runs_on)
+    subscribe(group, group[0])
+    expect_silence(group, 60.0)
+    group.crash(group[2])
+    expect(group, DOWN.format("web"), "Alert: The jobs of web cannot run")
+    group.restart(group[2])
+    expect(group, UP.format("web"), "Resolved: The jobs of web can run again")
+    assert group.count_serving(web)
+
+
+@pytest.mark.extended
+def test_certificate_that_no_gateway_renews_is_reported() -> None:
+    group = start_group(3)
+    gateways, day_s = group.hosts[1:], 86400
+    settings = DomainSettings(tuple(one.node for one in gateways))
+    group.call(group[0], SetDomain(GroupDomain("club.example", group.get_owner(group[0]).id, settings)))
+    subscribe(group, group[0])
+
+    def obtain(host: SimHost, age_days: int) -> None:
+        issued_s = int(host.clock.now().wall_s) - age_days * day_s
+        issued = IssuedCertificate(b"", b"", issued_s + 90 * day_s, issued_s)
+        body = CertificateBody("*.club.example", issued.expires_s, (issued,))
+        stored = group.call(host, PublishGateway(GatewayBody(is_listening=True), (body,)))
+        assert isinstance(stored, int), stored
+
+    obtain(group[1], 88)
+    obtain(group[2], 75)  # The authority may ask for a renewal as late as this.
+    group.run(3.0)
+    group.crash(group[1])
+    expect_silence(group)
+    group.crash(group[2])
+    expect(group, "Alert: The certificates of club.example are not being renewed")
+    group.restart(group[2])
+    expect_silence(group)
+    obtain(group[2], 0)
+    expect(group, "Resolved: The certificates of club.example are renewed again")
+    obtain(group[2], 84)  # Its gateway is online, and yet has not renewed it.
+    expect(group, "Alert: The certificates of club.example are not being renewed")

@@ -80,6 +80,7 @@ _TYPES: dict[str, Any] = {
     "record/alert-status": subscriptions.SenderStatusBody,
     "record/alert-log": notification_log.NotificationLogBody,
     "record/alert-problem": problems.ProblemBody,
+    "record/alert-backup-deadline": problems.BackupDeadlineBody,
     "record/release": ReleaseBody,
     "record/specification": catalog.SpecificationBody,
     "record/fallback": catalog.FallbackBody,

@@ -343,7 +343,7 @@ class Core:
         """Build the subsystems that send alerts, and return them in dispatch order."""
         self.subscriptions = SubscriptionRegistry(self.context, self.writes)
         self.problems = ProblemRegistry(self.context, self.writes)
-        conditions = ConditionEvaluator(self.context, self.user, self.problems)
+        conditions = ConditionEvaluator(self.context, self.user, self.problems, self.jobs, self.domains)
         self.alerts = AlertNotifier(self.context, self.subscriptions, conditions, self.writes)
         return self.subscriptions, self.problems, conditions, self.alerts
 

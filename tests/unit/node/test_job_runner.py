@@ -115,6 +115,12 @@ async def a_run_starts_late_after_a_failover_and_is_skipped_at_the_next_time(hos
     assert host.failures == ["skipped: no replica was ready", ""]
 
 
+async def a_schedule_that_cannot_be_read_is_reported(host: FakeJobHost) -> None:
+    host.service.specification.jobs = {"tick": JobSpec("at noon", ("x",))}
+    await host.tick(5)
+    assert not host.events and host.failures == [f"skipped: {job_runner.UNREADABLE_DETAIL}"]
+
+
 async def runs_do_not_overlap(host: FakeJobHost) -> None:
     host.duration_s = 130.2
     for _ in range(3):
@@ -227,6 +233,7 @@ async def a_job_of_an_unreleased_version_waits(host: FakeJobHost) -> None:
         a_time_runs_once_even_if_the_node_looks_again,
         a_run_starts_late_after_a_failover_and_is_skipped_at_the_next_time,
         runs_do_not_overlap,
+        a_schedule_that_cannot_be_read_is_reported,
         a_run_is_killed_when_its_lease_ends,
         a_claim_whose_response_was_lost_runs_once,
         nothing_runs_without_a_quorum,

@@ -2,15 +2,18 @@
 
 A condition is failing, fine, or unknown. Missing information is always unknown, which neither starts nor
 resolves an alert. A node that is offline is not a cause in itself, so a sleeping laptop matters only through
-the services that depend on it.
+the services that depend on it. Backups, jobs and certificates are also watched from outside, because the node
+that would report their failure may be the one that is missing.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import takewhile
 from typing import Literal
 
 import msgspec
+from msgspec.structs import replace
 
 from colla.core.alerts.problems import NODE_CAUSES, ProblemBody, ProblemRegistry, make_alert_key
 from colla.core.contract.context import Context
@@ -19,21 +22,63 @@ from colla.core.contract.effects import SurveyServices
 from colla.core.contract.events import EffectOutcome, PresenceChanged, ServiceRisk, ServicesSurveyed
 from colla.core.contract.time import NEVER, Instant
 from colla.core.contract.views import PresenceChange
+from colla.core.domains.registry import DomainRegistry, IssuedCertificate
 from colla.core.services.discovery import UserAgent
-from colla.core.services.outages import has_majority
+from colla.core.services.fault_tolerance import GroupObservation
+from colla.core.services.job_consensus import JobLedgers
+from colla.core.services.outages import has_majority, is_release_running
 from colla.model.availability import AvailabilitySpan
+from colla.model.domains import GroupDomain, covers_host
 from colla.model.ids import MemberId, NodeId, ServiceId
 from colla.model.service import Service, unset_secrets_message
 
 NODES_NAMED_MAX = 4
 RECENT_INCIDENT_MS = 60_000
 """A master reports a lasting outage only every 30 s, and a service in a crash loop is up at times."""
+UNATTENDED_SHARE, OVERDUE_SHARE = 0.75, 0.92
+"""The shares of its lifetime from which a certificate is a cause: if none of its gateways works, and in any
+case. A renewal is due at two thirds, and the authority can put it off until nine tenths."""
+HOUR_S, DAY_S = 3600, 86400
 
 
 def find_incident_cause(timeline: Sequence[AvailabilitySpan], now_ms: int) -> str:
     """Return the cause of the incident that is under way or has just ended at `now_ms` (Unix time), or ""."""
     latest = next((one for one in reversed(timeline) if one.state == "down" and one.is_trusted), None)
     return latest.cause.removesuffix(".") if latest and now_ms - latest.end_ms < RECENT_INCIDENT_MS else ""
+
+
+def is_first_start_under_way(
+    context: Context, service: Service, observed: GroupObservation, timeline: Sequence[AvailabilitySpan]
+) -> bool:
+    """Return whether a node is starting the service, which has neither served nor failed since activation.
+
+    The node itself fails a start that makes no progress (`colla.core.services.deadlines`).
+    """
+    spans = takewhile(lambda one: one.state != "inactive", reversed(timeline))
+    if any(one.is_trusted and (one.state == "up" or one.failures) for one in spans):
+        return False
+    if service.volume_replicas and not (
+        service.id in observed.volumes and observed.volumes[service.id].primary
+    ):
+        return False
+    return is_release_running(context, service) or any(
+        one.service == service.id and one.has_replica
+        for report in observed.reports.values()
+        for one in report.services
+    )
+
+
+def _measure_age(certificate: IssuedCertificate, now_s: float) -> float:
+    """Return the share of a certificate's lifetime that has passed at the Unix time `now_s`."""
+    lifetime_s = certificate.expires_s - certificate.issued_s if certificate.issued_s else 90 * DAY_S
+    return 1 - (certificate.expires_s - now_s) / max(lifetime_s, 1)
+
+
+def _format_period(seconds: float) -> str:
+    unit, size = next(
+        (one for one in (("days", DAY_S), ("hours", HOUR_S)) if seconds >= 2 * one[1]), ("minutes", 60)
+    )
+    return f"{max(int(seconds // size), 2)} {unit}"
 
 
 def classify_tolerance(
@@ -75,7 +120,16 @@ class AlertCondition(msgspec.Struct, frozen=True):
 class ConditionEvaluator:
     """Follows the active services while `evaluate` is called regularly, and is idle otherwise."""
 
-    def __init__(self, context: Context, user: UserAgent, problems: ProblemRegistry) -> None:
+    def __init__(
+        self,
+        context: Context,
+        user: UserAgent,
+        problems: ProblemRegistry,
+        jobs: JobLedgers,
+        domains: DomainRegistry,
+    ) -> None:
+        self._jobs = jobs
+        self._domains = domains
         self._context = context
         self._config = context.config.alerts
         self._user = user
@@ -86,6 +140,7 @@ class ConditionEvaluator:
         self._first_seen_s: dict[ServiceId, float] = {}
         self._starting: dict[ServiceId, None] = {}
         """The services that were started while this node was watching, and have not been ready yet."""
+        self._seen_ready: dict[ServiceId, None] = {}
 
     @handles(PresenceChanged)
     def on_presence_changed(self, changes: Sequence[PresenceChange], now: Instant) -> None:
@@ -112,6 +167,9 @@ class ConditionEvaluator:
             if (one.id in self._starting or (was_watching and one.id not in self._first_seen_s))
             and not self._user.locations(one.id)
         }
+        self._seen_ready = {
+            one.id: None for one in active if one.id in self._seen_ready or self._user.locations(one.id)
+        }
         self._first_seen_s = {one.id: self._first_seen_s.get(one.id, now.boot_s) for one in active}
         self._evaluated_s = now.boot_s
         was_cut_off, self._is_cut_off = self._is_cut_off, self._may_be_cut_off()
@@ -124,9 +182,20 @@ class ConditionEvaluator:
             self._is_surveying = True
             context.outbox.put(SurveyServices(context.outbox.new_id(self._on_surveyed)))
         conditions = [one for service in active for one in self._evaluate_service(service, now)]
+        problems = self._problems.list_open()
+        conditions += self._evaluate_backups(problems, now)
+        conditions += (self._evaluate_renewal(one, now) for one in self._domains.list_all())
+        conditions = [self._discount_if_cut_off(one, now) for one in conditions]
         conditions += self._evaluate_disks()
-        conditions += filter(None, map(self._evaluate_problem, self._problems.list_open()))
+        conditions += filter(None, map(self._evaluate_problem, problems))
         return list({one.key: one for one in conditions}.values())
+
+    def _discount_if_cut_off(self, condition: AlertCondition, now: Instant) -> AlertCondition:
+        """Qualify a condition that this node infers from the silence of others."""
+        if now.boot_s - self._reconnected_s < self._config.settle_s:
+            # This node has yet to learn what has happened on the nodes that it was missing.
+            return replace(condition, is_failing=None)
+        return replace(condition, is_doubtful=True) if self._is_cut_off else condition
 
     def _may_be_cut_off(self) -> bool:
         """Return whether so many nodes are missing that this node has probably lost its own network."""
@@ -154,11 +223,7 @@ class ConditionEvaluator:
 
         def make(cause: str, is_failing: bool | None, hold_s: float, text: str) -> AlertCondition:
             key, members = make_alert_key(cause, service.id), (service.owner, *service.delegates)
-            if now.boot_s - self._reconnected_s < config.settle_s:
-                is_failing = None  # This node has yet to learn what runs on the nodes that it was missing.
-            return AlertCondition(
-                key, cause, service.id, name, members, is_failing, hold_s, text, self._is_cut_off
-            )
+            return AlertCondition(key, cause, service.id, name, members, is_failing, hold_s, text)
 
         self._user.watch(service.id, now)
         is_down = not self._user.locations(service.id) or bool(risk.volume_trouble)
@@ -166,7 +231,20 @@ class ConditionEvaluator:
         reason = "; ".join(filter(None, (risk.incident, reason.removesuffix("."))))
         advice = f"{self._describe_offline_nodes(service)}Run `colla why {name}` for details."
         hold_s = config.slow_hold_s if service.id in self._starting else config.hold_s
-        yield make("down", is_down, hold_s, f"It cannot serve: {reason or 'no replica is ready'}. {advice}")
+        is_starting = is_down and risk.is_starting and service.id not in self._seen_ready
+        starting_s = now.boot_s - self._first_seen_s[service.id]
+        reason = reason or (f"it has been starting for {_format_period(starting_s)}" * is_starting)
+        is_failing = None if is_starting and starting_s < self._find_start_limit_s(service) else is_down
+        yield make(
+            "down", is_failing, hold_s, f"It cannot serve: {reason or 'no replica is ready'}. {advice}"
+        )
+        if service.specification.jobs and (ledger := self._jobs.replicas.get(service.id)) is not None:
+            missing = self._name_nodes(ledger.missing_voters)
+            text = (
+                f"Too few of the nodes that vote on their runs are available (missing: {missing}). Run "
+                f"`colla job ls {name}` to see what to do."
+            )
+            yield make("scheduler", not ledger.has_quorum, config.hold_s, text)
         is_assessed = bool(risk.tolerance) and not is_down
         hold_s = config.slow_hold_s if risk.tolerance == "unverified" else config.hold_s
         is_intolerant = risk.tolerance != "tolerant" if is_assessed else None
@@ -175,14 +253,81 @@ class ConditionEvaluator:
             is_full = bool(risk.volume_warning) if is_assessed else None
             yield make("volume", is_full, config.hold_s, risk.volume_warning)
 
-    def _describe_offline_nodes(self, service: Service) -> str:
-        names = [
-            one.name
-            for one in sorted(self._context.membership.nodes(), key=lambda one: one.name)
-            if not self._context.presence.is_present(one.id) and service.allows_node(one.id, one.member)
-        ]
+    def _find_start_limit_s(self, service: Service) -> float:
+        """Return for how long a first start may last. This ends waits that have no deadline of their own."""
+        specification = service.specification
+        release_s = specification.release_timeout_s if specification.release_command else 0.0
+        return release_s + self._context.config.supervision.preparing_timeout_s
+
+    def _name_nodes(self, nodes: Iterable[NodeId]) -> str:
+        names = sorted(map(self._context.node_name, nodes))
         more = f" and {len(names) - NODES_NAMED_MAX} more" * (len(names) > NODES_NAMED_MAX)
-        return f"Offline nodes: {', '.join(names[:NODES_NAMED_MAX])}{more}. " if names else ""
+        return ", ".join(names[:NODES_NAMED_MAX]) + more
+
+    def _name_offline_nodes(self, nodes: Iterable[NodeId]) -> str:
+        return self._name_nodes(one for one in nodes if not self._context.presence.is_present(one))
+
+    def _describe_offline_nodes(self, service: Service) -> str:
+        nodes = self._context.membership.nodes()
+        names = self._name_offline_nodes(one.id for one in nodes if service.allows_node(one.id, one.member))
+        return f"Offline nodes: {names}. " if names else ""
+
+    def _evaluate_backups(self, problems: Sequence[ProblemBody], now: Instant) -> Iterator[AlertCondition]:
+        """Yield whether each enabled backup is overdue. A deactivated service is backed up too."""
+        failed = {one.subject for one in problems if one.cause == "backup"}
+        for service in self._context.catalog.services():
+            deadline = self._problems.find_backup_deadline(service, now)
+            if deadline is None or not deadline.interval_s or service.trashed_ms:
+                continue
+            late_s, name, text = now.wall_s - deadline.due_s, self._label(service), ""
+            is_overdue: bool | None = late_s >= deadline.grace_s
+            if is_overdue:
+                nodes = self._context.membership.nodes()
+                offline = self._name_offline_nodes(one.id for one in nodes if one.member == service.owner)
+                text = (
+                    f"It was due {_format_period(late_s)} ago, and only its owner's nodes can make it. "
+                    + f"Offline nodes of its owner: {offline}. " * bool(offline)
+                    + "The service's owner can see more with `colla backup ls`."
+                )
+                is_overdue = None if service.id in failed else True  # The failure has an alert of its own.
+            key, members = make_alert_key("overdue", service.id), (service.owner, *service.delegates)
+            yield AlertCondition(
+                key, "overdue", service.id, name, members, is_overdue, self._config.hold_s, text
+            )
+
+    def _evaluate_renewal(self, domain: GroupDomain, now: Instant) -> AlertCondition:
+        """Return whether a host name's newest certificate on any gateway has expired or is about to."""
+        registry, gateways = self._domains, domain.settings.gateways
+        issued = [
+            (_measure_age(one, now.wall_s), body.name, one.expires_s)
+            for node in gateways
+            for body in registry.list_certificates(node)
+            for one in body.issued[-1:]
+        ]
+        hosts = (
+            registry.list_certified_hosts(domain) if any(one[0] >= UNATTENDED_SHARE for one in issued) else []
+        )
+        newest = [
+            (*min(found), host)
+            for host in hosts
+            if (found := [(age, expires_s) for age, name, expires_s in issued if covers_host(name, host)])
+        ]
+        age, expires_s, host = max(newest, default=(0.0, 0, ""))
+        is_failing: bool | None = age >= UNATTENDED_SHARE
+        text = ""
+        if is_failing:
+            is_attended = any(one.is_online and one.is_listening for one in registry.list_gateways(domain))
+            is_failing = None if is_attended and age < OVERDUE_SHARE else True
+            left_s, offline = expires_s - now.wall_s, self._name_offline_nodes(gateways)
+            state = f"expires in {_format_period(left_s)}" if left_s > 0 else "has expired"
+            text = (
+                f"The certificate for {host} {state}. "
+                + f"Offline gateways: {offline}. " * bool(offline)
+                + f"Run `colla domain check {domain.name}` for details."
+            )
+        members = (domain.owner, *filter(None, map(self._context.membership.owner_of, gateways)))
+        key, hold_s = make_alert_key("renewal", b"", domain.name), self._config.hold_s
+        return AlertCondition(key, "renewal", ServiceId(b""), domain.name, members, is_failing, hold_s, text)
 
     def _evaluate_disks(self) -> Iterator[AlertCondition]:
         """Yield a condition for each node's disk. A full disk cannot hold the record that would report it."""

@@ -36,8 +36,11 @@ TITLES = {
     "volume": ("The volume of {} is filling up", "The volume of {} has enough space again"),
     "disk": ("The disk of {} is filling up", "The disk of {} has enough space again"),
     "backup": ("The backup of {} failed", "The backup of {} no longer fails"),
+    "overdue": ("The backup of {} is overdue", "The backup of {} is no longer overdue"),
+    "scheduler": ("The jobs of {} cannot run", "The jobs of {} can run again"),
     "job": ("The job {} failed", "The job {} no longer fails"),
     "certificate": ("The certificate for {} was not renewed", "The certificate for {} no longer fails"),
+    "renewal": ("The certificates of {} are not being renewed", "The certificates of {} are renewed again"),
     "upgrade": ("An upgrade to {} is available", "The upgrade to {} is no longer pending"),
 }
 """Cause -> the titles of the firing and the resolved alert. Entries with other causes are left alone."""

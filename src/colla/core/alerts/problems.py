@@ -4,6 +4,9 @@ They are records so that any sender can report them, even after the node that sa
 one record per reporting node. The latest one holds, so a job that failed on one node is resolved by a success
 on another.
 
+A node that is off reports nothing. The nodes that make backups therefore also publish when the next one is
+due, as a dead man's switch that any sender can watch.
+
 Invariants:
 - Only a change between failure and success is written.
 - A problem of a node counts only from that node, a backup only from the service's owner, and a job only from
@@ -12,6 +15,7 @@ Invariants:
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Sequence
 from typing import Annotated
 
@@ -24,6 +28,7 @@ from colla.core.contract.context import Context
 from colla.core.contract.dispatch import handles
 from colla.core.contract.events import (
     BackupOutcomeReported,
+    BackupScheduled,
     JobOutcomeReported,
     NodeInspected,
     RecordsChanged,
@@ -37,8 +42,10 @@ from colla.core.records.topic import undominated
 from colla.model.errors import CollaError
 from colla.model.ids import KEY_BYTES, NodeId, ServiceId, digest
 from colla.model.record import TOPIC_ALERTS, Record, RecordKey, encode_body
+from colla.model.service import Service
+from colla.model.volume import Count
 
-KIND_PROBLEM = "problem"
+KIND_PROBLEM, KIND_BACKUP_DEADLINE = "problem", "deadline"
 NODE_CAUSES = ("disk", "certificate", "upgrade")
 SERVICE_CAUSES = ("job", "backup")
 ALERT_KEY_BYTES = 16
@@ -46,6 +53,8 @@ NAME_CHARS_MAX = 253
 PROBLEMS_PER_NODE_MAX = 32
 """The most open problems of one author that count, so that no member can crowd out other alerts."""
 UNWRITTEN_MAX = 256
+CLOCK_SKEW_S = 3600
+"""A backup that is due more than this plus its interval from now was scheduled by a wrong clock."""
 
 
 def make_alert_key(cause: str, subject: bytes, name: str = "") -> bytes:
@@ -67,6 +76,19 @@ class ProblemBody(msgspec.Struct, frozen=True):
     @property
     def key(self) -> bytes:
         return make_alert_key(self.cause, self.subject, self.name)
+
+
+class BackupDeadlineBody(msgspec.Struct, frozen=True):
+    """The body of a `deadline` record, whose subject is a service. `BackupScheduled` describes the fields."""
+
+    plan_ms: Count
+    due_s: Count
+    interval_s: Count
+    grace_s: Count
+
+    def rank(self, now: Instant) -> tuple[bool, int, int]:
+        """Return a key by which the latest plan and run win, whichever node wrote its view last."""
+        return self.due_s <= now.wall_s + self.interval_s + CLOCK_SKEW_S, self.plan_ms, self.due_s
 
 
 class ProblemWriteDue(Timer, frozen=True):
@@ -94,6 +116,17 @@ class ProblemRegistry:
                 counts[author] = counts.get(author, 0) + 1
                 found.append(body)
         return found
+
+    def find_backup_deadline(self, service: Service, now: Instant) -> BackupDeadlineBody | None:
+        """Return the latest schedule that the nodes of the service's owner have published, if any."""
+        records = [
+            one
+            for one in self._context.records.versions(
+                TOPIC_ALERTS, RecordKey(KIND_BACKUP_DEADLINE, service.id)
+            )
+            if (author := self._context.membership.author_of(one)) and author.member == service.owner
+        ]
+        return max(decode_bodies(records, BackupDeadlineBody), key=lambda one: one.rank(now), default=None)
 
     def _list_failure_keys(self) -> list[bytes]:
         """Return the keys under which any node reports a failure, which are few among all that ever did."""
@@ -141,6 +174,20 @@ class ProblemRegistry:
     @handles(BackupOutcomeReported)
     def on_backup_outcome(self, service: ServiceId, failure: str, now: Instant) -> None:
         self._publish([ProblemBody("backup", service, "", failure)], now)
+
+    @handles(BackupScheduled)
+    def on_backup_scheduled(
+        self, service: ServiceId, plan_ms: int, due_s: int, interval_s: int, grace_s: int, now: Instant
+    ) -> None:
+        """Publish the schedule of a backup, unless the group knows the same or a later one."""
+        context, body = self._context, BackupDeadlineBody(plan_ms, due_s, interval_s, grace_s)
+        known = context.catalog.service(service)
+        if known is None or known.owner != context.membership.owner_of(context.me):
+            return
+        if (before := self.find_backup_deadline(known, now)) is None or body.rank(now) > before.rank(now):
+            item = RecordKey(KIND_BACKUP_DEADLINE, service), encode_body(body)
+            with contextlib.suppress(CollaError):  # The event is repeated every few seconds.
+                self._writes.submit(TOPIC_ALERTS, [item], now)
 
     @handles(NodeInspected)
     def on_node_inspected(self, problems: Sequence[tuple[str, str, str]], now: Instant) -> None:

@@ -97,6 +97,23 @@ class BackupOutcomeReported(CoreEvent, frozen=True):
     failure: str = ""
 
 
+class BackupScheduled(CoreEvent, frozen=True):
+    """This node's view of when the next backup of one of its member's services is due. It may be repeated.
+
+    Attributes:
+        plan_ms: When the plan was set, as Unix time in milliseconds.
+        due_s: When the next backup is or was due, as Unix time.
+        interval_s: The time between backups, or 0 if they are disabled.
+        grace_s: How late a backup may be before it is overdue.
+    """
+
+    service: ServiceId
+    plan_ms: int
+    due_s: int
+    interval_s: int
+    grace_s: int
+
+
 class NodeInspected(CoreEvent, frozen=True):
     """The runtime has looked for problems of this node itself. Earlier ones that it omits are resolved.
 
@@ -429,6 +446,7 @@ class ServiceRisk(msgspec.Struct, frozen=True):
         volume_trouble: Why its volume is not writable, or "".
         volume_warning: A sentence that says that its volume is nearly full, or "".
         incident: The cause of its current or very recent incident, as a clause, or "".
+        is_starting: The result of `is_first_start_under_way`.
     """
 
     service: ServiceId
@@ -437,6 +455,7 @@ class ServiceRisk(msgspec.Struct, frozen=True):
     volume_trouble: str = ""
     volume_warning: str = ""
     incident: str = ""
+    is_starting: bool = False
 
 
 class ServicesSurveyed(EffectOutcome, frozen=True):

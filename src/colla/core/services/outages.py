@@ -28,6 +28,7 @@ from colla.core.services.replicas import INACTIVE_REASON, REMOVED_REASON
 from colla.model.availability import CAUSE_CHARS_MAX, AvailabilitySpan
 from colla.model.ids import NodeId
 from colla.model.location import Replica, ReplicaPhase
+from colla.model.service import Service
 
 RECENT_SPANS_MAX = 16
 """How many spans a master keeps for the node, which collects them every few seconds."""
@@ -51,6 +52,12 @@ _RETRY_NOTE = re.compile(r" \(retrying on this node in \d{1,9} s\)$")
 def has_majority(context: Context) -> bool:
     """Return whether this node sees more than half of the group's nodes online."""
     return 2 * len(context.presence.present()) > len(context.membership.nodes())
+
+
+def is_release_running(context: Context, service: Service) -> bool:
+    """Return whether an online node has been given the service's release command, and has not declined it."""
+    phase = service.release
+    return phase.state == "pending" and not phase.reason and context.presence.is_present(phase.node)
 
 
 def find_blocking_failure(context: Context, mastership: Mastership, version: int) -> str:
@@ -192,6 +199,11 @@ class OutageObserver:
                 outage.since_ms = outage.start_ms = now.wall_ms
                 return
             outage.first_cause = self._explain_loss(mastership, state, outage)
+        service = self.context.catalog.service(mastership.service)
+        if not outage.first_cause and service is not None and is_release_running(self.context, service):
+            outage.checked_s = inf  # The wait for a node begins when the command has ended.
+        else:
+            outage.checked_s = min(outage.checked_s, now.boot_s)
         if not outage.failures and now.boot_s - outage.checked_s >= BLOCKED_AFTER_S:
             outage.checked_s = now.boot_s
             blocker = self._explain_blocker(mastership, now)

@@ -16,7 +16,7 @@ from collections import defaultdict
 from collections.abc import Iterator
 from typing import Final
 
-from colla.core.alerts.conditions import classify_tolerance, find_incident_cause
+from colla.core.alerts.conditions import classify_tolerance, find_incident_cause, is_first_start_under_way
 from colla.core.contract.effects import DeliverAlert, SurveyServices
 from colla.core.contract.events import AlertDeliveryEnded, NodeInspected, ServiceRisk, ServicesSurveyed
 from colla.gateway.egress_proxy import PORTS_REFUSED
@@ -84,7 +84,8 @@ class AlertService:
             timeline = self._node.monitoring.history.get_timeline(service.id)
             incident = find_incident_cause(timeline, now().wall_ms)
             if report is None or (service.volume_replicas and volume is None):
-                risks.append(ServiceRisk(service.id, volume_trouble=trouble, incident=incident))
+                is_starting = is_first_start_under_way(call.core.context, service, observed, timeline)
+                risks.append(ServiceRisk(service.id, "", "", trouble, "", incident, is_starting))
                 continue
             tolerance = classify_tolerance((one.outcome, one.blocked_by) for one in report.forecasts.values())
             risks.append(

@@ -23,6 +23,7 @@ CHECK_INTERVAL_S: Final = 7 * 86400.0
 CLOCK_SKEW_S: Final = 3600.0
 """A time that is further in the future came from a wrong clock, and must not put off the next run."""
 MISSED_RUNS_WARNED: Final = 2
+GRACE_S_MIN, GRACE_S_MAX = 300.0, 86400.0
 
 
 class BackupTarget(msgspec.Struct, frozen=True):
@@ -132,6 +133,14 @@ def count_missed_runs(plan: BackupPlan, runs: RunStatuses, now_s: float) -> int:
     """Return how many scheduled times have passed since the latest backup."""
     late_s = now_s - find_due_s(plan, runs, now_s)
     return int(late_s // plan.interval_s) + 1 if plan.interval_s and late_s >= 0 else 0
+
+
+def find_grace_s(plan: BackupPlan, *, has_stable_node: bool) -> float:
+    """Return how late a backup may be before it causes an alert.
+
+    That is until the next one is due, but a whole day if all of the owner's nodes are often off or asleep.
+    """
+    return min(max(plan.interval_s, GRACE_S_MIN), GRACE_S_MAX) if has_stable_node else GRACE_S_MAX
 
 
 def find_problem(runs: RunStatuses, now_s: float) -> tuple[NodeId, BackupRunStatus] | None:

@@ -24,7 +24,7 @@ from msgspec.structs import replace
 
 from colla.api import types
 from colla.core.contract.effects import LocalEvent
-from colla.core.contract.events import BackupOutcomeReported
+from colla.core.contract.events import BackupOutcomeReported, BackupScheduled
 from colla.core.node import Core
 from colla.model.encryption import CONTENT_KEY_BYTES
 from colla.model.errors import CollaError
@@ -77,7 +77,7 @@ class BackupService:
         files: ObjectService,
         requests: CoreClient,
         notify: Callable[[LocalEvent], None],
-        report: Callable[[BackupOutcomeReported], None],
+        report: Callable[[BackupOutcomeReported | BackupScheduled], None],
     ) -> None:
         """`directory` holds restic's cache, and the plan and the plain files of each service."""
         self.reader, self._directory, self._core = reader, directory.absolute(), core
@@ -178,6 +178,19 @@ class BackupService:
             self._sharing_errors[service] = f"Your nodes cannot share the backup settings. {error}"
         else:
             self._sharing_errors.pop(service, None)
+        self._report_schedule(service)
+
+    def _report_schedule(self, service: ServiceId) -> None:
+        """Tell the core when the next backup is due, so that other nodes notice if it is not made."""
+        core, plan = self._core(), self._store.plans.get(service)
+        if plan is None or not plan.changed_ms:
+            return
+        entries = filter(None, map(core.presence.entry, self._store.list_own_nodes()))
+        grace_s = schedule.find_grace_s(plan, has_stable_node=any(one.announcement.stable for one in entries))
+        due_s = schedule.find_due_s(plan, self._store.list_runs(service), time.time())
+        self._report(
+            BackupScheduled(service, plan.changed_ms, int(due_s), int(plan.interval_s), int(grace_s))
+        )
 
     def _is_owned(self, service: Service) -> bool:
         return service.owner == self._core().membership.owner_of(self._core().identity.node)

@@ -64,6 +64,7 @@ OVERLAP_DETAIL: Final = "the previous run was still in progress"
 NO_QUORUM_DETAIL: Final = "too few of the nodes that vote on its runs were available"
 SUSPENDED_DETAIL: Final = "its node was suspended or stalled"
 MISSED_DETAIL: Final = "no node was able to start it at that time"
+UNREADABLE_DETAIL: Final = "its node cannot read its schedule or does not know its time zone"
 MISSED_AFTER_S: Final = START_DEADLINE_S + 60.0
 """By then, the nodes that were online have reported why they skipped a time."""
 MISSED_TIMES_MAX: Final = 1000
@@ -111,6 +112,9 @@ class JobRunner:
                         due_s, deadline_s = at_s, at_s + START_DEADLINE_S
                 except CollaError as error:  # A modified or newer node has written the schedule.
                     log.debug("the job %s of %s cannot be scheduled: %s", name, service.name, error)
+                    if self._find_replica(service.id) is not None:
+                        failure = f"skipped: {UNREADABLE_DETAIL}"
+                        self._node.runner.post(JobOutcomeReported(service.id, name, failure))
                     continue
                 if due_s:
                     self.tasks.spawn(self._run_scheduled(service.id, name, due_s, deadline_s - now_s))

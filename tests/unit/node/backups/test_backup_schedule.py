@@ -61,6 +61,13 @@ def test_missed_runs_are_counted_from_the_latest_backup() -> None:
     assert counts == [0, 1, 2]
 
 
+def test_a_backup_is_overdue_when_the_next_is_due_but_not_after_a_laptops_night() -> None:
+    hourly, weekly = (BackupPlan(PLAN.target, hours * 3600.0, 1, B, bytes(32)) for hours in (1, 168))
+    assert schedule.find_grace_s(hourly, has_stable_node=True) == 3600
+    assert schedule.find_grace_s(hourly, has_stable_node=False) == DAY_S
+    assert schedule.find_grace_s(weekly, has_stable_node=True) == DAY_S
+
+
 def test_a_disabled_plan_never_runs() -> None:
     disabled = replace(PLAN, interval_s=0.0)
     assert not schedule.is_run_due(disabled, {}, B, 0, [], START_S + DAY_S)
