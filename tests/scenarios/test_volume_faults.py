@@ -240,7 +240,7 @@ def test_primary_behind_one_way_partition_is_replaced(writes: Consistency, blow:
 def test_standby_cut_off_from_primary_causes_no_disruption(writes: Consistency) -> None:
     wiki = SimulatedWiki(writes)
     wiki.apply(acts.OneWayPartition(at_s=0, sources=("writer",), targets=("second",)))
-    assert wiki.longest_pause_s(VOTED_OUT_S) <= UNNOTICED_S
+    assert wiki.longest_pause_s(VOTED_OUT_S, interval_s=0.1) <= UNNOTICED_S
     wiki.recover_without_loss()
 
 

@@ -77,20 +77,24 @@ class SimulatedWiki:
         disks = [one.volumes.get_state(self.service) for one in self.group.hosts]
         return [branch for kept in disks for branch, _ in kept.branches if not branch.until_ms]
 
-    def _write_for(self, seconds: float) -> list[tuple[float, float, SimHost]]:
+    def _write_for(self, seconds: float, interval_s: float = 0.4) -> list[tuple[float, float, SimHost]]:
         began_s = self.stage.now_s
         while self.stage.now_s < began_s + seconds:
             self.clients.write()
-            self.group.run(0.4)
+            self.group.run(interval_s)
         return [write for write in self.clients.writes if write[0] >= began_s]
 
     def confirming_nodes(self, seconds: float) -> list[SimHost]:
         """Write for `seconds`, and return the nodes that confirmed a write."""
         return list(dict.fromkeys(where for _, _, where in self._write_for(seconds)))
 
-    def longest_pause_s(self, seconds: float) -> float:
-        """Write for `seconds`, and return the longest interval without a confirmation."""
-        moments = [self.stage.now_s, *(at_s for _, at_s, _ in self._write_for(seconds)), self.stage.now_s]
+    def longest_pause_s(self, seconds: float, interval_s: float = 0.4) -> float:
+        """Write for `seconds`, and return the longest interval without a confirmation.
+
+        The result exceeds the true pause by up to twice `interval_s`, the time between two writes.
+        """
+        began_s, writes = self.stage.now_s, self._write_for(seconds, interval_s)
+        moments = [began_s, *(at_s for _, at_s, _ in writes), self.stage.now_s]
         return max(later - earlier for earlier, later in pairwise(moments))
 
     def expect_write_within(self, seconds: float) -> None:
