@@ -204,6 +204,31 @@ async def test_jobs_backups_disks_and_upgrades_are_reported(cluster: AlertCluste
     assert "You get no alerts" in await colla(attic, "alert", "ls")
 
 
+@pytest.mark.timeout(900)
+@pytest.mark.skipif(not shutil.which("restic"), reason="restic is not installed")
+async def test_overdue_backup_is_reported_and_a_slow_first_start_is_not(cluster: AlertCluster) -> None:
+    """Ben's only node makes the backups and runs nothing. The backup is overdue six minutes after its run."""
+    inboxes = [cluster.servers.hooks]
+    attic = await cluster.add("attic", everything(("static", "process")))
+    cellar = await cluster.add("cellar", NO_CONTRIBUTION, "ben")
+    await colla(attic, "alert", "add", cluster.servers.make_http_url())
+    (project := cluster.base / "wiki").mkdir()
+    (project / "colla.toml").write_text(JOB_PROJECT)
+    await colla(cellar, "deploy", project, "--timeout", 300)
+    await colla(cellar, "backup", "enable", "wiki", "--to", cluster.base / "repository", "--every", "1m")
+    await colla(cellar, "backup", "run", "wiki")
+    cellar.cut_power()
+    (project := cluster.base / "slow").mkdir()
+    (project / "Procfile").write_text("release: sleep 130\nweb: python3 -m http.server $PORT\n")
+    await colla(attic, "deploy", project, "--replicas", 1, "--timeout", 300)
+    assert "with no incident" in await colla(attic, "service", "incidents", "slow")
+    assert "cellar is offline" in await colla(attic, "events", "--topic", "group")
+    await eventually(lambda: cluster.servers.hooks, "an alert", 360)
+    await cluster.expect(inboxes, "Alert: The backup of wiki is overdue")
+    await cellar.up()
+    await cluster.expect(inboxes, "Resolved: The backup of wiki is no longer overdue")
+
+
 @needs_browser
 async def test_dashboard_adds_tests_and_removes_a_subscription(cluster: AlertCluster) -> None:
     attic, servers = await cluster.add("attic", everything()), cluster.servers

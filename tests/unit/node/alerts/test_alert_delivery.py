@@ -139,7 +139,7 @@ async def test_public_server_cannot_redirect_into_the_local_network(servers, is_
 REBINDING = """
 import socket
 answers, resolve = ["127.0.0.1"], socket.getaddrinfo
-socket.getaddrinfo = lambda host, *rest, **named: resolve(answers.pop() if answers else "127.0.0.2", *rest, **named)
+socket.getaddrinfo = lambda host, *rest: resolve(answers.pop() if answers else "127.0.0.2", *rest)
 """
 """Resolves a name to the public address once, and then to the private one."""
 
