@@ -31,7 +31,7 @@ export default function Nodes({ status, refresh }) {
     node.python && `Python ${node.python}`, describeNodeStatus(node)].filter(Boolean).join(' · ')
   const mayRemove = node => !node.me && (me?.role === 'administrator' || node.member === me?.name)
   return html`
-    <${UpgradeNotice} upgrade=${status.upgrade} refresh=${refresh} />
+    <${UpgradeNotice} ...${{ status, refresh }} />
     ${behind.length > 0 && html`<${Warning} text=${labels.behind(behind.map(node => node.name), newest)}>
       ${behind.map(node => html`<${AskToUpgrade} key=${node.node} ...${{ node, status }} />`)}<//>`}
     <${Card} title=${labels.title}>

@@ -135,7 +135,7 @@ export function Overview({ status, activity, trash, refresh }) {
   return html`
     <h1 aria-live="polite" aria-atomic="true"><em class=${severity}>${headline}</em> ${detail}</h1>
     <p class="subtitle">${describeUsage(status, volumes)}</p>
-    <${UpgradeNotice} upgrade=${status.upgrade} refresh=${refresh} />
+    <${UpgradeNotice} ...${{ status, refresh }} />
     <section class="nodes" ref=${diagram} aria-label=${labels.diagram}
       onKeyDown=${event => event.key === 'Escape' && select('')}>${nodes.map(renderNode)}</section>
     <div role="status">

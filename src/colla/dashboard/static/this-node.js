@@ -49,7 +49,7 @@ export default function ThisNode({ status, refresh }) {
     <h2 class="headline" aria-live="polite">${title(node.name)}</h2>
     <p class="subtitle">${labels.subtitle}</p>
     <${ErrorNotice} error=${error} />
-    <${UpgradeNotice} upgrade=${status.upgrade} refresh=${refresh} />
+    <${UpgradeNotice} ...${{ status, refresh }} />
     <div class="main-action">
       <button type="button" class="primary" onClick=${() => update(changes)}>${action}</button>
       <span>${hint}</span>

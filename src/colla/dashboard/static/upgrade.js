@@ -4,13 +4,18 @@ import { request } from './api.js'
 import { Card, ErrorNotice, Properties, useAction } from './components.js'
 import { texts, toSentence } from './texts.js'
 import { html } from './vendor/preact-htm.js'
+import { GroupWarnings } from './warnings.js'
 
 const labels = texts.upgrade
 
 /** Report an offered, running or failed upgrade of this node. */
-export function UpgradeNotice({ upgrade, refresh }) {
+export function UpgradeNotice({ status, refresh }) {
+  const { upgrade } = status
   const [accept, busy, error] = useAction(offer => request('POST', 'upgrade/accept', { offer }), refresh)
   if (!upgrade || upgrade.phase === 'current' || upgrade.phase === 'declined') return null
+  if (upgrade.is_stalled) {
+    return html`<${GroupWarnings} warnings=${[upgrade.text]} ...${{ status, refresh }} />`
+  }
   const action = labels.actions[upgrade.phase]
   return html`<div class="notice upgrade" role="status">
       <p><b>${toSentence(upgrade.text)}</b> ${upgrade.phase === 'offered' && labels.consent}</p>

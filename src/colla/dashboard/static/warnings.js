@@ -2,6 +2,7 @@
 //
 // A warning is a sentence, and by convention it names the command that helps in backticks. `COMMANDS` maps
 // such a command to the button that does the same, and `PHRASES` covers the warnings that name none.
+// `tests/conventions/test_dashboard_warnings.py` lists the node's warnings with their buttons.
 //
 // Services and other members can influence the text. A button that changes something therefore asks first and
 // says what it will do, and no command is offered for copying unless it matches `DELEGATED_COMMAND`.
@@ -32,6 +33,15 @@ const labels = {
   redeploy: 'Deploy it again',
   restart: 'Restart',
   confirmRestart: service => `Restart ${service}?`,
+  discard: 'Discard unsaved writes',
+  confirmDiscard: service => `Restart ${service}? What it wrote since its volume became full is lost.`,
+  scale: replicas => `Use ${replicas} volume replicas`,
+  confirmScale: (service, replicas) => `Store the volume of ${service} on ${replicas} nodes?`,
+  snapshot: 'Take a snapshot',
+  confirmSnapshot: service => `Take a snapshot of ${service} now?`,
+  changePort: 'Change the port',
+  newPort: 'New port',
+  chooseService: 'Choose one service',
   takeOwnership: 'Take ownership',
   confirmOwnership: service => `Become the owner of ${service}?`,
   release: 'Give up the name',
@@ -64,11 +74,17 @@ const CONSENTS = {
   '--public-ports': ['public_ports', 'Allow public ports',
     'Open the TCP and UDP ports that the owners of the domains choose, also on the router?'],
 }
-const DELEGATED_COMMAND =
-  new RegExp(`^colla (doctor|node contribute (${Object.keys(CONSENTS).join('|')}|--address ADDRESS))$`)
+const DELEGATED_COMMAND = new RegExp(
+  `^colla (doctor|node logs|node contribute (${Object.keys(CONSENTS).join('|')}|--address ADDRESS))$`)
 const CLOCK_COMMANDS = {
   linux: 'sudo timedatectl set-ntp true', macos: 'sudo sntp -sS time.apple.com', windows: 'w32tm /resync',
 }
+/** Warnings that stay although nothing is left to do, such as reports of past events, can be dismissed. */
+const DISMISSIBLE = new RegExp([
+  ' was corrupt ', 'Services are now available on port', '^This node cannot serve HTTPS', '^The LAN gateway ',
+  '^The node (cannot|is not allowed to) (listen on port|be a name server)', '^The name server',
+  '^The line works on ', 'the switch is under way', 'not yet up to date on ', 'waits for an acknowledgment',
+].join('|'))
 const SHOWN_MAX = 3
 
 const link = (href, label) => html`<a class="button" href=${href}>${label}</a>`
@@ -115,29 +131,40 @@ const COMMANDS = {
   'domain': () => location.hash !== '#/settings/domains' && link('#/settings/domains', labels.domains),
 }
 
-/** The same for commands about a service, which also get its `name` and its API `path`. */
+/**
+ * The same for commands about a service, which also get its `name` and its API `path`. `ifAllowed` returns
+ * its argument to a member who may change the service, and to others a button that asks the owner.
+ */
 const SERVICE_COMMANDS = {
   'why': (_, { name }) => link(serviceHref(name), labels.why),
   'logs': (_, { name }) => link(serviceHref(name, 'logs'), texts.service.showLogs),
-  'secret set': (_, { name }) => link(serviceHref(name, 'variables'), labels.setSecrets),
+  'secret set': (_, { name, ifAllowed }) =>
+    ifAllowed(link(serviceHref(name, 'variables'), labels.setSecrets)),
   'backup disable': (_, { name, path, ask }) => ask(labels.disableBackups, labels.confirmDisableBackups(name),
     () => request('DELETE', `${path}/backup-schedule`)),
   'backup': (_, { name }) => link(serviceHref(name, 'backups'), labels.backups),
-  'restart': (_, { name, path, ask }) =>
-    ask(labels.restart, labels.confirmRestart(name), () => request('POST', `${path}/restart`)),
+  'restart': (_, { name, path, text, ask, ifAllowed }) => {
+    const [label, question] = text.includes('discard the unsaved writes')
+      ? [labels.discard, labels.confirmDiscard] : [labels.restart, labels.confirmRestart]
+    return ifAllowed(ask(label, question(name), () => request('POST', `${path}/restart`)))
+  },
   'service transfer': (_, { name, path, ask }) =>
     ask(labels.takeOwnership, labels.confirmOwnership(name), () => request('POST', `${path}/owner`, {})),
-  'service rename': (_, { name, path, refresh }) => html`
+  'service rename': (_, { name, path, refresh, ifAllowed }) => ifAllowed(html`
     <${Form} class="inline" submit=${labels.rename} refresh=${refresh}
       action=${fields => request('POST', `${path}/name`, fields)}>
-      <${Field} label=${labels.newName(name)} name="name" required maxlength="63" /><//>`,
-  'service release': ([, host], { name, path, ask }) => host && ask(labels.release,
-    labels.confirmRelease(name, host), () => request('DELETE', `${path}/domains/${encode(host)}`)),
-  'domain bind': ([host], { name, ask }) =>
-    ask(labels.bind, labels.confirmBind(host, name), () => request('POST', 'hosts', { host, service: name })),
-  'volume resize': (_, { name, path, ask, volume }) => volume
-    && ask(labels.resize, labels.confirmResize(name),
-    () => request('POST', `${path}/volume/resize`, { size_bytes: 2 * volume.max_size_bytes })),
+      <${Field} label=${labels.newName(name)} name="name" required maxlength="63" /><//>`),
+  'service release': ([, host], { name, path, ask, ifAllowed }) => host && ifAllowed(ask(labels.release,
+    labels.confirmRelease(name, host), () => request('DELETE', `${path}/domains/${encode(host)}`))),
+  'domain bind': ([host], { name, text, ask, askMember }) =>
+    askMember(/the domain belongs to (\S+),/.exec(text)?.[1]) || ask(labels.bind,
+      labels.confirmBind(host, name), () => request('POST', 'hosts', { host, service: name })),
+  'volume resize': (_, { name, path, ask, ifAllowed, volume }) => volume
+    && ifAllowed(ask(labels.resize, labels.confirmResize(name),
+      () => request('POST', `${path}/volume/resize`, { size_bytes: 2 * volume.max_size_bytes }))),
+  'volume scale': ([, replicas], { name, path, ask, ifAllowed, volume }) => replicas > volume?.replicas
+    && ifAllowed(ask(labels.scale(replicas), labels.confirmScale(name, replicas),
+      () => request('POST', `${path}/scale`, { replicas: Number(replicas) }))),
 }
 
 /** Return the node that is called `name`, or this node if there is no name. */
@@ -149,13 +176,40 @@ const PHRASES = [
     const node = findNode(status, age === 'older' && name)
     return node && html`<${AskToUpgrade} ...${{ node, status }} />`
   }],
-  [/primary runs an older version/, () => link('#/settings/nodes', labels.nodes)],
-  [/only one disk|needs three nodes|three nodes that|no quorum|no other node/i,
+  [/Upgrade colla on ([\w-]+)/, ([, name], { status }) => {
+    const node = findNode(status, name)
+    return node && html`<${AskToUpgrade} ...${{ node, status }} />`
+  }],
+  [/^This node cannot install colla| was corrupt /,
+    (_, { status, delegate }) => delegate(findNode(status), 'colla doctor')],
+  [/primary runs an older version|(majority|quorum) of its volume replicas/,
+    () => link('#/settings/nodes', labels.nodes)],
+  // Another node helps only if the service asks for a second volume replica.
+  [/only one disk/, (_, context) => context.subject
+    && fixCommand(`colla volume scale ${context.subject.name} 2`, context) || html`<${InviteButton} />`],
+  [/needs three nodes|needs \d+ online nodes|three nodes that|no quorum|no other node/i,
     () => html`<${InviteButton} />`],
-  [/cannot run on .* built for|are lost on every deploy|Deploy it with/,
+  [/^The installer for \S+ could not be fetched/, () => html`<${InviteButton} />`],
+  [/Run `make bundle`/, (_, { status, delegate }) => delegate(findNode(status), 'make bundle')],
+  [/cannot run on .* built for|are lost on every deploy|Deploy it with|List them in `exclude`/,
     () => link('#/deploy', labels.redeploy)],
+  [/but it has no primary/, (_, { subject }) => subject && link(serviceHref(subject.name), labels.why)],
+  [/The latest snapshot of \S+ could not be stored/, (_, { subject, ask }) => subject?.can_modify
+    && ask(labels.snapshot, labels.confirmSnapshot(subject.name),
+      () => request('POST', `${servicePath(subject.name)}/snapshots`))],
+  // The node tries its usual port again when it starts.
+  [/Services are now available on port/,
+    (_, { status, delegate }) => delegate(findNode(status), 'colla down\ncolla up --detach')],
+  [/^This node cannot serve HTTPS|^The node (cannot|is not allowed to) listen on port|^The name server/,
+    () => location.hash !== '#/settings/domains' && link('#/settings/domains', labels.domains)],
+  [/^The LAN gateway cannot accept/, (_, { status, refresh }) => status.node.contribution.gateway && html`
+    <${Form} class="inline" submit=${labels.changePort} refresh=${refresh} action=${({ port }) =>
+      updateContribution(({ gateway }) => ({ gateway: gateway.replace(/\d+$/, port) }))}>
+      <${Field} label=${labels.newPort} name="port" type="number" min="1024" max="65535" required /><//>`],
+  [/create a token that opens nothing else/, () => html`<button type="button"
+    onClick=${() => document.querySelector('#new-token select').focus()}>${labels.chooseService}</button>`],
   [/^(\S+): concurrent changes/, ([, name]) => link(serviceHref(name, 'versions'), labels.versions)],
-  [/^(\S+): (Its backup|\d+ scheduled backups)/,
+  [/^(\S+): (Its backup|\d+ scheduled backups|Your nodes cannot share the backup)/,
     ([, name]) => link(serviceHref(name, 'backups'), labels.backups)],
   [/send to \S+ now/, () => link('#/settings/alerts', labels.alerts)],
   [/^This node's disk is full/, () => link('#/settings/usage', labels.diskUsage)],
@@ -190,8 +244,9 @@ function fixCommand(command, context) {
   const describeService = rest => {
     const service = context.status.services.find(({ name }) => rest.includes(name))
       || rest[0] === 'SERVICE' && context.subject
-    const { name, specification } = service || {}
-    return service && { name, path: servicePath(name), volume: specification.volume }
+    const { name, owner, specification } = service || {}
+    const ifAllowed = fix => !service.can_modify && context.askMember(owner) || fix
+    return service && { name, path: servicePath(name), volume: specification.volume, ifAllowed }
   }
   return apply(SERVICE_COMMANDS, describeService) || apply(COMMANDS, () => ({}))
 }
@@ -202,22 +257,29 @@ function fixCommand(command, context) {
  */
 export function Fixes({ text, status, refresh, service, fallback, dismiss }) {
   const subject = service || status.services.find(({ name }) => text.split(/[ :]/)[0] === name)
+  const delegate = (node, command) => node
+    && html`<${AskMember} ...${{ node, status, command }} text=${text.replaceAll('`', '')} />`
+  // Several commands of one warning may need the same member, who is asked only once.
+  const requests = new Map()
+  const askMember = member => requests.set(member, requests.get(member) || member !== status.node.member_name
+    && delegate(status.nodes.find(node => node.member === member))).get(member)
   const context = {
-    text, status, refresh, subject,
+    text, status, refresh, subject, delegate, askMember,
     ask: (label, question, action) => html`<${ActionButton} ...${{ label, question, action, refresh }} />`,
-    delegate: (node, command) =>
-      html`<${AskMember} ...${{ node, status, command }} text=${text.replaceAll('`', '')} />`,
   }
   // A command that must run elsewhere is followed by "on NODE".
   const byCommand = [...text.matchAll(/`(colla [^`]+)`(?: on ([\w-]+))?/g)].map(([, command, name]) =>
     fixOnNode(findNode(status, name), command, context) || fixCommand(command, context)).filter(Boolean)
   const byPhrase = PHRASES.map(([pattern, fix]) => pattern.test(text) && fix(pattern.exec(text), context))
-  const fixes = byCommand.length ? byCommand : byPhrase.filter(Boolean)
+  const fixes = [...new Set(byCommand.length ? byCommand : byPhrase.filter(Boolean))]
+  const dismissButton = dismiss && html`<button type="button" onClick=${dismiss}>${labels.dismiss}</button>`
+  if (dismiss && DISMISSIBLE.test(text)) return [...fixes, dismissButton]
   if (fixes.length) return fixes
+  // This remains for the text of another version of colla, and for text that a service has influenced.
   return fallback || html`
     ${subject ? link(serviceHref(subject.name), labels.open(subject.name))
       : link('#/settings/nodes', labels.nodes)}
-    <button type="button" onClick=${dismiss}>${labels.dismiss}</button>`
+    ${dismissButton}`
 }
 
 /**

@@ -84,7 +84,8 @@ async def _get_group_status(call: ApiCall[None]) -> types.GroupStatusResponse:
     warnings += node.node_events.list_warnings()
     warnings += [f"{line.text} {line.hint}" for line in diagnose_core(core)]
     if node.runner.recent_error is not None and not core.own.disk_full:
-        warnings.append(str(node.runner.recent_error))
+        failure, hint = str(node.runner.recent_error), "Run `colla node logs` for details."
+        warnings.append(failure if hint in failure else f"{failure} {hint}")
     for existing in core.catalog.services():
         former_owner = core.membership.former_member(existing.owner)
         if former_owner is not None:
