@@ -347,7 +347,10 @@ async def test_a_release_runs_only_after_one_click(club: DashboardGroup, tab: Pa
     await eventually(has_rolled_back)
     await club.visit("settings", "cellar")
     await wait_for_text(tab, "while starting: broken on purpose.")
-    await button(tab, "Try again").wait_for()
+    await button(tab, "Try again").click()
+    await wait_for_text(tab, "This node upgrades to colla 9.1")
+    await tab.goto("about:blank")
+    await eventually(has_rolled_back)
 
 
 @pytest.mark.nightly

@@ -9,7 +9,9 @@ from __future__ import annotations
 import contextlib
 import json
 import shutil
+import socket
 import tarfile
+import time
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from typing import Any
@@ -21,12 +23,14 @@ import pytest_asyncio
 from dashboard_browser import ACTION_TIMEOUT_MS, needs_browser
 from dashboard_group import (
     GUESTBOOK,
+    MEMBERS,
     DashboardGroup,
     dashboard_group,
     deploy_guestbook,
     make_site,
     sign_guestbook,
 )
+from dashboard_warnings import EXAMPLES, find_example
 from msgspec.structs import replace
 from playwright.async_api import Locator, Route
 from real_nodes import deploy, everything, fetch_front_page, get_replica_locations
@@ -108,9 +112,9 @@ async def alter_responses(
 
 
 @contextlib.asynccontextmanager
-async def show_warnings(club: DashboardGroup, *texts: str) -> AsyncIterator[None]:
+async def show_warnings(club: DashboardGroup, *texts: str, at: str = "attic") -> AsyncIterator[None]:
     """Open the Overview with these warnings. Their buttons act on the real group."""
-    await club.visit("")
+    await club.visit("", at)
     async with alter_responses(club, {"status": lambda status: status | {"warnings": texts}}):
         await find_warning(club, texts[0].replace("`", "")).wait_for()
         for summary in await club.tab.locator(".more-warnings summary").all():
@@ -120,6 +124,15 @@ async def show_warnings(club: DashboardGroup, *texts: str) -> AsyncIterator[None
 
 def find_warning(club: DashboardGroup, text: str) -> Locator:
     return club.tab.locator(".warning", has_text=text)
+
+
+async def ask_member(club: DashboardGroup, warning: Locator, at: str, text: str) -> None:
+    """Press the button that asks the owner of the node `at`, and wait until `text` has arrived there."""
+    for _ in ("open", "confirm"):
+        await warning.get_by_role("button", name=f"Ask {MEMBERS[at]}").click()
+    await wait_for_api(
+        club, Client.list_messages, lambda page: any(text in one.text for one in page.messages), at
+    )
 
 
 async def test_logs_are_followed_searched_and_downloaded(club: DashboardGroup) -> None:
@@ -429,6 +442,81 @@ async def test_a_full_volume_is_enlarged(club: DashboardGroup, tmp_path: Path) -
     await club.nodes["attic"].ask(lambda client: client.remove_service("pictures", purge=True))
 
 
+async def test_snapshots_branches_and_the_trash_are_cleaned_up(club: DashboardGroup, tmp_path: Path) -> None:
+    tab, attic = club.tab, club.nodes["attic"]
+    await deploy_guestbook(club, tmp_path / "first", "first", "ledger", volume=VolumeSpec(replicas=1))
+    for number in range(6):
+        await sign_guestbook(club, str(number), "ledger")
+        await attic.ask(lambda client: client.create_snapshot("ledger"))
+    await club.visit("service/ledger")
+    snapshots = tab.get_by_role("list", name="Snapshots").get_by_role("listitem")
+    await club.button("Show older snapshots").wait_for()
+    assert await snapshots.count() == 5
+    await club.button("Show older snapshots").click()
+    for _ in ("open", "confirm"):
+        await snapshots.filter(has_text="manual").nth(5).get_by_role("button", name="Restore").click()
+    await wait_for_program(club, lambda it: it["entries"] == ["0"], "ledger")
+
+    def get_volume(client: Client) -> Any:
+        return client.get_volume("ledger")
+
+    await club.button("Delete").click()
+    await club.check_accessibility("branches")
+    await club.button("Cancel").click()
+    assert (await attic.ask(get_volume)).branches
+    await club.confirm("Delete")
+    await wait_for_api(club, get_volume, lambda volume: not volume.branches)
+    await tab.get_by_role("list", name="Branches").wait_for(state="detached")
+
+    await club.confirm("Remove")
+    await tab.get_by_role("link", name="Back to the overview").click()
+    await club.button("Delete permanently").wait_for()
+    await club.check_accessibility("trash")
+    assert [one.name for one in await attic.ask(Client.list_trash)] == ["ledger"]
+    await club.confirm("Delete permanently")
+    await wait_for_api(club, Client.list_trash, lambda found: not found)
+    assert "ledger" not in [one.name for one in await attic.ask(Client.list_services)]
+
+
+async def test_warnings_about_a_volume_have_buttons_that_fix_them(
+    club: DashboardGroup, tmp_path: Path
+) -> None:
+    attic = club.nodes["attic"]
+    await deploy_guestbook(club, tmp_path / "first", "first", "wiki", volume=VolumeSpec(replicas=1))
+    await sign_guestbook(club, "Monday", "wiki")
+    before = await wait_for_program(club, bool, "wiki")
+
+    async def wait_for_replicas(count: int) -> None:
+        await wait_for_api(
+            club,
+            lambda client: client.get_service("wiki"),
+            lambda one: one.specification.volume.replicas == count,
+        )
+
+    async with show_warnings(club, *map(find_example, ("latest snapshot", "exceeds", "volume scale"))):
+        await club.confirm("Take a snapshot")
+        await wait_for_api(
+            club,
+            lambda client: client.get_volume("wiki"),
+            lambda volume: "manual" in [one.trigger for one in volume.snapshots],
+        )
+        await club.check_accessibility("volume-warnings")
+        await club.confirm("Discard unsaved writes")
+        await wait_for_program(club, lambda it: it["run"] != before["run"], "wiki")
+        await club.confirm("Use 3 volume replicas")
+        await wait_for_replicas(3)
+    await club.visit("service/wiki")
+    for label, count in (("Remove a replica", 2), ("Add a replica", 3)):
+        await club.button(label).click()
+        await wait_for_replicas(count)
+        await club.wait_for_text(f"Desired volume replicas: {count}")
+
+    # ben may not change anna's service, so his button asks her.
+    async with show_warnings(club, find_example("exceeds"), at="cellar"):
+        await ask_member(club, find_warning(club, "exceeds"), "attic", "wiki: The volume exceeds its limit")
+    await attic.ask(lambda client: client.remove_service("wiki", purge=True))
+
+
 async def test_domains_and_addresses_are_added_and_removed(club: DashboardGroup, tmp_path: Path) -> None:
     tab, domains = club.tab, Client.list_domains
     await club.visit("service/books/domains")
@@ -445,7 +533,7 @@ async def test_domains_and_addresses_are_added_and_removed(club: DashboardGroup,
     await tab.get_by_role("link", name="Check the domain").click()
     await tab.get_by_label("Further gateway").select_option("cellar")
     await club.button("Add gateway").click()
-    await club.button("Ask ben").wait_for()
+    await ask_member(club, tab.get_by_role("list", name="Gateways"), "cellar", "cellar to serve club.example")
     await club.button("Run checks").click()
     await tab.locator(".warning").first.wait_for()
     await club.check_accessibility("domains")
@@ -657,8 +745,10 @@ async def test_warnings_about_nodes_have_buttons_that_fix_them(club: DashboardGr
             buttons = find_warning(club, text.replace("`", "")).locator("button, a")
             found = await buttons.all_inner_texts()
             assert label in found and ("Dismiss" in found) == (text == repaired), text
-        await club.button("Show the command for attic").click()
+        await find_warning(club, "9 minutes behind").get_by_text("Show the command for attic").click()
         await tab.locator("code", has_text="timedatectl").wait_for()
+        for text, at in (("link between attic and cellar", "kitchen-pi"), ("The clock of cellar", "cellar")):
+            await ask_member(club, find_warning(club, text), at, text)
         await club.confirm("Allow forwarding")
         await wait_for_api(club, Client.get_node, lambda node: node.contribution.forwarding is True)
         await club.confirm("Allow Internet access")
@@ -679,11 +769,54 @@ async def test_warnings_about_nodes_have_buttons_that_fix_them(club: DashboardGr
     await club.wait_for_text("cellar runs an old version of colla.")
 
 
+async def test_warnings_about_the_lan_gateway_and_tokens_have_buttons(club: DashboardGroup) -> None:
+    tab, attic = club.tab, club.nodes["attic"]
+    with socket.create_server(("127.0.0.1", 0)) as first, socket.create_server(("127.0.0.1", 0)) as second:
+        old, new = first.getsockname()[1], second.getsockname()[1]
+    await attic.ask(lambda client: client.contribute(replace(everything(), gateway=f"127.0.0.1:{old}")))
+    async with show_warnings(club, *map(find_example, ("The LAN gateway", "another OS user", "serve HTTPS"))):
+        await club.button("Show the command for attic").click()
+        await tab.locator("code", has_text="colla up --detach").wait_for()
+        await club.check_accessibility("node-warnings")
+        await club.fill({"New port": str(new)})
+        await club.button("Change the port").click()
+        await wait_for_api(club, Client.get_node, lambda one: one.contribution.gateway == f"127.0.0.1:{new}")
+        socket.create_connection(("127.0.0.1", new)).close()
+
+    def warn(response: Any) -> Any:
+        links = [{"warning": find_example("opens nothing else")}]
+        return response | {"links": links} if isinstance(response, dict) else response
+
+    async with alter_responses(club, {"tokens": warn}):
+        await club.visit("members")
+        await club.fill({"Device name": "e-reader"})
+        await tab.get_by_label("Expires after").select_option(label="1 day")
+        await club.button("Create token").click()
+        await club.button("Choose one service").click()
+        assert await tab.evaluate("document.activeElement.name") == "service"
+    (token,) = [one for one in await attic.ask(Client.list_tokens) if one.name == "e-reader"]
+    assert token.expires_at_s < time.time() + 86_401
+    await attic.ask(lambda client: client.contribute(everything()))
+
+
+async def test_the_overview_shows_the_buttons_of_every_kind_of_warning(club: DashboardGroup) -> None:
+    """`test_dashboard_warnings.py` checks which buttons those are. Here, a browser draws them."""
+    async with show_warnings(club, *EXAMPLES):
+        assert await club.tab.locator(".warning").count() >= len(EXAMPLES)
+        assert await club.tab.locator(".warning:not(:has(button, a))").count() == 0
+    stalled = {"phase": "downloading", "is_stalled": True, "text": find_example("cannot install colla")}
+    async with alter_responses(club, {"status": lambda one: one | {"upgrade": one["upgrade"] | stalled}}):
+        await find_warning(club, stalled["text"]).get_by_text("Show the command for attic").click()
+        await club.tab.locator("code", has_text="colla doctor").wait_for()
+
+
 async def test_every_warning_has_a_button(club: DashboardGroup) -> None:
     tab, attic = club.tab, club.nodes["attic"]
     await club.visit("")
     await club.button("Show why").click()
     await club.wait_for_text("If cellar failed now")
+    await club.button("cellar: Close forecast").click()
+    await tab.locator(".forecast").wait_for(state="detached")
     await find_warning(club, "would stop if cellar failed").get_by_text("Invite another node").click()
     await club.wait_for_text("Run this on the other computer.")
     await find_warning(club, "only administrator").get_by_text("Invite a second node of mine").click()

@@ -31,6 +31,8 @@ from colla.api import types
 from colla.client.client import Client
 from colla.client.jobs import list_jobs
 from colla.client.variables import fetch_variables
+from colla.core.members.join_tokens import decode_join_token, encode_join_token
+from colla.model.contribution import NO_CONTRIBUTION
 from colla.model.service import VolumeSpec
 
 pytestmark = [pytest.mark.cluster, pytest.mark.nightly, needs_browser]
@@ -208,7 +210,7 @@ async def test_a_volume_is_backed_up_to_s3(tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
-async def test_an_unreachable_node_stores_a_plain_file_and_asks_for_a_code(tmp_path: Path) -> None:
+async def test_an_unreachable_node_stores_a_plain_file_and_connects_back(tmp_path: Path) -> None:
     with private_lan():
         async with one_node(tmp_path, "static") as club:
             tab, flyer = club.tab, {"name": "flyer.txt", "mimeType": "text/plain", "buffer": b"Come along"}
@@ -221,10 +223,31 @@ async def test_an_unreachable_node_stores_a_plain_file_and_asks_for_a_code(tmp_p
             assert (stored.name, stored.encrypted) == ("flyer.txt", False)
 
             await club.visit("members")
+            await tab.get_by_label("A guest").check()
             await club.button("Create invite").click()
             await club.button("Enter a connect-back code").click()
             assert await tab.evaluate("document.activeElement.name") == "code"
             await club.check_accessibility("unreachable-invite")
+
+            # The invitee gets an address at which nothing listens, so only the inviter can connect.
+            command = await tab.locator(".credential code").inner_text()
+            token = decode_join_token(command.split()[1])
+            contacts = tuple(replace(one, addresses=("192.168.77.2:9",)) for one in token.contacts)
+            shed = RealNode(tmp_path, "shed")
+            shed.prepare_to_join(encode_join_token(replace(token, contacts=contacts)), NO_CONTRIBUTION)
+
+            async def find_code() -> types.ConnectBackInfo | None:
+                return (await shed.ask(Client.get_node)).connect_back
+
+            shed.start()
+            try:
+                await club.fill({"Code from the invited node": (await eventually(find_code)).code})
+                await club.button("Connect").click()
+                await club.wait_for_text("shed has joined.")
+            finally:
+                shed.cut_power()
+            members = await club.nodes["attic"].ask(Client.list_members)
+            assert {one.name: one.role for one in members} == {"anna": "administrator", "ben": "guest"}
 
 
 async def is_open(port: int) -> bool:

@@ -22,6 +22,7 @@ from subprocess import PIPE, STDOUT
 
 import aiohttp
 import pytest
+from dashboard_browser import SERIOUS
 from dashboard_group import CHROMIUM, DashboardGroup
 from playwright.async_api import async_playwright
 from real_nodes import RealNode, everything, sees_nodes
@@ -356,10 +357,7 @@ async def test_dashboard_restores_snapshots_and_forecasts_failover(cluster: Snap
         await tab.screenshot(path=cluster.base / "volume.png", full_page=True)
         if AXE.exists():
             await tab.evaluate(AXE.read_text("utf-8") + ";0")
-            assert not await tab.evaluate(
-                "async () => (await axe.run({preload: false})).violations.filter(one => ['serious', "
-                "'critical'].includes(one.impact)).map(one => one.id)"
-            )
+            assert not await tab.evaluate(SERIOUS)
         await press("Undo", "The restore was undone.")
         assert await cluster.read() == ["one", "two"]
         await club.set_screen("dark", 375)
@@ -384,6 +382,14 @@ async def test_dashboard_restores_snapshots_and_forecasts_failover(cluster: Snap
         # The clone may not start, because its only volume replica may be on the node that just failed.
         await tab.get_by_role("button", name="Restore").wait_for(state="detached")
         assert (await cluster.laptop.ask(lambda client: client.get_service("wiki-old"))).active
+
+        await cluster.write("three")
+        primary = (await cluster.until(lambda now: now.primary)).primary
+        (survivor,) = {"attic", "cellar", "kitchen-pi"} - {holder, primary}
+        cluster.nodes[primary].cut_power()
+        await club.visit("service/wiki", "laptop")
+        await press(f"Force failover to {survivor}", f"Running on {survivor}", sure=True)
+        assert await cluster.read() == ["one", "two", "three"]
         await browser.close()
     assert not errors
 
