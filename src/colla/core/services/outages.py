@@ -80,7 +80,7 @@ def describe_shortage(context: Context, mastership: Mastership, verdicts: Sequen
             reasons.append(f"{context.node_name(verdict.node)}: {waiting if verdict.fit else verdict.reason}")
     if not reasons:
         return f"no {'further ' * bool(verdicts)}node that runs services is online"
-    more = f"; {len(reasons) - NODES_NAMED_MAX} more nodes" * (len(reasons) > NODES_NAMED_MAX)
+    more = f"; and {len(reasons) - NODES_NAMED_MAX} more" * (len(reasons) > NODES_NAMED_MAX)
     return f"no node can take a replica ({'; '.join(sorted(reasons)[:NODES_NAMED_MAX])}{more})"
 
 
