@@ -271,7 +271,11 @@ def master_and_secondaries_die(seed: int) -> None:
 
 
 def a_node_stalls(seed: int) -> None:
-    """Stall two nodes for about three seconds each, which is too short to declare them dead."""
+    """Stall two nodes for 3.4 s each, which is usually too short to declare them dead.
+
+    Silence counts from the last heartbeat, up to a second before the stall. With some seeds, it therefore
+    exceeds `silence_s` plus `refutation_s`, and the node is declared offline as designed.
+    """
     scenario = MutationScenario(seed, 6)
     for node in scenario.group.hosts[1:3]:
         node.stall(3.4)

@@ -175,7 +175,7 @@ MUTATIONS = (
         r"\([bc]\)|no restraint",
         refutes_nothing,
         a_node_stalls,
-        (4, 6),
+        (5, 6),
     ),
     Mutation(
         "surplus replicas are never stopped",
