@@ -357,7 +357,7 @@ NODE_EVENTS = {
     "certificate_failed": "A first certificate could not be obtained, or renewals have failed for a day.",
     "certificate_revoked": "A certificate of a former gateway has been revoked.",
     "alert_sent": "This node delivered an alert, or its resolution, to a subscriber.",
-    "alert_failed": "This node could not deliver an alert, a heartbeat or a test. It says why.",
+    "alert_failed": "This node could not deliver an alert, heartbeat or test, or publish a backup deadline.",
     "backup_failed": "A backup failed, lacks secrets, or its repository did not pass a check.",
     "snapshot_pruned": "This node deleted its copy of a snapshot early, because it needed the disk space.",
     "release_failed": "The release of a new version failed or was canceled. It says why.",

@@ -39,6 +39,7 @@ from colla.core.objects.requests import PlaceObject
 from colla.core.records.topic import WALL_MS_MAX
 from colla.core.services.requests import CreateService
 from colla.model.domains import DomainSettings, GroupDomain
+from colla.model.errors import CollaError
 from colla.model.ids import ServiceId
 from colla.model.processes import PROCESSES_LABEL, PROCESSES_VALUE
 from colla.model.record import TOPIC_ALERTS, RecordKey, encode_body
@@ -682,6 +683,22 @@ def test_backup_is_overdue_while_the_only_node_of_its_owner_is_gone() -> None:
     expect_silence(group, 60.0)
     schedule_backup(group[2], web, 3600.0)
     expect(group, "Resolved: The backup of web is no longer overdue")
+
+
+@pytest.mark.parametrize(("code", "reports"), [("busy", 0), ("quota_reached", 1)])
+def test_lasting_failure_to_publish_a_backup_schedule_is_reported_once(
+    monkeypatch: pytest.MonkeyPatch, code: str, reports: int
+) -> None:
+    def refuse(*arguments: object) -> None:
+        raise CollaError(code, "The record was refused.")
+
+    group = start_group(2)
+    web = group.deploy("web", 1, at=group[0], active=False)
+    monkeypatch.setattr(group[0].core.writes, "submit", refuse)
+    for _ in range(3):
+        schedule_backup(group[0], web, 100.0)
+        group.run(1.0)
+    assert sum(event.kind == "alert_failed" for _, event in group[0].notices) == reports
 
 
 @pytest.mark.extended

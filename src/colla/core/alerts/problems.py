@@ -15,7 +15,6 @@ Invariants:
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Sequence
 from typing import Annotated
 
@@ -106,6 +105,7 @@ class ProblemRegistry:
         self._unwritten: dict[bytes, ProblemBody] = {}
         self._retry = DeadlineTimer(context.outbox, ProblemWriteDue)
         self._cached_failures: list[bytes] | None = None
+        self._has_reported_deadline_error = False
 
     def list_open(self) -> list[ProblemBody]:
         """Return the problems of current nodes and services that are not resolved."""
@@ -186,8 +186,14 @@ class ProblemRegistry:
             return
         if (before := self.find_backup_deadline(known, now)) is None or body.rank(now) > before.rank(now):
             item = RecordKey(KIND_BACKUP_DEADLINE, service), encode_body(body)
-            with contextlib.suppress(CollaError):  # The event is repeated every few seconds.
+            try:
                 self._writes.submit(TOPIC_ALERTS, [item], now)
+            except CollaError as error:
+                # The event is repeated every few seconds, which retries the write.
+                if error.code not in ("not_ready", "busy") and not self._has_reported_deadline_error:
+                    self._has_reported_deadline_error = True
+                    text = f"Alerts about overdue backups of {known.name} may be missing or wrong. {error}"
+                    context.outbox.notify("alert_failed", text, service=service)
 
     @handles(NodeInspected)
     def on_node_inspected(self, problems: Sequence[tuple[str, str, str]], now: Instant) -> None:
