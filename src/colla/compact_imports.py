@@ -1,9 +1,10 @@
 """Makes the modules that a long-running process imports take less memory. Importing this module enables it.
 
-The node and its environments import it before anything else. It changes no behavior, with two exceptions:
+The node and its environments import it before anything else. It has three effects that code can notice:
 
 - Most docstrings are replaced with `DOCSTRING_PLACEHOLDER`. Unlike `python -OO`, this keeps assertions, on
   which aiohttp relies, and it uses the ordinary bytecode cache.
+- zeroconf and frozenlist run as Python code, without their compiled extensions.
 - aiohttp's default TLS context trusts nothing, so each HTTPS request must pass the result of
   `colla.trusted_roots.load_trusted_roots`.
 
@@ -105,16 +106,11 @@ class _CompactFinder:
 
 
 def _import_aiohttp() -> None:
-    import mimetypes  # It is imported this late so that it is compacted too.
-
-    # aiohttp would read the system's list of media types. `mimetypes.guess_type` still reads it when called.
-    was_inited, mimetypes.inited = mimetypes.inited, True
     configured = {name: os.environ[name] for name in AIOHTTP_IMPORT_VARIABLES if name in os.environ}
     os.environ.update(AIOHTTP_IMPORT_VARIABLES)
     try:
         importlib.import_module("aiohttp")
     finally:
-        mimetypes.inited = was_inited
         for name in AIOHTTP_IMPORT_VARIABLES:
             del os.environ[name]
         os.environ.update(configured)

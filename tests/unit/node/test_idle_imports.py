@@ -6,10 +6,12 @@ import json
 import os
 import subprocess
 import sys
+from pathlib import Path
 
 import certifi
 import pytest
 
+from colla.api.paths import NODE_MODULE_ARGUMENTS
 from colla.node.api import ROUTES
 from colla.node.api.routes import build_openapi_document
 
@@ -37,7 +39,7 @@ def test_start_loads_no_optional_library_and_no_certificate(package: str) -> Non
 
 
 COMPACTED = """
-import colla.node.__main__, json, mimetypes, os, sys
+import colla.node.__main__, json, os, sys
 from aiohttp import web
 from colla.node.api import ROUTES
 from colla.node.api.routes import build_openapi_document
@@ -55,7 +57,6 @@ print(json.dumps({
     ],
     "variables": [name for name in ("SSL_CERT_FILE", "FROZENLIST_NO_EXTENSIONS") if name in os.environ],
     "has_assertions": has_assertions,
-    "html": mimetypes.guess_type("a.html")[0],
     "openapi": build_openapi_document(ROUTES),
 }))
 """
@@ -70,7 +71,6 @@ def test_compact_imports_change_nothing_but_docstrings() -> None:
         "extensions": [],
         "variables": [],
         "has_assertions": True,
-        "html": "text/html",
     }
 
 
@@ -123,3 +123,8 @@ assert replaced > 1000
 
 def test_no_code_of_a_node_reads_a_replaced_constant() -> None:
     subprocess.run([sys.executable, "-c", REPLACED_CONSTANTS], check=True)
+
+
+def test_node_imports_nothing_from_the_working_directory(tmp_path: Path) -> None:
+    (tmp_path / "argparse.py").write_text("raise SystemExit(9)")
+    subprocess.run([sys.executable, *NODE_MODULE_ARGUMENTS, "--help"], cwd=tmp_path, check=True)

@@ -27,9 +27,6 @@ from colla.capture import protocol
 from colla.capture.protocol import FileChange, FileEntry, MalformedMessageError, PageWrite, PathDeletion
 from colla.model.errors import DECODE_ERRORS
 from colla.model.ids import NodeId, ServiceId
-
-if TYPE_CHECKING:
-    from zstandard import ZstdCompressionDict
 from colla.model.volume import Count, VolumeBallot, VolumePosition
 from colla.node.links import LinkError, LinkStream
 from colla.node.links.framing import FrameError, FrameReader, TruncatedStreamError, encode_frame
@@ -41,6 +38,9 @@ from colla.node.volumes.store import (
     PlannedChange,
     VolumeStore,
 )
+
+if TYPE_CHECKING:
+    from zstandard import ZstdCompressionDict
 
 VOLUME_STREAM = "data"
 PART_BYTES = 256 * 1024
