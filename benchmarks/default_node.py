@@ -37,7 +37,7 @@ for _ in $(seq "$2"); do
         began=$(date +%s%N)
         "$colla" status >/dev/null
         echo $(($(date +%s%N) - began))
-    done | sort -n | awk 'NR == 16 { printf "| %.2f | 0.25 |\n", $1 / 1e9 } END { exit NR != 31 }'
+    done | sort -n | awk 'NR == 16 { printf "| %.3f | 0.25 |\n", $1 / 1e9 } END { exit NR != 31 }'
     trap - EXIT
     remove_node
 done
