@@ -1,9 +1,10 @@
 """Makes the modules that a long-running process imports take less memory. Importing this module enables it.
 
-The node and its environments import it before anything else. It has three effects that code can notice:
+The node and its environments import it before anything else. It has four effects that code can notice:
 
 - Most docstrings are replaced with `DOCSTRING_PLACEHOLDER`. Unlike `python -OO`, this keeps assertions, on
   which aiohttp relies, and it uses the ordinary bytecode cache.
+- The functions of those modules lose their annotations once the module has run. Classes keep theirs.
 - zeroconf and frozenlist run as Python code, without their compiled extensions.
 - aiohttp's default TLS context trusts nothing, so each HTTPS request must pass the result of
   `colla.trusted_roots.load_trusted_roots`.
@@ -19,7 +20,7 @@ import os
 import sys
 from collections.abc import Sequence
 from importlib.machinery import ExtensionFileLoader, FileFinder, ModuleSpec, PathFinder, SourceFileLoader
-from types import CodeType, ModuleType
+from types import CodeType, FunctionType, ModuleType
 
 DOCSTRING_PLACEHOLDER = "This docstring was not loaded, to save memory."
 """It is not None, because `dataclasses` would then generate a docstring."""
@@ -29,7 +30,7 @@ COMPACTED_PACKAGES = frozenset(
 )
 """Other libraries are loaded unchanged, because some interpret their own docstrings."""
 DOCUMENTED_MODULES = ("colla.api.", "colla.model.", "colla.node.api.")
-"""The node builds its OpenAPI document from the docstrings of these modules."""
+"""The node builds its OpenAPI document from the docstrings and annotations of these modules."""
 AIOHTTP_IMPORT_VARIABLES = {
     "SSL_CERT_FILE": os.devnull,  # aiohttp would parse the system's certificates twice.
     "FROZENLIST_NO_EXTENSIONS": "1",  # Its extension would load the C++ runtime for a few lists of callbacks.
@@ -81,7 +82,21 @@ def _find_instructions(bytecode: bytes, operation: int, argument: int) -> list[i
     return offsets
 
 
+def _remove_function_annotations(module: ModuleType) -> None:
+    # `isinstance` could run the code of a lazy proxy object, so this compares types.
+    members = list(vars(module).values())
+    members += [each for kind in members if issubclass(type(kind), type) for each in vars(kind).values()]
+    for member in members:
+        function = member.fget if type(member) is property else member
+        if type(function) is FunctionType and function.__module__ == module.__name__:
+            del function.__annotations__
+
+
 class _CompactLoader(SourceFileLoader):
+    def exec_module(self, module: ModuleType) -> None:
+        super().exec_module(module)
+        _remove_function_annotations(module)
+
     def get_code(self, fullname: str) -> CodeType | None:
         code = super().get_code(fullname)
         return code and remove_docstrings(code)

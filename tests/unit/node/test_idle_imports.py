@@ -51,6 +51,7 @@ except AssertionError:
 documented = (NodeDaemon, NodeDaemon.run, colla.node.daemon, web.run_app)
 print(json.dumps({
     "docstrings": sorted({each.__doc__ for each in documented}),
+    "annotations": [NodeDaemon.run.__annotations__, web.run_app.__annotations__],
     "extensions": [
         name for name, module in sys.modules.items()
         if name.startswith(("zeroconf", "frozenlist")) and not module.__file__.endswith(".py")
@@ -62,12 +63,13 @@ print(json.dumps({
 """
 
 
-def test_compact_imports_change_nothing_but_docstrings() -> None:
+def test_compact_imports_change_nothing_but_docstrings_and_annotations() -> None:
     variables = {name: value for name, value in os.environ.items() if name != "SSL_CERT_FILE"}
     report = json.loads(subprocess.check_output([sys.executable, "-c", COMPACTED], env=variables))
     assert report.pop("openapi") == json.loads(json.dumps(build_openapi_document(ROUTES)))
     assert report == {
         "docstrings": ["This docstring was not loaded, to save memory."],
+        "annotations": [{}, {}],
         "extensions": [],
         "variables": [],
         "has_assertions": True,
@@ -121,6 +123,7 @@ assert replaced > 1000
 """
 
 
+@pytest.mark.extended
 def test_no_code_of_a_node_reads_a_replaced_constant() -> None:
     subprocess.run([sys.executable, "-c", REPLACED_CONSTANTS], check=True)
 
