@@ -6,7 +6,8 @@ Method. Each run executes `colla group create` in a new data directory, without 
 When the node has stopped its unused environments, the memory of all of its remaining processes is added up.
 A shell script reads it from `/proc/PID/smaps_rollup` while no process of this benchmark has Python loaded,
 because a second Python would share libraries with the node and lower its proportional set size (PSS). For the
-same reason, no other Python program may run. The time of `colla status` is the median of 31 runs.
+same reason, no other Python program may run. The time of `colla status` is the median of 31 runs, first with
+its output discarded and then on a terminal, which `script` provides.
 """
 
 from __future__ import annotations
@@ -19,25 +20,35 @@ from pathlib import Path
 SCRIPT = r"""
 set -eu
 colla=$1
-export COLLA_AUTOSTART=off COLLA_PORT_MAPPING=off
+export colla COLLA_AUTOSTART=off COLLA_PORT_MAPPING=off TERM=xterm
+unset COLLA_HOME
 quietly() { local output; output=$("$@" 2>&1 </dev/null) || { echo "$output" >&2; return 1; }; }
-remove_node() { quietly "$colla" down; rm -rf "$COLLA_HOME"; }
-echo "| Processes | PSS, MB | Target | Resident, MB | Not backed by files, MB | colla status, s | Target |"
-echo "| --- | --- | --- | --- | --- | --- | --- |"
+remove_node() { quietly "$colla" down; rm -rf "$XDG_DATA_HOME"; }
+time_status() {
+    for _ in $(seq 31); do
+        began=$(date +%s%N)
+        "$colla" status || return
+        echo $(($(date +%s%N) - began)) >&3
+    done 3>"$XDG_DATA_HOME/times"
+}
+export -f time_status
+print_median() { sort -n "$XDG_DATA_HOME/times" | awk 'NR == 16 { printf "| %.3f ", $1 / 1e9 }'; }
+echo "| Processes | PSS, MB | Target | Resident, MB | Anonymous, MB | Status, s | On a terminal, s | Target |"
+echo "| --- | --- | --- | --- | --- | --- | --- | --- |"
 for _ in $(seq "$2"); do
-    export COLLA_HOME=$(mktemp -d)
+    export XDG_DATA_HOME=$(mktemp -d)
     trap remove_node EXIT
     quietly "$colla" group create idle --gateway-port 0
     sleep 42  # A node stops an environment that has been unused for 30 s.
-    for pid in $(pgrep -f "$COLLA_HOME/"); do cat "/proc/$pid/smaps_rollup"; done | awk '
+    for pid in $(pgrep -f "$XDG_DATA_HOME/"); do cat "/proc/$pid/smaps_rollup"; done | awk '
         { mb[$1] += $2 * 1024 / 1e6; lines[$1] += 1 }
         END { printf "| %d | %.1f | 80 | %.1f | %.1f ", lines["Pss:"],
               mb["Pss:"], mb["Rss:"], mb["Anonymous:"] }'
-    for _ in $(seq 31); do
-        began=$(date +%s%N)
-        "$colla" status >/dev/null
-        echo $(($(date +%s%N) - began))
-    done | sort -n | awk 'NR == 16 { printf "| %.3f | 0.25 |\n", $1 / 1e9 } END { exit NR != 31 }'
+    time_status >/dev/null
+    print_median
+    SHELL=$BASH quietly script -qec 'stty cols 100; time_status' /dev/null
+    print_median
+    echo "| 0.25 |"
     trap - EXIT
     remove_node
 done

@@ -7,7 +7,8 @@ from typing import Annotated
 
 import typer
 
-from colla.cli.command import CommandContext, register_command
+from colla.cli.command import register_command
+from colla.cli.context import CommandContext
 from colla.cli.up import ElectionName
 from demo.runner import run_demo
 

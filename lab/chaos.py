@@ -17,7 +17,7 @@ from typing import Annotated, Any, TypeVar
 import msgspec
 import typer
 
-from colla.cli.command import CommandContext
+from colla.cli.context import CommandContext
 from colla.core.contract.roles import Role
 from colla.core.contract.views import ElectionKind
 from colla.model.contribution import AgentKind

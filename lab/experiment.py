@@ -36,8 +36,9 @@ import typer
 from blake3 import blake3
 
 import colla
-from colla.cli.command import CommandContext, CommandHandler
+from colla.cli.command import CommandHandler
 from colla.cli.command import register_command as register_cli_command
+from colla.cli.context import CommandContext
 from colla.cli.output import StatusLine, format_duration, parse_duration
 from colla.model.errors import CollaError
 from lab.results import ResultTable

@@ -25,7 +25,7 @@ from typing import Annotated
 import msgspec
 import typer
 
-from colla.cli.command import CommandContext
+from colla.cli.context import CommandContext
 from colla.core.contract.codec import PeerMessage
 from colla.core.contract.config import CoreConfig, MembershipConfig
 from colla.core.contract.effects import DurableState, Persist, SendToPeer

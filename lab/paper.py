@@ -25,7 +25,7 @@ import msgspec
 import typer
 from msgspec.structs import replace
 
-from colla.cli.command import CommandContext
+from colla.cli.context import CommandContext
 from colla.core.contract.config import CoreConfig, IterationConfig, PresenceConfig
 from colla.core.contract.views import ElectionKind
 from colla.core.objects.requests import ObjectPlaced, PlaceObject

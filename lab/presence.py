@@ -14,7 +14,7 @@ from typing import Annotated
 import msgspec
 import typer
 
-from colla.cli.command import CommandContext
+from colla.cli.context import CommandContext
 from colla.core.contract.views import ElectionKind
 from colla.model.errors import CollaError
 from lab.experiment import ExperimentOptions, make_header, print_tables, register_command, run_experiment

@@ -20,7 +20,7 @@ from typing import Annotated
 import msgspec
 import typer
 
-from colla.cli.command import CommandContext
+from colla.cli.context import CommandContext
 from colla.core.contract.effects import Effect, Notify, SendToPeer
 from colla.core.contract.views import ElectionKind
 from colla.model.ids import NodeId

@@ -18,7 +18,7 @@ import msgspec
 import typer
 from msgspec.structs import replace
 
-from colla.cli.command import CommandContext
+from colla.cli.context import CommandContext
 from colla.core.contract.views import ElectionKind
 from colla.model.volume import Consistency
 from lab.chaos import NETWORK_PROFILES, RUN_COMMAND, ChaosCampaign, SeedCase, run_campaign

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import argparse
 import ast
+import functools
 import importlib
 import inspect
 import re
@@ -30,7 +31,8 @@ import typer.main
 
 from colla.api import types
 from colla.cli.app import ALIASES, COMMAND_GROUPS, COMMANDS, EXIT_CODE_MEANINGS, build_cli
-from colla.cli.command import EXIT_CODES, GLOBAL_OPTIONS_PANEL
+from colla.cli.command import GLOBAL_OPTIONS_PANEL
+from colla.cli.context import EXIT_CODES
 from colla.cli.help_text import format_argument, format_option, format_option_help
 from colla.client import deploy_plan, wheels
 from colla.client.volumes import VolumeSettings
@@ -121,11 +123,26 @@ def default_text(field: msgspec.structs.FieldInfo) -> str:
     return code(msgspec.json.encode(value).decode())
 
 
+@functools.cache
+def parse_classes(module: str) -> dict[str, ast.ClassDef]:
+    """Return the syntax trees of a module's classes, by name."""
+    tree = ast.parse(inspect.getsource(sys.modules[module]))
+    return {node.name: node for node in tree.body if isinstance(node, ast.ClassDef)}
+
+
 def fields(struct: type[msgspec.Struct]) -> list[tuple[str, str, str]]:
     """Return the public name, the type and the default of each field."""
     annotations: dict[str, str] = {}
     for base in reversed(struct.__mro__):
-        annotations |= {name: type_text(kind) for name, kind in vars(base).get("__annotations__", {}).items()}
+        declared = vars(base).get("__annotations__", {})
+        if base.__module__.startswith("colla.model."):  # Its evaluated types are cluttered with bounds.
+            lines = parse_classes(base.__module__)[base.__name__].body
+            declared = {
+                ast.unparse(one.target): ast.unparse(one.annotation)
+                for one in lines
+                if isinstance(one, ast.AnnAssign)
+            }
+        annotations |= {name: type_text(kind) for name, kind in declared.items()}
     infos = {field.name: field for field in msgspec.structs.fields(struct)}
     return [
         (public_name(struct, info.encode_name), annotations[name], default_text(info))

@@ -77,7 +77,7 @@ class SetJobRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     schedule: Annotated[str, Meta(max_length=256)]
     command: str | tuple[str, ...]
     time_zone: Annotated[str, Meta(max_length=100)] = "UTC"
-    timeout_s: Annotated[float, Meta(ge=1, le=SECONDS_MAX)] = JOB_TIMEOUT_S
+    timeout_s: Annotated[float, Meta(ge=1.0, le=SECONDS_MAX)] = JOB_TIMEOUT_S
     container: str = ""
 
 

@@ -8,7 +8,7 @@ from typing import Annotated
 import typer
 
 from colla.api.alerts import AlertAddRequest, AlertSubscriptionInfo
-from colla.cli.command import CommandContext
+from colla.cli.context import CommandContext
 from colla.cli.output import format_time
 from colla.model.errors import CollaError
 

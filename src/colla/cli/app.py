@@ -186,7 +186,7 @@ COMMANDS = {
     "environment ls": "environment.list_environments",
     "environment rm": "environment.remove_environment",
     "environment check": "environment.check",
-    "status": "nodes.status",
+    "status": "group_status.status",
     "dashboard": "service_access.open_dashboard",
     "doctor": "doctor.doctor",
     "df": "disk_usage.show_disk_usage",

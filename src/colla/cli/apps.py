@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 from msgspec.structs import replace
 
-from colla.cli.command import WAIT_S, CommandContext, TimeoutOption, WaitOption, YesOption, parse_option
+from colla.cli.command import WAIT_S, TimeoutOption, WaitOption, YesOption, parse_option
+from colla.cli.context import CommandContext
 from colla.cli.deploy import (
     AllowOption,
     ConsistencyOption,

@@ -10,7 +10,8 @@ from typing import Annotated
 import typer
 
 from colla.api import types
-from colla.cli.command import CommandContext, ServiceArgument, parse_option
+from colla.cli.command import ServiceArgument, parse_option
+from colla.cli.context import CommandContext
 from colla.cli.output import format_count, format_duration, format_size, format_time, parse_duration
 from colla.cli.snapshots import wait_until_serving
 from colla.model.errors import CollaError

@@ -11,7 +11,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from colla.api.types import AppVariable, PlacementCheckRequest
-from colla.cli.command import CommandContext
+from colla.cli.context import CommandContext
 from colla.cli.output import format_list, format_size
 from colla.client.client import Client
 from colla.client.compose.context import ComposeInputs

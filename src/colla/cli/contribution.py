@@ -18,7 +18,8 @@ from urllib.parse import urlsplit
 import msgspec
 import typer
 
-from colla.cli.command import parse_option, poll_until
+from colla.cli.command import parse_option
+from colla.cli.context import poll_until
 from colla.cli.output import (
     GIB,
     CommandOutput,

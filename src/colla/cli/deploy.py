@@ -24,14 +24,13 @@ from colla.api.types import (
 from colla.cli.command import (
     FAILURE_CHECK_INTERVAL_S,
     WAIT_S,
-    CommandContext,
     RolloutMonitor,
     TimeoutOption,
     WaitOption,
     parse_option,
-    poll_until,
     wait_for_replicas,
 )
+from colla.cli.context import CommandContext, poll_until
 from colla.cli.fault_tolerance import note_fault_tolerance
 from colla.cli.output import (
     StatusLine,

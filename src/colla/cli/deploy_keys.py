@@ -16,7 +16,8 @@ from colla.api.deploy_keys import (
     check_gateway_url,
     parse_credential,
 )
-from colla.cli.command import WAIT_S, CommandContext, ServiceArgument, poll_until
+from colla.cli.command import WAIT_S, ServiceArgument
+from colla.cli.context import CommandContext, poll_until
 from colla.cli.output import format_replicas, format_size, format_stored_on, format_time
 from colla.client.deploy_keys import create_deploy_key, fetch_deploy_keys, revoke_deploy_key
 from colla.model.errors import CollaError

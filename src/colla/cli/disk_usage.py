@@ -10,7 +10,7 @@ import msgspec
 
 from colla import engine_images
 from colla.api import paths
-from colla.cli.command import CommandContext
+from colla.cli.context import CommandContext
 from colla.cli.output import format_size
 from colla.client.client import Client
 from colla.container_files import measure_container_files

@@ -9,7 +9,7 @@ from pathlib import Path
 from colla.api.paths import list_group_directories
 from colla.api.types import DoctorCheck
 from colla.cli.autostart import check_autostart
-from colla.cli.command import CommandContext
+from colla.cli.context import CommandContext
 from colla.cli.output import MIB, format_size
 from colla.client import bubblewrap
 from colla.client.client import Client

@@ -17,8 +17,8 @@ from colla.api.types import (
     DomainInfo,
     PortPublishRequest,
 )
-from colla.cli.command import CommandContext, poll_until
 from colla.cli.completion import complete_services
+from colla.cli.context import CommandContext, poll_until
 from colla.cli.output import format_list, format_stored_on
 from colla.client.client import Client
 from colla.model.domains import GATEWAYS_MAX, PROVIDER_KINDS, check_domains

@@ -7,14 +7,8 @@ from typing import Annotated
 import typer
 
 from colla.api.variables import ChangeVariablesRequest
-from colla.cli.command import (
-    WAIT_S,
-    CommandContext,
-    ServiceArgument,
-    TimeoutOption,
-    WaitOption,
-    parse_option,
-)
+from colla.cli.command import WAIT_S, ServiceArgument, TimeoutOption, WaitOption, parse_option
+from colla.cli.context import CommandContext
 from colla.cli.output import format_list, parse_pairs
 from colla.cli.secret import report_restart
 from colla.client.variables import change_variables, fetch_variables

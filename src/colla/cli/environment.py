@@ -12,7 +12,7 @@ from typing import Annotated
 import typer
 
 from colla.api.types import EnvironmentSummary
-from colla.cli.command import CommandContext
+from colla.cli.context import CommandContext
 from colla.cli.output import format_list
 from colla.model.contribution import HOST_ROOT_ISOLATION
 from colla.model.errors import CollaError

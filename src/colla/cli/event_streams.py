@@ -10,8 +10,9 @@ import msgspec
 import typer
 
 from colla.api.types import GroupEventInfo, NodeEventInfo
-from colla.cli.command import CommandContext, node_stopped_error
+from colla.cli.command import node_stopped_error
 from colla.cli.completion import complete_services
+from colla.cli.context import CommandContext
 from colla.cli.messages import format_timestamp
 from colla.cli.output import format_count
 from colla.client.client import Client

@@ -16,7 +16,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from colla.api.types import ServiceInfo
-from colla.cli.command import CommandContext
+from colla.cli.context import CommandContext
 from colla.client.deploy_plan import DeployOptions
 from colla.client.deploy_source import TEMPORARY_PREFIX
 from colla.client.grants import GrantRequiredError, is_local, list_new_requests

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from colla.api.paths import list_group_directories
-from colla.cli.command import CommandContext
+from colla.cli.context import CommandContext
 from colla.cli.output import format_time, shorten_id
 from colla.cli.up import read_group_status
 

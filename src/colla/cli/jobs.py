@@ -21,8 +21,9 @@ from colla.api.jobs import (
     OneOffRequest,
     SetJobRequest,
 )
-from colla.cli.command import CommandContext, ServiceArgument, WaitOption, parse_option
+from colla.cli.command import ServiceArgument, WaitOption, parse_option
 from colla.cli.completion import complete_nodes
+from colla.cli.context import CommandContext
 from colla.cli.output import format_duration, format_time, parse_duration
 from colla.client import jobs
 from colla.client.client import Client

@@ -16,14 +16,8 @@ import typer
 
 from colla.api.paths import LOG_NAME, PID_NAME, STOPPING_LOG_PREFIX
 from colla.api.types import ContributeResponse
-from colla.cli.command import (
-    CommandContext,
-    TimeoutOption,
-    identify_node,
-    poll_until,
-    read_node_identity,
-    wait_for_exit,
-)
+from colla.cli.command import TimeoutOption, identify_node, read_node_identity, wait_for_exit
+from colla.cli.context import CommandContext, poll_until
 from colla.cli.contribution import (
     ContributionOptions,
     apply_contribution_options,

@@ -10,7 +10,6 @@ import typer
 
 from colla.api.types import MemberPresenceInfo, MemberSummary
 from colla.cli.command import (
-    CommandContext,
     NewNameArgument,
     ReasonOption,
     YesOption,
@@ -18,6 +17,7 @@ from colla.cli.command import (
     report_group_change,
 )
 from colla.cli.completion import complete_members
+from colla.cli.context import CommandContext
 from colla.cli.output import format_cores, format_duration, format_list, format_size, format_time
 
 MemberArgument = Annotated[

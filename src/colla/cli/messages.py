@@ -11,7 +11,8 @@ from typing import Annotated
 import typer
 
 from colla.api.types import MessageInfo
-from colla.cli.command import CommandContext, node_stopped_error
+from colla.cli.command import node_stopped_error
+from colla.cli.context import CommandContext
 from colla.cli.output import format_list
 from colla.client.client import Client
 from colla.model.errors import CollaError

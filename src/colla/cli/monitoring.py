@@ -23,8 +23,9 @@ from colla.api.monitoring import (
     UptimeResponse,
     UsageSeries,
 )
-from colla.cli.command import CommandContext, ServiceArgument
+from colla.cli.command import ServiceArgument
 from colla.cli.completion import complete_services
+from colla.cli.context import CommandContext
 from colla.cli.output import format_count, format_duration, format_list, format_size
 from colla.client import monitoring
 from colla.model.errors import CollaError

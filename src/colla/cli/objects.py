@@ -11,8 +11,9 @@ from typing import Annotated, TypeVar
 import typer
 
 from colla.api.types import NamedObjectInfo, ObjectPutResponse, ObjectVersionInfo, TransferInfo
-from colla.cli.command import CommandContext, YesOption
+from colla.cli.command import YesOption
 from colla.cli.completion import complete_members
+from colla.cli.context import CommandContext
 from colla.cli.output import (
     ProgressBar,
     format_count,

@@ -13,7 +13,7 @@ from typing import Annotated
 import typer
 
 from colla.api.types import InviteRequest
-from colla.cli.command import CommandContext
+from colla.cli.context import CommandContext
 from colla.cli.contribution import ContributionOptions
 from colla.cli.up import (
     ExternalRelayOption,

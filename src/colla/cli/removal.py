@@ -18,7 +18,8 @@ import typer
 
 from colla import engine_images, service_units
 from colla.api import paths
-from colla.cli.command import CommandContext, YesOption, identify_node, read_node_identity
+from colla.cli.command import YesOption, identify_node, read_node_identity
+from colla.cli.context import CommandContext
 from colla.cli.local_node import STOP_TIMEOUT_S, relay_shutdown_progress, wait_or_kill
 from colla.cli.up import delete_archive, read_group_status, remove_node, start_in_background, stop_node
 from colla.installation import Installation, find_command_link, find_installation

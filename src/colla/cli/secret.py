@@ -11,13 +11,13 @@ import typer
 from colla.api.types import ServiceChangeResponse, ServiceInfo
 from colla.cli.command import (
     WAIT_S,
-    CommandContext,
     RolloutMonitor,
     ServiceArgument,
     TimeoutOption,
     WaitOption,
     wait_for_replicas,
 )
+from colla.cli.context import CommandContext
 from colla.cli.output import format_list, format_stored_on, format_time
 from colla.client.client import Client
 from colla.client.dotenv import parse_literal_dotenv

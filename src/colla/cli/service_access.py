@@ -12,8 +12,9 @@ import msgspec
 import typer
 
 from colla.api.types import ServiceInfo
-from colla.cli.command import CommandContext, ServiceArgument, node_stopped_error
+from colla.cli.command import ServiceArgument, node_stopped_error
 from colla.cli.completion import complete_nodes
+from colla.cli.context import CommandContext
 from colla.client.client import Client
 from colla.model.errors import CollaError
 from colla.platforms import IS_LINUX

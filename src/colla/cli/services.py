@@ -22,7 +22,6 @@ from colla.api.types import (
 )
 from colla.cli.command import (
     WAIT_S,
-    CommandContext,
     NewNameArgument,
     ServiceArgument,
     TimeoutOption,
@@ -32,6 +31,7 @@ from colla.cli.command import (
     report_group_change,
 )
 from colla.cli.completion import complete_members, complete_services, complete_trashed_services
+from colla.cli.context import CommandContext
 from colla.cli.deploy import (
     ALLOW_HELP,
     format_node_names,

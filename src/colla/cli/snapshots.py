@@ -11,8 +11,9 @@ from typing import Annotated
 import typer
 
 from colla.api.types import ServiceInfo, SnapshotInfo, VolumeStatusResponse
-from colla.cli.command import WAIT_S, CommandContext, ServiceArgument, YesOption, poll_until
+from colla.cli.command import WAIT_S, ServiceArgument, YesOption
 from colla.cli.completion import complete_services
+from colla.cli.context import CommandContext, poll_until
 from colla.cli.output import format_count, format_list, format_size, format_time, parse_duration
 from colla.client.client import Client
 from colla.model.errors import CollaError

@@ -8,8 +8,9 @@ import typer
 from msgspec.structs import replace
 
 from colla.api.types import AccessTokenInfo, TokenCreateRequest, TokenCreateResponse
-from colla.cli.command import CommandContext, parse_option
+from colla.cli.command import parse_option
 from colla.cli.completion import complete_services
+from colla.cli.context import CommandContext
 from colla.cli.contribution import STORED_LAN_PREFIX
 from colla.cli.output import (
     CommandOutput,

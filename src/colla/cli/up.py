@@ -28,7 +28,8 @@ from colla import service_units
 from colla.api.paths import LOG_NAME, NODE_MODULE_ARGUMENTS, START_ERRORS_NAME, list_group_directories
 from colla.api.types import ApiError, LocalNodeInfo
 from colla.cli.autostart import AutostartOption, enable_autostart, offer_autostart
-from colla.cli.command import CommandContext, identify_node, poll_until, wait_for_exit
+from colla.cli.command import identify_node, wait_for_exit
+from colla.cli.context import CommandContext, poll_until
 from colla.cli.contribution import (
     ContributionOptions,
     apply_contribution_options,

@@ -10,7 +10,8 @@ import typer
 
 from colla.api.paths import LOG_NAME, START_CHECK_LOG_NAME
 from colla.api.types import SOCKET_NAME, PublishReleaseResponse, UpgradeStatus
-from colla.cli.command import CommandContext, TimeoutOption, YesOption, poll_until, read_node_identity
+from colla.cli.command import TimeoutOption, YesOption, read_node_identity
+from colla.cli.context import CommandContext, poll_until
 from colla.cli.output import format_count, format_list, format_size
 from colla.installation import read_program_state
 from colla.model.errors import CollaError

@@ -9,7 +9,8 @@ from typing import Annotated, Final
 import typer
 
 from colla.api.types import DirectoryImportProgress
-from colla.cli.command import CommandContext, ServiceArgument
+from colla.cli.command import ServiceArgument
+from colla.cli.context import CommandContext
 from colla.cli.output import format_count, format_duration, format_size
 from colla.model.errors import CollaError
 

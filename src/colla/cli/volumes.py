@@ -10,8 +10,9 @@ from typing import Annotated
 import typer
 
 from colla.api.types import VolumeReplicaInfo, VolumeStatusResponse
-from colla.cli.command import WAIT_S, CommandContext, ServiceArgument, YesOption, poll_until
+from colla.cli.command import WAIT_S, ServiceArgument, YesOption
 from colla.cli.completion import complete_nodes
+from colla.cli.context import CommandContext, poll_until
 from colla.cli.output import format_count, format_duration, format_list, format_size, format_time, parse_size
 from colla.cli.snapshots import (
     AtOption,

@@ -22,7 +22,7 @@ from colla.node.operations import OperationRegistry
 DEPLOY = types.DeployRequest(types.Specification("blog", "static"), "", 0, 1)
 PROMPT = """
 import pathlib, sys
-from colla.cli.command import CommandContext, run_command
+from colla.cli.context import CommandContext, run_command
 from colla.cli.output import CommandOutput
 context = CommandContext(pathlib.Path(), None, CommandOutput())
 async def ask():
