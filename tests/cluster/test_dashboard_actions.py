@@ -39,11 +39,8 @@ from waiting import eventually
 from colla.api import types
 from colla.client.client import Client
 from colla.client.jobs import list_jobs
-from colla.core.presence.anomalies import CLOCK_HINT, DUPLICATE_KEY_HINT
 from colla.model.service import VolumeSpec
 from colla.model.volume import nearly_full_warning
-from colla.node.api.local_node import FORWARDING_HINT
-from colla.node.diagnostics import DISK_FULL
 
 pytestmark = [
     pytest.mark.cluster,
@@ -113,7 +110,10 @@ async def alter_responses(
 
 @contextlib.asynccontextmanager
 async def show_warnings(club: DashboardGroup, *texts: str, at: str = "attic") -> AsyncIterator[None]:
-    """Open the Overview with these warnings. Their buttons act on the real group."""
+    """Open the Overview with these warnings. Their buttons act on the real group.
+
+    Take a node's warning from `find_example`, whose text `test_dashboard_warnings.py` compares with the code.
+    """
     await club.visit("", at)
     async with alter_responses(club, {"status": lambda status: status | {"warnings": texts}}):
         await find_warning(club, texts[0].replace("`", "")).wait_for()
@@ -384,10 +384,11 @@ async def test_a_volume_is_backed_up_restored_and_rolled_back(club: DashboardGro
     assert len(await attic.ask(lambda client: client.list_backups(query))) == 2
     await club.button("Restore").first.click()
     await club.check_accessibility("backups")
+    await club.fill({"Name of the restored service": "old-diary"})
     await club.button("Restore backup").click()
     await club.wait_for_text("The backup now runs as")
-    await wait_for_program(club, lambda it: it["entries"] == ["Monday", "Tuesday"], "diary-restored")
-    await attic.ask(lambda client: client.remove_service("diary-restored", purge=True))
+    await wait_for_program(club, lambda it: it["entries"] == ["Monday", "Tuesday"], "old-diary")
+    await attic.ask(lambda client: client.remove_service("old-diary", purge=True))
 
     failed = {"backup-schedules": lambda found: [one | {"warning": "Its backup failed."} for one in found]}
     async with alter_responses(club, failed):
@@ -405,7 +406,7 @@ async def test_a_volume_is_backed_up_restored_and_rolled_back(club: DashboardGro
     await club.fill({"Repository": repository.address, "Recovery key": repository.recovery_key})
     await club.button("Turn on backups").click()
     await wait_for_api(club, schedules, lambda found: any(one.interval_s for one in found))
-    async with show_warnings(club, "diary: Its backups have stopped. Run `colla backup disable diary`."):
+    async with show_warnings(club, find_example("Its backups have stopped", wiki="diary")):
         await club.confirm("Turn off its backups")
         await wait_for_api(club, schedules, lambda found: not any(one.interval_s for one in found))
 
@@ -421,19 +422,25 @@ async def test_a_volume_is_backed_up_restored_and_rolled_back(club: DashboardGro
 
 
 async def test_a_full_volume_is_enlarged(club: DashboardGroup, tmp_path: Path) -> None:
-    volume = VolumeSpec(replicas=1, max_size_bytes=64 << 20)
+    volume = VolumeSpec(replicas=1, max_size_bytes=256 << 10)
     await deploy_guestbook(club, tmp_path / "first", "first", "album", volume=volume)
-    async with show_warnings(club, f"album: {nearly_full_warning(0.9, 'album')}."):
-        await club.confirm("Double its size")
-        await wait_for_api(
-            club,
-            lambda client: client.get_service("album"),
-            lambda one: one.specification.volume.max_size_bytes == 128 << 20,
-        )
+    await sign_guestbook(club, "photo" * 45_000, "album")
+    await club.visit("service/album")
+    await club.confirm("Double its size")
+    await wait_for_api(
+        club,
+        lambda client: client.get_service("album"),
+        lambda one: one.specification.volume.max_size_bytes == 512 << 10,
+    )
+    await find_warning(club, "% full").wait_for(state="detached")
+    await club.confirm("Use 2 volume replicas")
+    await wait_for_api(
+        club, lambda client: client.get_service("album"), lambda one: one.specification.volume.replicas == 2
+    )
     # A replica does not know the name of its service, so its warnings have a placeholder.
-    async with show_warnings(club, "album: The volume is full. Run `colla volume resize SERVICE SIZE`."):
+    async with show_warnings(club, f"album: {nearly_full_warning(0.9)}."):
         await club.button("Double its size").wait_for()
-    async with show_warnings(club, "album cannot be reached. Run `colla service rename album NEW_NAME`."):
+    async with show_warnings(club, find_example("NEW_NAME", wiki="album")):
         await club.fill({"New name of album": "pictures"})
         await club.button("Rename").click()
         await wait_for_api(
@@ -566,7 +573,8 @@ async def test_domains_and_addresses_are_added_and_removed(club: DashboardGroup,
     await club.visit("service/shop/domains")
     await club.confirm("Allow the name")
     await wait_for_api(club, domains, lambda found: found[0].hosts == {"shop.club.example": "shop"})
-    async with show_warnings(club, "Run `colla service release shop shop.club.example`."):
+    claim = find_example("service release wiki a.example", wiki="shop", a="shop.club")
+    async with show_warnings(club, claim):
         await club.confirm("Give up the name")
         await wait_for_api(
             club, lambda client: client.get_service("shop"), lambda one: not one.specification.domains
@@ -586,15 +594,36 @@ async def test_gateways_and_dns_settings_are_changed(club: DashboardGroup) -> No
     for left, name in enumerate(("cellar", "attic")):
         await club.confirm(f"Remove {name}")
         await wait_for_api(club, domains, lambda found, left=left: len(found[0].gateways) == 1 - left)
+    await club.button("Run checks").click()
+    await club.button("Choose a gateway").click()
+    assert await tab.evaluate("document.activeElement.name") == "node"
     await club.button("Use this node").click()
     await club.confirm("Remove attic")
     await club.fill({"Domain name": "club.example"})
+    await tab.get_by_label("Gateway", exact=True).select_option("kitchen-pi")
     await tab.get_by_label("DNS", exact=True).select_option("dyndns2")
     await club.fill(
         {"Server": "https://127.0.0.1:9", "User or key name": "anna", "Password or key": "sesame"}
     )
     await club.button("Add domain").click()
     await wait_for_api(club, domains, lambda found: found[0].dns != "manual")
+    assert [one.node_name for one in (await club.nodes["attic"].ask(domains))[0].gateways] == ["kitchen-pi"]
+
+    second = types.DomainAddRequest("second.example", ("attic",))
+    await club.nodes["attic"].ask(lambda client: client.add_domain(second))
+    await club.visit("settings/phone")
+    await club.fill({"Device name": "my watch"})
+    await tab.get_by_label("Domain", exact=True).select_option(second.name)
+    await club.button("Create link").click()
+    await club.wait_for_text("https://login.second.example/.colla/token#")
+    await club.visit("service/books/domains")
+    await club.fill({"Name": ""})
+    await tab.get_by_label("Domain", exact=True).select_option(second.name)
+    await club.button("Add address").click()
+    await wait_for_api(club, domains, lambda found: {second.name: "books"} in [one.hosts for one in found])
+    await club.nodes["attic"].ask(lambda client: client.remove_domain(second.name))
+
+    await club.visit("settings/domains")
     await club.confirm("Remove domain")
     await wait_for_api(club, domains, lambda found: not found)
 
@@ -650,6 +679,15 @@ async def test_messages_are_sent_read_and_answered(club: DashboardGroup) -> None
     await club.visit("messages")
     await club.wait_for_text("Thanks for the warning.")
     await club.wait_for_text("read by cleo")
+    await tab.get_by_label("To", exact=True).select_option("ben")
+    await club.fill({"Message": "Bring the key."})
+    await club.button("Send").click()
+    await wait_for_api(
+        club,
+        Client.list_messages,
+        lambda page: ("Bring the key.", ("ben",)) in [(one.text, one.to) for one in page.messages],
+        "cellar",
+    )
     await club.check_accessibility("messages")
 
 
@@ -679,6 +717,9 @@ async def test_the_options_of_jobs_and_alerts_reach_the_node(club: DashboardGrou
         (True, False, 2),
         (False, True, 3),
     }
+    warning = tab.locator(".card", has_text="about your services and nodes").locator(".warning")
+    await ask_member(club, warning, "cellar", "colla node contribute --egress")
+    assert await tab.get_by_role("link", name="Open alerts").count() == 0
     for one in found:
         await club.confirm(f"Remove: {one.name}")
     await wait_for_api(club, lambda client: client.alerts.list_all(), lambda found: not found)
@@ -726,18 +767,18 @@ async def test_a_warning_cannot_smuggle_a_command(club: DashboardGroup) -> None:
 
 async def test_warnings_about_nodes_have_buttons_that_fix_them(club: DashboardGroup) -> None:
     tab, attic = club.tab, club.nodes["attic"]
-    repaired = "/data/founding was corrupt and has been rebuilt from the database."
+    repaired = find_example("/data/founding")
     samples = {
-        f"There is no link between cellar and kitchen-pi. {FORWARDING_HINT}": "Allow forwarding",
-        f"There is no link between attic and cellar. {FORWARDING_HINT}": "Ask cleo",
-        f"The clock of cellar is 9 minutes ahead of this node's clock. {CLOCK_HINT}": "Ask ben",
-        f"This node's clock is 9 minutes behind the others. {CLOCK_HINT}": "Show the command for attic",
-        f"The key of cellar is in use on two nodes at once. {DUPLICATE_KEY_HINT}": "Show nodes",
-        f"{DISK_FULL.text} {DISK_FULL.hint}": "Show disk usage",
+        find_example("no link", shed="kitchen-pi"): "Allow forwarding",
+        find_example("no link", cellar="attic", shed="cellar"): "Ask cleo",
+        find_example("The clock of cellar"): "Ask ben",
+        find_example("This node's clock"): "Show the command for attic",
+        find_example("The key of cellar"): "Show nodes",
+        find_example("The node is read-only"): "Show disk usage",
+        find_example("colla object put"): "Upload it again",
+        find_example("Ask ben to run"): "Ask ben",
+        find_example("Its backup has a problem", wiki="books"): "Open backups",
         "No node can send now. Run `colla node contribute --egress` on attic.": "Allow Internet access",
-        "No online node has a complete copy of notes. Upload it with `colla object put`.": "Upload it again",
-        "Its only administrator is away. Ask ben to run `colla group recovery export FILE`.": "Ask ben",
-        "books: Its backup failed. On cellar: The repository is locked.": "Open backups",
         repaired: "Dismiss",
     }
     async with show_warnings(club, *samples):
@@ -804,6 +845,15 @@ async def test_the_overview_shows_the_buttons_of_every_kind_of_warning(club: Das
     async with show_warnings(club, *EXAMPLES):
         assert await club.tab.locator(".warning").count() >= len(EXAMPLES)
         assert await club.tab.locator(".warning:not(:has(button, a))").count() == 0
+    # Here, the examples are about a real service, and each link must open the view or tab that it names.
+    async with show_warnings(club, *(one.replace("wiki", GUESTBOOK) for one in EXAMPLES)):
+        links = await club.tab.locator(".warning a").evaluate_all("all => all.map(one => one.hash)")
+    assert len(set(links)) >= 10
+    # The guestbook has no volume, and therefore no Backups tab.
+    for link in sorted(set(links) - {f"#/service/{GUESTBOOK}/backups"}):
+        await club.tab.evaluate("hash => { location.hash = hash }", link)
+        await club.tab.locator(f"a[aria-current][href='{link}']").first.wait_for()
+    await club.visit("")
     stalled = {"phase": "downloading", "is_stalled": True, "text": find_example("cannot install colla")}
     async with alter_responses(club, {"status": lambda one: one | {"upgrade": one["upgrade"] | stalled}}):
         await find_warning(club, stalled["text"]).get_by_text("Show the command for attic").click()
@@ -824,17 +874,18 @@ async def test_every_warning_has_a_button(club: DashboardGroup) -> None:
     await club.check_accessibility("warnings")
 
     samples = {
-        "books is waiting for secrets. Run `colla secret set books KEY`.": "Set secrets",
-        "books: 2 scheduled backups were missed. Run `colla backup run books`.": "Open backups",
-        "books: concurrent changes to replicas; the later change won.": "Review versions",
-        "cellar runs an older version of colla that is incompatible with this node's.": "Ask ben",
-        "The disk of cellar is full, so that node starts no replicas.": "Ask ben",
+        find_example("is waiting for secrets", wiki="books"): "Set secrets",
+        find_example("colla backup run", wiki="books"): "Open backups",
+        find_example("concurrent changes", wiki="books"): "Review versions",
+        find_example("cellar runs an older version"): "Ask ben",
+        find_example("The disk of cellar"): "Ask ben",
+        find_example("cellar runs a newer version"): "Show the command for attic",
+        find_example("An older version of colla started", wiki="books"): "Restart",
+        # Only the checks of a domain, or another version of colla, write such text.
         "A clock is wrong. Run `colla doctor` on kitchen-pi.": "Ask cleo",
-        "books has a problem that this dashboard has never heard of.": "Open books",
-        "cellar runs a newer version of colla that is incompatible.": "Show the command for attic",
         "Run `colla node contribute --https` on attic.": "Allow HTTPS",
+        "books has a problem that this dashboard has never heard of.": "Open books",
         "So has the group.": "Show nodes",
-        "If an older version of colla started it, run `colla restart books`.": "Restart",
     }
     before = await get_replica_locations(attic, "books")
     async with show_warnings(club, *samples):
@@ -876,7 +927,15 @@ async def test_roles_change_and_members_and_nodes_are_removed(club: DashboardGro
     version = (await club.nodes["cellar"].ask(lambda client: client.get_node())).version
     await club.wait_for_text(f"ben · colla {version}")
     await club.check_accessibility("nodes")
+    domain = types.DomainAddRequest("third.example", ("kitchen-pi",))
+    await club.nodes["attic"].ask(lambda client: client.add_domain(domain))
     club.nodes["kitchen-pi"].cut_power()
+    await wait_for_api(club, Client.list_domains, lambda found: found[0].gateways[0].status == "offline")
+    await club.visit("settings/domains")
+    await club.button("Run checks").click()
+    await club.confirm("Remove the gateway")
+    await wait_for_api(club, Client.list_domains, lambda found: not found[0].gateways)
+    await club.visit("settings/nodes")
     await club.confirm("Remove kitchen-pi")
     await wait_for_api(club, Client.list_nodes, lambda found: len(found) == 2)
     await club.visit("members")

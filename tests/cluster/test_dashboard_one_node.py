@@ -6,6 +6,7 @@ Each test has a node of its own, checks the effect through the API or the servic
 from __future__ import annotations
 
 import asyncio
+import base64
 import os
 import shutil
 import subprocess
@@ -13,16 +14,28 @@ import sys
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from pathlib import Path
+from typing import Literal
 
 import aiohttp
 import oci
 import pytest
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
 from container_cluster import private_lan
 from dashboard_browser import needs_browser, open_browser
-from dashboard_group import GUESTBOOK, DashboardGroup, deploy_guestbook, publish_guestbook, sign_guestbook
+from dashboard_group import (
+    GUESTBOOK,
+    DashboardGroup,
+    deploy_guestbook,
+    make_site,
+    publish_guestbook,
+    sign_guestbook,
+)
+from dns_provider import TSIG_KEY, needs_provider, start_provider, wait_for_provider
+from internet import DOMAIN, SmallInternet, needs_internet, write_launcher
 from msgspec.structs import replace
 from namespaces import INTERNET
-from real_nodes import RealNode, everything, fetch_front_page, get_replica_locations
+from real_nodes import RealNode, deploy, everything, fetch_front_page, get_replica_locations
 from registry import registry
 from s3_server import CREDENTIALS, serve_s3
 from waiting import eventually
@@ -50,6 +63,15 @@ services:
     image: busybox
     command: sleep 3600
     environment: {ROLE: mailer}
+    stop_grace_period: 1s
+"""
+PAD = """
+services:
+  pad:
+    image: busybox
+    command: sh -c 'echo $$SAYS > /tmp/index.html; exec httpd -f -p 8080 -h /tmp'
+    ports: ["8080:8080"]
+    environment: {SAYS: "${OWNER:?} ${TITLE:-Pad}"}
     stop_grace_period: 1s
 """
 
@@ -158,12 +180,76 @@ async def test_variables_terminals_and_jobs_reach_the_chosen_container(tmp_path:
         }
         await club.check_accessibility("container-jobs")
 
+        await club.visit("service/shop/variables")
+        await tab.locator("li", has_text="mailer").get_by_role("button", name="Remove ROLE").click()
+        await tab.locator(".danger").click()
+        await club.button("Remove ROLE").nth(1).wait_for(state="detached")
+        variables = await attic.ask(lambda client: fetch_variables(client, "shop"))
+        assert [one.container for one in variables if one.name == "ROLE" and one.source != "removed"] == [
+            "web"
+        ]
+
+
+@pytest.mark.usefixtures("podman")
+async def test_the_options_of_an_app_and_of_a_compose_file_reach_the_service(tmp_path: Path) -> None:
+    async def serve_catalog(_: web.BaseRequest) -> web.Response:
+        return web.json_response({"pad": {"compose": base64.b64encode(PAD.encode()).decode()}})
+
+    async with one_node(tmp_path, "container") as club, RawTestServer(serve_catalog) as server:
+        tab, attic = club.tab, club.nodes["attic"]
+        memory, internet = tab.get_by_label("Memory in GiB"), tab.get_by_label("Allow Internet access")
+
+        async def wait_for_service(name: str, page: str, memory_mib: int) -> None:
+            await tab.get_by_role("link", name="View service").or_(tab.get_by_role("alert")).wait_for()
+            assert await tab.get_by_role("alert").all_inner_texts() == []
+            found = (await attic.ask(lambda client: client.get_service(name))).specification
+            assert (found.limits.memory_bytes, found.needs_egress) == (memory_mib << 20, True)
+
+            async def responds() -> bool:
+                return await fetch_front_page(attic, name) == f"{page}\n"
+
+            await eventually(responds, f"{name} responds with {page}")
+
+        await attic.ask(lambda client: client.contribute(replace(everything(("container",)), egress=True)))
+        await club.visit("deploy")
+        await tab.get_by_text("Add another catalog").click()
+        await club.fill({"Catalog URL": str(server.make_url("/apps.json"))})
+        await club.button("Add catalog").click()
+        await tab.locator("a[href='#/app/pad']").click()
+        await tab.get_by_text("Advanced options").click()
+        await club.fill({"Service name": "minutes", "OWNER": "anna", "TITLE": "Minutes"})
+        await memory.fill("0.25")
+        await internet.check()
+        await club.check_accessibility("app-options")
+        await club.button("Install").click()
+        await wait_for_service("minutes", "anna Minutes", 256)
+
+        # What the form leaves empty stays as it was.
+        await club.visit("app/pad")
+        await club.fill({"Service name": "minutes", "OWNER": "ben"})
+        await club.button("Install").click()
+        await club.button("Replace minutes").click()
+        await club.button("Replace minutes").wait_for(state="detached")
+        await wait_for_service("minutes", "ben Minutes", 256)
+
+        await club.visit("deploy")
+        compose = PAD.replace("${OWNER:?}", "cleo").encode()
+        await tab.locator("input[multiple]").set_input_files(
+            {"name": "compose.yaml", "mimeType": "text/yaml", "buffer": compose}
+        )
+        await club.fill({"Service name": "drafts"})
+        await memory.fill("0.125")
+        await internet.check()
+        await club.button("Deploy").click()
+        await wait_for_service("drafts", "cleo Pad", 128)
+
 
 async def test_a_missing_secret_is_set_and_the_service_starts(tmp_path: Path) -> None:
     async with one_node(tmp_path, "process") as club:
         attic = club.nodes["attic"]
         await publish_guestbook(attic, tmp_path / "first", "first", GUESTBOOK, secrets=("API_TOKEN",))
-        await club.visit(f"service/{GUESTBOOK}/variables")
+        await club.visit("")
+        await club.tab.get_by_role("link", name="Set secrets").click()
         await club.wait_for_text("Required, but not set")
         await club.check_accessibility("missing-secret")
         await club.button("Set API_TOKEN").click()
@@ -250,6 +336,38 @@ async def test_an_unreachable_node_stores_a_plain_file_and_connects_back(tmp_pat
             assert {one.name: one.role for one in members} == {"anna": "administrator", "ben": "guest"}
 
 
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+async def test_an_own_node_joins_and_an_own_device_gets_a_token(tmp_path: Path) -> None:
+    with private_lan():  # The token opens the node's gateway to the LAN.
+        async with one_node(tmp_path, "static") as club:
+            tab, attic, shed = club.tab, club.nodes["attic"], RealNode(tmp_path, "shed")
+            for name in ("books", "photos"):
+                await deploy(attic, make_site(tmp_path, name), name, 1)
+            await club.visit("members")
+            await tab.get_by_label("Another node of my own").check()
+            await club.button("Create invite").click()
+            command = await tab.locator("#invite code").inner_text()
+            shed.prepare_to_join(command.split()[1], NO_CONTRIBUTION)
+            try:
+                await shed.up()
+            finally:
+                shed.cut_power()
+            (anna,) = await attic.ask(Client.list_members)
+            assert (anna.name, sorted(anna.nodes)) == ("anna", ["attic", "shed"])
+
+            assert not (await attic.ask(Client.get_node)).contribution.gateway
+            await club.fill({"Device name": "my phone"})
+            await tab.locator("#new-token select[name=service]").select_option("books")
+            await tab.get_by_label("This is my own device").check()
+            await club.button("Create token").click()
+            await club.wait_for_text("Scan this with a phone on the same network.")
+            (token,) = await attic.ask(Client.list_tokens)
+            assert (token.name, token.services, token.user) == ("my phone", ("books",), "anna")
+            await tab.goto(await tab.locator("#new-token code").first.inner_text())
+            await tab.locator("body", has_text="books").wait_for()
+            assert tab.url.startswith("http://192.168.77.1:") and "photos" not in await tab.content()
+
+
 async def is_open(port: int) -> bool:
     try:
         _, writer = await asyncio.open_connection(PUBLIC_ADDRESS, port)
@@ -264,11 +382,13 @@ async def test_the_checks_of_a_domain_have_buttons_that_open_its_ports(tmp_path:
     async with one_node(tmp_path, "process") as club:
         attic = club.nodes["attic"]
         await deploy_guestbook(club, tmp_path / "first", "first", raw_tcp=True, public=True)
-        domain = types.DomainAddRequest("club.example", ("attic",), dns="zone")
-        await attic.ask(lambda client: client.add_domain(domain))
-        published = types.PortPublishRequest("2222", GUESTBOOK)
-        await attic.ask(lambda client: client.publish_port(domain.name, published))
         await club.visit("settings/domains")
+        await club.fill({"Domain name": DOMAIN})
+        await club.tab.get_by_label("DNS", exact=True).select_option("zone")
+        await club.button("Add domain").click()
+        await club.wait_for_text("its owner has not allowed HTTPS")
+        published = types.PortPublishRequest("2222", GUESTBOOK)
+        await attic.ask(lambda client: client.publish_port(DOMAIN, published))
         await club.confirm("Allow HTTPS")
         await club.wait_for_text(PUBLIC_ADDRESS)
         assert await is_open(443)
@@ -284,3 +404,60 @@ async def test_the_checks_of_a_domain_have_buttons_that_open_its_ports(tmp_path:
         assert (contribution.https, contribution.public_ports, contribution.name_server) == (True,) * 3
         async with aiohttp.request("GET", f"http://{PUBLIC_ADDRESS}:2222/") as response:
             assert '"edition": "first"' in await response.text()
+
+        await attic.ask(lambda client: client.remove_service(GUESTBOOK))
+        await club.button("Run checks").click()
+        await club.confirm("Close the port")
+
+        async def is_unpublished() -> bool:
+            return not (await attic.ask(Client.list_domains))[0].ports
+
+        await eventually(is_unpublished)
+
+
+async def check_until(club: DashboardGroup, role: Literal["button", "link"], name: str) -> None:
+    """Run the checks of the only domain until a finding has this button, and press it."""
+
+    async def has_it() -> bool:
+        await club.button("Run checks").click()
+        await club.tab.locator(".spaced + [role=status] .notice").first.wait_for()
+        return await club.tab.get_by_role(role, name=name).count() > 0
+
+    await eventually(has_it, f"a finding offers {name}")
+    await club.tab.get_by_role(role, name=name).click()
+
+
+@needs_internet
+@needs_provider
+async def test_a_domain_gets_its_records_and_a_certificate(tmp_path: Path) -> None:
+    """The form's DNS provider is a real name server, and its ACME directory is a real authority."""
+    with SmallInternet(tmp_path) as internet:
+        attic = (await internet.start_group(["attic"]))["attic"]
+        start_provider(internet)
+        await deploy(attic, make_site(tmp_path, "books"), "books", 1, public=True)
+        chromium = write_launcher(tmp_path / "chromium", [*internet.prefixes["attic"], "chromium"])
+        async with open_browser(program=chromium) as browser:
+            club, tab = DashboardGroup({"attic": attic}, browser.tab), browser.tab
+            await club.visit("settings/domains")
+            await tab.get_by_label("DNS", exact=True).select_option("rfc2136")
+            await tab.get_by_text("Advanced options").click()
+            await club.fill({"Domain name": DOMAIN, "ACME directory": internet.acme_url})
+            await club.fill({"Server": internet.addresses["provider"], "User or key name": "colla"})
+            await club.fill({"Password or key": "d3Jvbmc="})
+            await club.button("Add domain").click()
+
+            await check_until(club, "button", "Change the DNS settings")
+            await club.wait_for_text("it does not accept the TSIG key")
+            await club.fill({"Password or key": TSIG_KEY})
+            await club.check_accessibility("dns-provider")
+            await club.button("Add domain").click()
+            await wait_for_provider(internet, "attic")
+
+            await check_until(club, "link", "Add an address for books")
+            await club.fill({"Name": "library"})
+            await club.button("Add address").click()
+
+            async def is_served() -> bool:
+                return (await internet.fetch(f"https://library.{DOMAIN}/")).stdout == "books"
+
+            await eventually(is_served, "a visitor finds the service and trusts its certificate")

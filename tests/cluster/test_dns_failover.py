@@ -5,14 +5,13 @@ A crashed gateway is played there, a signed-in visitor in `test_sign_in.py`, and
 
 from __future__ import annotations
 
-import base64
 import json
-import shutil
 import sys
 from pathlib import Path
 
 import pytest
-from internet import DOMAIN, GATEWAY, SEARCH_PATH, SmallInternet, needs_internet
+from dns_provider import TSIG_KEY, needs_provider, start_provider, wait_for_provider
+from internet import DOMAIN, GATEWAY, SmallInternet, needs_internet
 from msgspec.structs import replace
 from namespaces import INTERNET
 from real_nodes import RealNode, deploy
@@ -20,29 +19,7 @@ from waiting import eventually
 
 pytestmark = [pytest.mark.cluster, pytest.mark.partition, pytest.mark.nightly, needs_internet]
 
-WIKI, TSIG_KEY = f"wiki.{DOMAIN}", base64.b64encode(bytes(range(32))).decode()
-KNOT_CONFIG = """
-server:
-    listen: 0.0.0.0@53
-    rundir: {directory}
-database:
-    storage: {directory}
-key:
-  - id: colla
-    algorithm: hmac-sha256
-    secret: {key}
-acl:
-  - id: gateways
-    key: colla
-    action: update
-    update-owner: name
-    update-owner-match: equal
-    update-owner-name: [gateways]
-zone:
-  - domain: {domain}
-    file: {directory}/provider.zone
-    acl: gateways
-"""
+WIKI = f"wiki.{DOMAIN}"
 
 
 async def run(internet: SmallInternet, node: RealNode, *words: str, code: int = 0) -> str:
@@ -139,29 +116,7 @@ async def test_own_zone_outlives_a_name_server_an_order_and_an_expired_certifica
         await wait_until_served(internet, WIKI, "attic")
 
 
-def start_provider(internet: SmallInternet) -> None:
-    internet.add_server("provider")
-    address, directory = internet.addresses["provider"], internet.directory
-    records = ("$TTL 1", "@ SOA ns root 1 1 1 1 1", "@ NS ns", f"ns A {address}", "* CNAME gateways", "")
-    (directory / "provider.zone").write_text("\n".join(records))
-    (directory / "knot.conf").write_text(KNOT_CONFIG.format(directory=directory, key=TSIG_KEY, domain=DOMAIN))
-    internet.start_daemon("knot", "provider", "knotd", "--config", "knot.conf")
-    internet.delegate({f"ns.{DOMAIN}": address})
-
-
-async def wait_for_provider(internet: SmallInternet, *hosts: str) -> None:
-    """Wait until the provider has these hosts' addresses. A resolver would add its TTL of a minute."""
-    script = f"""import dns.resolver
-print(*sorted(map(str, dns.resolver.resolve_at("{internet.addresses["provider"]}", "gateways.{DOMAIN}."))))"""
-
-    async def has_them() -> bool:
-        found = (await internet.run("visitor", sys.executable, "-c", script)).stdout.split()
-        return found == sorted(internet.addresses[host] for host in hosts)
-
-    await eventually(has_them, f"the provider lists {', '.join(hosts)}")
-
-
-@pytest.mark.skipif(not shutil.which("knotd", path=SEARCH_PATH), reason="Knot DNS is not installed")
+@needs_provider
 async def test_provider_follows_a_new_address_a_partition_and_a_power_cut(tmp_path: Path) -> None:
     with SmallInternet(tmp_path) as internet:
         vps, *_ = (await internet.start_group(everyone := ("vps", "cloud", "barn"))).values()

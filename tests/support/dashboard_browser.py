@@ -115,10 +115,13 @@ class DashboardBrowser:
 
 
 @asynccontextmanager
-async def open_browser(options: Sequence[str] = ()) -> AsyncIterator[DashboardBrowser]:
+async def open_browser(
+    options: Sequence[str] = (), program: Path | None = None
+) -> AsyncIterator[DashboardBrowser]:
     """Start Chromium with further command-line `options`, and assert afterward that no script failed.
 
     A violation of the Content Security Policy counts as a failure. A request that the node rejects does not.
+    `program` is a script that starts Chromium elsewhere, such as in a node's network namespace.
     """
     errors: list[str] = []
 
@@ -128,7 +131,7 @@ async def open_browser(options: Sequence[str] = ()) -> AsyncIterator[DashboardBr
 
     async with async_playwright() as playwright:
         arguments = ["--no-sandbox", "--no-proxy-server", "--disable-gpu", *options]
-        chromium = await playwright.chromium.launch(executable_path=CHROMIUM, args=arguments)
+        chromium = await playwright.chromium.launch(executable_path=program or CHROMIUM, args=arguments)
         context = await chromium.new_context(
             permissions=["clipboard-read", "clipboard-write"], locale="en-GB"
         )

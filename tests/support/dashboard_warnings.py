@@ -6,6 +6,8 @@ has one. ben owns `shop` and `cellar`.
 
 from __future__ import annotations
 
+import re
+
 PRODUCERS = {
     "capture/engine.py": "error",
     "capture/protocol.py": "OVER_LIMIT_ERROR",
@@ -21,13 +23,15 @@ PRODUCERS = {
     "node/api/fault_tolerance.py": "_describe_unstable _describe_unsupported",
     "node/api/local_node.py": "warn_about_missing_links FORWARDING_HINT",
     "node/api/members.py": "_get_group_status _list_service_warnings",
-    "node/api/upgrades.py": "list_upgrade_warnings describe_incompatibility",
+    "node/api/upgrades.py": "list_upgrade_warnings describe_incompatibility describe_upgrade",
     "node/api/volume_size.py": "describe_fullness",
     "node/api/volumes.py": "list_capture_warnings fetch_capture_report",
     "node/backups/service.py": "describe_schedule _synchronize",
     "node/diagnostics.py": (
         "diagnose_core check_administrators list_name_conflicts _list_unapproved_hosts DISK_FULL"
     ),
+    "node/domains/own_zone.py": "_bind_sockets load",
+    "node/domains/public_ports.py": "_explain_listen_error",
     "node/domains/published_ports.py": "_listen",
     "node/installer_server.py": "_fetch_for_invite",
     "node/invite_bundles.py": "describe_age",
@@ -47,6 +51,11 @@ LISTEN = "The node cannot listen on port 22/tcp:"
 MOVED = "Services are now available on port 40000."
 RECOVERED = "the missing data will be fetched from the group's other nodes."
 CORRUPT = "The database /data/db was corrupt (bad page) and has been moved to /data/db.1."
+OVER_LIMIT = (
+    "wiki: The volume exceeds its limit (9 bytes with its reserve, or 9 files), so new writes are not saved, "
+    "and only GET, HEAD and DELETE requests reach the service. Run `colla volume resize wiki SIZE`, delete "
+    "files with `colla exec wiki -- rm FILE`, or discard the unsaved writes with `colla restart wiki`."
+)
 WITHDRAW = "To withdraw this claim, its owner or an administrator runs"
 
 
@@ -101,7 +110,10 @@ EXAMPLES: dict[str, list[str]] = {
     f"use the old URLs, because they no longer lead to your group. {MOVED}": [COMMAND, DISMISS],
     "The LAN gateway cannot accept connections. Cannot open port 8642.": ["Change the port", DISMISS],
     "The node cannot be a name server, because its public address may change. If its public address is "
-    "fixed, run `colla node contribute --address ADDRESS` with that.": [COMMAND, DISMISS],
+    "fixed, run `colla node contribute --address ADDRESS` with that. Otherwise use a DNS provider.": [
+        COMMAND,
+        DISMISS,
+    ],
     **give_all(
         [
             "This node cannot serve HTTPS. Caddy failed.",
@@ -109,8 +121,14 @@ EXAMPLES: dict[str, list[str]] = {
             f"{LISTEN} that needs root. Publish the service on port 1024 or higher.",
             f"{LISTEN} another program is using it. Stop that program, or publish the service on another "
             "port.",
-            "The node is not allowed to listen on port 53.",
-            "The name server has stopped responding.",
+            "The node is not allowed to listen on port 53. Allow all users to use ports from 53 up: sysctl",
+            "The node cannot listen on port 53: Address in use. Stop the other name server on that computer.",
+            "The name server has stopped responding. It is started again. The node's log has its last "
+            "output.",
+            "This node cannot serve HTTPS. The node is not allowed to listen on port 80. Allow all users of "
+            "that computer to use ports from 80 up: sysctl",
+            "This node cannot serve HTTPS. The node cannot listen on port 80: another program is using it. "
+            "Stop that program. Behind a router, the owner can also choose other ports with --https-ports.",
         ],
         ["Open domains", DISMISS],
     ),
@@ -170,13 +188,8 @@ EXAMPLES: dict[str, list[str]] = {
     # Volumes
     "wiki: the volume is 100% full and refuses uploads: delete some data, or run `colla volume resize wiki "
     "SIZE`.": ["Double its size"],
-    "wiki: The volume exceeds its limit (9 bytes with its reserve, or 9 files), so new writes are not saved, "
-    "and only GET, HEAD and DELETE requests reach the service. Run `colla volume resize wiki SIZE`, delete "
-    "files with `colla exec wiki -- rm FILE`, or discard the unsaved writes with `colla restart wiki`.": [
-        "Double its size",
-        "Discard unsaved writes",
-    ],
-    "shop: Run `colla volume resize shop SIZE` or `colla restart shop`.": ["Ask ben"],
+    OVER_LIMIT: ["Double its size", "Discard unsaved writes"],
+    OVER_LIMIT.replace("wiki", "shop"): ["Ask ben"],
     "wiki: An older version of colla started the service, so extended attributes, hard links and the times "
     "of directories are not replicated. Upgrade colla on cellar, and run `colla restart wiki`.": ["Restart"],
     "wiki: The latest snapshot of wiki could not be stored. The disk is full.": ["Take a snapshot"],
@@ -216,7 +229,27 @@ EXAMPLES: dict[str, list[str]] = {
 }
 """The labels of the buttons, by the text of the warning."""
 
+SAMPLE_VALUES = (
+    *("anna", "ben", "eve", "attic", "cellar", "shed", "wiki", "shop", "diary", "blog", "notes", "mail"),
+    *("a.example", "login.example", "check example", "/data/db", "/data/founding", "/tmp", "22/tcp", "KEY"),
+    *(
+        "arm64",
+        "x86-64",
+        "macos-arm64",
+        "log",
+        "replicas",
+        "9 minutes behind",
+        "9 minutes ahead of",
+        "sysctl",
+    ),
+    *("Nobody responded", "It was removed", "ben left", "No online node has it", "the server refused"),
+    *("bad page", "Cannot open port", "Caddy failed", "Address in use", "it has no quorum"),
+    *("The repository is locked", "The disk is full"),
+)
+"""The names, numbers and causes that the examples insert into the code's text."""
 
-def find_example(part: str) -> str:
-    """Return the first example that contains `part`."""
-    return next(text for text in EXAMPLES if part in text)
+
+def find_example(part: str, **names: str) -> str:
+    """Return the first example that contains `part`. Each word that is a key of `names` is replaced."""
+    example = next(text for text in EXAMPLES if part in text)
+    return re.sub(r"\w+", lambda word: names.get(word[0], word[0]), example)

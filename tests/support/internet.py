@@ -373,14 +373,18 @@ class SmallInternet:
         return done.stdout
 
 
+def write_launcher(program: Path, command: Sequence[str]) -> Path:
+    """Write a script that runs `command` with its own arguments appended, and return its path."""
+    program.write_text(f'#!/bin/sh\nexec {shlex.join(command)} "$@"\n')
+    program.chmod(0o755)
+    return program
+
+
 @asynccontextmanager
 async def open_phone(internet: SmallInternet, program: Path) -> AsyncIterator[Page]:
     """Yield the only tab of a new phone-sized Chromium on the visitor's host."""
     command = internet.build_chromium_command()
-    await asyncio.to_thread(
-        program.write_text, f'#!/bin/sh\nexec {shlex.join(command[: command.index("chromium") + 1])} "$@"\n'
-    )
-    await asyncio.to_thread(program.chmod, 0o755)
+    write_launcher(program, command[: command.index("chromium") + 1])
     async with async_playwright() as playwright:
         browser = await playwright.chromium.launch(
             executable_path=program, args=["--no-proxy-server"], timeout=0

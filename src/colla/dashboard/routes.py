@@ -60,6 +60,7 @@ ALLOWED_ROUTES: Final = READ_ONLY_ROUTES | {
     "POST domains",
     "DELETE domains/{name}",
     "GET domains/{name}/checks",
+    "DELETE domains/{name}/ports/{port}",
     "POST hosts",
     "DELETE hosts/{name}",
     "DELETE services/{name}/domains/{domain}",

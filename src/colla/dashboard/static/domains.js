@@ -7,7 +7,7 @@ import {
 } from './components.js'
 import { capitalize, toSentence } from './texts.js'
 import { html, useState } from './vendor/preact-htm.js'
-import { AskMember, Fixes } from './warnings.js'
+import { AskMember, Fixes, InviteButton } from './warnings.js'
 
 const labels = {
   empty: 'With a domain, the group’s services get HTTPS addresses that work from anywhere. colla obtains and '
@@ -42,6 +42,13 @@ const labels = {
   checking: 'Checking…',
   passed: 'All checks passed.',
   again: 'Check again',
+  changeDns: 'Change the DNS settings',
+  chooseGateway: 'Choose a gateway',
+  removeGateway: 'Remove the gateway',
+  closePort: 'Close the port',
+  confirmClosePort: (port, domain) => `Stop publishing port ${port} of ${domain}?`,
+  addAddress: service => `Add an address for ${service}`,
+  deploy: 'Deploy a service',
   removeDomain: 'Remove domain',
   confirmRemoveDomain: domain => `Remove ${domain}? Its addresses stop working.`,
   addTitle: 'Add a domain',
@@ -63,6 +70,9 @@ const labels = {
 }
 
 const toOptions = nodes => nodes.map(({ name }) => [name, name])
+const changeDomain = ({ name }, body) => request('POST', 'domains', { name, ...body })
+const listSpareNodes = ({ gateways }, { nodes }) =>
+  nodes.filter(node => !gateways.some(gateway => gateway.node_name === node.name))
 
 export default function Domains({ status }) {
   const [response, refresh] = usePoll('domains')
@@ -75,10 +85,10 @@ export default function Domains({ status }) {
 }
 
 function Domain({ domain, status, refresh }) {
-  const change = body => request('POST', 'domains', { name: domain.name, ...body })
+  const change = body => changeDomain(domain, body)
   const hosts = Object.entries(domain.hosts).map(([host, service]) => html`
     <div key=${host}>${host} → <a href=${serviceHref(service, 'domains')}>${service}</a></div>`)
-  const spare = status.nodes.filter(node => !domain.gateways.some(gateway => gateway.node_name === node.name))
+  const spare = listSpareNodes(domain, status)
   const records = domain.gateways.flatMap(({ addresses }) => addresses).flatMap(address =>
     ['', '*.'].map(prefix => `${prefix}${domain.name}. ${address.includes(':') ? 'AAAA' : 'A'} ${address}`))
   const renderGateway = ({ node_name: name, status: state, addresses }) => {
@@ -111,11 +121,53 @@ function Domain({ domain, status, refresh }) {
   <//>`
 }
 
+/** Put a domain into the form that adds one. Its first gateway is chosen, so that it gets no new one. */
+function editDns(domain, kind) {
+  const { elements } = document.querySelector('#new-domain form')
+  elements.name.value = domain.name
+  elements.gateway.value = domain.gateways[0]?.node_name ?? elements.gateway.value
+  elements.dns.value = kind
+  elements.dns.dispatchEvent(new Event('change'))
+  elements.dns.focus()
+}
+
+/**
+ * The fixes of the findings that suggest a change to the domain itself, by a pattern of their hint.
+ * A gateway writes some of the hints, so a button acts only on the domain that was checked.
+ */
+const DOMAIN_FIXES = [
+  [/`colla domain add \S+ --dns (dyndns2|rfc2136)`/, ([, kind], { domain }) =>
+    html`<button type="button" onClick=${() => editDns(domain, kind)}>${labels.changeDns}</button>`],
+  [/`colla domain add \S+ --gateway NODE`/, (_, { domain, status }) => listSpareNodes(domain, status).length
+    ? html`<button type="button" onClick=${({ target }) =>
+        target.closest('.card').querySelector('select').focus()}>${labels.chooseGateway}</button>`
+    : html`<${InviteButton} />`],
+  [/`colla domain add \S+ --remove-gateway ([\w-]+)`/, ([, node], { domain, refresh }) => html`
+    <${ActionButton} label=${labels.removeGateway} question=${labels.confirmRemoveGateway(node)}
+      action=${() => changeDomain(domain, { removed_gateways: [node] })} refresh=${refresh} />`],
+  [/`colla domain unpublish \S+ (\d+\/(?:tcp|udp))`/, ([, port], { domain, refresh }) => html`
+    <${ActionButton} label=${labels.closePort} question=${labels.confirmClosePort(port, domain.name)}
+      action=${() => request('DELETE', `domains/${encode(domain.name)}/ports/${port.replace('/', '-')}`)}
+      refresh=${refresh} />`],
+  [/`colla domain bind \S+ SERVICE`/, (_, { status }) => {
+    const name = status.services.find(service => service.can_modify)?.name
+    return html`<a class="button" href=${name ? serviceHref(name, 'domains') : '#/deploy'}
+      >${name ? labels.addAddress(name) : labels.deploy}</a>`
+  }],
+]
+
+/** The buttons for a finding of the checks. If its fix is outside colla, a button calls `check`. */
+export function FindingFixes({ hint, domain, status, refresh, check }) {
+  const [pattern, fix] = DOMAIN_FIXES.find(([one]) => one.test(hint)) || []
+  if (fix) return fix(pattern.exec(hint), { domain, status, refresh: () => { refresh(); check() } })
+  const again = html`<button type="button" onClick=${check}>${labels.again}</button>`
+  return html`<${Fixes} text=${hint} fallback=${again} ...${{ status, refresh }} />`
+}
+
 function Checks({ domain, status, refresh }) {
   const path = `domains/${encode(domain.name)}`
   const [check, busy, error, checks] = useAction(() => request('GET', `${path}/checks`))
   const findings = checks?.filter(one => one.status !== 'ok')
-  const again = html`<button type="button" onClick=${check}>${labels.again}</button>`
   return html`<div class="buttons spaced">
       <button type="button" aria-disabled=${busy} onClick=${check}>
         ${busy ? labels.checking : labels.check}</button>
@@ -128,7 +180,7 @@ function Checks({ domain, status, refresh }) {
       ${findings?.map(({ status: level, text, hint }) => html`
         <${Warning} key=${text} severe=${level === 'problem'}
           text=${`${capitalize(toSentence(text))} ${hint}`.trim()}>
-          <${Fixes} text=${hint} fallback=${again} ...${{ status, refresh }} /><//>`)}
+          <${FindingFixes} ...${{ hint, domain, status, refresh, check }} /><//>`)}
     </div>`
 }
 
@@ -138,7 +190,7 @@ function NewDomain({ status, refresh }) {
     await request('POST', 'domains', { ...fields, gateways: [gateway] })
     setMode('manual')
   }
-  return html`<${Card} title=${labels.addTitle}>
+  return html`<${Card} title=${labels.addTitle} id="new-domain">
     <${Form} submit=${labels.add} action=${add} refresh=${refresh}>
       <${Field} label=${labels.name} name="name" required placeholder="our-club.org" hint=${labels.addHint} />
       <${Field} label=${labels.gateway} name="gateway" options=${toOptions(status.nodes)}

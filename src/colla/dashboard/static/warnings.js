@@ -119,7 +119,7 @@ function fixOnNode(node, command, { ask, delegate }) {
  * buttons, or nothing if it does not apply.
  */
 const COMMANDS = {
-  'alert': () => link('#/settings/alerts', labels.alerts),
+  'alert': () => location.hash !== '#/settings/alerts' && link('#/settings/alerts', labels.alerts),
   'deploy': () => link('#/deploy', labels.redeploy),
   'object put': () => link('#/files', labels.upload),
   'node rm': () => link('#/settings/nodes', labels.nodes),
