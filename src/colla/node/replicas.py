@@ -945,5 +945,12 @@ def _endpoint(endpoint: protocol.Endpoint) -> Endpoint:
 
 
 def _summarize_exit(replica_exit: protocol.ReplicaExit) -> str:
-    text = replica_exit.message or replica_exit.reason
-    return f"{text.rstrip('.')}: {replica_exit.last_lines[-1]}" if replica_exit.last_lines else text
+    """Describe an exit with its last log line. Jobs and `colla run` share that log, but cannot cause it."""
+    from colla.model.processes import JOB_LOG_PREFIX, RUN_LOG_LABEL
+
+    def is_own(line: str) -> bool:
+        label, separator, _ = line.partition(" | ")
+        return not (separator and (label == RUN_LOG_LABEL or label.startswith(JOB_LOG_PREFIX)))
+
+    text, lines = replica_exit.message or replica_exit.reason, list(filter(is_own, replica_exit.last_lines))
+    return f"{text.rstrip('.')}: {lines[-1]}" if lines else text
