@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import contextlib
 import io
 import os
 import shutil
@@ -21,6 +22,9 @@ from pathlib import Path
 from typing import Any
 
 import aiohttp
+import psutil
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
 from dashboard_group import (
     CHROMIUM,
     GUESTBOOK,
@@ -80,6 +84,12 @@ async def take_program_screenshots(club: DashboardGroup, base: Path) -> None:
     tab, attic = club.tab, club.nodes["attic"]
     allows_exec = replace(everything(("static", "process")), exec=True)
     await club.nodes["cellar"].ask(lambda client: client.contribute(allows_exec))
+
+    async def runs_programs() -> bool:
+        found = await club.nodes["cellar"].ask(lambda client: client.list_environments())
+        return any(one.kind == "process" and one.attached for one in found)
+
+    await eventually(runs_programs)  # Otherwise, the activity would report a missing replica.
     for edition in ("first", "second"):
         await deploy_guestbook(club, base / edition, edition)
     await club.visit("")
@@ -119,7 +129,39 @@ async def take_program_screenshots(club: DashboardGroup, base: Path) -> None:
     await club.button("Run now: digest").click()
     await club.wait_for_text("Succeeded")
     await save_screenshot(club, "jobs")
+    await take_monitoring_screenshots(club)
     await attic.ask(lambda client: client.remove_service(GUESTBOOK))
+
+
+async def take_monitoring_screenshots(club: DashboardGroup) -> None:
+    """Crash the guestbook, and save its uptime and the group's usage. Then pause its node for an alert."""
+    for process in club.nodes["cellar"].find_processes():
+        with contextlib.suppress(psutil.NoSuchProcess):
+            if process.cmdline()[1:] == ["guestbook.py"]:
+                process.kill()
+    await club.visit(f"service/{GUESTBOOK}/uptime")
+    await club.wait_for_text("It failed on cellar")
+    await club.wait_for_text("Running on cellar")
+    await club.tab.get_by_text("ongoing").wait_for(state="detached")
+    await save_screenshot(club, "uptime")
+    await club.visit("settings/usage")
+    await club.tab.get_by_role("img", name="Disk: Peak").nth(2).wait_for()
+    await save_screenshot(club, "node-usage")
+
+    async def accept(_: web.BaseRequest) -> web.Response:
+        return web.Response()
+
+    async with RawTestServer(accept) as webhook:
+        await club.visit("settings/alerts")
+        await club.fill({"URL": str(webhook.make_url("/"))})
+        await club.button("Subscribe").click()
+        await club.wait_for_text("Ready to send")
+        await club.nodes["cellar"].ask(lambda client: client.contribute(replace(everything(), paused=True)))
+        await club.visit("settings/alerts")
+        await club.wait_for_text(f"{GUESTBOOK} is down")
+        await save_screenshot(club, "alerts")
+        await club.confirm("Remove: webhook")
+        await club.button("Send a test: webhook").wait_for(state="detached")
 
 
 async def take_volume_screenshot(club: DashboardGroup) -> None:

@@ -353,7 +353,8 @@ export const texts = {
     version: 'Version',
     policy: 'New releases',
     policies: { ask: 'Ask me', automatic: 'Install automatically', never: 'Never install' },
-    policyHint: 'Only a command on this computer changes the policy, such as “colla upgrade --policy never”.',
+    policyHint: 'Only a command on this computer changes the policy, such as',
+    policyCommand: 'colla upgrade --policy never',
     consent: 'It will run in your account on this computer, so accept it only if you trust its publisher.',
     actions: { offered: 'Accept and upgrade', failed: 'Try again' },
     restarting: {

@@ -28,5 +28,6 @@ export function UpgradeNotice({ status, refresh }) {
 export const VersionCard = ({ upgrade }) => upgrade && html`<${Card} title=${labels.title}>
   <${Properties} rows=${[[labels.version, upgrade.version],
     [labels.policy, labels.policies[upgrade.policy]]]} />
-  <p class="muted">${toSentence(upgrade.text)} ${labels.policyHint}</p>
+  <p class="muted">${toSentence(upgrade.text)} ${labels.policyHint}
+    ${' '}<samp class="unbroken">${labels.policyCommand}</samp>.</p>
 <//>`
