@@ -569,8 +569,13 @@ async def test_domains_and_addresses_are_added_and_removed(club: DashboardGroup,
     await club.confirm("Remove books.club.example")
     await wait_for_api(club, domains, lambda found: not found[0].hosts)
 
-    await deploy(club.nodes["cellar"], make_site(tmp_path, "shop"), "shop", 1, domains=("shop.club.example",))
+    claimed = ("shop.club.example", "shop.other.example")
+    await deploy(club.nodes["cellar"], make_site(tmp_path, "shop"), "shop", 1, domains=claimed)
     await club.visit("service/shop/domains")
+    await club.confirm("Remove shop.other.example")
+    await wait_for_api(
+        club, lambda client: client.get_service("shop"), lambda one: one.specification.domains == claimed[:1]
+    )
     await club.confirm("Allow the name")
     await wait_for_api(club, domains, lambda found: found[0].hosts == {"shop.club.example": "shop"})
     claim = find_example("service release wiki a.example", wiki="shop", a="shop.club")
