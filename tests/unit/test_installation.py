@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import os
+import platform
 import shutil
 import subprocess
 import sys
+import sysconfig
 from itertools import pairwise
 from pathlib import Path
 
@@ -19,10 +21,12 @@ from colla.installation import (
     build_colla_command,
     write_program_state,
 )
+from colla.model.bundle_header import BundleHeader
 from colla.model.errors import CollaError
 from colla.model.versions import is_newer, is_version
 from colla.version import read_version, write_version_stamp
 
+ROOT = Path(__file__).parents[2]
 COMMIT_TIME_S = 1_700_000_000
 
 
@@ -107,3 +111,36 @@ def test_an_installed_colla_is_started_through_the_link(
     installation.set_current("1")
     monkeypatch.setattr(sys, "prefix", str(installation.program("1")))
     assert build_colla_command() == [f"{tmp_path}/colla-program/current/bin/colla"]
+
+
+def run_installer(home: Path, version: str, missing_module: str = "") -> subprocess.CompletedProcess[str]:
+    """Pack this checkout and its libraries as a program that lacks a module, and run the real installer."""
+    from bundle_parts import pack_shell_bundle
+
+    program = home / f"build-{version}"
+    (libraries := Path(sysconfig.get_path("purelib", "venv", {"base": str(program)}))).mkdir(parents=True)
+    (program / "bin").mkdir()
+    (program / "bin" / "python").symlink_to(Path(sys.executable).resolve())
+    (program / "pyvenv.cfg").write_text(f"home = {Path(sys.executable).resolve().parent}\n")
+    hiding = f"import sys; sys.modules[{missing_module!r}] = None" if missing_module else ""
+    (libraries / "colla.pth").write_text(f"{ROOT / 'src'}\n{sysconfig.get_path('purelib')}\n{hiding}\n")
+    script = (ROOT / "tools" / "installer.sh").read_text().replace("@GLIBC@", "2.0")
+    script = script.replace("@SYSTEM@", f"Linux {platform.machine()}")
+    bundle = pack_shell_bundle(program, script, BundleHeader(version, "any", "nothing"))
+    (home / "colla.sh").write_bytes(bundle)
+    variables = {"HOME": str(home), "PATH": os.defpath}
+    return subprocess.run(["sh", home / "colla.sh"], env=variables, capture_output=True, text=True)
+
+
+@pytest.mark.extended
+@pytest.mark.skipif(sys.platform != "linux", reason="the installer is packed for Linux")
+def test_installer_rejects_a_program_whose_node_cannot_be_imported(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.syspath_prepend(ROOT / "tools")
+    installation = Installation(tmp_path / ".local" / "share" / "colla-program")
+    done = run_installer(tmp_path, "1.0")
+    assert (done.returncode, installation.read_link(CURRENT)) == (0, "1.0"), done.stderr
+    done = run_installer(tmp_path, "2.0", missing_module="colla.node.daemon")
+    assert (done.returncode, installation.read_link(CURRENT)) == (1, "1.0")
+    assert "colla.node.daemon" in done.stderr and "does not run on this computer" in done.stderr
