@@ -306,6 +306,13 @@ def test_unknown_option_after_a_remote_command_suggests_the_separator(
     assert (result.exit_code, "-l" in text, "put `--` before COMMAND" in text) == (2, True, has_hint)
 
 
+def test_options_after_the_command_of_a_job_belong_to_colla(colla: RunColla, node: Any) -> None:
+    """The help puts `--time-zone` last. With the rule of `colla run`, this job would silently run in UTC."""
+    colla("job", "add", "blog", "x", "@daily", "./clean.sh", "--time-zone", "Europe/Berlin")
+    (body,) = node.bodies("POST services/blog/jobs/x")
+    assert (body["command"], body["time_zone"]) == ("./clean.sh", "Europe/Berlin")
+
+
 @pytest.mark.parametrize("verb", ["run", "exec"])
 @pytest.mark.parametrize(
     ("line", "command", "node_name"),
