@@ -240,6 +240,27 @@ async def test_the_schedule_survives_a_restart_another_member_and_the_loss_of_a_
     await eventually(lambda: not list((desk.directory / "backups").glob("*/files")))
 
 
+async def test_both_owners_learn_that_a_transfer_has_stopped_the_backups(cluster: BackupCluster) -> None:
+    desk = await cluster.found("desk", everything(("process",)))
+    attic = await cluster.join("attic", desk, NO_CONTRIBUTION, "ben")
+    await eventually(lambda: sees_nodes(desk, 2))
+    await cluster.deploy(desk)
+    await colla(desk, f"backup enable wiki --to {cluster.base}/disk")
+    await wait_for_schedule(desk, lambda one: one.last_backup_s and not one.running_on)
+    assert "backups of wiki have stopped" in await colla(desk, "service transfer wiki --to ben")
+    for node in (desk, attic):
+        schedule = await wait_for_schedule(node, lambda one: one.warning)
+        assert (schedule.interval_s, schedule.due_s) == (0, 0)
+        for line in ("status", "backup ls"):
+            assert "wiki: Its backups have stopped" in await colla(node, line)
+    assert "wiki: Its backups have stopped" in await colla(desk, "backup ls wiki")
+    await colla(attic, "backup disable wiki")
+    await wait_for_schedule(attic, lambda one: not one.service)
+
+    assert "backups" not in await colla(attic, "service transfer wiki --to anna")
+    await wait_for_schedule(desk, lambda one: one.interval_s and not one.warning)
+
+
 async def test_a_stopped_service_is_backed_up_from_a_primary_of_an_earlier_version(
     cluster: BackupCluster,
 ) -> None:

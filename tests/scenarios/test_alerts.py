@@ -37,7 +37,7 @@ from colla.core.domains.registry import (
 )
 from colla.core.objects.requests import PlaceObject
 from colla.core.records.topic import WALL_MS_MAX
-from colla.core.services.requests import CreateService
+from colla.core.services.requests import CreateService, TransferService
 from colla.model.domains import DomainSettings, GroupDomain
 from colla.model.errors import CollaError
 from colla.model.ids import ServiceId
@@ -683,6 +683,27 @@ def test_backup_is_overdue_while_the_only_node_of_its_owner_is_gone() -> None:
     expect_silence(group, 60.0)
     schedule_backup(group[2], web, 3600.0)
     expect(group, "Resolved: The backup of web is no longer overdue")
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("due_in_s", [3600.0, None], ids=["enabled", "disabled"])
+def test_backup_that_a_transfer_stopped_is_overdue_until_the_new_owner_decides(
+    due_in_s: float | None,
+) -> None:
+    group = start_group(2)
+    web = group.deploy("web", 1, at=group[1], active=False)
+    subscribe(group, group[0])
+    schedule_backup(group[1], web, 100.0, plan_ms=5)
+    group[1].post(BackupOutcomeReported(web, "It failed."))
+    expect(group, "Alert: The backup of web failed")
+    group.call(group[1], TransferService(web, group.get_owner(group[0]).id))
+    expect(group, 'Resolved: "The backup of web failed" no longer applies')
+    group.run(100.0)
+    expect(group, OVERDUE)
+    assert "stopped when it was transferred" in group[0].alerts.delivered[-1].effect.text
+    schedule_backup(group[0], web, due_in_s)
+    ended = 'Resolved: "The backup of web is overdue" no longer applies'
+    expect(group, "Resolved: The backup of web is no longer overdue" if due_in_s else ended)
 
 
 @pytest.mark.parametrize(("code", "reports"), [("busy", 0), ("quota_reached", 1)])

@@ -26,7 +26,7 @@ PRODUCERS = {
     "node/api/upgrades.py": "list_upgrade_warnings describe_incompatibility describe_upgrade",
     "node/api/volume_size.py": "describe_fullness",
     "node/api/volumes.py": "list_capture_warnings fetch_capture_report",
-    "node/backups/service.py": "describe_schedule _synchronize",
+    "node/backups/service.py": "list_schedules describe_schedule _synchronize",
     "node/diagnostics.py": (
         "diagnose_core check_administrators list_name_conflicts _list_unapproved_hosts DISK_FULL"
     ),
@@ -175,6 +175,11 @@ EXAMPLES: dict[str, list[str]] = {
     # Backups
     "wiki: Its backups have stopped, because you no longer own it. Run `colla backup disable wiki`.": [
         "Turn off its backups"
+    ],
+    "wiki: Its backups have stopped, because it was transferred to you. Run `colla backup enable wiki --to "
+    "REPOSITORY`, or `colla backup disable wiki` to do without them.": [
+        "Open backups",
+        "Turn off its backups",
     ],
     **give_all(
         [

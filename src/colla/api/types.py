@@ -899,7 +899,7 @@ class BackupScheduleInfo(msgspec.Struct, frozen=True):
     """The state of a service's scheduled backups. A time of 0 means never.
 
     Attributes:
-        interval_s: The time between backups, or 0 if they are disabled.
+        interval_s: The time between backups, or 0 if they are disabled or a transfer has stopped them.
         last_backup_s: When the latest successful backup started.
         last_node: The node that made it.
         due_s: When the next backup is or was due.

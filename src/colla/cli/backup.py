@@ -118,7 +118,8 @@ async def disable_backups(context: CommandContext, name: ServiceArgument) -> Non
         schedule = await client.disable_backups(name)
     if schedule.warning:
         context.out.warn(schedule.warning)
-    context.out.print_result(schedule, f"Disabled the backups of {name}. {schedule.repository} is unchanged.")
+    kept = f" {schedule.repository} is unchanged." if schedule.repository else ""
+    context.out.print_result(schedule, f"Disabled the backups of {name}.{kept}")
 
 
 async def run_backup(context: CommandContext, name: ServiceArgument) -> None:
@@ -161,6 +162,9 @@ async def list_backups(
     if name or address or key_file:
         source = _select_source(context, name, address, key_file)
         async with context.open_client() as client:
+            for one in () if address else await client.list_backup_schedules():
+                if one.service == name and one.warning and not context.out.json:
+                    context.out.warn(f"{name}: {one.warning}")
             backups = await client.list_backups(source)
         if not backups:
             context.out.note("There are no backups yet.")
@@ -181,7 +185,7 @@ async def list_backups(
         ("SERVICE", "REPOSITORY", "EVERY", "LAST BACKUP", "LAST CHECK", "STATUS"),
         lambda one: (
             one.service,
-            one.repository,
+            one.repository or "-",
             format_duration(one.interval_s) if one.interval_s else "-",
             f"{format_time(one.last_backup_s)} on {one.last_node}" if one.last_backup_s else "never",
             format_time(one.last_check_s) if one.last_check_s else "never",

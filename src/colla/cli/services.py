@@ -465,7 +465,7 @@ async def transfer_service(
     """Transfer a service to a new owner. Only its owner or an administrator can do this.
 
     When a member leaves or is removed, their services stop until they are transferred. A transfer removes the
-    service's delegates.
+    service's delegates, and its scheduled backups stop until the new owner enables them.
 
     Examples:
         colla service transfer calendar

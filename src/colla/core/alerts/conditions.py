@@ -272,16 +272,26 @@ class ConditionEvaluator:
         names = self._name_offline_nodes(one.id for one in nodes if service.allows_node(one.id, one.member))
         return f"Offline nodes: {names}. " if names else ""
 
+    def has_stopped_backups(self, service: Service, now: Instant) -> bool:
+        """Return whether a transfer has ended the service's backups, and its new owner has not reacted."""
+        return self._problems.find_stopped_backups(service, now) is not None
+
     def _evaluate_backups(self, problems: Sequence[ProblemBody], now: Instant) -> Iterator[AlertCondition]:
         """Yield whether each enabled backup is overdue. A deactivated service is backed up too."""
         failed = {one.subject for one in problems if one.cause == "backup"}
         for service in self._context.catalog.services():
-            deadline = self._problems.find_backup_deadline(service, now)
+            stopped = self._problems.find_stopped_backups(service, now)
+            deadline = stopped or self._problems.find_backup_deadline(service, now)
             if deadline is None or not deadline.interval_s or service.trashed_ms:
                 continue
             late_s, name, text = now.wall_s - deadline.due_s, self._label(service), ""
             is_overdue: bool | None = late_s >= deadline.grace_s
-            if is_overdue:
+            if is_overdue and stopped:
+                text = (
+                    "Its backups stopped when it was transferred. Its new owner must run `colla backup "
+                    f"enable {name} --to REPOSITORY`, or `colla backup disable {name}` to do without them."
+                )
+            elif is_overdue:
                 nodes = self._context.membership.nodes()
                 offline = self._name_offline_nodes(one.id for one in nodes if one.member == service.owner)
                 text = (

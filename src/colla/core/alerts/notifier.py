@@ -432,7 +432,8 @@ class AlertNotifier:
         service = self._context.catalog.service(entry.service)
         is_repaired = {
             "job": service is not None and service.active,
-            "backup": service is not None and not service.trashed_ms,
+            "backup": service is not None
+            and not (service.trashed_ms or self._conditions.has_stopped_backups(service, now)),
             "certificate": True,
             "upgrade": True,
         }.get(entry.cause, False)

@@ -119,12 +119,24 @@ class ProblemRegistry:
 
     def find_backup_deadline(self, service: Service, now: Instant) -> BackupDeadlineBody | None:
         """Return the latest schedule that the nodes of the service's owner have published, if any."""
+        return self._read_deadline(service, now, by_owner=True)
+
+    def find_stopped_backups(self, service: Service, now: Instant) -> BackupDeadlineBody | None:
+        """Return the schedule that a transfer has ended, until the new owner enables or disables backups.
+
+        The catalog does not list all former owners, so the schedule of any other member counts.
+        """
+        if not service.adopted_by or self.find_backup_deadline(service, now):
+            return None
+        found = self._read_deadline(service, now, by_owner=False)
+        return found if found and found.interval_s else None
+
+    def _read_deadline(self, service: Service, now: Instant, *, by_owner: bool) -> BackupDeadlineBody | None:
+        context, key = self._context, RecordKey(KIND_BACKUP_DEADLINE, service.id)
         records = [
             one
-            for one in self._context.records.versions(
-                TOPIC_ALERTS, RecordKey(KIND_BACKUP_DEADLINE, service.id)
-            )
-            if (author := self._context.membership.author_of(one)) and author.member == service.owner
+            for one in context.records.versions(TOPIC_ALERTS, key)
+            if (author := context.membership.author_of(one)) and (author.member == service.owner) == by_owner
         ]
         return max(decode_bodies(records, BackupDeadlineBody), key=lambda one: one.rank(now), default=None)
 

@@ -411,7 +411,18 @@ async def _transfer_service(call: ApiCall[types.TransferServiceRequest]) -> type
     name = call.body.member
     mine = call.core.membership.owner_of(call.core.identity.node) or MemberId(b"")
     owner = call.resolve_member(name) if name else mine
-    return await _submit_group_change(call, TransferService(call.resolve_service().id, owner))
+    core, service = call.core, call.resolve_service()
+    changed: GroupChanged = await call.submit(TransferService(service.id, owner))
+    transferred = core.catalog.service(service.id) or service
+    before, after = (core.problems.find_backup_deadline(one, now()) for one in (service, transferred))
+    if not (before and before.interval_s) or (after and after.interval_s):
+        return types.GroupChangeResponse(changed.copies)
+    name = core.display_name(transferred)
+    warning = (
+        f"The scheduled backups of {name} have stopped, because only its owner's nodes make them. To resume "
+        f"them, {core.member_name(owner)} must run `colla backup enable {name} --to REPOSITORY`."
+    )
+    return types.GroupChangeResponse(changed.copies, (warning,))
 
 
 @routes.post(

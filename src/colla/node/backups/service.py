@@ -47,7 +47,7 @@ from colla.node.backups.schedule import BackupPlan, BackupRunStatus, BackupTarge
 from colla.node.durable_files import translate_disk_errors
 from colla.node.object_service import ObjectService
 from colla.node.object_store import ObjectStore
-from colla.node.runner import CoreClient
+from colla.node.runner import CoreClient, now
 
 log = logging.getLogger(__name__)
 
@@ -152,12 +152,24 @@ class BackupService:
         await self._set_plan(service.id, plan)
         return plan
 
-    async def disable(self, service: Service) -> BackupPlan:
-        """Stop the service's backups, and forget the credentials. The repository and the key are kept."""
+    async def disable(self, service: Service) -> None:
+        """Stop the service's backups, and forget the credentials. The repository and the key are kept.
+
+        For a new owner without a plan, this ends the warning that the former owner's backups have stopped.
+        """
+        if self._needs_new_plan(service):
+            self._report(BackupScheduled(service.id, 0, 0, 0, 0))
+            return
         target = replace((await self.load_plan(service)).target, credentials={})
-        await self._set_plan(service.id, plan := self._make_plan(service.id, target, 0.0))
+        await self._set_plan(service.id, self._make_plan(service.id, target, 0.0))
         self._report(BackupOutcomeReported(service.id))
-        return plan
+
+    def _needs_new_plan(self, service: Service) -> bool:
+        """Return whether the local member has received a service that its former owner backed up."""
+        plan = self._store.plans.get(service.id)
+        if not self._is_owned(service) or (plan and plan.changed_ms):
+            return False
+        return self._core().problems.find_stopped_backups(service, now()) is not None
 
     def _make_plan(self, service: ServiceId, target: BackupTarget, interval_s: float) -> BackupPlan:
         before, status_key = self._store.plans.get(service), os.urandom(CONTENT_KEY_BYTES)
@@ -392,8 +404,16 @@ class BackupService:
     # -- status ---------------------------------------------------------------------------------------------
 
     def list_schedules(self) -> list[types.BackupScheduleInfo]:
-        """Describe the enabled backups of the local member, except those of services in the trash."""
+        """Describe the member's backups that are enabled or that a transfer stopped, except in the trash."""
         found = [self.describe_schedule(one) for one in self._list_planned_services() if not one.trashed_ms]
+        for service in self._core().catalog.services():
+            if not service.trashed_ms and self._needs_new_plan(service):
+                name = self._core().display_name(service)
+                warning = (
+                    "Its backups have stopped, because it was transferred to you. Run `colla backup enable "
+                    f"{name} --to REPOSITORY`, or `colla backup disable {name}` to do without them."
+                )
+                found.append(types.BackupScheduleInfo(name, "", warning=warning))
         return sorted((one for one in found if one.interval_s or one.warning), key=lambda one: one.service)
 
     def describe_schedule(self, service: Service) -> types.BackupScheduleInfo:
@@ -407,7 +427,7 @@ class BackupService:
         running = [one for one, status in runs.items() if status.is_running and core.presence.is_present(one)]
         missed, problem = schedule.count_missed_runs(plan, runs, now_s), schedule.find_problem(runs, now_s)
         error = f"On {core.node_name(problem[0])}: {problem[1].problem}" if problem else ""
-        if not self._is_owned(service):
+        if not (is_owned := self._is_owned(service)):
             warning = (
                 f"Its backups have stopped, because you no longer own it. Run `colla backup disable {name}`."
             )
@@ -421,10 +441,10 @@ class BackupService:
         return types.BackupScheduleInfo(
             name,
             plan.target.repository,
-            plan.interval_s,
+            plan.interval_s if is_owned else 0.0,
             succeeded_s,
             core.node_name(node) if succeeded_s else "",
-            schedule.find_due_s(plan, runs, now_s),
+            schedule.find_due_s(plan, runs, now_s) if is_owned else 0.0,
             schedule.find_last_check_s(runs, now_s),
             core.node_name(running[0]) if running else "",
             error,
