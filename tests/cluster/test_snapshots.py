@@ -257,7 +257,9 @@ async def test_update_that_corrupts_volume_is_rolled_back(cluster: SnapshotClust
     )
     assert "colla rollback wiki --with-volume" in await cluster.colla(f"deploy {cluster.directory}", code=1)
     await cluster.until(lambda now: now.size_bytes > 50_000)
-    await cluster.colla("rollback wiki --with-volume --yes")
+    assert "to version 3." in await cluster.colla("rollback wiki --with-volume --yes")
+    assert await cluster.read() == ["one", "two"]
+    assert "to version 2." in await cluster.colla("rollback wiki"), "the failed update does not count"
     assert await cluster.read() == ["one", "two"]
 
 

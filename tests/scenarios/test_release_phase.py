@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from colla.api.jobs import OneOffRequest
 from colla.api.types import DeployRequest, RollbackRequest
+from colla.api.variables import ChangeVariablesRequest
 from colla.core.contract.effects import RequestRefusal
 from colla.core.contract.events import ReplicaProgressed
 from colla.core.contract.views import ElectionKind
@@ -34,7 +35,9 @@ from colla.model.service import AllowedNodes, SecretText, VolumeSpec
 from colla.model.service_settings import ServiceSettings
 from colla.node.api import jobs as job_routes
 from colla.node.api import services as service_routes
+from colla.node.api import variables as variable_routes
 from colla.node.api import volumes as volume_routes
+from sim.environment import ReplicaBehavior
 from sim.group import OBJECT_BYTES, SimGroup
 
 
@@ -293,6 +296,41 @@ async def test_rollback_skips_failed_releases(sequel):
         deploy(group, service, "true")
         assert await roll_back() == second
     assert [await roll_back(), await roll_back()] == [first, second]
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    ("repair", "target"), [("deploy", "2"), ("release", "2"), ("variable", "2"), ("rollback", "1")]
+)
+async def test_rollback_skips_a_version_that_never_replaced_the_one_before(repair, target):
+    group, service = start_shop()
+    catalog = group[0].core.catalog
+
+    async def change(step, how="deploy", launch_error=""):
+        for host in group.hosts:
+            host.environment.behavior = ReplicaBehavior(launch_error=launch_error)
+        existing = catalog.service(service)
+        wanted = replace(existing.specification, env={"STEP": step}, release_command=("true",))
+        if how == "variable":
+            body = ChangeVariablesRequest({"STEP": step})
+            await variable_routes._change_variables(make_api_call(group, service, body))
+        elif how == "rollback":
+            await volume_routes._rollback(make_api_call(group, service, RollbackRequest()))
+        else:
+            call = make_api_call(group, service, DeployRequest(wanted, "", 0))
+            settings = replace(ServiceSettings.from_service(existing), specification=wanted)
+            release = "run" if how == "release" else "skip"
+            await service_routes._update_service(call, existing, settings, {}, [], release)
+        serving = [(existing if launch_error else catalog.service(service)).specification.version] * 2
+        group.run(5.0)
+        group.run_until(lambda: list_versions(group, service) == serving, 120.0, f"step {step} is over")
+
+    await change("1")
+    await change("2")
+    await change("3", launch_error="it exits")
+    await change("4", repair)
+    await change("5", "rollback")
+    assert catalog.service(service).specification.env == {"STEP": target}
 
 
 @pytest.mark.extended

@@ -803,7 +803,7 @@ class VolumeStatusResponse(msgspec.Struct, frozen=True):
     error: str = ""
     advice: tuple[str, ...] = ()
     rollback_version: int = 0
-    """The service version that a rollback would restore, or 0. `rollback_snapshot` holds its data."""
+    """The version that a rollback with the volume would restore, or 0. `rollback_snapshot` has its data."""
     rollback_snapshot: str = ""
     purge_at_s: float = 0.0
 

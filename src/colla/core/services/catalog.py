@@ -158,7 +158,8 @@ class SpecificationBody(msgspec.Struct, frozen=True, array_like=True):
         origins: Where its settings came from.
         replicas: In a `before` record, the number of replicas before the update.
         outcome: In a `before` record, the result of the update, or None if only its program can be restored.
-        release_id: The ID of the release phase that this version must pass, or 0 if it has none.
+        release_id: The ID of the release phase that this version must pass, or 0 if it has none. In a
+            `before` record, it is that of the update.
         is_released: Whether that phase had passed when the record was written.
         deployment: In the confirmation of a deployment that a deploy key signed, that deployment's mark.
         earlier: In a `before` record, the encoded body that it replaced, or nothing. That body is the target
@@ -610,13 +611,16 @@ class ServiceCatalog:
     def is_removed(self, service: ServiceId) -> bool:
         return service in self._gone
 
-    def previous_specification(self, service: ServiceId) -> SignedSpecification | None:
+    def previous_specification(
+        self, service: ServiceId, *, with_volume: bool = False
+    ) -> SignedSpecification | None:
         """Return the specification that the service had before its last update, for a rollback.
 
-        An update that failed and was undone does not count. The result is None if none was saved. Raises
-        `KeyError` if the service does not exist.
+        An update that failed and was undone does not count. For a rollback `with_volume` it does, unless it
+        had a release phase, because it may have damaged the volume. The result is None if none was saved.
+        Raises `KeyError` if the service does not exist.
         """
-        body = self._find_previous(service)
+        body = self._find_previous(service, with_volume)
         return body.specification if body else None
 
     def list_rollback_targets(self, service: ServiceId) -> list[SignedSpecification]:
@@ -626,9 +630,9 @@ class ServiceCatalog:
             bodies.append(decode_spec(bodies[0].earlier))
         return [one.specification for one in bodies if one]
 
-    def rollback_settings(self, service: ServiceId) -> ServiceSettings | None:
-        """Return the settings that undo the service's last update, or None if no update was saved."""
-        body = self._find_previous(service)
+    def rollback_settings(self, service: ServiceId, *, with_volume: bool = False) -> ServiceSettings | None:
+        """Return the settings that restore `previous_specification`, or None if no update was saved."""
+        body = self._find_previous(service, with_volume)
         if body is None:
             return None
         current = ServiceSettings.from_service(self._entries[service].service)
@@ -639,23 +643,22 @@ class ServiceCatalog:
         before = ServiceSettings(body.specification, body.replicas, body.origins)
         return revert_update(current, before, body.outcome)
 
-    def _find_previous(self, service: ServiceId) -> SpecificationBody | None:
+    def _find_previous(self, service: ServiceId, with_volume: bool = False) -> SpecificationBody | None:
         entry = self._entries[service]
         records = self._valid(KIND_BEFORE, service, entry.authority)
         body = decode_spec(records[0].body) if records else None
-        if body and body.earlier and _has_same_program(body.specification, entry.service.specification):
-            return decode_spec(body.earlier)
-        return body
+        if body is None or not body.earlier or (with_volume and not body.release_id):
+            return body
+        is_undone = _has_same_program(body.specification, entry.service.specification)
+        return decode_spec(body.earlier) if is_undone else body
 
     def _save_previous(
-        self, service: ServiceId, saved: SpecificationBody, after: SignedSpecification, has_release: bool
+        self, service: ServiceId, saved: SpecificationBody, after: SignedSpecification, release_id: int
     ) -> tuple[RecordKey, bytes]:
         """Return the `before` record of an update to `after`, with the present target of a rollback in it."""
         key, replace = RecordKey(KIND_BEFORE, service), msgspec.structs.replace
-        earlier = self._find_previous(service)
-        # Without a release phase, a failed version may have changed the volume, which a rollback restores.
-        can_be_undone = has_release or after.volume is None
-        if earlier and can_be_undone and not _has_same_program(saved.specification, after):
+        saved, earlier = replace(saved, release_id=release_id), self._find_previous(service)
+        if earlier and not _has_same_program(saved.specification, after):
             body = encode_body(replace(saved, earlier=encode_body(replace(earlier, earlier=b""))))
             if len(body) <= RecordConfig().body_bytes_max:
                 return key, body
@@ -829,7 +832,7 @@ class ServiceCatalog:
         if remember and (after, wanted.replicas) != (before, existing.replicas):
             outcome = UpdateOutcome(wanted.replicas, after.runs_on, after.volume)
             saved = SpecificationBody(entry.nonce, None, before, existing.origins, existing.replicas, outcome)
-            items.append(self._save_previous(service, saved, after, bool(release_id)))
+            items.append(self._save_previous(service, saved, after, release_id or 0))
         after = replace(after, runs_on=before.runs_on)
         if after != before or release_id:
             return items + self.modify(
@@ -877,7 +880,7 @@ class ServiceCatalog:
             )
             outcome = UpdateOutcome(existing.replicas, runs_on, body.specification.volume)
             saved = SpecificationBody(entry.nonce, None, before, existing.origins, existing.replicas, outcome)
-            items.append(self._save_previous(service, saved, body.specification, bool(body.release_id)))
+            items.append(self._save_previous(service, saved, body.specification, body.release_id))
             if body.release_id:
                 items.append(
                     (RecordKey(KIND_FALLBACK, service), encode_body(FallbackBody(body.release_id, previous)))

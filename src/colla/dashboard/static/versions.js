@@ -16,6 +16,8 @@ const labels = {
   same: version => `Version ${version} has the same files and settings as the current one.`,
   withVolume: 'Also restore the volume to its state before the update',
   withVolumeHint: 'The current data is kept as a branch.',
+  afterFailure: version => `The last update failed. With this option, version ${version} runs instead, `
+    + 'with the volume from before that update. The current data is kept as a branch.',
   rollBack: 'Roll back',
   confirm: (version, withVolume) => `Run version ${version} again${withVolume ? ', with its data' : ''}?`,
   done: ({ version, warning }) => `Version ${version} was restored. ${warning}`,
@@ -44,10 +46,13 @@ export default function Versions({ service, events, refresh }) {
           <p>${(changes.length ? labels.changes : labels.same)(version)}</p>
           <${Properties} rows=${changes.map(({ setting, description }) => [setting, description])} />
           ${service.can_modify && volume?.rollback_snapshot && html`
-            <${Field} type="checkbox" label=${labels.withVolume} hint=${labels.withVolumeHint}
+            <${Field} type="checkbox" label=${labels.withVolume}
+              hint=${volume.rollback_version === version ? labels.withVolumeHint
+                : labels.afterFailure(volume.rollback_version)}
               checked=${wantsVolume} onChange=${event => setWantsVolume(event.target.checked)} />`}
           ${service.can_modify && html`<div class="buttons">
-            <${ActionButton} label=${labels.rollBack} question=${labels.confirm(version, withVolume)}
+            <${ActionButton} label=${labels.rollBack}
+              question=${labels.confirm(withVolume ? volume.rollback_version : version, withVolume)}
               action=${() => request('POST', `${path}/rollback`, { restore_volume: withVolume })}
               done=${labels.done} refresh=${() => { refresh(); refreshPreview() }} />
           </div>`}`}<//><//>

@@ -8,6 +8,10 @@ from typing import Any
 from msgspec.structs import replace
 
 from colla.api import types
+from colla.core.services.discovery import ExplainService
+from colla.core.services.mastership import SERVING
+from colla.core.services.messages import PlacementExplanation
+from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId
 from colla.model.processes import with_processes_label
 from colla.model.service import AllowedNodes, Service, SettingOrigins, SignedSpecification
@@ -127,3 +131,25 @@ def format_runs_on(node: NodeComponents, service: Service) -> tuple[str, ...]:
     members = dict.fromkeys((service.owner, *(MemberId(bytes.fromhex(one)) for one in runs_on.members)))
     names = [MEMBER_PREFIX + name if name in (ANY, MINE) else name for name in map(core.member_name, members)]
     return (*names, *(NODE_PREFIX + core.node_name(NodeId(bytes.fromhex(one))) for one in runs_on.nodes))
+
+
+async def is_update_unstarted(call: ApiCall[Any], service: Service) -> bool:
+    """Return whether the replicas from before a stateless service's last update are the only ones that serve.
+
+    The next update must then keep their version as the target of a rollback. This asks the master, because
+    this node's list of replicas may be out of date. The result is false if no master responds, or if no
+    replica serves: the current version may have served before it failed.
+    """
+    catalog = call.core.catalog
+    before = catalog.previous_specification(service.id)
+    if before is None or service.specification.volume or not service.active:
+        return False
+    try:
+        found: PlacementExplanation = await call.submit(ExplainService(service.id))
+    except CollaError as error:
+        if error.code != "no_master":
+            raise
+        return False
+    newest = max((one.version for one in found.replicas if one.phase in SERVING), default=0)
+    is_behind = 0 < newest <= before.version and newest < service.specification.version
+    return is_behind and catalog.service(service.id) == service

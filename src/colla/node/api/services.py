@@ -66,6 +66,7 @@ from colla.node.api.deploy_settings import (
     NODE_PREFIX,
     describe_changes,
     format_runs_on,
+    is_update_unstarted,
     merge_request,
 )
 from colla.node.api.fault_tolerance import assess_fault_tolerance
@@ -526,19 +527,23 @@ async def _update_service(
     unset = [one.name for one in existing.secrets if SECRET_PREFIX + one.name in body.unset]
     values = {key: one for key, one in secrets.items() if stored.get(key) != one or key in unset}
     removed = tuple(one for one in unset if one not in values)
+    has_changes = settings != ServiceSettings.from_service(existing)
+    after_failure = has_changes and (body.after_failure or await is_update_unstarted(call, existing))
     if release == "run":
         # The secrets are part of the same write, or the release command could run with the old ones. The
         # primary takes the snapshot once the old version has stopped.
         texts = _to_secret_texts(values)
         written = await call.submit(
-            UpdateService(existing.id, settings, False, texts, removed, release, secrets_by_command=False)
+            UpdateService(
+                existing.id, settings, after_failure, texts, removed, release, secrets_by_command=False
+            )
         )
     else:
-        if settings != ServiceSettings.from_service(existing):
+        if has_changes:
             is_new_version = settings.specification != existing.specification
-            if existing.specification.volume and is_new_version and not body.after_failure:
+            if existing.specification.volume and is_new_version and not after_failure:
                 warnings.append((await snapshot_before_change(call, existing, "update"))[1])
-            request = UpdateService(existing.id, settings, body.after_failure, release=release)
+            request = UpdateService(existing.id, settings, after_failure, release=release)
             written = await call.submit(request)
         if values:
             written = await call.submit(SetSecrets(existing.id, _to_secret_texts(values)))

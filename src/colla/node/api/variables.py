@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from colla.api.types import ServiceChangeResponse
 from colla.api.variables import ChangeVariablesRequest, ServiceVariableInfo
 from colla.core.services.requests import ServiceWritten
 from colla.model.service_settings import ServiceSettings, SettingChange
-from colla.node.api.deploy_settings import describe_changes
+from colla.node.api.deploy_settings import describe_changes, is_update_unstarted
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, RouteTable
 
 routes = RouteTable()
@@ -33,10 +35,12 @@ async def _change_variables(call: ApiCall[ChangeVariablesRequest]) -> ServiceCha
     from colla.client.compose.variables import looks_private
     from colla.node.variable_changes import plan_variable_change
 
-    core = call.core
+    core, has_not_started = call.core, await is_update_unstarted(call, call.resolve_service())
     service = core.catalog.require_changeable(call.resolve_service().id, core.context.require_member())
     stored = {name: value.text for name, value in core.keyring.decrypt_all(service.id)}
     request, written = plan_variable_change(service, call.body, stored), ServiceWritten(service.id, 1)
+    if has_not_started:  # The target of a rollback stays, and so do the secrets that it needs.
+        request = replace(request, after_failure=True, removed_secrets=())
     if request.settings != ServiceSettings.from_service(service) or request.secrets:
         written = await call.submit(request)
     changes = [one for one in describe_changes(call, service) if one.setting != "secrets"]

@@ -39,7 +39,7 @@ from colla.model.processes import with_processes_label
 from colla.model.service import SecretText, Service, VolumeSpec
 from colla.model.service_settings import ServiceSettings
 from colla.model.volume import VolumeBranch, VolumeContents, VolumeReplicaStatus, VolumeStatus, add_reserve
-from colla.node.api.deploy_settings import describe_changes
+from colla.node.api.deploy_settings import describe_changes, is_update_unstarted
 from colla.node.api.objects import parse_absolute_path
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, RouteTable
 from colla.node.volumes.snapshots.placement import SnapshotHolders
@@ -243,7 +243,7 @@ async def _get_volume(call: ApiCall[None]) -> types.VolumeStatusResponse:
     is_any_retained = any(one.metadata.digest for one in snapshots)
     capture = await fetch_capture_report(call, service, volume_status.primary)
     before, rollback_snapshot = (
-        core.catalog.previous_specification(service.id),
+        core.catalog.previous_specification(service.id, with_volume=True),
         _find_rollback_snapshot(call, service),
     )
     return types.VolumeStatusResponse(
@@ -488,7 +488,7 @@ async def _restore_from(
 def _find_rollback_snapshot(call: ApiCall[Any], service: Service) -> VolumeSnapshot | None:
     if service.release.state != "passed":
         return None  # The release has not changed the volume, so a restore would only remove later writes.
-    before = call.core.catalog.previous_specification(service.id)
+    before = call.core.catalog.previous_specification(service.id, with_volume=True)
     updates = (
         snapshot
         for snapshot in call.node.snapshot_service.list_snapshots(service.id)
@@ -521,12 +521,12 @@ def _refuse_futile_rollback(call: ApiCall[types.RollbackRequest], service: Servi
 )
 async def _rollback(call: ApiCall[types.RollbackRequest]) -> types.RollbackResponse:
     """Roll a service back to the version before its last update, optionally with its volume."""
-    core, service = (
-        call.core,
-        _resolve_owned_service(call) if call.body.restore_volume else call.resolve_service(),
-    )
+    core, with_volume = call.core, call.body.restore_volume
+    has_not_started = await is_update_unstarted(call, call.resolve_service())
+    service = _resolve_owned_service(call) if with_volume else call.resolve_service()
     core.catalog.require_changeable(service.id, core.context.require_member())
-    name, before = core.display_name(service), core.catalog.previous_specification(service.id)
+    name = core.display_name(service)
+    before = core.catalog.previous_specification(service.id, with_volume=with_volume)
     if before is None:
         raise CollaError(
             "no_version",
@@ -540,8 +540,8 @@ async def _rollback(call: ApiCall[types.RollbackRequest]) -> types.RollbackRespo
             f"A rollback does not restore secrets. Run `colla secret set {name} {' '.join(removed)}` first."
         )
         raise CollaError("no_version", text, hint)
-    snapshot = _find_rollback_snapshot(call, service) if call.body.restore_volume else None
-    if call.body.restore_volume:
+    snapshot = _find_rollback_snapshot(call, service) if with_volume else None
+    if with_volume:
         if snapshot is None:
             hint = (
                 f"Roll back without `--with-volume`, then choose a snapshot from `colla snapshot ls {name}`."
@@ -555,8 +555,8 @@ async def _rollback(call: ApiCall[types.RollbackRequest]) -> types.RollbackRespo
     )
     # Roll back the program first. The newer version must never see the older data, which it would migrate
     # again.
-    if settings := core.catalog.rollback_settings(call.resolve_service().id):
-        await call.submit(UpdateService(service.id, settings, release="skip"))
+    if settings := core.catalog.rollback_settings(call.resolve_service().id, with_volume=with_volume):
+        await call.submit(UpdateService(service.id, settings, has_not_started, release="skip"))
     changes = tuple(describe_changes(call, service))
     if snapshot is None:
         return types.RollbackResponse(name, before.version, warning=warning, changes=changes)

@@ -490,8 +490,8 @@ def test_previous_version_is_tracked_only_from_authorized_writes(ada: CatalogNod
 
 @pytest.mark.parametrize(
     ("volume", "padding", "target"),
-    [(None, 0, b"1"), (VolumeSpec(), 0, b"2"), (None, 30_000, b"2")],
-    ids=["skipped", "its volume may need a rollback", "too large to keep"],
+    [(None, 0, b"1"), (VolumeSpec(), 0, b"1"), (None, 30_000, b"2")],
+    ids=["stateless", "stateful", "too large to keep"],
 )
 def test_rollback_target_after_an_update_that_failed_to_start(
     ada: CatalogNode, volume: VolumeSpec | None, padding: int, target: bytes
@@ -503,6 +503,23 @@ def test_rollback_target_after_an_update_that_failed_to_start(
         wanted = ServiceSettings(program, 3, SettingOrigins())
         ada.write(ada.catalog.update(service, wanted, ADA, remember=remember))
     assert ada.catalog.previous_specification(service).object == target * 32
+
+
+@pytest.mark.parametrize(("release_id", "target"), [(0, b"2"), (7, b"1")], ids=["no release", "release"])
+def test_rollback_with_the_volume_undoes_a_failed_update_that_could_write_to_it(
+    ada: CatalogNode, release_id: int, target: bytes
+) -> None:
+    service = ada.create("calendar")
+    for files, remember, phase in (
+        (b"1", True, 0),
+        (b"2", True, 0),
+        (b"3", True, release_id),
+        (b"2", False, 0),
+    ):
+        program = specification("calendar", ADA, object=files * 32, volume=VolumeSpec())
+        wanted = ServiceSettings(program, 1, SettingOrigins())
+        ada.write(ada.catalog.update(service, wanted, ADA, remember=remember, release_id=phase))
+    assert ada.catalog.rollback_settings(service, with_volume=True).specification.object == target * 32
 
 
 def test_only_activation_restores_service_from_trash(ada: CatalogNode) -> None:
