@@ -399,7 +399,9 @@ async def test_dashboard_restores_snapshots_and_forecasts_failover(cluster: Snap
 async def start_command(cluster: SnapshotCluster, line: str) -> asyncio.subprocess.Process:
     words = [*line.split(), "--home", str(cluster.laptop.home)]
     pipes = {"stdin": PIPE, "stdout": PIPE, "stderr": STDOUT}
-    return await asyncio.create_subprocess_exec(cluster.laptop.python, "-m", "colla", *words, **pipes)
+    # Under nohup the command would inherit an ignored SIGHUP, and rightly keep running.
+    program = ["env", "--default-signal", cluster.laptop.python, "-m", "colla"]
+    return await asyncio.create_subprocess_exec(*program, *words, **pipes)
 
 
 async def interrupt(command: asyncio.subprocess.Process, number: signal.Signals) -> str:
