@@ -105,6 +105,7 @@ async def browser(playwright: Playwright, prefix: list[str], program: Path) -> P
     return tab
 
 
+@pytest.mark.extended
 async def test_phone_has_access_until_its_token_is_revoked(lan: LanGroup, tmp_path: Path) -> None:
     network, anna, ben = lan
     (tmp_path / "board").mkdir()

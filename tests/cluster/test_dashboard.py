@@ -286,6 +286,7 @@ async def test_contribution_is_editable_by_keyboard(club: DashboardGroup, tab: P
     await attic.ask(lambda client: client.contribute(everything()))
 
 
+@pytest.mark.extended
 async def test_failover_matches_the_forecast(club: DashboardGroup, tab: Page) -> None:
     attic, victim = club.nodes["attic"], "kitchen-pi"
 

@@ -162,6 +162,7 @@ def test_the_quick_selection_covers_both_consistency_modes(trace_diff: ModuleTyp
 
 
 @pytest.mark.parametrize("ignore_text", [False, True])
+@pytest.mark.extended
 def test_a_broken_quorum_rule_is_reported(
     trace_diff: ModuleType, copy_versions: CopyVersions, tmp_path: Path, ignore_text: bool
 ) -> None:
@@ -173,6 +174,7 @@ def test_a_broken_quorum_rule_is_reported(
 
 
 @pytest.mark.parametrize("ignore_text", [False, True])
+@pytest.mark.extended
 def test_reworded_messages_count_unless_text_is_ignored(
     trace_diff: ModuleType, copy_versions: CopyVersions, ignore_text: bool
 ) -> None:
