@@ -2,9 +2,9 @@
 
 Every node stores only a secret's name and encrypted value (`EncryptedSecret`). A plaintext value is a
 `SecretText`, which never appears in a `repr`, trace or log.
-
-Annotations are not postponed here, because evaluating them from strings slows down every command.
 """
+
+from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping, Sequence
@@ -570,7 +570,7 @@ class Service(msgspec.Struct, frozen=True):
     conflicts: tuple[str, ...] = ()
     adopted_by: MemberId = MemberId(b"")
     delegates: tuple[MemberId, ...] = ()
-    secrets: tuple["EncryptedSecret", ...] = ()
+    secrets: tuple[EncryptedSecret, ...] = ()
     frontiers: tuple[tuple[bytes, int], ...] = ()
     """(log name, record number) pairs, up to which the service's object names in that log stay valid even if
     the log's node may no longer run the service.
@@ -636,7 +636,7 @@ class Service(msgspec.Struct, frozen=True):
         """The member who currently owns the service."""
         return self.adopted_by or self.specification.owner
 
-    def allows_caller(self, user: "Service") -> bool:
+    def allows_caller(self, user: Service) -> bool:
         """Return whether the programs of another service, `user`, may call this service under their own
         identity.
 
