@@ -244,6 +244,14 @@ async def test_secrets_accompany_volume_through_export_and_trash(cluster: Snapsh
     assert (await cluster.read(), await key()) == (["other"], "second")
 
 
+async def deploy_corrupting_update(cluster: SnapshotCluster) -> None:
+    (cluster.directory / "app.py").write_text(
+        "import os; open(os.environ['COLLA_DATA'] + '/wiki.db', 'w').write('broken' * 9999); 1 / 0"
+    )
+    assert "colla rollback wiki --with-volume" in await cluster.colla(f"deploy {cluster.directory}", code=1)
+    await cluster.until(lambda now: now.size_bytes > 50_000)
+
+
 @pytest.mark.nightly
 async def test_update_that_corrupts_volume_is_rolled_back(cluster: SnapshotCluster) -> None:
     await cluster.deploy("--volume /data")
@@ -252,11 +260,7 @@ async def test_update_that_corrupts_volume_is_rolled_back(cluster: SnapshotClust
     await cluster.write("two")
     await cluster.colla("rollback wiki")
     assert await cluster.read() == ["one", "two"]
-    (cluster.directory / "app.py").write_text(
-        "import os; open(os.environ['COLLA_DATA'] + '/wiki.db', 'w').write('broken' * 9999); 1 / 0"
-    )
-    assert "colla rollback wiki --with-volume" in await cluster.colla(f"deploy {cluster.directory}", code=1)
-    await cluster.until(lambda now: now.size_bytes > 50_000)
+    await deploy_corrupting_update(cluster)
     assert "to version 3." in await cluster.colla("rollback wiki --with-volume --yes")
     assert await cluster.read() == ["one", "two"]
     assert "to version 2." in await cluster.colla("rollback wiki"), "the failed update does not count"
@@ -394,6 +398,30 @@ async def test_dashboard_restores_snapshots_and_forecasts_failover(cluster: Snap
         assert await cluster.read() == ["one", "two", "three"]
         await browser.close()
     assert not errors
+
+
+@pytest.mark.nightly
+@pytest.mark.skipif(CHROMIUM is None, reason="chromium is not installed")
+async def test_dashboard_undoes_a_failed_update_with_its_volume(cluster: SnapshotCluster) -> None:
+    await cluster.deploy("--volume /data")
+    await cluster.deploy("--env NEW=1")
+    await cluster.write("one")
+    await deploy_corrupting_update(cluster)
+    async with async_playwright() as playwright:
+        browser = await playwright.chromium.launch(
+            executable_path=CHROMIUM, args=["--no-sandbox", "--no-proxy-server", "--disable-gpu"]
+        )
+        tab = await browser.new_page(locale="en-GB", viewport={"width": 1040, "height": 700})
+        club = DashboardGroup(cluster.nodes, tab)
+        await club.visit("service/wiki/versions", "laptop")
+        await club.wait_for_text("A rollback runs version 1 again")
+        await club.wait_for_text("With this option, version 2 runs instead")
+        await tab.get_by_label("Also restore the volume").check()
+        await tab.screenshot(path=cluster.base / "versions.png", full_page=True)
+        await club.confirm("Roll back")
+        await club.wait_for_text("Version 2 was restored.")
+        await browser.close()
+    assert await cluster.read() == ["one"]
 
 
 async def start_command(cluster: SnapshotCluster, line: str) -> asyncio.subprocess.Process:
