@@ -285,7 +285,8 @@ async def test_events_are_replayed_in_order_after_reconnect(launcher, bench_of, 
         await other.detach()
 
 
-async def test_detach_ends_the_streams(launcher, bench_of, tmp_path):
+@pytest.mark.parametrize("within_line", [False, True])
+async def test_detach_ends_the_streams(launcher, bench_of, tmp_path, within_line):
     async with bench(bench_of, launcher, "process-none", tmp_path) as made:
         spec = made.make_spec()
         await made.start_until_ready(spec)
@@ -300,6 +301,9 @@ async def test_detach_ends_the_streams(launcher, bench_of, tmp_path):
         following = asyncio.create_task(follow())
         watching = asyncio.create_task(made.collect())
         await seen.wait()
+        if within_line:
+            for response in made.client._streams.values():
+                response.content.feed_data(b" ")
         await made.client.detach()
         with pytest.raises(EnvironmentCallError) as ended:
             await following
