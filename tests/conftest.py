@@ -119,9 +119,10 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 def pytest_collection_finish() -> None:
-    """Exclude the collected tests and their imports from garbage collection; they live until the end."""
+    """Collect garbage rarely, and never among the tests and their imports, which live until the end."""
     gc.collect()
     gc.freeze()
+    gc.set_threshold(50_000, 20, 50)  # The simulator sets the same, so test order makes no difference.
 
 
 def pytest_timeout_set_timer(item: pytest.Item, settings: pytest_timeout.Settings) -> bool:
@@ -152,9 +153,10 @@ def pytest_timeout_set_timer(item: pytest.Item, settings: pytest_timeout.Setting
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> Any:
-    """Run cluster tests on two workers, and distribute all other tests by file.
+    """Run cluster tests on two workers, and convention tests on one, which parses the sources once.
 
-    `xdist_group` does not work with pytest 9.2, which ignores the node ids that xdist assigns.
+    All other tests are distributed by file. `xdist_group` does not work with pytest 9.2, which ignores the
+    node ids that xdist assigns.
     """
     from xdist.scheduler import LoadScopeScheduling
 
@@ -162,10 +164,12 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> Any:
         def _split_scope(self, nodeid: str) -> str:
             if nodeid.startswith(PARALLEL_CLUSTER_FILES):
                 return "parallel"
-            return "serial" if nodeid.startswith(SERIAL_PATHS) else nodeid.partition("::")[0]
+            if nodeid.startswith(SERIAL_PATHS):
+                return "serial"
+            return "conventions" if nodeid.startswith("tests/conventions/") else nodeid.partition("::")[0]
 
         def _assign_work_unit(self, node: Any) -> None:
-            for longest in ("parallel", "serial"):
+            for longest in ("conventions", "parallel", "serial"):
                 if longest in self.workqueue:
                     self.workqueue.move_to_end(longest, last=False)
             super()._assign_work_unit(node)

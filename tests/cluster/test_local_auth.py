@@ -121,6 +121,7 @@ async def test_gateway_admits_own_user_and_rejects_other_users(board: RealNode) 
 
 
 @pytest.mark.skipif(CHROMIUM is None, reason="chromium is not installed")
+@pytest.mark.extended
 async def test_cross_origin_pages_cannot_read_or_write(board: RealNode) -> None:
     port = await port_of(board)
     own, neighbor = f"http://board.localhost:{port}/", f"http://neighbor.localhost:{port}/"

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import ast
+import gc
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -20,10 +22,22 @@ class Source:
     tree: ast.Module
 
 
+@cache
+def parse_source(file: Path) -> Source:
+    text = file.read_text("utf-8")
+    return Source(file.relative_to(ROOT).as_posix(), text, ast.parse(text))
+
+
 def read_sources(*directories: str) -> list[Source]:
     files = sorted(file for directory in directories for file in (ROOT / directory).rglob("*.py"))
-    texts = [(file, file.read_text("utf-8")) for file in files]
-    return [Source(file.relative_to(ROOT).as_posix(), text, ast.parse(text)) for file, text in texts]
+    # The trees live until the end. Each garbage collection in a later test would spend seconds on them.
+    gc.collect()
+    gc.disable()
+    try:
+        return [parse_source(file) for file in files]
+    finally:
+        gc.freeze()
+        gc.enable()
 
 
 @pytest.fixture(scope="session")

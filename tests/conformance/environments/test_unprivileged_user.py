@@ -32,6 +32,7 @@ def assert_conforms(nobody: UnprivilegedUser, *words: str, artifact: Path | None
     assert " 0 failed" in done.stdout
 
 
+@pytest.mark.extended
 def test_static(nobody: UnprivilegedUser) -> None:
     assert_conforms(nobody, "static")
 

@@ -18,6 +18,7 @@ MIB = 1024 * 1024
 PIECE = bytes(range(256)) * 256
 
 
+@pytest.mark.extended
 async def test_large_download_is_not_buffered(access, group):
     async def large(request: web.Request) -> web.StreamResponse:
         response = web.StreamResponse(headers={"Content-Length": str(50 * MIB)})
@@ -40,6 +41,7 @@ async def test_large_download_is_not_buffered(access, group):
 
 
 @pytest.mark.parametrize("known_length", [True, False])
+@pytest.mark.extended
 async def test_large_upload_is_not_buffered(access, group, known_length):
     async def count(request: web.Request) -> web.Response:
         size = 0

@@ -89,6 +89,7 @@ def test_simultaneous_crashes_are_all_detected(size: int, crashed: int) -> None:
     group.run_until(lambda: views_agree(group), 7.0 if size <= 5 else 12.0)
 
 
+@pytest.mark.extended
 def test_two_second_stall_is_not_reported_as_absence() -> None:
     seen = run_presence_case(PresenceCase("stalls", 3))
     assert seen.node_hours > 0.9
@@ -245,6 +246,7 @@ def test_only_group_agents_watch_and_sole_agent_is_watched() -> None:
     group.run_until(lambda: views_agree(group), 8.0)
 
 
+@pytest.mark.extended
 def test_idle_group_of_thirty_stays_within_traffic_budget() -> None:
     group = make_lossy_group(30, settle_s=40.0)
     ears, seconds = EffectRecorder(group), 60.0
