@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
+from colla.core.services.requests import ModifyService
 from sim.environment import CRASHES, FLAPS, HANGS, IGNORES_STOP, SLOW_TO_START, WELL_BEHAVED, ReplicaBehavior
 
 SURVEYED_S = 75.0
@@ -31,6 +34,20 @@ def test_crash_loops_and_failing_starts_move_elsewhere(new_scenario):
         assert bad.environment.launches - launches <= 4, "tries there become rare"
         bad.environment.behavior = WELL_BEHAVED
     scenario.settle(SURVEYED_S)
+
+
+def test_new_version_does_not_wait_for_the_backoff_of_a_crash_loop(new_scenario):
+    scenario = new_scenario(1, replicas=1)
+    group, web = scenario.group, scenario.services["web"]
+    host = break_one_environment(scenario, ReplicaBehavior(launch_error="it exits"))
+    group.run(100.0)
+    launches = host.environment.launches
+    group.run_until(lambda: host.environment.launches > launches, 65.0, "a backoff of a minute begins")
+    group.run(5.0)
+    host.environment.behavior = WELL_BEHAVED
+    fixed = replace(host.core.catalog.service(web).specification, env={"FIXED": "1"})
+    group.call(host, ModifyService(web, fixed))
+    group.run_until(lambda: bool(group.get_serving_hosts(web)), 10.0, "the new version serves")
 
 
 def test_slow_starts_are_waited_for(new_scenario):

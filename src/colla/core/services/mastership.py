@@ -404,11 +404,16 @@ class PendingOffer(msgspec.Struct):
 
 
 class OfferRefusal(msgspec.Struct, frozen=True):
-    """Why an executor did not take a replica, and the boot clock time from which to ask it again."""
+    """Why an executor did not take a replica, and the boot clock time from which to ask it again.
+
+    Attributes:
+        version: The version of the service that the executor refused, or 0 if it did not refuse an offer.
+    """
 
     code: str
     reason: str
     retry_s: float
+    version: int = 0
 
 
 # The state of all services.

@@ -445,7 +445,11 @@ class ReplicaSupervisor:
         if node in mastership.offers:
             return "offered"
         if refused is not None and now.boot_s < refused.retry_s:
-            return "refused"
+            # A restart backoff belongs to one version, so an update or a rollback need not wait for it.
+            service = self._context.catalog.service(mastership.service)
+            is_outdated = service is not None and service.specification.version != refused.version
+            if not (is_outdated and refused.code == "backing_off"):
+                return "refused"
         if mastership.failed_starts.is_paused(node, now.boot_s) and self._is_move(mastership):
             return "failed"
         if node not in self._capacities:
@@ -863,7 +867,8 @@ class ReplicaSupervisor:
                     replica, answer.ballot, now.boot_s, spare=pending.spare
                 )
             return ExecutorUpdate(True)
-        mastership.refusals[peer] = OfferRefusal(answer.code, answer.reason, now.boot_s + answer.retry_s)
+        retry_s = now.boot_s + answer.retry_s
+        mastership.refusals[peer] = OfferRefusal(answer.code, answer.reason, retry_s, pending.version)
         return self._check_refusal(answer, mastership)
 
     def on_stop_response(self, peer: NodeId, answer: StopResponse, now: Instant) -> ExecutorUpdate:
