@@ -253,6 +253,9 @@ class ContainerEngine:
                     f"The image cannot be loaded. {error.message}",
                     "Check the node's free disk space, or save the image and deploy it again.",
                 ) from error
+        # Podman records an image durably before its files reach the disk. After a power cut it would keep an
+        # image with empty files. The engine's storage may be closed to this user, which rules out `syncfs`.
+        os.sync()
 
     def remove_tag(self, name: str) -> None:
         """Remove one of colla's image tags if it exists, and the image unless it has another tag."""
