@@ -253,8 +253,8 @@ class ContainerEngine:
                     f"The image cannot be loaded. {error.message}",
                     "Check the node's free disk space, or save the image and deploy it again.",
                 ) from error
-        # Podman records an image durably before its files reach the disk. After a power cut it would keep an
-        # image with empty files. The engine's storage may be closed to this user, which rules out `syncfs`.
+        # After a power cut, Podman can list a recently loaded image whose programs no longer run. This user
+        # may be unable to open the engine's storage, which rules out `syncfs`.
         os.sync()
 
     def remove_tag(self, name: str) -> None:
