@@ -1057,11 +1057,16 @@ class DeleteService(ServiceChange, frozen=True, kw_only=True):
 
 
 class WriteNote(Action, frozen=True, kw_only=True):
-    """An action that sends one write to every host that runs a stateful service."""
+    """An action that sends one write to every host that runs a stateful service.
+
+    The write stores `size_bytes` besides its note. `degrade-network` makes the uplink slow that carries them.
+    """
+
+    size_bytes: Annotated[int, Meta(ge=0, le=1 << 32)] = 0
 
     def apply(self, context: ScenarioContext) -> bool:
         for clients in context.clients.values():
-            clients.write()
+            clients.write(self.size_bytes)
         return bool(context.clients)
 
 

@@ -35,7 +35,7 @@ from sim.checkers import SafetyViolationError
 from sim.consistency import get_live_members, get_willing_hosts
 from sim.group import SimGroup
 from sim.host import HostObserver, SimHost
-from sim.volumes import Notes, SimVolumeState
+from sim.volumes import Notes, SimVolumeState, make_note
 
 RECOVERY_TIMEOUT_S = 60.0
 FROZEN_S_MAX = 1.0
@@ -135,12 +135,15 @@ class VolumeClients(HostObserver):
             )
             self.send_request(host, is_write=is_write)
 
-    def send_request(self, host: SimHost, *, is_write: bool = True) -> bool:
+    def send_request(self, host: SimHost, *, is_write: bool = True, size_bytes: int = 0) -> bool:
         """Send a write, or a read if `is_write` is False, to the host, and return whether a program received
-        it.
+        it. A write stores `size_bytes` besides its note.
         """
         volume_replica = host.volumes.get_replica(self.service)
-        ballot, note = volume_replica.gate.ballot, self._number + 1 if is_write else None
+        ballot, note = (
+            volume_replica.gate.ballot,
+            make_note(self._number + 1, size_bytes) if is_write else None,
+        )
         known = self._get_history(ballot).notes
         reached = volume_replica.handle_request(
             note, partial(self._on_response, host, self.group.world.now_s, is_write, known)
@@ -150,10 +153,10 @@ class VolumeClients(HostObserver):
             self._written_under[ballot] = None
         return reached
 
-    def write(self) -> None:
-        """Send a write to every host that runs the program."""
+    def write(self, size_bytes: int = 0) -> None:
+        """Send a write of a note and `size_bytes` of other data to every host that runs the program."""
         for host in self.group.hosts:
-            self.send_request(host)
+            self.send_request(host, size_bytes=size_bytes)
 
     def _get_history(self, ballot: VolumeBallot) -> EpochHistory:
         return self._histories.setdefault(ballot.epoch, EpochHistory())
@@ -169,7 +172,7 @@ class VolumeClients(HostObserver):
         history.notes = max(history.notes, notes, key=len)
         if notes is not self._last:
             self._last = notes
-            # Negative notes are written by the program at startup, not by a client.
+            # Negative notes are written by the program itself, not by a client.
             new = [note for note in notes if note > 0 and note not in self.confirmed_notes]
             self.confirmed_notes |= dict.fromkeys(new)
             if self._find_unstored(new):

@@ -7,6 +7,7 @@ contract leaves to the core, so that the core's bugs become visible.
 Invariants:
 - Writes reach the disk one at a time, and the one in flight at a crash is applied completely or not at all.
 - A position is never reported before it is synced.
+- A long transfer moves in pieces, reports progress only for new bytes, and resumes where it was interrupted.
 - Volume replicas do nothing while the node process is paused, and are fenced after it dies.
 - Programs and their live directories survive the node process, but not a power loss.
 """
@@ -44,6 +45,7 @@ from colla.core.contract.events import (
     VolumeOperationFailed,
     VolumeOperationSucceeded,
     VolumeReplicaFailed,
+    VolumeTransferProgressed,
     WriteAcknowledged,
 )
 from colla.model.ids import NodeId, ReplicaId, ServiceId
@@ -72,6 +74,9 @@ FREEZE_TIMEOUT_S = 1.0
 RETRY_S = 0.5
 """An unanswered message is sent again this many seconds after it should have arrived."""
 FETCH_TRIES = 10
+PIECE_S = 0.25
+"""The size of one piece of a transfer, in seconds at the path's bandwidth. Other traffic passes between."""
+PROGRESS_INTERVAL_S = 1.0
 CHANGE_REPORT_INTERVAL_S = 1.0
 HELD_RESPONSES_MAX = 256
 """The most responses that wait at one output gate. The oldest is dropped first."""
@@ -80,16 +85,33 @@ DISK_FULL_MESSAGE = "the disk is full"
 Notes = tuple[int, ...]
 
 
+class LargeNote(int):
+    """A note that was written together with `size_bytes` of other data."""
+
+    size_bytes: int
+
+
+def make_note(number: int, size_bytes: int) -> int:
+    """Return the note `number`, which is a `LargeNote` unless `size_bytes` is 0."""
+    if not size_bytes:
+        return number
+    note = LargeNote(number)
+    note.size_bytes = size_bytes
+    return note
+
+
 class VolumeWorkload(msgspec.Struct, frozen=True):
     """The behavior of a simulated stateful program.
 
     `size_bytes` is the size of its data apart from the notes, which an initial copy must transfer. `pause_s`
     is how long each capture freezes the program; 0 means that changes are captured without freezing.
+    `stop_bytes` is how much it writes when it is stopped, as a program that saves its state on SIGTERM does.
     """
 
     size_bytes: int = 20_000
     pause_s: float = 0.0
     writes_at_start: bool = False
+    stop_bytes: int = 0
 
 
 class SimVolumeState(msgspec.Struct, frozen=True):
@@ -144,13 +166,14 @@ class SimReplicationStream:
     """The primary's replication stream to one standby.
 
     `role` is the standby's role object at the time it acknowledged `acknowledged`. The acknowledgment is void
-    once that role is replaced.
+    once that role is replaced. `sending` is the state that an unfinished transfer in pieces leads to.
     """
 
     node: NodeId
     acknowledged: VolumePosition = NO_POSITION
     role: SimReplicaRole | None = None
     retry_at_s: float = 0.0
+    sending: SimVolumeState | None = None
 
 
 @dataclass(slots=True, eq=False)
@@ -232,11 +255,13 @@ class SimVolumeStore:
             return True
         if volume_replica.role.primary_ballot is None:
             return False
-        notes = volume_replica.state.notes + (
-            (-1 - self.rng.getrandbits(40),) if self.workload.writes_at_start else ()
-        )
+        notes = volume_replica.state.notes + ((self._draw_note(0),) if self.workload.writes_at_start else ())
         self.programs[effect.service] = SimProgram(effect.replica, notes, len(notes))
         return True
+
+    def _draw_note(self, size_bytes: int) -> int:
+        """Return a note that a program writes by itself. It is negative, unlike those of clients."""
+        return make_note(-1 - self.rng.getrandbits(40), size_bytes)
 
     def post_after_final_capture(self, post_event: Callable[[CoreEvent], None], event: CoreEvent) -> None:
         """Forward an environment's event to `post_event`, delaying a program's exit until its writes are
@@ -246,6 +271,8 @@ class SimVolumeStore:
             for service, program in self.programs.items():
                 if program.replica == event.replica:
                     del self.programs[service]
+                    if self.workload.stop_bytes and isinstance(event, ReplicaStopped):
+                        program.notes += (self._draw_note(self.workload.stop_bytes),)
                     if self.host.is_running:
                         self.get_replica(service).append_segment(
                             program, program.notes, partial(post_event, event)
@@ -284,6 +311,9 @@ class SimVolumeReplica:
         ] = deque()
         self._syncing: SimVolumeState | None = None
         self._change_reported_s = float("-inf")
+        self._received_bytes = 0
+        """How much of an unfinished transfer has arrived on top of the synced state."""
+        self._progress_reported_s: dict[NodeId, float] = {}
 
     @property
     def state(self) -> SimVolumeState:
@@ -429,6 +459,7 @@ class SimVolumeReplica:
     def _on_synced(self, written: bool) -> None:
         state, self._syncing = self._syncing, None
         if state is not None:
+            self._received_bytes = 0
             self._volumes.set_state(self._service, state)
         self._pending_writes[0][1](written)
         self._pending_writes.popleft()
@@ -454,9 +485,9 @@ class SimVolumeReplica:
         )
 
     def _bytes_between(self, old: Notes, new: Notes) -> int:
-        return NOTE_BYTES * abs(len(new) - len(old)) + (
-            self._volumes.workload.size_bytes if new and not old else 0
-        )
+        large_bytes = sum(note.size_bytes for note in new if type(note) is LargeNote and note not in old)
+        initial_bytes = self._volumes.workload.size_bytes if new and not old else 0
+        return NOTE_BYTES * abs(len(new) - len(old)) + large_bytes + initial_bytes
 
     def _now_ms(self) -> int:
         return int(self._host.clock.now().wall_s * 1000)
@@ -592,6 +623,29 @@ class SimVolumeReplica:
             volume_replica._schedule(seconds + verdict.delay_s, arrive, volume_replica)
         return seconds
 
+    def _plan_piece(self, receiver: SimVolumeReplica, notes: Notes) -> tuple[int, int | None]:
+        """Return the size of the next piece that `receiver` needs for `notes`, and the offset in bytes at
+        which that piece ends, or None if it is the last.
+        """
+        left_bytes = max(0, self._bytes_between(receiver.state.notes, notes) - receiver._received_bytes)
+        piece_bytes = int(PIECE_S * self._host.network.get_path(self._host, receiver._host).bytes_s)
+        if left_bytes <= piece_bytes:
+            return left_bytes, None
+        return piece_bytes, receiver._received_bytes + piece_bytes
+
+    def _accept_piece(self, sender: NodeId, base: SimVolumeState, end_bytes: int) -> bool:
+        """Record a piece of a transfer that began at the state `base`, and return whether it was new."""
+        if self.state is not base or end_bytes <= self._received_bytes:
+            return False
+        self._received_bytes = end_bytes
+        self._report_progress(sender)
+        return True
+
+    def _report_progress(self, node: NodeId) -> None:
+        if self._world.now_s - self._progress_reported_s.get(node, float("-inf")) >= PROGRESS_INTERVAL_S:
+            self._progress_reported_s[node] = self._world.now_s
+            self._post_event(VolumeTransferProgressed(self._service, node))
+
     def _run_replication_loop(self, role: SimReplicaRole) -> None:
         if self.role is role:
             self._replicate()
@@ -606,12 +660,38 @@ class SimVolumeReplica:
                 continue
             volume_replica = there.volumes.get_replica(self._service)
             if stream.acknowledged != state.position or stream.role is not volume_replica.role:
-                size_bytes = self._bytes_between(volume_replica.state.notes, state.notes)
-                receive = partial(SimVolumeReplica._receive_state, sent=state, feed=stream)
+                sent, base = stream.sending or state, volume_replica.state
+                size_bytes, end_bytes = self._plan_piece(volume_replica, sent.notes)
+                receive = partial(SimVolumeReplica._receive_state, sent=sent, feed=stream)
+                if end_bytes is not None:
+                    receive = partial(
+                        SimVolumeReplica._receive_piece,
+                        sent=sent,
+                        feed=stream,
+                        base=base,
+                        end_bytes=end_bytes,
+                    )
                 stream.retry_at_s = now_s + self._send(stream.node, size_bytes, receive) + RETRY_S / 2
 
     def _is_standby_of(self, role: SimReplicaRole, ballot: VolumeBallot) -> bool:
         return self.role is role and role.standby_ballot == ballot
+
+    def _receive_piece(
+        self, sent: SimVolumeState, feed: SimReplicationStream, base: SimVolumeState, end_bytes: int
+    ) -> None:
+        ballot = sent.position.ballot
+        if self.role.standby_ballot != ballot:
+            return
+        if self._host.disk.free_bytes is not None:
+            self._fail(DISK_FULL_MESSAGE)
+        elif self._accept_piece(ballot.node, base, end_bytes):
+            self._send(ballot.node, 0, lambda primary: primary._on_piece_acknowledged(feed, sent))
+
+    def _on_piece_acknowledged(self, stream: SimReplicationStream, sent: SimVolumeState) -> None:
+        if self.role.streams.get(stream.node) is stream and stream.acknowledged <= sent.position:
+            stream.sending, stream.retry_at_s = sent, 0.0
+            self._report_progress(stream.node)
+            self._replicate()
 
     def _receive_state(self, sent: SimVolumeState, feed: SimReplicationStream) -> None:
         role, ballot = self.role, sent.position.ballot
@@ -639,6 +719,8 @@ class SimVolumeReplica:
         self, stream: SimReplicationStream, position: VolumePosition, role: SimReplicaRole
     ) -> None:
         late = stream.role is role and position <= stream.acknowledged
+        if stream.sending is not None and position >= stream.sending.position:
+            stream.sending = None
         if self.role.streams.get(stream.node) is stream and not late:
             stream.acknowledged, stream.role, stream.retry_at_s = position, role, 0.0
             self._post_event(SegmentStored(self._service, stream.node, position))
@@ -651,18 +733,30 @@ class SimVolumeReplica:
         if not tries:
             self._set_role(SimReplicaRole())
             return
-        transfer_s = 0.0
+        transfer_s, base, received_bytes = 0.0, self.state, self._received_bytes
+
+        def on_piece(end_bytes: int) -> None:
+            if self.role is role and self._accept_piece(effect.source, base, end_bytes):
+                self._fetch(role, FETCH_TRIES)
+
+        def retry() -> None:
+            if self._received_bytes == received_bytes:
+                self._fetch(role, tries - 1)
 
         def on_request(source: SimVolumeReplica) -> None:
             nonlocal transfer_s
             sent = source.state if source._reader == me and source.state.position == effect.position else None
-            size_bytes = 0 if sent is None else self._bytes_between(self.state.notes, sent.notes)
+            size_bytes, end_bytes = (0, None) if sent is None else source._plan_piece(self, sent.notes)
             transfer_s = source._send(
-                me, size_bytes, lambda volume_replica: volume_replica._on_fetched(role, sent)
+                me,
+                size_bytes,
+                lambda receiver: (
+                    receiver._on_fetched(role, sent) if end_bytes is None else on_piece(end_bytes)
+                ),
             )
 
         self._send(effect.source, 0, on_request)
-        self._schedule(RETRY_S, lambda: self._schedule(transfer_s, self._fetch, role, tries - 1))
+        self._schedule(RETRY_S, lambda: self._schedule(transfer_s, retry))
 
     def _on_fetched(self, role: SimReplicaRole, sent: SimVolumeState | None) -> None:
         effect = role.fetch
