@@ -164,6 +164,7 @@ class InitialService(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     consistency: Consistency | None = None
     volume_replicas: VolumeReplicaCount = 3
     default_consistency: bool = False
+    min_replicas: Literal[1, 2] | None = None
 
 
 class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -488,6 +489,7 @@ class ScenarioRun:
                     consistency=service.consistency,
                     replicas=service.volume_replicas,
                     consistency_source="default" if service.default_consistency else "owner",
+                    min_replicas=service.min_replicas,
                 )
             )
             deployed = group.deploy(

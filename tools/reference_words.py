@@ -257,6 +257,11 @@ VOLUME = {
         "They are replicated once they are closed, and no response waits for them. After a failover, such a "
         "file can be missing or older than the rest, but it is never partly written."
     ),
+    "min_replicas": (
+        "How many disks must hold a write before a response acknowledges it, in `consistent` mode: 1 or 2. "
+        "With 1, the service continues on one node, and a write on that node's disk alone can be lost. "
+        "Default: 2 once the volume has had three volume replicas, but 1 if `replicas` is below 3."
+    ),
     "reads": (
         "`relaxed`: responses to GET and HEAD do not wait for replication while the volume is lagging behind "
         "a bulk write. `strict`: every response waits. See the guarantees of volumes."

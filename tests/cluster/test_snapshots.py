@@ -315,7 +315,7 @@ async def test_forced_failover_and_export_after_losing_all_volume_replicas(clust
     await asyncio.gather(*(asyncio.to_thread(cluster.nodes[one].cut_power) for one in ("attic", "cellar")))
     await cluster.until(lambda now: "colla volume failover" in now.error)
     output = await cluster.colla("volume failover wiki --force --yes")
-    assert "loft has the writes up to" in output and "attic" in output and "will be missing" in output
+    assert "loft has the writes up to" in output and "attic" in output and "may be missing" in output
     assert await cluster.read() == ["my-diary"]
     assert [
         one.blocked_by for one in await cluster.laptop.ask(lambda client: client.forecast_failure("loft"))

@@ -5,6 +5,7 @@ from __future__ import annotations
 from concurrent.futures import ProcessPoolExecutor
 from itertools import permutations
 from multiprocessing import get_context
+from typing import Literal
 
 import pytest
 from volume_scenarios import SimulatedWiki
@@ -321,7 +322,7 @@ PLANNED_MOVES: dict[str, acts.Action] = {
 def test_a_new_primary_moves_right_after_its_predecessor_lost_its_disk(
     writes: Consistency, move: str
 ) -> None:
-    wiki = SimulatedWiki(writes)
+    wiki = SimulatedWiki(writes, min_replicas=1)
     wiki.primary.wipe()
     wiki.expect_write_within(SUCCESSOR_S)
     (remaining,) = (one for one in wiki.group.get_up_hosts() if one is not wiki.primary)
@@ -332,14 +333,17 @@ def test_a_new_primary_moves_right_after_its_predecessor_lost_its_disk(
 
 
 @pytest.mark.parametrize("move", PLANNED_MOVES)
-@pytest.mark.parametrize("dead", [1, 2])
-def test_primary_moves_before_standby_failure_is_detected(move: str, dead: int) -> None:
-    wiki = SimulatedWiki("consistent")
+@pytest.mark.parametrize(("dead", "min_replicas"), [(1, 1), (2, 1), (1, 2)])
+def test_primary_moves_before_standby_failure_is_detected(
+    move: str, dead: int, min_replicas: Literal[1, 2]
+) -> None:
+    wiki = SimulatedWiki("consistent", min_replicas=min_replicas)
     nodes = wiki.clients.rank_hosts()
     nodes[dead].power_off()
     wiki.apply(PLANNED_MOVES[move])
     wiki.group.run(VOTED_OUT_S)
-    assert wiki.confirming_nodes(2.0) == [nodes[3 - dead]]
+    continues = min_replicas == 1 or move == "drain"  # A drained node is still a second disk.
+    assert wiki.confirming_nodes(2.0) == ([nodes[3 - dead]] if continues else [])
     wiki.recover_without_loss()
 
 
@@ -385,8 +389,8 @@ def test_drained_node_votes_for_successor_before_shutdown() -> None:
     wiki.recover_without_loss()
 
 
-def test_voter_set_shrinks_to_one_and_grows_back() -> None:
-    wiki = SimulatedWiki("consistent")
+def test_voter_set_shrinks_to_one_and_grows_back_if_the_owner_allows_it() -> None:
+    wiki = SimulatedWiki("consistent", min_replicas=1)
     for who in ("writer", "second"):
         wiki.apply(acts.PowerOff(at_s=0, node=who))
         wiki.group.run(20.0)

@@ -171,11 +171,12 @@ def test_writes_continue_when_both_non_voters_suspend() -> None:
     laptops[0].resume()
     laptops[1].start()
     group.run(15.0)
-    wiki = StatefulService(group, consistency="consistent")
+    wiki = StatefulService(group, consistency="consistent", min_replicas=1)
     assert (wiki.nodes_with_role("voter"), wiki.nodes_with_role("copy")) == ({always}, set(laptops))
     assert len(wiki.describe_disks()) == 3
     for laptop in laptops:
         laptop.suspend()
+    assert wiki.primary(5.0) is always  # A response waits for the standbys until they count as offline.
     for _ in range(20):
         assert wiki.primary(3.5) is always
 
@@ -274,11 +275,12 @@ def test_volume_moves_off_node_with_too_little_disk() -> None:
 
 def test_large_volume_replica_is_replaced_only_after_a_delay() -> None:
     wiki = StatefulService(group_of(4, quick_copy_bytes=100, replace_after_s=20.0))
-    min(wiki.nodes_with_role("voter") - {wiki.primary()}, key=lambda one: one.name).power_off()
+    voters = wiki.nodes_with_role("voter")
+    min(voters - {wiki.primary()}, key=lambda one: one.name).power_off()
     wiki.group.run(15.0)
-    assert len(wiki.nodes_with_role("voter")) == len(wiki.describe_disks()) == 2
+    assert (wiki.nodes_with_role("voter"), len(wiki.describe_disks())) == (voters, 2)
     wiki.group.run(8.0)
-    assert len(wiki.nodes_with_role("voter")) == 3
+    assert wiki.nodes_with_role("voter") == set(wiki.group.get_up_hosts())
 
 
 def test_inactive_services_volume_is_repaired_and_deleted_on_removal() -> None:

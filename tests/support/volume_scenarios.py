@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from itertools import pairwise
+from typing import Literal
 
 from colla.core.contract.views import ElectionKind
 from colla.core.volumes.requests import DescribeVolume
@@ -31,7 +32,11 @@ class SimulatedWiki:
         witness: bool = False,
         config: dict[str, float] | None = None,
         habit: VolumeWorkload = DEFAULT_WORKLOAD,
+        min_replicas: Literal[1, 2] | None = None,
     ) -> None:
+        service = InitialService(
+            name="wiki", consistency=writes, volume_replicas=2 if witness else 3, min_replicas=min_replicas
+        )
         scenario = Scenario(
             nodes=nodes,
             election=list(ElectionKind)[SEED % 2],
@@ -40,7 +45,7 @@ class SimulatedWiki:
             )
             if witness
             else (),
-            services=(InitialService(name="wiki", consistency=writes, volume_replicas=2 if witness else 3),),
+            services=(service,),
             config=config or {},
             workload=habit,
             write_interval_s=1.0,

@@ -439,7 +439,7 @@ class FaultToleranceInfo(msgspec.Struct, frozen=True):
         critical_nodes: The nodes without which the service would stop.
         uncertain_nodes: The nodes without which it might stop.
         forecasts: The forecast for the failure of each node that the service uses, by the node's name.
-        guarantee_warning: Why the volume is not yet in `consistent` mode, unless its owner chose `available`.
+        guarantee_warning: Why acknowledged writes are, or may be, on only one disk.
     """
 
     service: str
@@ -783,6 +783,7 @@ class VolumeStatusResponse(msgspec.Struct, frozen=True):
         error: Why the volume is not writable. Empty if it is.
         advice: Warnings and suggestions for the owner.
         purge_at_s: When the volume will be purged from the trash (Unix time), or 0 if it is not in the trash.
+        min_replicas: How many disks must hold a write now before a response acknowledges it.
     """
 
     service: str
@@ -806,6 +807,7 @@ class VolumeStatusResponse(msgspec.Struct, frozen=True):
     """The version that a rollback with the volume would restore, or 0. `rollback_snapshot` has its data."""
     rollback_snapshot: str = ""
     purge_at_s: float = 0.0
+    min_replicas: int = 1
 
 
 class VolumeRestoreRequest(msgspec.Struct, frozen=True):

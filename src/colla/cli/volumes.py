@@ -79,6 +79,7 @@ async def inspect_volume(context: CommandContext, name: ServiceArgument) -> None
         "size": f"{format_size(report.size_bytes)} (limit: {format_size(report.max_size_bytes)})",
         "primary": report.primary or "none",
         "consistency": CONSISTENCY_MODES[report.consistency],
+        "min_replicas": f"{report.min_replicas} (disks that must hold each acknowledged write)",
         "change capture": ": ".join(filter(None, (method, report.capture_reason))),
         "snapshots": f"{len(report.snapshots)} ({format_size(report.snapshots_bytes)})",
         "in the trash": f"until {format_time(report.purge_at_s)}" if report.purge_at_s else "",
@@ -130,10 +131,12 @@ async def scale_volume(
         colla volume scale wiki 2
     """
     async with context.open_client() as client:
-        if not (await client.get_service(name)).specification.volume:
+        if not (volume := (await client.get_service(name)).specification.volume):
             hint = f"To change the number of replicas, run `colla scale {name} {replicas}`."
             raise CollaError("no_volume", f"{name} has no volume.", hint)
         change = await client.scale(name, replicas)
+    if replicas == 1 or (replicas == 2 and volume.min_replicas != 2):
+        context.out.warn(f"min_replicas of {name} is 1, so a write can be acknowledged from one disk.")
     context.out.print_result(
         change,
         f"Scaled {name} to {format_count(replicas, 'volume replica')}. "
@@ -247,11 +250,11 @@ async def force_failover(
     ] = False,
     yes: YesOption = False,
 ) -> None:
-    """Force a failover when a volume has lost its quorum.
+    """Continue on one node when a volume has lost its quorum or its second disk.
 
     Use this only if the missing nodes are really down. If they are merely unreachable, they may still be
-    running the service. Writes that only they have are missing afterwards. Without --force, the command only
-    shows what is at risk.
+    running the service. Writes that only they have are missing afterwards. New writes are on one disk until a
+    second node has caught up. Without --force, the command only shows what is at risk.
 
     Examples:
         colla volume failover wiki --force
@@ -276,14 +279,15 @@ async def force_failover(
             raise CollaError("bad_usage", text, f"To move it, run `colla node drain` on {report.primary}.")
         change = await client.force_failover(name, node_name)
         with context.out.show_progress(f"{name}: starting on {node_name}"):
-            await poll_until(
-                lambda: client.get_volume(name), lambda now: bool(now.primary) or not now.error, WAIT_S, 0.2
-            )
+            await poll_until(lambda: client.get_volume(name), lambda now: not now.error, WAIT_S, 0.2)
             await wait_until_serving(context, client, await client.get_service(name), require_new=False)
     context.out.print_result(change, f"{name} now continues from the data on {node_name}.")
 
 
 def _format_failover_risk(report: VolumeStatusResponse, node_name: str) -> str:
+    one_disk = "min_replicas will be 1, so new writes are on one disk until a second node has caught up."
+    if report.primary == node_name and all(item.online for item in report.replicas):
+        return f"{node_name} has every acknowledged write. {one_disk}"
     at_s = next(
         (item.written_at_s for item in report.replicas if item.node == node_name and item.has_data), None
     )
@@ -301,7 +305,7 @@ def _format_failover_risk(report: VolumeStatusResponse, node_name: str) -> str:
         if snapshot.writes_since == 0 and snapshot.at_s > (at_s or 0.0)
     ]
     return (
-        f"{node_name} has {data_text}. Later writes that {others} acknowledged will be missing. "
-        "If those nodes return, their data is saved as a branch and is not merged."
+        f"{node_name} has {data_text}. Acknowledged writes may be missing, if only {others} stored them. "
+        f"If those nodes return, their data is saved as a branch and is not merged. {one_disk}"
         + (f" A newer snapshot from {format_time(later[0].at_s)} exists." if later else "")
     )

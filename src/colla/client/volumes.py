@@ -41,6 +41,7 @@ class VolumeSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         size: The size limit, in bytes or as text such as `10G`.
         reads: `relaxed` or `strict`: whether reads skip the wait for replication during a bulk write.
         background: Patterns of files that are replicated without any response waiting for them.
+        min_replicas: How many disks must hold an acknowledged write (1 or 2), or None for the default.
     """
 
     paths: str | tuple[str, ...] = "/data"
@@ -50,6 +51,7 @@ class VolumeSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     size: str | int | None = None
     reads: str = DEFAULT_VOLUME.reads
     background: tuple[str, ...] = ()
+    min_replicas: int | None = None
 
     @property
     def directories(self) -> tuple[str, ...]:
@@ -142,6 +144,14 @@ def build_volume_spec(settings: VolumeSettings, environment: str, deployed: Path
     if settings.reads not in ("relaxed", "strict"):
         hint = "Use `relaxed` (reads go on during bulk writes) or `strict` (every response waits)."
         raise CollaError("bad_volume", f"{settings.reads!r} is not a valid value for `reads`.", hint)
+    if settings.min_replicas not in (None, 1, 2):
+        hint = "Use 2 (every acknowledged write is on two disks) or 1 (the service can continue on one node)."
+        raise CollaError(
+            "bad_volume", f"{settings.min_replicas} is not a valid value for `min_replicas`.", hint
+        )
+    if settings.min_replicas == 2 and (settings.replicas == 1 or settings.consistency == "available"):
+        text = "`min_replicas = 2` needs `consistent` mode and at least two volume replicas."
+        raise CollaError("bad_volume", text, "Remove `min_replicas`, or change the other setting.")
     if settings.consistency and not settings.directories:
         raise CollaError(
             "bad_volume", "--consistency applies only to a service with a volume.", "Add --volume DIRECTORY."
@@ -169,6 +179,7 @@ def build_volume_spec(settings: VolumeSettings, environment: str, deployed: Path
         "max_size_bytes": max_size_bytes,
         "reads": settings.reads,
         "background": [posixpath.normpath(path) for path in settings.background],
+        "min_replicas": settings.min_replicas,
     }
     try:
         return from_public(fields, VolumeSpec)

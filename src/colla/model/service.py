@@ -132,6 +132,10 @@ class VolumeSpec(msgspec.Struct, frozen=True):
     """
     background: Annotated[tuple[str, ...], Meta(max_length=64)] = ()
     """Paths below the volume's directories that are replicated without any response waiting for them."""
+    min_replicas: Literal[1, 2] | None = None
+    """How many disks must hold a write before a response acknowledges it, in `consistent` mode. With 1, the
+    service can continue on one node. If unset, it is 2 with three or more volume replicas, and otherwise 1.
+    """
 
 
 NAMED_MAX = 64
@@ -605,6 +609,14 @@ class Service(msgspec.Struct, frozen=True):
         volume.
         """
         return self.specification.volume.replicas if self.specification.volume else 0
+
+    @property
+    def desired_min_replicas(self) -> Literal[1, 2]:
+        """How many disks must hold each acknowledged write, once the volume has had enough replicas."""
+        volume = self.specification.volume
+        if volume is None or volume.replicas == 1:
+            return 1
+        return volume.min_replicas or (1 if volume.replicas == 2 else 2)
 
     @property
     def consistency(self) -> Literal["consistent", "available"]:

@@ -140,8 +140,6 @@ class GateState(msgspec.Struct, frozen=True):
         closed: Why no response may be sent, as text for users, or "" if the gate is open until `until_s`.
         lost: Whether the held responses must be discarded. If false, they may keep waiting, even for a later
             election.
-        alone: Whether writes count as safe once they are on the local disk, because the volume is in
-            `available` mode and no standby is caught up.
     """
 
     ballot: VolumeBallot = NO_VOLUME_BALLOT
@@ -150,7 +148,6 @@ class GateState(msgspec.Struct, frozen=True):
     """When the primary lease expires, in seconds of the boot clock."""
     closed: str = "this node is not the primary"
     lost: bool = False
-    alone: bool = False
 
     def closed_reason(self, boot_s: float) -> str:
         """Return why the program's responses must be held back at the boot clock time `boot_s`, or "" if they
@@ -175,6 +172,7 @@ class VolumeReplicaStatus(msgspec.Struct, frozen=True):
         behind_s: The same lag in seconds.
         trouble: A problem on the node, as text for users, or "".
         is_trusted: Whether its vote counts, which it does not after its disk has lost data.
+        is_storing: Whether it stores new writes. A paused voter, for example, does not.
     """
 
     node: NodeId
@@ -184,6 +182,7 @@ class VolumeReplicaStatus(msgspec.Struct, frozen=True):
     behind_s: float = 0.0
     trouble: str = ""
     is_trusted: bool = True
+    is_storing: bool = True
 
 
 class VolumeStatus(msgspec.Struct, frozen=True):
@@ -197,8 +196,11 @@ class VolumeStatus(msgspec.Struct, frozen=True):
         trouble: Why the volume is not writable, or "".
         advice: Other warnings for users, such as that the data are on only one disk.
         deleted_ms: When the data of a removed service will be deleted (Unix time in milliseconds), or 0.
-        guarantee_warning: Why the volume is not `consistent`, or "" if it is or its owner chose `available`.
+        guarantee_warning: Why acknowledged writes need not be on two disks yet, or "" if they must be or if
+            the owner chose otherwise.
         voter_sets: (voters, witness) for each set in which a primary needs a quorum.
+        min_replicas: How many disks must hold a write now before a response acknowledges it.
+        single_disk_warning: Says that new writes are acknowledged from one disk, or is "" if they are not.
     """
 
     service: ServiceId
@@ -211,3 +213,5 @@ class VolumeStatus(msgspec.Struct, frozen=True):
     deleted_ms: int = 0
     guarantee_warning: str = ""
     voter_sets: tuple[tuple[tuple[NodeId, ...], NodeId | None], ...] = ()
+    min_replicas: int = 1
+    single_disk_warning: str = ""

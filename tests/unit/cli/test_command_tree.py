@@ -203,7 +203,7 @@ def test_listings(colla: RunColla, node: Any, samples: Any) -> None:
 def test_a_failover_needs_force(colla: RunColla, node: Any, samples: Any) -> None:
     node.respond("GET services/wiki/volume", msgspec.structs.replace(VOLUME, primary="", error="No quorum."))
     result = colla("volume", "failover", "wiki", "--yes")
-    assert result.exit_code == 2 and "that old acknowledged will be missing" in result.stderr
+    assert result.exit_code == 2 and "may be missing, if only old stored them" in result.stderr
     assert not [path for method, path, _ in node.requests if method == "POST"]
 
 

@@ -91,8 +91,8 @@ from colla.model.service_settings import ENV_PREFIX
 EXTENSION_KEYS: Final = (
     "port", "base_url", "protocol", "memory", "processes", "uses", "used_by", "allowed_origins", "public",
     "domains", "labels", "runs_on", "volume.paths", "volume.consistency", "volume.replicas", "volume.exclude",
-    "volume.size", "volume.reads", "volume.background", "code", "request_timeout_s", "user_header",
-    "oidc_redirects", "public_ports", "jobs",
+    "volume.size", "volume.reads", "volume.background", "volume.min_replicas", "code", "request_timeout_s",
+    "user_header", "oidc_redirects", "public_ports", "jobs",
 )  # fmt: skip
 DEFAULT_CONTAINER_MEMORY_BYTES: Final = 256 << 20
 """The memory for each container without a limit, plus once for the pod.
@@ -365,6 +365,7 @@ class _ProjectReader:
             bytes_max or None,
             as_text(extension.get("volume.reads")) or "relaxed",
             as_texts(extension.get("volume.background")),
+            parse_int(extension.get("volume.min_replicas")) if "volume.min_replicas" in extension else None,
         )
         specification = with_processes_label(self._build_specification())
         if self.mounts.volumes:

@@ -252,6 +252,10 @@ class ConditionEvaluator:
         if service.volume_replicas:
             is_full = bool(risk.volume_warning) if is_assessed else None
             yield make("volume", is_full, config.hold_s, risk.volume_warning)
+        if service.volume_replicas > 1 and not (is_assessed and risk.single_disk_warning is None):
+            is_single = bool(risk.single_disk_warning) if is_assessed else None
+            text = f"No standby is current, so {risk.single_disk_warning}. {advice}"
+            yield make("redundancy", is_single, config.hold_s, text)
 
     def _find_start_limit_s(self, service: Service) -> float:
         """Return for how long a first start may last. This ends waits that have no deadline of their own."""

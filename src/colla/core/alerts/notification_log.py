@@ -34,6 +34,7 @@ TITLES = {
     "down": ("{} is down", "{} is up again"),
     "tolerance": ("{} no longer tolerates a node failure", "{} tolerates a node failure again"),
     "volume": ("The volume of {} is filling up", "The volume of {} has enough space again"),
+    "redundancy": ("The writes of {} are on only one disk", "The writes of {} are on two disks again"),
     "disk": ("The disk of {} is filling up", "The disk of {} has enough space again"),
     "backup": ("The backup of {} failed", "The backup of {} no longer fails"),
     "overdue": ("The backup of {} is overdue", "The backup of {} is no longer overdue"),

@@ -447,6 +447,8 @@ class ServiceRisk(msgspec.Struct, frozen=True):
         volume_warning: A sentence that says that its volume is nearly full, or "".
         incident: The cause of its current or very recent incident, as a clause, or "".
         is_starting: The result of `is_first_start_under_way`.
+        single_disk_warning: Says that its volume acknowledges writes from one disk, or is "". It is None
+            unless the volume is in `consistent` mode.
     """
 
     service: ServiceId
@@ -456,6 +458,7 @@ class ServiceRisk(msgspec.Struct, frozen=True):
     volume_warning: str = ""
     incident: str = ""
     is_starting: bool = False
+    single_disk_warning: str | None = None
 
 
 class ServicesSurveyed(EffectOutcome, frozen=True):

@@ -41,6 +41,7 @@ Blocker = Literal[
     "",
     "data",
     "quorum",
+    "disks",
     "master",
     "capacity",
     "platform",
@@ -203,7 +204,7 @@ def list_nodes_without_egress(context: Context, service: Service) -> list[NodeId
 def _predict_data_loss(volume: VolumeStatus | None, failed: NodeId, keeps_primary: bool) -> DataLoss:
     if volume is None:
         return ""
-    if keeps_primary or volume.consistency == "consistent":
+    if keeps_primary or (volume.consistency == "consistent" and not volume.single_disk_warning):
         return "none"
     lags = [one.behind_s for one in volume.replicas if one.node != failed and one.role in ("voter", "copy")]
     return "replication_lag" if min(lags, default=0.0) > NEGLIGIBLE_LAG_S else "last_writes"
@@ -327,7 +328,7 @@ class _SurvivingGroup:
             for one in volume.replicas
             if one.node in self._nodes
             and self._is_linked(host, one.node)
-            and not (self._strict and (one.contents is None or one.trouble or not one.is_trusted))
+            and not (self._strict and (not one.is_trusted or (one.trouble and not one.is_storing)))
         ]
         roles = ("voter", "copy") if self._strict else ("voter", "copy", "former")
         if not any(
@@ -337,7 +338,12 @@ class _SurvivingGroup:
             return "data"
         votes = [one.node for one in replicas]
         voter_sets = (VoterSet(voters, "consistent", witness) for voters, witness in volume.voter_sets)
-        return "" if all(quorum.has_quorum(one, votes) for one in voter_sets) else "quorum"
+        if not all(quorum.has_quorum(one, votes) for one in voter_sets):
+            return "quorum"
+        standbys = [one.node for one in replicas if one.is_storing]
+        if not self._strict:  # Any other node may still become a standby.
+            standbys = [node for node in self._nodes if not self._contribution(node).paused]
+        return "" if 1 + sum(node != host for node in standbys) >= volume.min_replicas else "disks"
 
     # Executors.
 
@@ -422,7 +428,8 @@ class _SurvivingGroup:
             blockers = {node: self._find_volume_blocker(volume, node) for node in hosts}
             hosts = [node for node in hosts if not blockers[node]]
             if not hosts:
-                return (), "quorum" if "quorum" in blockers.values() else "data"
+                causes: tuple[Blocker, ...] = ("disks", "quorum")
+                return (), next((one for one in causes if one in blockers.values()), "data")
         checks: tuple[tuple[Blocker, Callable[[Service, NodeId], bool]], ...] = (
             ("capacity", lambda service, node: node in executors and self._is_fit(service, node)),
             ("platform", lambda service, node: not self._is_excluded(service, node)),

@@ -369,9 +369,17 @@ class VolumeController:
         if configuration.ballot.node == me:
             # This node has stepped down as a voter, so its successor may need its vote to be elected.
             return self._successor is not None and self._context.presence.is_present(self._successor)
+        if configuration.required_disks > 1 and not self._has_spare_node(configuration):
+            return False  # This node keeps its vote, because no other can take it.
         return not self.voter.has_primary_stepped_down and self._context.presence.is_present(
             configuration.ballot.node
         )
+
+    def _has_spare_node(self, configuration: VolumeConfiguration) -> bool:
+        service = self.hosted_service()
+        candidates = placement.online_candidates(self._context, service) if service else []
+        kept = (configuration.previous or configuration.voter_set).voters
+        return any(one.willing and one.node not in kept for one in candidates)
 
     # Reconciliation.
 
@@ -461,6 +469,7 @@ class VolumeController:
             self.primary_state is not None
             and program is ProgramPhase.WAITING
             and now.boot_s >= self.suspended_until_s
+            and not self.primary_state.lacks_second_disk
         )
         self.taking_over_s = min(self.taking_over_s, now.boot_s) if taking_over else inf
         if now.boot_s - self.taking_over_s >= config.stall_timeout_s:
@@ -559,11 +568,12 @@ class VolumeController:
     ) -> bool:
         """Stop the program and return True if its volume exceeds what the owner contributes.
 
-        The program is not stopped while this node is still a voter because no other node can replace it.
+        The program is not stopped while this node is a voter without which the service could not continue.
         """
         contribution = self._context.own.contribution
+        is_replaceable = self.primary_state is not None and self.primary_state.is_replaceable
         if (
-            self._context.me in configuration.voter_set.voters
+            (self._context.me in configuration.voter_set.voters and not is_replaceable)
             or contribution.draining
             or contribution.paused
             or self._context.own.leaving
@@ -664,6 +674,8 @@ class VolumeController:
         )
         if listed and not trashed and now.boot_s - voter.primary_seen_s > self._config.lease_s:
             return  # No replacement is known, so this may be the last copy.
+        if not trashed and voter.holds_required_copy:
+            return
 
         def dropped(why: str, now: Instant) -> None:
             voter.record_failure(why, now)
@@ -761,19 +773,24 @@ class VolumeSubsystem:
         """Return the disk space, in bytes, that all local volume replicas use."""
         return sum(controller.voter.contents.disk_bytes for controller in self.controllers.values())
 
-    def storage_refusal(self, service: Service, size_bytes: int) -> str:
+    def storage_refusal(self, service: Service, size_bytes: int, as_voter: bool = False) -> str:
         """Return why this node will not store a copy of the service's volume of `size_bytes`, or "" if it
         will.
 
         It refuses if it is shutting down, if its owner's settings exclude the service, or if the contributed
-        disk space or the member's share of it would be exceeded.
+        disk space or the member's share of it would be exceeded. `as_voter` asks for a voter that awaits its
+        replacement, for which a drain or a shutdown is no reason.
         """
         context, contribution = self._context, self._context.own.contribution
-        if self._context.own.leaving:
+        if self._context.own.leaving and not as_voter:
             return LEAVING_REASON
         me = placement.describe_candidate(context, service, context.me)
-        if me is None or not me.willing:
+        if me is None or not me.stores_as_voter:
+            if contribution.paused:
+                return "its owner has paused it"
             return "its owner currently contributes no capacity for this service"
+        if not (me.willing or as_voter):
+            return "it is draining, and waits to be replaced"
         taken = {one: controller.voter.contents.disk_bytes for one, controller in self.controllers.items()}
         taken[service.id] = max(taken.get(service.id, 0), size_bytes)
         if self._objects_bytes() + sum(taken.values()) > contribution.disk_bytes:
@@ -886,12 +903,14 @@ class VolumeSubsystem:
             trouble = controller.voter.recent_failure(now) or controller.voter.replacement_reason
             answer = replace(answer, status=status, trouble=trouble, deleted_ms=controller.deleted_ms)
             answer = replace(answer, resumable=self.may_resume(query.service, now))
+            answer = replace(answer, is_storing=controller.voter.replicating)
         if controller is not None and (primary_state := controller.primary_state) is not None:
             confirmed, closed = (
                 VolumePosition(primary_state.ballot, max(0, primary_state.confirmed)),
                 controller.gate.closed_reason(now.boot_s),
             )
             answer = replace(answer, confirmed=confirmed, closed=closed, lags=primary_state.lags(now))
+            answer = replace(answer, is_storing=True, is_single_disk=primary_state.is_single_disk(now))
             answer = replace(answer, switch_blocker=primary_state.switch.blocker[:REASON_CHARS_MAX])
             for rival in (
                 query.primaries if quorum.is_eligible_voter(self._context, query.service, peer) else ()

@@ -181,11 +181,12 @@ class PrimaryElection:
                 self._context.outbox.send(node, prepare)
 
     def _collect_statuses(self, now: Instant) -> dict[NodeId, VoterStatus]:
-        since_s, present = now.boot_s - self._config.lease_s, self._context.presence.is_present
+        since_s = now.boot_s - self._config.lease_s
+        online = eligible_online_nodes(self._context, self._voter.service)
         found = {
             node: one.status
             for node, (one, at_s) in self._answers.items()
-            if at_s >= since_s and present(node)
+            if at_s >= since_s and node in online
         }
         promised = self._voter.state.promised
         primary = found.get(promised.node)
@@ -238,7 +239,9 @@ class PrimaryElection:
             switch: SwitchPhase = ""
             if former is not None and voter_set.consistency == "consistent":
                 switch = former.switch if former.consistent else "pending"
-            bootstrapped = VolumeConfiguration(self.ballot, 0, voter_set, None, non_voters, switch)
+            # After a forced failover, `min_replicas` is 1 only until a second node has caught up.
+            full = former.full_replicas if former else ()
+            bootstrapped = VolumeConfiguration(self.ballot, 0, voter_set, None, non_voters, switch, 1, full)
             self.result = ElectionResult(bootstrapped, me, supporters[me], True)
         else:
             source = branches.select_winning_node(supporters, me)

@@ -33,6 +33,9 @@ LISTED_MAX = 2 * (VOLUME_REPLICAS_MAX + 1) + NON_VOTERS_MAX
 FORMER_REPLICAS_MAX = 256
 """The most nodes that a volume replica remembers from `available` configurations."""
 
+FULL_REPLICAS_MAX = 3
+"""Once this many nodes have held a complete copy, every acknowledged write must be on two disks."""
+
 SwitchPhase = Literal["", "pending", "acknowledged", "done"]
 _Node = Annotated[NodeId, KEY]
 _CountOrNone = Annotated[int, Meta(ge=-1, le=COUNT_MAX)]
@@ -70,6 +73,9 @@ class VolumeConfiguration(msgspec.Struct, frozen=True, array_like=True):
             (Raft's joint consensus).
         non_voters: The nodes that store the data but have no vote.
         switch: The progress of a switch to `consistent` mode; see `mode_switch`.
+        min_replicas: How many disks must hold each acknowledged write in `consistent` mode. With 2, a voter
+            keeps its vote until a successor has caught up.
+        full_replicas: The nodes that have held a complete copy. The list is final once it has three.
     """
 
     ballot: VolumeBallot
@@ -78,6 +84,8 @@ class VolumeConfiguration(msgspec.Struct, frozen=True, array_like=True):
     previous: VoterSet | None = None
     non_voters: Annotated[tuple[_Node, ...], Meta(max_length=NON_VOTERS_MAX)] = ()
     switch: SwitchPhase = ""
+    min_replicas: Literal[1, 2] = 1
+    full_replicas: Annotated[tuple[_Node, ...], Meta(max_length=FULL_REPLICAS_MAX)] = ()
 
     @property
     def version(self) -> VolumePosition:
@@ -102,6 +110,11 @@ class VolumeConfiguration(msgspec.Struct, frozen=True, array_like=True):
         While the mode is being changed, this is true if either the old or the new mode needs one.
         """
         return any(one.consistency == "consistent" for one in self.voter_sets)
+
+    @property
+    def required_disks(self) -> int:
+        """How many disks must hold each acknowledged write in the current mode."""
+        return self.min_replicas if self.consistent else 1
 
     @property
     def voting(self) -> tuple[NodeId, ...]:
@@ -345,3 +358,7 @@ class VolumeStatusReply(PeerMessage, frozen=True, tag="dat!"):
     switch_blocker: ReasonText = ""
     resumable: bool = False
     """Whether the sender is draining, but would restart the program that it has stopped for a handover."""
+    is_storing: bool = False
+    """Whether the sender stores new writes, as the primary or as a standby."""
+    is_single_disk: bool = False
+    """Whether the sender is the primary and acknowledges writes that no standby has stored."""

@@ -2,18 +2,20 @@
 
 Stable nodes are preferred, then nodes that can run the program, nodes that already have a volume replica, and
 nodes of other members and at other sites. A new node starts as a non-voter and gets a vote when it has caught
-up. An offline node loses its vote but keeps its data.
+up. With `min_replicas` 2, a voter keeps its vote until then, even if it is offline or wants to leave. With 1,
+it loses its vote at once, but keeps its data.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 import msgspec
+from msgspec.structs import replace
 
 from colla.core.contract.context import Context
 from colla.core.services.placement import SITE_LABEL, PlacementCandidate, unfit_reason
-from colla.core.volumes.messages import NON_VOTERS_MAX, VolumeConfiguration, VoterSet
+from colla.core.volumes.messages import FULL_REPLICAS_MAX, NON_VOTERS_MAX, VolumeConfiguration, VoterSet
 from colla.model.contribution import AgentKind, check_policy
 from colla.model.ids import MemberId, NodeId, digest
 from colla.model.service import Service
@@ -36,6 +38,7 @@ class VolumeCandidate(msgspec.Struct, frozen=True):
         has_configuration: Whether it has received the list of the volume's replicas.
         caught_up: Whether it has the data and keeps up with the primary.
         tie_break_hash: A value that orders otherwise equal candidates.
+        stores_as_voter: Whether it keeps storing new writes until it is replaced, as a draining node does.
     """
 
     node: NodeId
@@ -48,6 +51,7 @@ class VolumeCandidate(msgspec.Struct, frozen=True):
     has_configuration: bool = False
     caught_up: bool = False
     tie_break_hash: bytes = b""
+    stores_as_voter: bool = True
 
 
 class VolumePlacementPlan(msgspec.Struct, frozen=True):
@@ -88,14 +92,17 @@ def describe_candidate(context: Context, service: Service, node: NodeId) -> Volu
     staying = not (contribution.paused or contribution.draining or announcement.disk_full)
     staying = staying and contribution.is_voting
     stores = (runs or contribution.has_agent(AgentKind.REPOSITORY)) and contribution.disk_bytes > 0
-    willing = (
-        staying
-        and stores
-        and check_policy(contribution, member, service.specification, owner_name, None) is None
-    )
-    site, tie_break_hash = contribution.label(SITE_LABEL), digest(service.id + node)
+    stores = stores and check_policy(contribution, member, service.specification, owner_name, None) is None
     return VolumeCandidate(
-        node, member, site, announcement.stable, willing, able, staying, tie_break_hash=tie_break_hash
+        node,
+        member,
+        contribution.label(SITE_LABEL),
+        announcement.stable,
+        staying and stores,
+        able,
+        staying,
+        tie_break_hash=digest(service.id + node),
+        stores_as_voter=stores and contribution.is_voting and not contribution.paused,
     )
 
 
@@ -132,10 +139,32 @@ def default_consistency(candidates: Sequence[VolumeCandidate], replica_count: in
 def may_vote(one: VolumeCandidate, willing: Sequence[VolumeCandidate]) -> bool:
     """Return whether the node `one` may vote in a volume's elections, given all nodes `willing` to store it.
 
-    Nodes that are often offline, such as laptops, vote only if no willing node is online nearly all the
-    time.
+    This applies only while the voter set may shrink. Nodes that are often offline, such as laptops, then vote
+    only if no willing node is online nearly all the time.
     """
     return one.stable or not any(other.stable for other in willing)
+
+
+def update_min_replicas(
+    configuration: VolumeConfiguration, service: Service, stored: Mapping[NodeId, int], confirmed: int
+) -> VolumeConfiguration:
+    """Return `configuration` with the `min_replicas` and `full_replicas` that apply now.
+
+    `min_replicas` rises to 2 once the volume has had enough complete copies and a second node is current.
+    Only the owner's settings and a forced failover lower it.
+
+    Args:
+        stored: The last segment that each node has stored under this primary, including the primary, or -1.
+        confirmed: The last segment that a response may have acknowledged.
+    """
+    full, complete = configuration.full_replicas, [node for node, number in stored.items() if number >= 0]
+    current = [node for node in complete if stored[node] >= confirmed]
+    if len(full) < FULL_REPLICAS_MAX:
+        listed = (node for node in dict.fromkeys((*full, *complete)) if node in configuration.data_nodes)
+        full = tuple(listed)[:FULL_REPLICAS_MAX]
+    is_due = len(full) >= min(FULL_REPLICAS_MAX, service.volume_replicas) and len(current) > 1
+    min_replicas = service.desired_min_replicas if is_due or configuration.min_replicas > 1 else 1
+    return replace(configuration, min_replicas=min_replicas, full_replicas=full)
 
 
 def plan_placement(
@@ -146,6 +175,7 @@ def plan_placement(
     reserved_slots: int,
     *,
     primary_keeps_vote: bool = False,
+    ineligible: Collection[NodeId] = (),
 ) -> VolumePlacementPlan:
     """Decide which nodes should store a volume and which should vote, without side effects.
 
@@ -158,6 +188,7 @@ def plan_placement(
         reserved_slots: How many copies are offline but should not be replaced yet.
         primary_keeps_vote: Whether a primary that votes now stays a voter even if it no longer wants the
             data. The node that will replace it then gets the data, but no vote yet.
+        ineligible: The voters that were removed from the group or are no longer allowed to run the service.
     """
     primary, current = configuration.ballot.node, configuration.voter_set
     willing = [one for one in candidates if one.willing]
@@ -169,11 +200,16 @@ def plan_placement(
         if one.node in current.voters or (one.caught_up and one in chosen)
     ]
     pinned = [primary] if primary_keeps_vote and primary in current.voters else []
-    voters = list(dict.fromkeys((*pinned, *(one.node for one in ready if may_vote(one, ready)))))[
-        :replica_count
-    ]
+    keeps_voters = consistency == "consistent" and configuration.min_replicas > 1
+    ranked = [*pinned, *(one.node for one in ready if keeps_voters or may_vote(one, ready))]
+    if keeps_voters:
+        # The remaining voters keep the places that nobody is ready to take, those that store writes first.
+        staying = (*(one.node for one in candidates if one.caught_up), *current.voters)
+        ranked += (node for node in staying if node in current.voters and node not in ineligible)
+    voters = list(dict.fromkeys(ranked))[:replica_count]
     voters = voters or [one.node for one in candidates if one.node in current.voters] or [primary]
-    order = (primary, *current.voters, *voters)
+    # An odd number of voters needs no tie-breaker, so a new primary is no reason to reconfigure them.
+    order = (*([] if keeps_voters and len(voters) % 2 else [primary]), *current.voters, *voters)
     voters.sort(key=order.index)
     catching_up = [one for one in chosen if not one.caught_up]
     witness = (

@@ -5,7 +5,8 @@ the new voter set. The second holds only the new set, and is issued when a quoru
 the first and the new voters have all earlier writes.
 
 Invariants: no reconfiguration begins before a quorum has accepted the previous configuration under this
-ballot, and the confirmed position never decreases.
+ballot, and the confirmed position never decreases. No timeout, and no state of any node, lowers
+`min_replicas`.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ from colla.core.volumes.messages import (
     VolumeConfiguration,
     VoterSet,
 )
-from colla.core.volumes.status import no_quorum_message
+from colla.core.volumes.status import no_quorum_message, no_second_disk_message
 from colla.core.volumes.voter import VolumeVoter
 from colla.model.ids import NodeId
 from colla.model.service import Service
@@ -101,6 +102,8 @@ class PrimaryState:
         """The node that will become primary next, and therefore needs a volume replica."""
         self.settled = False
         """Whether the configuration matches the desired placement."""
+        self.is_replaceable = False
+        """Whether the service could continue with two disks on other voters."""
         self._next_renewal_s = now.boot_s
         self.needs_replan = True
         """Whether something has changed that may affect the placement of volume replicas."""
@@ -220,6 +223,9 @@ class PrimaryState:
                 # No renewals were sent during the gap, so it does not count as the peer's silence.
                 peer.last_contact_s = min(now.boot_s, peer.last_contact_s + gap_s)
                 peer.progress_s = now.boot_s
+        for node in self._list_ineligible() if self.needs_replan else ():
+            # What a removed or disallowed node has acknowledged no longer counts.
+            self._peers[node] = StandbyProgress(NEVER, behind_since_s=now.boot_s)
         if self.configuration.previous is not None:
             self._finish_reconfiguration(now)
         elif self.needs_replan or now.boot_s + TIMER_SLACK_S >= self._next_renewal_s:
@@ -238,6 +244,10 @@ class PrimaryState:
         return self._context.presence.is_present(node) and quorum.is_eligible_voter(
             self._context, self._voter.service, node
         )
+
+    def _list_ineligible(self) -> list[NodeId]:
+        service = self._voter.service
+        return [node for node in self._peers if not quorum.is_eligible_voter(self._context, service, node)]
 
     def _build_renewal(self, now: Instant) -> LeaseRenew:
         configuration, voter = self.configuration, self._voter
@@ -376,7 +386,8 @@ class PrimaryState:
         new, old = configuration.voter_sets
         accepted = self.is_accepted
         have = [node for node, number in self._stored_segments().items() if number >= self._changed_at]
-        if accepted and quorum.may_finish_reconfiguration(new, old, have):
+        is_stored = quorum.may_finish_reconfiguration(new, old, have)
+        if accepted and is_stored and quorum.has_min_replicas(configuration, have):
             self._issue_configuration(replace(configuration, previous=None), now)
             return
         since_s = now.boot_s - self._config.lease_s
@@ -408,7 +419,15 @@ class PrimaryState:
         if not self.is_configuration_committed:
             return
         self.needs_replan = False
+        updated = placement.update_min_replicas(
+            configuration, service, self._stored_segments(), self.confirmed
+        )
+        if updated != configuration:
+            self._issue_configuration(updated, now)
+            return
         online = self._candidates(service, storage_refusal, leaving, now)
+        others = [node for node in configuration.voter_set.voters if node != self._context.me]
+        self.is_replaceable = sum(one.willing and one.caught_up and one.node in others for one in online) > 1
         away = [
             node
             for node in configuration.data_nodes
@@ -430,6 +449,7 @@ class PrimaryState:
             writes,
             0 if quick else awaited,
             primary_keeps_vote=moving and not leaving,
+            ineligible=self._list_ineligible(),
         )
         non_voters = tuple(
             node for node in plan.non_voters if quorum.is_eligible_voter(self._context, service.id, node)
@@ -570,13 +590,13 @@ class PrimaryState:
         expiry.
         """
         kept = self._stored_segments()
-        caught_up = [kept[node] for node in self._standbys if self.is_caught_up(node, now)]
+        awaited = [kept[node] for node in self._standbys if self._is_awaited(node, now)]
         if quorum.has_joint_quorum(self.configuration, self._nodes_at_revision(0)):
-            # Even if this node alone is a quorum, wait for a second disk as long as a standby keeps up.
+            # Even if this node alone is a quorum, wait for a second disk as long as there is one.
             stored = min(
                 quorum.durable_segment(self.configuration, kept),
                 self.last_segment,
-                max(caught_up, default=self.last_segment),
+                max(awaited, default=self.last_segment),
             )
             self.confirmed = max(self.confirmed, stored)
         until_s, closed = max(0.0, self._lease_start_s() + self._config.lease_s), ""
@@ -590,12 +610,41 @@ class PrimaryState:
                 if node in self._peers and self._peers[node].acked_s <= since_s
             ]
             closed = no_quorum_message(self._context, service, silent)
+        elif self.lacks_second_disk and now.boot_s >= self.began_s + self._config.lease_s:
+            reasons = {
+                node: self._peers[node].trouble if self._is_online(node) else ""
+                for node in self.configuration.data_nodes
+                if node in self._peers
+            }
+            closed = no_second_disk_message(self._context, service, reasons, self._standbys)
         elif self.confirmed < 0:
             closed = "its volume is being replicated to a quorum"
         elif self._is_unverified_after_sleep(now):
             closed = "this node was suspended and is checking whether it is still primary"
-        alone = not caught_up and not self.configuration.consistent
-        return GateState(self.ballot, self.confirmed, until_s, closed, alone=alone)
+        return GateState(self.ballot, self.confirmed, until_s, closed)
+
+    def _is_awaited(self, standby: NodeId, now: Instant) -> bool:
+        """Return whether responses wait for a standby even if no quorum needs it.
+
+        In `consistent` mode they do, however far it lags, until it is offline or stalled. The first copy to a
+        non-voter is exempt, because it can take hours.
+        """
+        if not self.configuration.consistent:
+            return self.is_caught_up(standby, now)
+        peer = self._peers[standby]
+        is_copying = peer.stored_segment < 0 and standby not in self.configuration.voter_set.voters
+        return not is_copying and not self._is_gone(standby, peer, now)
+
+    def is_single_disk(self, now: Instant) -> bool:
+        """Return whether new writes are acknowledged without waiting for any standby."""
+        is_enough = quorum.durable_segment(self.configuration, {self._context.me: 0}) == 0
+        return is_enough and not any(self._is_awaited(node, now) for node in self._standbys)
+
+    @property
+    def lacks_second_disk(self) -> bool:
+        """Whether `min_replicas` needs a standby, but none has the volume and stores new writes."""
+        storing = [node for node, number in self._stored_segments().items() if number >= 0]
+        return not quorum.has_min_replicas(self.configuration, storing)
 
     def _is_unverified_after_sleep(self, now: Instant) -> bool:
         """Return whether this node has just woken up and must first hear from its peers before it serves.

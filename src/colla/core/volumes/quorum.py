@@ -166,10 +166,20 @@ def is_durable(voter_set: VoterSet, acks: Collection[NodeId]) -> bool:
     return has_quorum(voter_set, acks)
 
 
+def has_min_replicas(configuration: VolumeConfiguration, acks: Collection[NodeId]) -> bool:
+    """Return whether the nodes in `acks` are enough disks for an acknowledged write.
+
+    A quorum alone is not enough, because the tie-breaker of two voters is a quorum by itself.
+
+    Source: Kafka's `min.insync.replicas` and Ceph's `min_size`.
+    """
+    return len(acks) >= configuration.required_disks
+
+
 def durable_segment(configuration: VolumeConfiguration, stored: Mapping[NodeId, int]) -> int:
     """Return the number of the last segment (batch of writes) that is on enough nodes to survive a failover.
 
-    In `available` mode, one node is enough.
+    That takes a quorum and `min_replicas` disks. In `available` mode, one node is enough.
 
     Args:
         stored: The number of the current primary's last segment that each node has stored, or -1.
@@ -178,7 +188,9 @@ def durable_segment(configuration: VolumeConfiguration, stored: Mapping[NodeId, 
     """
     for number in sorted(stored.values(), reverse=True):
         acks = [node for node, reached in stored.items() if reached >= number]
-        if all(is_durable(voter_set, acks) for voter_set in required_voter_sets(configuration)):
+        if has_min_replicas(configuration, acks) and all(
+            is_durable(voter_set, acks) for voter_set in required_voter_sets(configuration)
+        ):
             return number
     return -1
 

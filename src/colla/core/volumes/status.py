@@ -6,7 +6,7 @@ no replica, and users trigger them. The results are informational and grant no r
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Literal
 
 import msgspec
@@ -19,6 +19,7 @@ from colla.core.contract.events import InternalEvent, VolumeStatusReceived
 from colla.core.contract.time import NEVER, Instant
 from colla.core.volumes import mode_switch, placement, quorum
 from colla.core.volumes.messages import (
+    FULL_REPLICAS_MAX,
     ReplicationLag,
     VolumeConfiguration,
     VolumeStatusQuery,
@@ -38,6 +39,8 @@ from colla.model.volume import (
     VolumeStatus,
     nearly_full_warning,
 )
+
+GUARANTEE_NOT_IN_FORCE = "the guarantee that no acknowledged write is lost is not yet in force"
 
 
 def eligible_online_nodes(context: Context, service: ServiceId) -> list[NodeId]:
@@ -72,11 +75,38 @@ def no_quorum_message(context: Context, service: Service, missing: Iterable[Node
 
     A crashed node cannot be distinguished from a network partition, so the message covers both cases.
     """
+    hint = _manual_failover_hint(service)
+    names = format_node_names(
+        context, (node for node in missing if quorum.is_eligible_voter(context, service.id, node))
+    )
+    if not names:
+        return f"no quorum of its volume replicas is left in the group. To continue with the others, {hint}"
     return (
-        f"no quorum of its volume replicas is online (missing: {format_node_names(context, missing)}). The "
-        "missing nodes may still be running the service. If they are permanently lost, "
-        f"{_manual_failover_hint(service)}"
+        f"no quorum of its volume replicas is online (missing: {names}). Switch the missing nodes on. If "
+        f"they are only unreachable, they may still be running the service. To continue without them, {hint}"
     )[:REASON_CHARS_MAX]
+
+
+def no_second_disk_message(
+    context: Context, service: Service, reasons: Mapping[NodeId, str], copying: Sequence[NodeId]
+) -> str:
+    """Return the message for a primary that has a quorum, but no standby that stores its writes.
+
+    Args:
+        reasons: Why each other volume replica refuses writes, or "" if it is offline or gave no reason.
+        copying: The standbys that are still receiving the volume.
+    """
+    causes = [
+        f"{context.node_name(node)}: {why}" if why else f"switch on {context.node_name(node)}"
+        for node, why in reasons.items()
+        if quorum.is_eligible_voter(context, service.id, node)
+    ]
+    if copying:
+        cause = f"it is still being copied to {format_node_names(context, copying)}"
+    else:
+        cause = f"no other node stores them ({'; '.join(causes) or 'add a node with `colla invite`'})"
+    hint = f". To continue on one disk, {_manual_failover_hint(service)}"
+    return f"its volume needs two disks for each write, but {cause}"[: REASON_CHARS_MAX - len(hint)] + hint
 
 
 def election_blocker(
@@ -315,6 +345,7 @@ class VolumeStatusCollector:
                     lag.ms / 1000,
                     problem,
                     node in trusted,
+                    answer is not None and answer.is_storing,
                 )
             )
         writes = (
@@ -340,18 +371,23 @@ class VolumeStatusCollector:
         advice += [nearly_full_warning(share, service.name)] if share >= NEARLY_FULL else []
         required = quorum.required_voter_sets(configuration) if configuration else []
         in_force = configuration is not None and mode_switch.is_in_force(service, configuration)
-        warning = (
-            ""
-            if in_force or configuration is None
-            else _explain_missing_guarantee(service, configuration, primary_response)
-        )
+        min_replicas = _find_min_replicas(configuration, statuses) if configuration and in_force else 1
+        warning = single_disk = ""
+        if configuration is not None and not in_force:
+            warning = _explain_missing_guarantee(service, configuration, primary_response)
+        elif configuration is not None and min_replicas < service.desired_min_replicas:
+            warning = _explain_low_min_replicas(service, configuration)
+        if primary_response.is_single_disk and not problem:
+            single_disk = f"new writes are stored on only one disk, on {self._context.node_name(primary)}"
         return msgspec.structs.replace(
             status,
             consistency="available" if configuration and not in_force else writes,
             trouble=problem,
-            advice=tuple(advice),
+            advice=tuple(filter(None, (single_disk, *advice))),
             guarantee_warning=warning,
             voter_sets=tuple((one.voters, one.witness) for one in required),
+            min_replicas=min_replicas,
+            single_disk_warning=single_disk,
         )
 
     def _advice(
@@ -359,19 +395,38 @@ class VolumeStatusCollector:
     ) -> list[str]:
         found, voting = [], configuration.voter_set.voting
         disks = [node for node in configuration.data_nodes if node in nodes_with_data]
-        if len(disks) == 1:
-            found.append(f"new writes are stored on only one disk, on {self._context.node_name(disks[0])}")
         wanted = mode_switch.wanted_mode(service, configuration)
         if configuration.voter_set.consistency == "consistent" and wanted == "available":
             found.append(
                 "the consistency mode changes to available once a quorum of its volume replicas is online"
             )
-        if configuration.consistent and len(voting) < placement.CONSISTENT_VOTERS_MIN and len(disks) > 1:
+        if configuration.required_disks > 1 and len(configuration.voter_set.voters) == 2:
+            found.append(
+                "it has two voters and needs both for each write, so it stops if either fails. Add a volume "
+                "replica, or set min_replicas = 1 under [volume]"
+            )
+        elif configuration.consistent and len(voting) < placement.CONSISTENT_VOTERS_MIN and len(disks) > 1:
             found.append(
                 "automatic failover needs three nodes that accept the service and are usually online, or "
                 'consistency = "available" under [volume]'
             )
         return found
+
+
+def _find_min_replicas(configuration: VolumeConfiguration, statuses: Mapping[NodeId, VoterStatus]) -> int:
+    """Return the lowest `min_replicas` that a responding voter knows, because any may become the primary."""
+    known = (one.configuration for node, one in statuses.items() if node in configuration.voting)
+    return min(one.required_disks for one in (configuration, *known) if one is not None)
+
+
+def _explain_low_min_replicas(service: Service, configuration: VolumeConfiguration) -> str:
+    """Return why a `consistent` volume may acknowledge writes from one disk against its owner's settings."""
+    count = min(FULL_REPLICAS_MAX, service.volume_replicas)
+    if len(configuration.full_replicas) < count:
+        until = f"{count} nodes have stored the volume"
+    else:
+        until = "a second node has caught up"
+    return f"{GUARANTEE_NOT_IN_FORCE}, because min_replicas is 1 until {until}"
 
 
 def _explain_missing_guarantee(
@@ -398,7 +453,7 @@ def _explain_missing_guarantee(
         )
     else:
         return ""
-    return f"the guarantee that no acknowledged write is lost is not yet in force. {then}"
+    return f"{GUARANTEE_NOT_IN_FORCE}, and min_replicas is 1. {then}"
 
 
 def _claimed_primaries(answers: Mapping[NodeId, VolumeStatusReply]) -> list[NodeId]:

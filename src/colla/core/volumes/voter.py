@@ -366,6 +366,16 @@ class VolumeVoter:
     # Replication.
 
     @property
+    def holds_required_copy(self) -> bool:
+        """Whether this is a voter whose data are not known to be on `min_replicas` other voters."""
+        configuration, me = self.state.configuration, self._context.me
+        if configuration is None or configuration.required_disks == 1 or me not in configuration.voting:
+            return False
+        at = self.contents.position
+        others = [mark.node for mark in self.state.watermarks if mark.node != me and mark.stored >= at]
+        return not quorum.has_min_replicas(configuration, others)
+
+    @property
     def replacement_reason(self) -> str:
         """Why this node has asked the primary to store the volume elsewhere, such as a full disk, or ""."""
         listed = (
@@ -406,7 +416,7 @@ class VolumeVoter:
             self._lease = (ballot.node, now.boot_s + self._config.bound_s)
 
     def follow_primary(
-        self, storage_refusal: Callable[[int], str], leaving: bool, lacks_keys: bool, now: Instant
+        self, storage_refusal: Callable[[int, bool], str], leaving: bool, lacks_keys: bool, now: Instant
     ) -> None:
         """Act as a standby on the primary's latest heartbeat, and acknowledge it if that has not been done.
 
@@ -415,7 +425,8 @@ class VolumeVoter:
         instead.
 
         Args:
-            storage_refusal: Given a size in bytes, returns why this node does not want to store it, or "".
+            storage_refusal: Given a size in bytes and whether to answer as a voter that awaits its
+                replacement, returns why this node does not want to store the volume, or "".
             leaving: Whether to tell the primary that this node is shutting down.
             lacks_keys: Whether to tell the primary that this node cannot decrypt the service's secrets.
         """
@@ -425,12 +436,15 @@ class VolumeVoter:
         if renewal is None or not self._accept_configuration(renewal, now):
             return
         ballot, configuration = renewal.ballot_range.ballot, self.state.configuration
-        problem = self.recent_failure(now) or storage_refusal(renewal.size_bytes)
+        problem = self.recent_failure(now) or storage_refusal(renewal.size_bytes, False)
         if configuration is not None and configuration.ballot == ballot:
             self.record_progress(renewal, now)
-            # A voter that wants to leave keeps serving until it is replaced.
-            votes = any(me in voter_set.voters for voter_set in configuration.voter_sets)
-            wanted = me in configuration.data_nodes and (votes or not problem)
+            # A voter that wants to leave keeps storing writes until it is replaced. With `min_replicas` 2
+            # that may never happen, so it stays within what its owner contributes.
+            stays = any(me in voter_set.voters for voter_set in configuration.voter_sets)
+            if stays and problem and configuration.required_disks > 1:
+                stays = not storage_refusal(renewal.size_bytes, True)
+            wanted = me in configuration.data_nodes and (stays or not problem)
             if self.replicating and not wanted:
                 self.fence()
             elif (

@@ -226,7 +226,8 @@ export const texts = {
     showNodes: 'Show nodes',
     failover: node => `Force failover to ${node}`,
     confirmFailover: (node, time, offline) => `${node} has the writes up to ${time}. Later writes on `
-      + `${list(offline)} will be missing. They are kept as a branch if their node returns. Continue?`,
+      + `${list(offline)} may be missing. They are kept as a branch if their node returns. `
+      + 'New writes are on one disk until a second node has caught up. Continue?',
   },
   snapshots: {
     title: 'Snapshots',

@@ -16,6 +16,8 @@ from collections import defaultdict
 from collections.abc import Iterator
 from typing import Final
 
+from msgspec.structs import replace
+
 from colla.core.alerts.conditions import classify_tolerance, find_incident_cause, is_first_start_under_way
 from colla.core.contract.effects import DeliverAlert, SurveyServices
 from colla.core.contract.events import AlertDeliveryEnded, NodeInspected, ServiceRisk, ServicesSurveyed
@@ -88,9 +90,12 @@ class AlertService:
                 risks.append(ServiceRisk(service.id, "", "", trouble, "", incident, is_starting))
                 continue
             tolerance = classify_tolerance((one.outcome, one.blocked_by) for one in report.forecasts.values())
-            risks.append(
-                ServiceRisk(service.id, tolerance, report.summary, trouble, report.volume_warning, incident)
+            risk = ServiceRisk(
+                service.id, tolerance, report.summary, trouble, report.volume_warning, incident
             )
+            if volume and volume.consistency == "consistent":
+                risk = replace(risk, single_disk_warning=volume.single_disk_warning)
+            risks.append(risk)
         return tuple(risks)
 
     async def inspect_periodically(self) -> None:

@@ -48,6 +48,7 @@ STOP_REASONS: Final = {
     "master": "no other node that is allowed to run it is a dispatcher",
     "data": "no other online node has its volume",
     "quorum": "its volume would have no quorum until a node returns or its owner forces a failover",
+    "disks": "its volume needs two disks for each write, and no second node would store them",
     "links": "some of the remaining nodes could not reach it",
     "gateway": "no other node serves it to the public",
     "name_server": "its domain has no other name server",
@@ -185,7 +186,7 @@ async def _describe_tolerance(
         nodes = " or ".join(at_risk[:NODES_NAMED_MAX]) + " or another node" * (len(at_risk) > NODES_NAMED_MAX)
         where = f"without {at_risk[0]}, " if len(at_risk) > 1 else ""
         summary = f"{name} {verb} if {nodes} failed: {where}{infos[at_risk[0]].reason}."
-        if infos[at_risk[0]].blocked_by in ("capacity", "data", "quorum"):
+        if infos[at_risk[0]].blocked_by in ("capacity", "data", "quorum", "disks"):
             summary += _describe_missing_egress(call.core, service)
     else:
         lossy = any(one.data_loss not in ("", "none") for one in infos.values())
@@ -203,13 +204,20 @@ async def _describe_tolerance(
         tuple(critical),
         tuple(uncertain),
         infos,
-        f"{name}: {volume.guarantee_warning}." if volume and volume.guarantee_warning else "",
+        _describe_guarantee(name, volume) if volume else "",
         await describe_fullness(call, service, volume) if volume else "",
         unsupported_nodes=tuple(sorted(unsupported)),
         platform_warning=platform_warning,
         often_offline_nodes=tuple(unstable),
         offline_warning=offline_warning,
     )
+
+
+def _describe_guarantee(name: str, volume: VolumeStatus) -> str:
+    """Return sentences that say why acknowledged writes may be on one disk, or "" if the owner chose that."""
+    expects_standby = sum(one.role != "former" for one in volume.replicas) > 1 or volume.guarantee_warning
+    texts = (volume.single_disk_warning if expects_standby else "", volume.guarantee_warning)
+    return " ".join(f"{name}: {text}." for text in texts if text)
 
 
 async def _describe_jobs(call: ApiCall[Any], service: Service) -> list[str]:

@@ -281,6 +281,7 @@ async def _get_volume(call: ApiCall[None]) -> types.VolumeStatusResponse:
         if rollback_snapshot and rollback_snapshot in snapshots
         else "",
         purge_at_s=purge_at_s(service),
+        min_replicas=volume_status.min_replicas,
     )
 
 
