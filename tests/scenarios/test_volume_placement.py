@@ -176,7 +176,7 @@ def test_writes_continue_when_both_non_voters_suspend() -> None:
     assert len(wiki.describe_disks()) == 3
     for laptop in laptops:
         laptop.suspend()
-    assert wiki.primary(5.0) is always  # A response waits for the standbys until they count as offline.
+    assert wiki.primary(4.5) is always  # A response waits until the standbys have been silent for a lease.
     for _ in range(20):
         assert wiki.primary(3.5) is always
 

@@ -626,14 +626,15 @@ class PrimaryState:
     def _is_awaited(self, standby: NodeId, now: Instant) -> bool:
         """Return whether responses wait for a standby even if no quorum needs it.
 
-        In `consistent` mode they do, however far it lags, until it is offline or stalled. The first copy to a
+        In `consistent` mode they do, however far it lags, until it is silent or stalled. The first copy to a
         non-voter is exempt, because it can take hours.
         """
         if not self.configuration.consistent:
             return self.is_caught_up(standby, now)
         peer = self._peers[standby]
         is_copying = peer.stored_segment < 0 and standby not in self.configuration.voter_set.voters
-        return not is_copying and not self._is_gone(standby, peer, now)
+        is_silent = now.boot_s - peer.last_contact_s > self._config.lease_s
+        return not (is_copying or is_silent or self._is_stalled(standby, now))
 
     def is_single_disk(self, now: Instant) -> bool:
         """Return whether new writes are acknowledged without waiting for any standby."""
