@@ -10,7 +10,7 @@ import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 import psutil
 import pytest
@@ -38,14 +38,14 @@ both_modes = pytest.mark.parametrize("consistency", ["consistent", "available"])
 
 @asynccontextmanager
 async def wiki(
-    base: Path, consistency: Consistency, count: int = 3, **more: Any
+    base: Path, consistency: Consistency, count: int = 3, min_replicas: Literal[1] | None = None, **more: Any
 ) -> AsyncIterator[tuple[WikiCluster, RealNode]]:
     """Yield a cluster whose wiki has one note, and its primary.
 
     On exit, assert that every running node can write and that no confirmed note is missing.
     """
     async with wiki_cluster(base, count) as cluster:
-        await cluster.deploy_wiki(VolumeSpec(consistency=consistency), **more)
+        await cluster.deploy_wiki(VolumeSpec(consistency=consistency, min_replicas=min_replicas), **more)
         await cluster.write_until_confirmed(cluster.running_nodes[-1])
         yield cluster, await cluster.wait_for_primary(min(count, 3))
         for node in cluster.running_nodes:
@@ -122,15 +122,17 @@ async def test_writes_continue_through_update_drain_and_shutdowns(
         async with writes_during(cluster, drained, "drain"):
             await drained.ask(lambda client: client.contribute(replace(DEFAULT_CONTRIBUTION, draining=True)))
             await wait_for_new_replica(drained, before)
-        await drained.stop()
-        primary = await cluster.wait_for_primary(2)
+        await drained.ask(lambda client: client.contribute(DEFAULT_CONTRIBUTION))
+        if consistency == "available":  # Only this mode continues on one node by default.
+            await drained.stop()
+        primary = await cluster.wait_for_primary(len(cluster.running_nodes))
         async with writes_during(cluster, cluster.running_except(primary)[0], "down"):
             await primary.stop()
 
 
 @both_modes
 async def test_writes_continue_when_both_non_voters_vanish(tmp_path: Path, consistency: Consistency) -> None:
-    async with wiki(tmp_path, consistency, 1) as (cluster, primary):
+    async with wiki(tmp_path, consistency, 1, min_replicas=1) as (cluster, primary):
         laptops = [await record_low_uptime(await cluster.add()) for _ in range(2)]
         await asyncio.gather(*(one.up() for one in laptops))
         await cluster.wait_for_volume(

@@ -14,7 +14,7 @@ from volume_scenarios import SimulatedWiki
 
 from colla.core.volumes import branches, quorum
 from colla.core.volumes.controller import VolumeController
-from colla.core.volumes.messages import LeaseRenew, Prepare, Promise
+from colla.core.volumes.messages import LeaseAck, LeaseRenew, Prepare, Promise
 from lab.chaos import SeedCase
 from lab.volumes import SEEDS_PER_GROUP, SHORT_TIMEOUTS, run_seed
 from sim import scenario_actions as acts
@@ -63,7 +63,7 @@ def two_nodes_are_partitioned(seed: int) -> None:
 def primary_is_partitioned_during_reconfiguration(seed: int) -> None:
     bridge = acts.PartialPartition(at_s=0, one=("writer",), other=("third",))
     run_faults_then_recover(
-        SimulatedWiki("consistent"), 17.0, bridge, acts.Partition(at_s=8.9, side=("writer",))
+        SimulatedWiki("consistent", min_replicas=1), 17.0, bridge, acts.Partition(at_s=8.9, side=("writer",))
     )
 
 
@@ -95,6 +95,7 @@ def partitioned_primary_is_replaced_quickly(seed: int) -> None:
             "volumes.start_bound_s": 5.5,
             "volumes.voter_timeout_s": 10.0,
         },
+        min_replicas=1,
     )
     run_faults_then_recover(wiki, 8.0, acts.Partition(at_s=0, side=("writer",)))
 
@@ -122,24 +123,36 @@ def old_primary_wakes_after_successor_is_wiped(seed: int) -> None:
     run_faults_then_recover(wiki, 8.0, acts.Wipe(at_s=0, node="writer", lasts_s=0.5))
 
 
+def silence_standby(wiki: SimulatedWiki, seconds: float) -> None:
+    """Lose the standby's lease acknowledgments for `seconds`, so that responses stop waiting for it."""
+    network, rule = (
+        wiki.group.network,
+        MessageLossRule((LeaseAck,), sources=(wiki.clients.rank_hosts()[1].name,)),
+    )
+    network.add_rule(rule)
+    wiki.stage.after(seconds, network.remove_rule, rule)
+
+
 def primary_dies_with_unreplicated_write(seed: int) -> None:
-    lag = acts.LoseSegments(at_s=0, node="second", lasts_s=4.0)
+    lag = acts.LoseSegments(at_s=0, node="second", lasts_s=6.0)
     wiki = SimulatedWiki("consistent", witness=True)
-    run_faults_then_recover(wiki, 12.0, lag, acts.WriteNote(at_s=0.1), acts.PowerOff(at_s=3.9, node="writer"))
+    silence_standby(wiki, 6.0)
+    run_faults_then_recover(wiki, 14.0, lag, acts.WriteNote(at_s=0.1), acts.PowerOff(at_s=5.9, node="writer"))
 
 
 def primary_hands_over_to_lagging_standby(seed: int) -> None:
-    lag = acts.LoseSegments(at_s=0, node="second", lasts_s=4.5)
+    lag = acts.LoseSegments(at_s=0, node="second", lasts_s=7.5)
     # A standby that could run the service would fetch the missing data before the primary dies.
     unable = acts.ChangeContribution(
-        at_s=3.0, node="second", contribution=acts.ContributionOverrides(environments=()), lasts_s=1.5
+        at_s=4.0, node="second", contribution=acts.ContributionOverrides(environments=()), lasts_s=3.5
     )
     less_disk = acts.ChangeContribution(
-        at_s=3.5, node="writer", contribution=acts.ContributionOverrides(disk_bytes=1000)
+        at_s=5.0, node="writer", contribution=acts.ContributionOverrides(disk_bytes=1000)
     )
     wiki = SimulatedWiki("consistent", nodes=2)
+    silence_standby(wiki, 4.5)
     run_faults_then_recover(
-        wiki, 12.0, lag, acts.WriteNote(at_s=0.1), unable, less_disk, acts.PowerOff(at_s=4.4, node="writer")
+        wiki, 15.0, lag, acts.WriteNote(at_s=0.1), unable, less_disk, acts.PowerOff(at_s=7.4, node="writer")
     )
 
 
