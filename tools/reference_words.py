@@ -263,8 +263,9 @@ VOLUME = {
         "Default: 2 once the volume has had three volume replicas, but 1 if `replicas` is below 3."
     ),
     "reads": (
-        "`relaxed`: responses to GET and HEAD do not wait for replication while the volume is lagging behind "
-        "a bulk write. `strict`: every response waits. See the guarantees of volumes."
+        "`relaxed`: downloads and prompt responses to GET and HEAD do not wait for replication while the "
+        "volume is lagging behind a bulk write. Long polls and event streams do. `strict`: every response "
+        "waits. See the guarantees of volumes."
     ),
     "size": (
         'The size limit of the volume, such as `"10G"` (units are powers of 1024). Default: '

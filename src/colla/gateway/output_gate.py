@@ -16,6 +16,7 @@ Source: output commit (Remus, NSDI 2008).
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Awaitable, Callable
 
 from colla.gateway.interface import ByteStream
@@ -24,6 +25,12 @@ from colla.model.errors import CollaError
 from colla.tasks import describe_failure, spawn, spawn_awaited
 
 PENDING_CHUNKS_MAX = 16
+
+ReplicationWaiter = Callable[[bytes, float], Awaitable[None]]
+"""Takes each chunk of output in order, with the seconds for which the program was silent before it.
+
+Returns when the chunk may leave, or raises `CollaError`. An empty chunk is the end of the stream.
+"""
 
 
 class OutputGateStream:
@@ -43,7 +50,7 @@ class OutputGateStream:
     def __init__(
         self,
         program: ByteStream,
-        wait_replicated: Callable[[], Awaitable[None]],
+        wait_replicated: ReplicationWaiter,
         get_closed_reason: Callable[[], str],
     ) -> None:
         self._program, self._wait_replicated, self._get_closed_reason = (
@@ -57,6 +64,8 @@ class OutputGateStream:
         self._reading: asyncio.Task[None] | None = None
         self._next: asyncio.Task[bytes] | None = None
         self._released = b""
+        self._silent_s = 0.0
+        """How long the latest read from the program took."""
         self._ended = self._aborted = False
 
     async def read(self, max_bytes: int) -> bytes:
@@ -77,7 +86,7 @@ class OutputGateStream:
         self._check_open()
         # Wait for the end of the stream only on demand. It is rarely read, and each wait may force a
         # consistency point.
-        self._next = chunk or spawn_awaited(self._release(b""))
+        self._next = chunk or spawn_awaited(self._release(b"", self._silent_s))
         await asyncio.wait([self._next])
         self._check_open()
         self._capacity.release()
@@ -89,18 +98,24 @@ class OutputGateStream:
 
     async def _read_ahead(self) -> None:
         try:
-            while await self._capacity.acquire() and (chunk := await self._program.read(CHUNK_BYTES)):
-                self._waiting.put_nowait(spawn_awaited(self._release(chunk)))
+            while await self._capacity.acquire() and (chunk := await self._read_program()):
+                self._waiting.put_nowait(spawn_awaited(self._release(chunk, self._silent_s)))
         except OSError as error:
             self._waiting.put_nowait(spawn_awaited(_raise_reset(error)))
         self._waiting.put_nowait(None)
 
+    async def _read_program(self) -> bytes:
+        began_s = time.monotonic()
+        chunk = await self._program.read(CHUNK_BYTES)
+        self._silent_s = time.monotonic() - began_s
+        return chunk
+
     def _on_read_crashed(self, error: BaseException) -> None:
         self._waiting.put_nowait(spawn_awaited(_raise_reset(OSError(describe_failure(error)))))
 
-    async def _release(self, chunk: bytes) -> bytes:
+    async def _release(self, chunk: bytes, silent_s: float) -> bytes:
         try:
-            await self._wait_replicated()
+            await self._wait_replicated(chunk, silent_s)
         except CollaError as error:
             raise ConnectionResetError(error.message) from error
         return chunk

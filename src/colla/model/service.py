@@ -127,8 +127,8 @@ class VolumeSpec(msgspec.Struct, frozen=True):
     and the volume becomes `consistent` automatically. It is unset if an older version wrote it.
     """
     reads: Literal["relaxed", "strict"] = "relaxed"
-    """With `relaxed`, responses to GET and HEAD do not wait for replication while the volume lags behind
-    a bulk write. With `strict`, every response waits.
+    """With `relaxed`, downloads and prompt responses to GET and HEAD do not wait for replication while the
+    volume lags behind a bulk write. With `strict`, every response waits.
     """
     background: Annotated[tuple[str, ...], Meta(max_length=64)] = ()
     """Paths below the volume's directories that are replicated without any response waiting for them."""

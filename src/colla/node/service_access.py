@@ -11,7 +11,7 @@ import asyncio
 import contextlib
 import functools
 import socket
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from random import SystemRandom
 from typing import assert_never
@@ -50,7 +50,7 @@ from colla.gateway.lan import LanGateway
 from colla.gateway.listener import PublicTraffic
 from colla.gateway.load_control import LoadController, PublicGatewaySettings
 from colla.gateway.local_auth import find_listener_uid
-from colla.gateway.output_gate import OutputGateStream
+from colla.gateway.output_gate import OutputGateStream, ReplicationWaiter
 from colla.gateway.request_counts import RequestCounter
 from colla.gateway.server import LOGIN_PATH, DashboardHandler, Gateway, ListenerConfig
 from colla.gateway.sign_in import RemoteDashboardHandler, SignInGateway
@@ -386,7 +386,7 @@ class NodeTunnels:
         self,
         header: TunnelHeader,
         port: ContainerPort | None,
-        wait: Callable[[], Awaitable[None]] | None = None,
+        wait: ReplicationWaiter | None = None,
     ) -> ByteStream:
         """Connect to a local replica. Every local and remote connection to a workload passes through here."""
         if reason := self._volumes.gate_closed_reason(header.service, header.replica):
@@ -405,7 +405,7 @@ def wrap_in_output_gate(
     service: ServiceId,
     replica: ReplicaId,
     stream: ByteStream,
-    wait: Callable[[], Awaitable[None]] | None = None,
+    wait: ReplicationWaiter | None = None,
 ) -> ByteStream:
     """Wrap a connection to a replica so that output is held until earlier volume writes are replicated.
 
@@ -416,7 +416,7 @@ def wrap_in_output_gate(
         return stream
     return OutputGateStream(
         stream,
-        wait or (lambda: volumes.wait_replicated(service, replica)),
+        wait or (lambda *_: volumes.wait_replicated(service, replica)),
         lambda: volumes.gate_closed_reason(service, replica),
     )
 

@@ -19,7 +19,7 @@ class GatedProgram:
         self.asked: list[asyncio.Future[None]] = []
         self.held = OutputGateStream(self, self.confirmed, lambda: self.closed)
 
-    def confirmed(self) -> asyncio.Future[None]:
+    def confirmed(self, chunk: bytes, silent_s: float) -> asyncio.Future[None]:
         self.asked.append(asyncio.Future())
         return self.asked[-1]
 

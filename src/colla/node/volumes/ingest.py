@@ -157,8 +157,11 @@ class ChangeIngest:
         self.spooled_bytes = 0
         """The total size of the request bodies that are waiting on disk for this replica."""
         self._pending_since_s = self._bulk_since_s = math.inf
-        """When the oldest pending barrier was requested, and the oldest uncommitted bulk content arrived."""
-        self._large_body_s = -math.inf
+        """When the oldest pending barrier was requested, and the oldest uncommitted bulk write was known."""
+        self._large_body_since_s = self._large_body_s = -math.inf
+        """When the program received the first and the latest piece of its current large request bodies."""
+        self.write_request_s = -math.inf
+        """When the program last received an HTTP request that may write, in seconds of `time.monotonic()`."""
         self._batch_bytes = self._bulk_segment = 0
         """The content in the open batch, and the newest segment that had `BULK_BYTES` of it."""
 
@@ -267,21 +270,24 @@ class ChangeIngest:
         return bool(self.capture_status and self.capture_status.error.startswith(protocol.OVER_LIMIT_ERROR))
 
     @property
-    def is_lagging(self) -> bool:
-        """Whether a response would have to wait long because much data is being written, read or sent.
+    def lag_since_s(self) -> float:
+        """When the current lag began, in seconds of `time.monotonic()`, or infinity if there is none.
 
-        Small writes never make a small volume lag, however long their replication takes, so a partition does
-        not release its reads. A volume that is over its limit lags until it fits again.
+        The volume lags if a response would have to wait long because much data is being written, read or
+        sent. That shows only after a delay, so the lag counts from the first sign of its cause. Small writes
+        never make a small volume lag, however long their replication takes, so a partition does not release
+        its reads. A volume that is over its limit lags until it fits again, and counts as having always
+        lagged, because a read that waited for it would fail.
         """
-        volume_replica, now_s = self.volume_replica, time.monotonic()
-        return (
-            self.is_over_limit
-            or now_s - self._large_body_s < LARGE_BODY_LAG_S
-            or (self._has_uncommitted_bulk and now_s - self._bulk_since_s > BULK_LAG_S)
-            or (
-                volume_replica.head.totals.size_bytes >= LARGE_VOLUME_BYTES
-                and self.barrier_age_s > CAPTURE_LAG_S
-            )
+        if self.is_over_limit:
+            return -math.inf
+        now_s = time.monotonic()
+        is_large = self.volume_replica.head.totals.size_bytes >= LARGE_VOLUME_BYTES
+        is_bulk_late = self._has_uncommitted_bulk and now_s - self._bulk_since_s > BULK_LAG_S
+        return min(
+            self._large_body_since_s if now_s - self._large_body_s < LARGE_BODY_LAG_S else math.inf,
+            self._bulk_since_s if is_bulk_late else math.inf,
+            self._pending_since_s if is_large and self.barrier_age_s > CAPTURE_LAG_S else math.inf,
         )
 
     @property
@@ -291,16 +297,20 @@ class ChangeIngest:
 
     def on_large_body(self) -> None:
         """Note that the program is receiving a large request body right now."""
-        self._large_body_s = time.monotonic()
+        now_s = time.monotonic()
+        if now_s - self._large_body_s >= LARGE_BODY_LAG_S:
+            self._large_body_since_s = now_s
+        self._large_body_s = now_s
 
-    async def wait_replicated(self, *, relaxed: bool = False) -> None:
+    async def wait_replicated(self, *, exempt_before_s: float = -math.inf) -> None:
         """Wait until a quorum of the volume's nodes stores all file changes that the program has made.
 
         The caller holds back a response of the program until then, so that a failover cannot lose data that a
         client has seen.
 
         Args:
-            relaxed: Whether a valid lease is enough while the volume is lagging. This is only for reads.
+            exempt_before_s: A valid lease is enough during a lag that began before this time of
+                `time.monotonic()`. This is only for reads (`relaxed_reads.py`).
 
         Raises:
             CollaError: `volume_unavailable` if this node stops being primary or the writes cannot be stored.
@@ -308,9 +318,8 @@ class ChangeIngest:
         volume_replica = self.volume_replica
 
         def may_skip() -> bool:
-            return (
-                relaxed and self.is_lagging and not volume_replica.gate.lost and not self.gate_closed_reason()
-            )
+            is_exempt = self.lag_since_s < exempt_before_s
+            return is_exempt and not volume_replica.gate.lost and not self.gate_closed_reason()
 
         if may_skip() or not await self.wait_captured(may_skip):
             return
@@ -533,7 +542,7 @@ class ChangeIngest:
                     connection.pending.popleft()
                 bytes_max = add_reserve(volume_replica.context.bytes_max(volume_replica.service))
                 if not self._has_uncommitted_bulk:
-                    self._bulk_since_s = time.monotonic()
+                    self._bulk_since_s = min(time.monotonic(), self._pending_since_s)
                 self._batch_bytes += sum(map(_measure_content_bytes, batch))
                 head = await volume_replica.write(partial(self._store_batch, batch, ballot, bytes_max))
                 if isinstance(batch[-1], protocol.ConsistencyPoint):

@@ -20,6 +20,7 @@ import asyncio
 import codecs
 import contextlib
 import logging
+import math
 import re
 import shutil
 import tempfile
@@ -27,15 +28,17 @@ import time
 from collections.abc import Awaitable, Callable
 
 from colla.capture.protocol import BLOCK_BYTES, OVER_LIMIT_ERROR, PAGE_BYTES
-from colla.gateway.http1 import ChunkedDecoder
+from colla.gateway.http1 import SAFE_METHODS, ChunkedDecoder
 from colla.gateway.identity_proxy import RequestRejectedError, RequestSummary
 from colla.gateway.interface import ByteStream
+from colla.gateway.output_gate import ReplicationWaiter
 from colla.http_head import HEAD_END
 from colla.model.errors import CollaError
 from colla.model.ids import short_id
 from colla.model.volume import VOLUME_RESERVE_BYTES
 from colla.node.volumes.chunk_transfer import ChunkTransfer
 from colla.node.volumes.ingest import BULK_BYTES, ChangeIngest
+from colla.node.volumes.relaxed_reads import RelaxedRead
 from colla.node.volumes.store import RESERVE_BYTES
 from colla.tasks import spawn
 
@@ -148,18 +151,32 @@ class VolumeRequestPolicy:
         self,
         ingest: ChangeIngest,
         transfer: ChunkTransfer,
-        connect: Callable[[Callable[[], Awaitable[None]]], Awaitable[ByteStream]],
+        connect: Callable[[ReplicationWaiter], Awaitable[ByteStream]],
         has_relaxed_reads: Callable[[], bool],
     ) -> None:
         self._ingest, self._transfer, self._connect = ingest, transfer, connect
-        self._has_relaxed_reads, self._is_relaxed_read = has_relaxed_reads, False
+        self._has_relaxed_reads = has_relaxed_reads
+        self._relaxed_read: RelaxedRead | None = None
+        self._is_small_write = False
+        """Whether the current request may write and is not an upload, which counts only at its end."""
         self._stream: UnsavedWriteStream | None = None
 
     async def connect(self) -> ByteStream:
-        """Open a connection to the replica, whose output gate follows the current request's method."""
-        gated = await self._connect(lambda: self._ingest.wait_replicated(relaxed=self._is_relaxed_read))
-        self._stream = UnsavedWriteStream(gated)
+        """Open a connection to the replica, whose output gate follows the current request."""
+        self._stream = UnsavedWriteStream(await self._connect(self._wait_replicated), self._on_input)
         return self._stream
+
+    async def _wait_replicated(self, chunk: bytes, silent_s: float) -> None:
+        read, ingest = self._relaxed_read, self._ingest
+        await ingest.wait_replicated(
+            exempt_before_s=read.classify_chunk(chunk, silent_s, ingest.write_request_s)
+            if read
+            else -math.inf
+        )
+
+    def _on_input(self) -> None:
+        if self._is_small_write:
+            self._ingest.write_request_s = time.monotonic()
 
     def prepare(self, request: RequestSummary) -> ByteStream | None:
         """Return the stream that must carry this request, or None if an ordinary connection will do.
@@ -171,27 +188,29 @@ class VolumeRequestPolicy:
                 limit and the request is neither a relaxed read nor a DELETE.
         """
         is_read = request.method in ("GET", "HEAD") and request.length == 0 and not request.upgrade
-        self._is_relaxed_read = is_read and self._has_relaxed_reads()
+        self._relaxed_read = RelaxedRead(request) if is_read and self._has_relaxed_reads() else None
+        self._is_small_write = False
         if self._stream is not None:
             self._stream.has_response = False
-        if self._ingest.is_over_limit and not self._is_relaxed_read and request.method != "DELETE":
+        if self._ingest.is_over_limit and not self._relaxed_read and request.method != "DELETE":
             raise _over_limit_error("The request was refused")
         if request.length is None:
             return StreamedUpload(request, self._ingest, self._transfer, self.connect)
         _check_room(self._ingest, request.length)
         if request.length < UPLOAD_BYTES_MIN and not _count_lacking_bytes(self._ingest, request.length):
+            self._is_small_write = request.method not in SAFE_METHODS
             return None
         return SpooledUpload(request, self._ingest, self._transfer, self.connect)
 
 
 class UnsavedWriteStream:
-    """A `ByteStream` that gives a 507 in place of a response that is discarded for lack of room."""
+    """A `ByteStream` that gives a 507 in place of a response that is discarded for lack of room.
 
-    def __init__(
-        self,
-        gated: ByteStream,
-    ) -> None:
-        self._gated = gated
+    It calls `on_input` before each write.
+    """
+
+    def __init__(self, gated: ByteStream, on_input: Callable[[], None]) -> None:
+        self._gated, self._on_input = gated, on_input
         self.has_response = False
         """Whether part of the current request's response has left, so that it cannot be replaced."""
         self._substitute: bytes | None = None
@@ -212,6 +231,7 @@ class UnsavedWriteStream:
         return data
 
     async def write(self, data: bytes) -> None:
+        self._on_input()
         await self._gated.write(data)
 
     async def finish(self) -> None:
@@ -308,7 +328,7 @@ class StreamedUpload:
         if self._received_bytes >= UPLOAD_BYTES_MIN or not self._chunks.done:
             # Other writes wait for this backlog, because the program gets the content at once.
             await self._precopy(content, STREAMED_BACKLOG_S, is_last=self._chunks.done)
-        await self._deliver(data, pause_after_s=0.0)
+        await self._deliver(data, pause_after_s=0.0, is_last=self._chunks.done)
 
     async def _check_node_room(self, body_bytes: int) -> None:
         try:
@@ -337,7 +357,7 @@ class StreamedUpload:
             log.info("volume of %s: cannot pre-copy an upload: %s", service, error.message)
             self._extractor = None
 
-    async def _deliver(self, data: bytes, pause_after_s: float) -> None:
+    async def _deliver(self, data: bytes, pause_after_s: float, *, is_last: bool) -> None:
         """Pass body bytes to the program. A large body pauses so that a consistency point finds it at rest.
 
         Args:
@@ -363,6 +383,8 @@ class StreamedUpload:
         if reason := self._ingest.gate_closed_reason():
             await self._disconnect()
             raise ConnectionResetError(reason)
+        if is_last:
+            self._ingest.write_request_s = time.monotonic()
         await self._program.write(data)
 
     async def read(self, max_bytes: int) -> bytes:
@@ -459,7 +481,8 @@ class SpooledUpload(StreamedUpload):
         try:
             self._file.seek(0)
             while data := await asyncio.to_thread(self._file.read, STEP_BYTES):
-                await self._deliver(data, SPOOLED_PAUSE_AFTER_S)
+                is_last = self._delivered_bytes + len(data) >= self._length
+                await self._deliver(data, SPOOLED_PAUSE_AFTER_S, is_last=is_last)
         except ConnectionError as error:
             # If the program has responded and closed the connection, the client still gets that response.
             log.debug("an upload was not delivered completely: %r", error)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from random import randbytes
 
@@ -14,7 +14,7 @@ from waiting import eventually
 
 from colla.capture.protocol import SIZE_LIMIT_FILE
 from colla.gateway.identity_proxy import IdentityProxyStream
-from colla.gateway.output_gate import OutputGateStream
+from colla.gateway.output_gate import OutputGateStream, ReplicationWaiter
 from colla.model.volume import add_reserve, choose_default_size
 from colla.node.volumes import size_limit
 from colla.node.volumes.request_bodies import VolumeRequestPolicy
@@ -38,7 +38,7 @@ class FileServer:
         """Return the response, after calling `handle` if the request reaches the program."""
         ours, theirs = stream_pair()
 
-        async def connect(wait: Callable[[], Awaitable[None]]) -> OutputGateStream:
+        async def connect(wait: ReplicationWaiter) -> OutputGateStream:
             return OutputGateStream(ours, wait, self.ingest.gate_closed_reason)
 
         async def serve() -> None:

@@ -6,7 +6,7 @@ import asyncio
 import io
 import math
 import threading
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator
 from pathlib import Path
 from random import Random, randbytes
 
@@ -26,7 +26,7 @@ from colla.capture.protocol import (
 )
 from colla.core.contract.effects import SetOutputGate
 from colla.gateway.identity_proxy import IdentityProxyStream, RequestSummary
-from colla.gateway.output_gate import OutputGateStream
+from colla.gateway.output_gate import OutputGateStream, ReplicationWaiter
 from colla.model.volume import GateState
 from colla.node.volumes import chunk_transfer, ingest, request_bodies
 from colla.node.volumes.request_bodies import BlockExtractor, VolumeRequestPolicy
@@ -82,7 +82,7 @@ class ProxiedProgram:
         self.ingest = host.data.get_ingest(SERVICE, sidecar.replica)
 
     async def send(self, head: str, body: bytes = b"") -> IdentityProxyStream:
-        async def connect(wait: Callable[[], Awaitable[None]]) -> OutputGateStream:
+        async def connect(wait: ReplicationWaiter) -> OutputGateStream:
             ours, theirs = stream_pair()
             self.connections.append(theirs)
             return OutputGateStream(ours, wait, self.ingest.gate_closed_reason)
@@ -145,9 +145,9 @@ async def test_chunked_body_is_precopied_while_it_passes(
     client = await program.send("PUT /f HTTP/1.1\r\nTransfer-Encoding: chunked", b"2\r\n%b\r\n" % FILM[:2])
     assert await program.receive_body(FILM[:2] + b"\r\n")
     rest = b"%x\r\n%b\r\n0\r\n\r\n" % (len(FILM) - 2, FILM[2:])
-    assert not program.ingest.is_lagging
+    assert program.ingest.lag_since_s == math.inf
     await client.write(rest)
-    await eventually(lambda: program.ingest.is_lagging)
+    await eventually(lambda: program.ingest.lag_since_s < math.inf)
     await eventually(lambda: has_all(b, FILM))
     await client.abort()
 
@@ -244,11 +244,11 @@ async def test_volume_lags_until_a_standby_has_stored_a_renamed_directory(
     await a.feed()
     first = await program.sidecar.answer(*file(b"photo", FILM[:9]))
     await eventually(lambda: a.acked[a.node].number == 2)
-    assert not program.ingest.is_lagging
+    assert program.ingest.lag_since_s == math.inf
     renamed = FileEntry(b"moved", FILE, size=9), FileCopy(b"moved", b"photo")
     await program.sidecar.send(*renamed, ConsistencyPoint())
     await eventually(lambda: a.acked[a.node].number == 3)
-    assert program.ingest.is_lagging
+    assert program.ingest.lag_since_s < math.inf
     first.cancel()
 
 
