@@ -7,7 +7,7 @@ import hashlib
 import os
 import subprocess
 import sys
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 from random import Random
 
@@ -22,6 +22,7 @@ from media_cluster import (
     timed_requests,
 )
 from real_nodes import RealNode
+from waiting import eventually
 from wiki_cluster import GatewayResponse, WikiCluster, fail_power, wiki_cluster
 
 pytestmark = [pytest.mark.cluster, pytest.mark.partition, pytest.mark.nightly, pytest.mark.timeout(1500)]
@@ -66,6 +67,54 @@ async def test_thirty_primary_deaths_during_uploads_lose_nothing_acknowledged(tm
             )
             assert not lost, f"after death {number + 1}"
         print(f"{len(confirmed)} uploads and {len(cluster.confirmed)} notes were acknowledged")
+
+
+@pytest.mark.parametrize("path", ["/poll", "/events"])
+async def test_write_that_a_waiting_get_acknowledges_survives_the_primary(tmp_path: Path, path: str) -> None:
+    async with wiki_cluster(tmp_path, 3, track_unsynced=False) as cluster:
+        primary = await deploy_library(cluster)
+        other = cluster.running_except(primary)[0]
+        limit_uplinks(cluster, 4_000_000)
+        answer = asyncio.ensure_future(cluster.ask(other, "GET", path))
+
+        async def is_waiting() -> bool:
+            return (await cluster.ask(other, "GET", "/waiting")).text == "1"
+
+        await eventually(is_waiting)
+        script = "head -c 4000000 /dev/urandom > big"
+        work = asyncio.ensure_future(cluster.ask(other, "POST", "/shell", data=script))
+        assert "stored" in (await answer).text
+        await fail_power(primary, destroyed=primary)
+        await work
+        await cluster.write_until_confirmed(other)
+        check = await cluster.ask(other, "POST", "/shell", data="test $(wc -c < big) = 4000000")
+        assert check.status == 200
+
+
+async def test_photo_is_accepted_beside_unfinished_uploads_that_fill_the_volume(tmp_path: Path) -> None:
+    async with wiki_cluster(tmp_path, 3, track_unsynced=False) as cluster:
+        primary = await deploy_library(cluster, max_size_bytes=20_000_000)
+        other = cluster.running_except(primary)[0]
+
+        async def send_all_but_the_end() -> AsyncIterator[bytes]:
+            yield bytes(19_000_000)
+            await asyncio.Future()
+
+        headers = {"Content-Length": "19500000"}
+        unfinished = [
+            asyncio.ensure_future(
+                cluster.ask(other, "PUT", "/direct/film", data=send_all_but_the_end(), headers=headers)
+            )
+            for _ in range(3)
+        ]
+        try:
+            refusal = await next(asyncio.as_completed(unfinished))
+            photo = await cluster.ask(other, "PUT", "/direct/photo", data=os.urandom(2_000_000))
+            assert photo.status == 200, photo
+            assert refusal.status == 503 and "unfinished uploads" in refusal.text, refusal
+        finally:
+            for upload in unfinished:
+                upload.cancel()
 
 
 async def run(directory: Path, *command: str | Path) -> None:

@@ -7,6 +7,8 @@ Tests and benchmarks deploy this file as it is, so it must not import colla.
 - `PUT /append/NAME` appends the body to the file.
 - `POST /` adds a note, and `GET /sentences` lists the notes, like the demo's wiki.
 - `POST /shell` runs the body as a shell script in the volume.
+- `GET /poll` and `GET /events` report the end of the next script, as a long poll and as an event stream.
+  `GET /waiting` counts those requests.
 - `GET /uploads` returns each row's name with its recorded SHA-256 and that of the file.
 """
 
@@ -23,6 +25,7 @@ import threading
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
+from typing import ClassVar
 
 
 class MediaHandler(BaseHTTPRequestHandler):
@@ -31,6 +34,7 @@ class MediaHandler(BaseHTTPRequestHandler):
     lock = threading.Lock()
     database: sqlite3.Connection
     files: Path
+    waiting: ClassVar[list[threading.Event]] = []
 
     def read_body(self) -> Iterator[bytes]:
         is_chunked = self.headers["Transfer-Encoding"] == "chunked"
@@ -70,6 +74,8 @@ class MediaHandler(BaseHTTPRequestHandler):
         text = b"".join(self.read_body()).decode()
         if self.path == "/shell":
             subprocess.run(["sh", "-ec", text], cwd=self.files.parent, check=True)
+            while self.waiting:
+                self.waiting.pop().set()
         else:
             self.execute("INSERT INTO sentences VALUES (?)", text)
         self.respond("saved")
@@ -80,8 +86,23 @@ class MediaHandler(BaseHTTPRequestHandler):
         elif self.path == "/uploads":
             rows = self.execute("SELECT name, digest FROM uploads")
             self.respond(json.dumps({name: [digest, hash_file(self.files / name)] for name, digest in rows}))
+        elif self.path == "/poll":
+            self.wait_for_script()
+            self.respond("stored")
+        elif self.path == "/events":
+            self.wfile.write(b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\n\r\n")
+            self.wfile.flush()
+            self.wait_for_script()
+            self.wfile.write(b"data: stored\n\n")
+            self.close_connection = True
+        elif self.path == "/waiting":
+            self.respond(str(len(self.waiting)))
         else:
             self.respond("library")
+
+    def wait_for_script(self) -> None:
+        self.waiting.append(done := threading.Event())
+        done.wait()
 
     def execute(self, statement: str, *values: str) -> list[tuple[str, ...]]:
         with self.lock, self.database:

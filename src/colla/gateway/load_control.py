@@ -71,7 +71,8 @@ class ClientUsage:
 
 
 @lru_cache(CLIENTS_MAX // 4)
-def _widen_address(address: str) -> str:
+def widen_address(address: str) -> str:
+    """Return an IPv4 address unchanged, or an IPv6 address's /64 network. May raise `ValueError`."""
     return str(IPv6Network((address, 64), strict=False)) if ":" in address else address
 
 
@@ -97,7 +98,7 @@ class LoadController:
 
     def find_client(self, address: str) -> ClientUsage:
         """Return the usage of the client at a `Visitor.address`."""
-        name = _widen_address(address)
+        name = widen_address(address)
         if (client := self._clients.get(name)) is not None:
             self._clients.move_to_end(name)
             return client

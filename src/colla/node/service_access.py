@@ -363,7 +363,7 @@ class NodeTunnels:
 
         if (ingest := self._volumes.get_ingest(header.service, header.replica)) is not None:
             transfer = self._volumes.get_chunk_transfer(header.service)
-            policy = VolumeRequestPolicy(ingest, transfer, connect, has_relaxed_reads)
+            policy = VolumeRequestPolicy(ingest, transfer, connect, has_relaxed_reads, peer)
         reconnect = policy.connect if policy else connect
         stream = IdentityProxyStream(
             await reconnect(), add_identity, reconnect, prepare, delivery_reports=header.delivery_reports

@@ -10,6 +10,7 @@ The core (`colla.core.volumes`) decides which node may write. This package perfo
 | `replication.py`, `wire.py` | replication between nodes: messages, deltas, the upload rate limit |
 | `chunk_transfer.py` | bulk content outside the log: fetching by hash, pre-copy, cascading between standbys |
 | `request_bodies.py` | large request bodies: spooling, pre-copy and the 507 response |
+| `spools.py` | which unfinished upload is evicted when the spools are full |
 | `relaxed_reads.py` | which responses to GET and HEAD need not wait while the volume lags |
 | `size_limit.py` | telling a running replica a new size limit |
 | `directory_import.py`, `import_service.py`, `import_channel.py` | importing a directory |

@@ -41,6 +41,7 @@ from colla.node.volumes.chunk_transfer import ChunkTransfer
 from colla.node.volumes.import_channel import ImportChannel
 from colla.node.volumes.progress_meter import ProgressMeter
 from colla.node.volumes.size_limit import send_size_limits
+from colla.node.volumes.spools import Spool
 from colla.node.volumes.store import CorruptPageError, VolumeVersion, diff_inventories
 from colla.node.volumes.trial import ReleaseMarker, VolumeTrial, read_marker
 from colla.node.volumes.volume_replica import SESSION_ERRORS, VolumeReplica, run_until_first_completes
@@ -154,8 +155,8 @@ class ChangeIngest:
         self._last_notice_s = float("-inf")
         self._failing_since_s: float | None = None
         """Since when sessions have been failing while a barrier is pending, in seconds since boot."""
-        self.spooled_bytes = 0
-        """The total size of the request bodies that are waiting on disk for this replica."""
+        self.spools: list[Spool] = []
+        """The request bodies that are waiting on disk for this replica, or that it has not yet answered."""
         self._pending_since_s = self._bulk_since_s = math.inf
         """When the oldest pending barrier was requested, and the oldest uncommitted bulk write was known."""
         self._large_body_since_s = self._large_body_s = -math.inf

@@ -11,7 +11,9 @@ A chunked body may be an endless stream, so it is passed on as it arrives.
 Invariants:
 - The program receives exactly the client's body. A wrong guess about the files only wastes bandwidth.
 - If this node cannot deliver the rest of a body, it aborts the connection, so that no response leaves.
-- All bodies that a service's spools hold fit into its volume together.
+- A body is refused for lack of room only if it does not fit beside the volume's data.
+- The spooled bodies that the program is working on fit into its volume together.
+- The other spools hold at most twice the volume's free size, beyond which some are evicted (`spools.py`).
 """
 
 from __future__ import annotations
@@ -25,20 +27,23 @@ import re
 import shutil
 import tempfile
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Hashable
 
 from colla.capture.protocol import BLOCK_BYTES, OVER_LIMIT_ERROR, PAGE_BYTES
 from colla.gateway.http1 import SAFE_METHODS, ChunkedDecoder
 from colla.gateway.identity_proxy import RequestRejectedError, RequestSummary
 from colla.gateway.interface import ByteStream
+from colla.gateway.load_control import widen_address
 from colla.gateway.output_gate import ReplicationWaiter
+from colla.gateway.visitors import ADDRESS_CHARACTERS_MAX
 from colla.http_head import HEAD_END
 from colla.model.errors import CollaError
 from colla.model.ids import short_id
 from colla.model.volume import VOLUME_RESERVE_BYTES
 from colla.node.volumes.chunk_transfer import ChunkTransfer
-from colla.node.volumes.ingest import BULK_BYTES, ChangeIngest
+from colla.node.volumes.ingest import BULK_BYTES, GATE_POLL_S, ChangeIngest
 from colla.node.volumes.relaxed_reads import RelaxedRead
+from colla.node.volumes.spools import Spool, choose_spool_to_evict
 from colla.node.volumes.store import RESERVE_BYTES
 from colla.tasks import spawn
 
@@ -145,6 +150,7 @@ class VolumeRequestPolicy:
         connect: Opens a connection to the replica. It takes the function with which the connection's output
             gate waits for replication.
         has_relaxed_reads: Returns whether the service has `reads = "relaxed"`.
+        gateway: The id of the node that forwards the requests.
     """
 
     def __init__(
@@ -153,9 +159,10 @@ class VolumeRequestPolicy:
         transfer: ChunkTransfer,
         connect: Callable[[ReplicationWaiter], Awaitable[ByteStream]],
         has_relaxed_reads: Callable[[], bool],
+        gateway: bytes = b"",
     ) -> None:
         self._ingest, self._transfer, self._connect = ingest, transfer, connect
-        self._has_relaxed_reads = has_relaxed_reads
+        self._has_relaxed_reads, self._gateway = has_relaxed_reads, gateway
         self._relaxed_read: RelaxedRead | None = None
         self._is_small_write = False
         """Whether the current request may write and is not an upload, which counts only at its end."""
@@ -200,7 +207,17 @@ class VolumeRequestPolicy:
         if request.length < UPLOAD_BYTES_MIN and not _count_lacking_bytes(self._ingest, request.length):
             self._is_small_write = request.method not in SAFE_METHODS
             return None
-        return SpooledUpload(request, self._ingest, self._transfer, self.connect)
+        client = (self._gateway, _find_visitor_network(request))
+        return SpooledUpload(request, self._ingest, self._transfer, self.connect, client)
+
+
+def _find_visitor_network(request: RequestSummary) -> str:
+    """Return the IPv4 address or IPv6 network from which the gateway says that it got a request, or ""."""
+    address = next((value for name, value in request.headers if name.lower() == "x-forwarded-for"), "")
+    try:
+        return widen_address(address[:ADDRESS_CHARACTERS_MAX])
+    except ValueError:
+        return ""
 
 
 class UnsavedWriteStream:
@@ -270,14 +287,16 @@ async def has_node_room(ingest: ChangeIngest, new_bytes: int) -> bool:
     return lacking_bytes <= await volume_replica.run(volume_replica.store.chunks.measure_unreferenced_bytes)
 
 
-def _check_room(ingest: ChangeIngest, body_bytes: int, spooled_bytes: int = 0) -> None:
-    """Raise a 507 unless a body, of which `spooled_bytes` are in a spool, fits beside the other spools."""
+def _count_free_bytes(ingest: ChangeIngest) -> float:
+    """Return how much the volume may still grow, which is infinite if it has no limit."""
     volume_replica = ingest.volume_replica
-    if body_bytes <= SMALL_BODY_BYTES or not (
-        bytes_max := volume_replica.context.bytes_max(volume_replica.service)
-    ):
-        return
-    if volume_replica.head.totals.size_bytes + ingest.spooled_bytes - spooled_bytes + body_bytes > bytes_max:
+    bytes_max = volume_replica.context.bytes_max(volume_replica.service) or math.inf
+    return bytes_max - volume_replica.head.totals.size_bytes
+
+
+def _check_room(ingest: ChangeIngest, body_bytes: int) -> None:
+    """Raise a 507 unless a body is small or fits beside the volume's data."""
+    if body_bytes > max(SMALL_BODY_BYTES, _count_free_bytes(ingest)):
         raise RequestRejectedError(
             507,
             "volume_full",
@@ -292,6 +311,15 @@ def _disk_full_error() -> RequestRejectedError:
         "disk_full",
         "The upload was refused because the node that runs the service cannot store it. Ask that node's "
         "owner to free disk space or to run `colla node contribute --disk`.",
+    )
+
+
+def _evicted_error() -> RequestRejectedError:
+    return RequestRejectedError(
+        503,
+        "upload_evicted",
+        "The upload was dropped because the service has too many unfinished uploads, and others needed its "
+        "space. Send it again, and fewer uploads at a time.",
     )
 
 
@@ -411,52 +439,127 @@ class SpooledUpload(StreamedUpload):
     """A `ByteStream` that spools and pre-copies a request's body of known length before it passes it on.
 
     The replica is not connected until then, so a slow client occupies none of its workers.
+
+    Args:
+        client: Any value that identifies the sender.
     """
 
     def __init__(
-        self, request: RequestSummary, ingest: ChangeIngest, transfer: ChunkTransfer, connect: Connector
+        self,
+        request: RequestSummary,
+        ingest: ChangeIngest,
+        transfer: ChunkTransfer,
+        connect: Connector,
+        client: Hashable,
     ) -> None:
         super().__init__(request, ingest, transfer, connect)
         self._length, self._head, self._unwritten = request.length or 0, b"", bytearray()
         self._delivery: asyncio.Task[None] | None = None
-        self._spooled_bytes = 0
-        self._interim_response, self._has_head = b"", asyncio.Event()
+        self._spool, self._is_evicted = Spool(client, self._evict), False
+        self._own_response, self._has_head = b"", asyncio.Event()
+        """What the node sends in place of the program: 100 Continue, or the refusal after an eviction."""
         try:
             self._file = tempfile.TemporaryFile(dir=ingest.volume_replica.directory)  # noqa: SIM115
         except OSError as error:
             raise _disk_full_error() from error
+        ingest.spools.append(self._spool)
 
     async def write(self, data: bytes) -> None:
+        try:
+            await self._receive(data)
+        except ConnectionResetError:
+            if not self._is_evicted:  # Otherwise the client must still be able to read the refusal.
+                raise
+
+    async def _receive(self, data: bytes) -> None:
         if not self._head:
             head, _, data = data.partition(HEAD_END)
-            await self._check_node_room(self._length + self._ingest.spooled_bytes)
+            await self._check_node_room(self._length)
             # The program cannot ask for the body, because it sees the request only afterward.
             self._head, expects_continue = _EXPECT_CONTINUE.subn(b"", head + HEAD_END)
             if expects_continue and head.partition(b"\r\n")[0].endswith(b"HTTP/1.1"):
-                self._interim_response = CONTINUE_RESPONSE
+                self._own_response = CONTINUE_RESPONSE
             self._has_head.set()
         self._unwritten += data
-        is_last = self._spooled_bytes + len(self._unwritten) >= self._length
+        is_last = self._spool.size_bytes + len(self._unwritten) >= self._length
         if len(self._unwritten) < STEP_BYTES and not is_last:
             return
-        await self._check_open()
-        _check_room(self._ingest, self._length, self._spooled_bytes)
         content, self._unwritten = bytes(self._unwritten), bytearray()
-        self._spooled_bytes += len(content)
-        self._ingest.spooled_bytes += len(content)
+        await self._check_open()
+        _check_room(self._ingest, self._length)
+        await self._grow_spool(len(content))
         await asyncio.to_thread(self._append, content)
         await self._precopy(content, SPOOLED_BACKLOG_S, is_last=is_last)
         if is_last:
             await self._transfer.wait_precopied()
-            await self._check_open()
+            await self._reserve_room()
             await self._open(self._head)
             # A program may respond without reading the body, so the caller must not wait for the delivery.
             self._delivery = spawn(self._deliver_spool(), lambda _: spawn(self.abort()))
 
+    async def _grow_spool(self, added_bytes: int) -> None:
+        """Count more bytes as spooled, and evict other spools until all fit. May raise a 507."""
+        ingest, spool = self._ingest, self._spool
+        try:
+            usage = await asyncio.to_thread(shutil.disk_usage, ingest.volume_replica.directory)
+        except OSError as error:
+            raise _disk_full_error() from error
+        # The program still has to write its own copy of the body.
+        disk_bytes = usage.free + sum(one.size_bytes for one in ingest.spools) - self._length - RESERVE_BYTES
+        await self._check_open()
+        if disk_bytes < self._length:
+            raise _disk_full_error()
+        spool.size_bytes, spool.advanced_s = spool.size_bytes + added_bytes, time.monotonic()
+        total_bytes_max = min(2 * _count_free_bytes(ingest), ingest.volume_replica.capacity_bytes, disk_bytes)
+        while not self._aborted and (other := choose_spool_to_evict(ingest.spools, spool, total_bytes_max)):
+            await other.evict()
+
+    async def _evict(self) -> None:
+        if not self._is_connected.is_set():  # Otherwise the program's own response may have begun.
+            self._is_evicted = True
+            self._own_response += _evicted_error().response
+        await self.abort()
+        await asyncio.to_thread(self._close_file)  # The caller needs the disk space at once.
+
+    async def _reserve_room(self) -> None:
+        """Reserve room for the complete body until the program responds, or raise a 507.
+
+        How much the program keeps of the bodies before this one is known only when it has answered them, so
+        this waits for those answers before it refuses a body because of them.
+        """
+        ingest = self._ingest
+        while True:
+            await self._check_node_room(self._length)
+            await self._check_open()
+            _check_room(ingest, self._length)
+            total_bytes = sum(one.reserved_bytes for one in ingest.spools) + self._length
+            fits = total_bytes <= _count_free_bytes(ingest) and not _count_lacking_bytes(ingest, total_bytes)
+            if fits or total_bytes == self._length:
+                break
+            await asyncio.sleep(GATE_POLL_S)
+        self._spool.unanswered_bytes, self._spool.advanced_s = self._length, time.monotonic()
+
     async def read(self, max_bytes: int) -> bytes:
         await self._has_head.wait()
-        data, self._interim_response = self._interim_response[:max_bytes], self._interim_response[max_bytes:]
-        return data or await super().read(max_bytes)
+        if not self._own_response:
+            await self._is_connected.wait()
+        if self._own_response or self._is_evicted:
+            data, self._own_response = self._own_response[:max_bytes], self._own_response[max_bytes:]
+            return data
+        try:
+            return await super().read(max_bytes)
+        finally:
+            # The response has passed the output gate, so the volume's size includes what the program kept.
+            self._release_room()
+
+    def _release_room(self) -> None:
+        self._spool.unanswered_bytes = 0
+        self._forget_unused_spool()
+
+    def _forget_unused_spool(self) -> None:
+        spool = self._spool
+        if not spool.size_bytes and not spool.unanswered_bytes and spool in self._ingest.spools:
+            self._ingest.spools.remove(spool)
 
     async def _check_open(self) -> None:
         # A gate that is only closed may open again, but a node that is no longer primary can deliver nothing.
@@ -466,10 +569,6 @@ class SpooledUpload(StreamedUpload):
 
     def _append(self, content: bytes) -> None:
         try:
-            # The program still has to write its own copy of the body.
-            needed_bytes = 2 * self._length - self._spooled_bytes + RESERVE_BYTES
-            if shutil.disk_usage(self._ingest.volume_replica.directory).free < needed_bytes:
-                raise _disk_full_error()
             self._file.write(content)
         except OSError as error:
             raise _disk_full_error() from error
@@ -483,6 +582,7 @@ class SpooledUpload(StreamedUpload):
             while data := await asyncio.to_thread(self._file.read, STEP_BYTES):
                 is_last = self._delivered_bytes + len(data) >= self._length
                 await self._deliver(data, SPOOLED_PAUSE_AFTER_S, is_last=is_last)
+                self._spool.advanced_s = time.monotonic()
         except ConnectionError as error:
             # If the program has responded and closed the connection, the client still gets that response.
             log.debug("an upload was not delivered completely: %r", error)
@@ -493,8 +593,8 @@ class SpooledUpload(StreamedUpload):
             self._close_spool()
 
     def _close_spool(self) -> None:
-        self._ingest.spooled_bytes -= self._spooled_bytes
-        self._spooled_bytes = 0
+        self._spool.size_bytes = 0
+        self._forget_unused_spool()
         # Freeing a file of several gigabytes can take seconds.
         spawn(asyncio.to_thread(self._close_file))
 
@@ -508,6 +608,7 @@ class SpooledUpload(StreamedUpload):
             self._delivery.cancel()
             await asyncio.wait([self._delivery])
         self._close_spool()
+        self._release_room()
         await super().finish()
 
     async def abort(self) -> None:
@@ -515,4 +616,5 @@ class SpooledUpload(StreamedUpload):
             self._delivery.cancel()
         self._has_head.set()
         self._close_spool()
+        self._release_room()
         await super().abort()

@@ -5,13 +5,15 @@ from __future__ import annotations
 import asyncio
 import io
 import math
+import shutil
 import threading
 from collections.abc import AsyncIterator
 from pathlib import Path
 from random import Random, randbytes
+from unittest.mock import Mock
 
 import pytest
-from link_streams import MemoryStream, stream_pair
+from link_streams import PIPE_BYTES_MAX, MemoryStream, stream_pair
 from volume_replicas import SERVICE, FakeSidecar, VolumeHost, file, three_hosts
 from waiting import eventually
 
@@ -28,11 +30,13 @@ from colla.core.contract.effects import SetOutputGate
 from colla.gateway.identity_proxy import IdentityProxyStream, RequestSummary
 from colla.gateway.output_gate import OutputGateStream, ReplicationWaiter
 from colla.model.volume import GateState
-from colla.node.volumes import chunk_transfer, ingest, request_bodies
+from colla.node.volumes import chunk_transfer, ingest, request_bodies, spools
 from colla.node.volumes.request_bodies import BlockExtractor, VolumeRequestPolicy
+from colla.node.volumes.store import RESERVE_BYTES
 
 FILM, PHOTO = randbytes(1_500_000), randbytes(200_000)
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n"
+CHUNKED_PUT = "PUT /f HTTP/1.1\r\nTransfer-Encoding: chunked"
 FORM = (
     b'--xyz\r\nContent-Disposition: form-data; name="text"\r\n\r\n%b\r\n'
     b'--xyz\r\nContent-Disposition: form-data; name="a"; filename="film"\r\n\r\n%b\r\n'
@@ -133,7 +137,7 @@ async def test_program_gets_a_body_only_after_a_standby_has_its_files(group: Gro
     assert await has_all(b, FILM) and await program.receive_body(FILM[-20:]) == FILM
     a.sent_bytes = 0
     await program.sidecar.commit(*file(b"film", FILM))
-    assert a.sent_bytes < 3000 and not program.ingest.spooled_bytes
+    assert a.sent_bytes < 3000 and not program.ingest.spools[0].size_bytes
     await client.abort()
 
 
@@ -142,7 +146,7 @@ async def test_chunked_body_is_precopied_while_it_passes(
 ) -> None:
     program, _, b = group
     monkeypatch.setattr(ingest, "LARGE_BODY_LAG_S", 3600.0)
-    client = await program.send("PUT /f HTTP/1.1\r\nTransfer-Encoding: chunked", b"2\r\n%b\r\n" % FILM[:2])
+    client = await program.send(CHUNKED_PUT, b"2\r\n%b\r\n" % FILM[:2])
     assert await program.receive_body(FILM[:2] + b"\r\n")
     rest = b"%x\r\n%b\r\n0\r\n\r\n" % (len(FILM) - 2, FILM[2:])
     assert program.ingest.lag_since_s == math.inf
@@ -158,24 +162,126 @@ async def test_response_before_the_end_of_the_body_reaches_the_client(group: Gro
     await program.connections[-1].write(OK)
     response = asyncio.ensure_future(client.read(999))
     await program.sidecar.send(FlushBarrierAck((await program.sidecar.line.receive()).number))
-    assert (await response).startswith(b"HTTP/1.1 200") and not program.ingest.spooled_bytes
+    assert (await response).startswith(b"HTTP/1.1 200") and not program.ingest.spools
     await client.abort()
 
 
 async def test_body_that_does_not_fit_gets_507_before_the_program_sees_it(group: Group) -> None:
     program, a, _ = group
     a.bytes_max = 2_000_000
-    first = await program.send(put(len(FILM)), FILM[:1_000_000])
-    for size_bytes in (2_000_000, 1_100_000):
-        assert (await (await program.send(put(size_bytes))).read(999)).startswith(b"HTTP/1.1 507")
-        assert not program.connections[-1].incoming.buffer
-    # An abandoned upload frees its room, and a small body always passes.
-    await first.abort()
-    await (await program.send(put(1_100_000), FILM[:1_100_000])).abort()
-    assert program.connections[-1].incoming.buffer
+    assert (await (await program.send(put(2_000_000))).read(999)).startswith(b"HTTP/1.1 507")
+    assert not program.connections[-1].incoming.buffer
+    # A small body always passes.
     a.bytes_max = 1
     await program.send(put(60_000), FILM[:60_000])
     assert await program.receive_body(FILM[59_980:60_000])
+
+
+def put_from(address: str, size_bytes: int = len(FILM)) -> str:
+    return f"{put(size_bytes)}\r\nX-Forwarded-For: {address}"
+
+
+@pytest.mark.parametrize("limit", ["volume", "contribution", "disk"])
+@pytest.mark.parametrize("addresses", [["a"], ["a"] * 5, list("abcde")], ids=["one", "many", "many clients"])
+async def test_unfinished_uploads_do_not_hold_the_space_of_others(
+    group: Group, monkeypatch: pytest.MonkeyPatch, addresses: list[str], limit: str
+) -> None:
+    program, a, _ = group
+    stalled: list[IdentityProxyStream] = []
+    files: list[io.BytesIO] = []
+
+    def measure_spools() -> int:
+        return sum(spool.tell() for spool in files if not spool.closed)
+
+    def create_spool(dir: Path) -> io.BytesIO:
+        files.append(io.BytesIO())
+        return files[-1]
+
+    monkeypatch.setattr(request_bodies.tempfile, "TemporaryFile", create_spool)
+    if limit == "volume":
+        a.bytes_max = 1_600_000
+    elif limit == "contribution":
+        a.contributed_bytes = a.volume_replica.disk_bytes + 2_000_000
+    else:
+        free_bytes = RESERVE_BYTES + 3_100_000
+        monkeypatch.setattr(shutil, "disk_usage", lambda _: Mock(free=free_bytes - measure_spools()))
+    for address in addresses:
+        stalled.append(await program.send(put_from(address), FILM[:-1]))
+        assert measure_spools() <= 3_200_000
+    for head, body in [(put(len(FILM)), FILM), (CHUNKED_PUT, b"%x\r\n%b\r\n" % (len(PHOTO), PHOTO))]:
+        client = await program.send(head, body)
+        assert program.connections[-1].incoming.buffer
+        await client.abort()
+    if len(stalled) > 1:
+        await stalled[0].write(FILM[-1:])
+        assert (await stalled[0].read(999)).startswith(b"HTTP/1.1 503")
+    for client in stalled:
+        await client.abort()
+    await eventually(lambda: not measure_spools())
+    assert not program.ingest.spools
+
+
+async def test_client_cannot_evict_the_slower_upload_of_another(group: Group) -> None:
+    program, a, _ = group
+    a.bytes_max = 1_600_000
+    slow = await program.send(put_from("192.0.2.1"), FILM[:-1])
+    fast = [await program.send(put_from(f"2001:db8::{number}"), FILM[:1_000_000]) for number in range(4)]
+    await slow.write(FILM[-1:])
+    assert program.connections[-1].incoming.buffer and await program.receive_body(FILM[-20:]) == FILM
+    # The client of an evicted upload learns of it without sending more.
+    assert b"upload_evicted" in await fast[0].read(999) and not await fast[0].read(999)
+    for client in (slow, *fast):
+        await client.abort()
+
+
+@pytest.mark.parametrize("first_upload", ["is stored", "is discarded", "is aborted", "is ignored"])
+async def test_second_of_two_uploads_gets_507_only_if_the_first_takes_its_room(
+    group: Group, monkeypatch: pytest.MonkeyPatch, first_upload: str
+) -> None:
+    program, a, _ = group
+    a.bytes_max = 2_000_000
+    first, second = [await program.send(put(len(FILM)), FILM[:-1]) for _ in range(2)]
+    await first.write(FILM[-1:])
+    connection = program.connections[-1]
+    assert await program.receive_body(FILM[-20:]) == FILM
+    finishing = asyncio.ensure_future(second.write(FILM[-1:]))
+    await eventually(lambda: program.ingest.spools[-1].size_bytes == len(FILM))
+    if first_upload == "is aborted":
+        await first.abort()
+    elif first_upload == "is ignored":
+        monkeypatch.setattr(spools, "RESERVATION_S", 0.0)
+    else:
+        await connection.write(OK)
+        response = asyncio.ensure_future(first.read(999))
+        barrier = await program.sidecar.line.receive()
+        changes = file(b"film", FILM) if first_upload == "is stored" else []
+        await program.sidecar.send(*changes, ConsistencyPoint(), FlushBarrierAck(barrier.number))
+        assert (await response).startswith(b"HTTP/1.1 200")
+    await finishing
+    if first_upload == "is stored":
+        assert program.connections[-1] is connection and (await second.read(999)).startswith(b"HTTP/1.1 507")
+    else:
+        assert await program.receive_body(FILM[-20:]) == FILM
+    for client in (first, second):
+        await client.abort()
+    assert not program.ingest.spools
+
+
+async def test_body_that_the_program_answers_without_reading_can_be_evicted(group: Group) -> None:
+    program, a, _ = group
+    a.bytes_max = 1_600_000
+    unread = await program.send(put(len(FILM)), FILM)
+    await program.connections[-1].write(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n")
+    response = asyncio.ensure_future(unread.read(999))
+    await program.sidecar.send(FlushBarrierAck((await program.sidecar.line.receive()).number))
+    await response
+    await eventually(lambda: len(program.connections[-1].incoming.buffer) >= PIPE_BYTES_MAX)
+    others = [await program.send(put(len(FILM)), body) for body in (FILM[:-1], FILM)]
+    assert program.connections[-1].incoming.buffer
+    with pytest.raises(ConnectionError):
+        await unread.read(999)
+    for client in (unread, *others):
+        await client.abort()
 
 
 async def test_upload_fails_once_its_node_is_no_longer_primary(group: Group) -> None:
@@ -184,7 +290,7 @@ async def test_upload_fails_once_its_node_is_no_longer_primary(group: Group) -> 
     a.data.perform(SetOutputGate(SERVICE, GateState(lost=True)))
     with pytest.raises(ConnectionResetError):
         await client.write(FILM[500_000:])
-    assert len(program.connections) == 1 and not program.ingest.spooled_bytes
+    assert len(program.connections) == 1 and not program.ingest.spools
     # A gateway on the same node ignores a failed write and waits for the response.
     with pytest.raises(ConnectionResetError):
         await client.read(999)
@@ -271,9 +377,10 @@ async def test_program_cannot_acknowledge_a_body_that_the_node_cut_short(
     await eventually(lambda: received.broken or received.ended)
     a.data.perform(SetOutputGate(SERVICE, gate))
     # Many programs take a clean end of the stream for the end of the body, and report success.
-    assert not received.ended and not program.ingest.spooled_bytes
+    assert not received.ended
     with pytest.raises(ConnectionError):
         await client.read(999)
+    assert not program.ingest.spools
 
 
 async def test_half_close_during_a_response_does_not_cut_the_body_short(group: Group) -> None:
