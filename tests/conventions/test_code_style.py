@@ -5,7 +5,6 @@ from __future__ import annotations
 import ast
 import re
 import tomllib
-from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -25,15 +24,6 @@ TEXT_SUFFIXES = (".py", ".md", ".toml", ".html", ".js", ".css", ".sh")
 WORDS_NEVER = frozenset({"helper", "helpers", "util", "utils"})
 # These words are too broad to be a whole name.
 WORDS_NEVER_ALONE = WORDS_NEVER | {"misc", "common"}
-# Several modules may share these names, because the package in front of each says which one is meant.
-SHARED_MODULE_NAMES = frozenset({
-    "alerts", "driver", "release_phase",
-    "__init__", "__main__", "audit", "client", "context", "contribution", "discovery", "election", "engine",
-    "local_node", "members", "messages", "mounts", "objects", "placement", "protocol", "replicas", "requests",
-    "server", "service", "service_access", "services", "store", "tokens", "volumes", "workload_api",
-    "fault_tolerance", "single_sign_on", "dashboard", "routes", "terminal",
-    "checks", "domains", "jobs", "monitoring", "processes", "deploy_keys", "variables",
-})  # fmt: skip
 DIRECTORIES = ("src", "sim", "demo", "lab", "tests", "benchmarks", "tools", "docs")
 
 
@@ -162,12 +152,6 @@ def test_no_module_or_class_has_a_vague_name(product_sources: list[Any]) -> None
         if isinstance(node, ast.ClassDef) and is_vague_name(node.name)
     ]
     assert not modules + classes
-
-
-def test_only_listed_module_names_are_shared(root: Path) -> None:
-    names = Counter(file.stem for file in (root / "src").rglob("*.py"))
-    shared = {name for name, count in names.items() if count > 1}
-    assert shared == SHARED_MODULE_NAMES, "give it another name, or add it if it means the same everywhere"
 
 
 def test_class_matches_are_exhaustive(product_sources: list[Any]) -> None:

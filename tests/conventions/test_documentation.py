@@ -163,3 +163,12 @@ def test_closing_session_ends_all_its_processes() -> None:
 
 def block(commands: str) -> Any:
     return documents.ShellBlock("page.md", 1, commands)
+
+
+def test_the_architecture_names_files_that_exist(root: Path) -> None:
+    named = re.findall(
+        r"`((?:api|capture|client|cli|core|dashboard|environments|gateway|model|node)/[a-z_/]*(?:\.py)?)`",
+        (root / "ARCHITECTURE.md").read_text("utf-8"),
+    )
+    assert len(named) > 20
+    assert [name for name in named if not (root / "src" / "colla" / name).exists()] == []
