@@ -60,6 +60,8 @@ class ReplicaBehavior(msgspec.Struct, frozen=True):
     launch_error_probability: float = 1.0
     """The probability that a launch fails, if `launch_error` is set."""
     never_listens: bool = False
+    exits_unready: bool = False
+    """Whether the replica exits when it would become ready."""
     ignores_stop: bool = False
     """Whether the replica ignores the stop signal and is killed at the end of the grace period."""
     crash_after_s: float | None = None
@@ -71,6 +73,8 @@ class ReplicaBehavior(msgspec.Struct, frozen=True):
 
 
 WELL_BEHAVED = ReplicaBehavior()
+EXITS_AT_ONCE = ReplicaBehavior(exits_unready=True)
+"""The behavior of every version whose command is `false`."""
 SLOW_TO_START = ReplicaBehavior(prepare_s=4.0, ready_s=15.0)
 CRASHES = ReplicaBehavior(crash_after_s=3.0)
 """A crash loop: the replica exits shortly after every start."""
@@ -162,7 +166,7 @@ class SimEnvironment:
         behavior = self._get_behavior(running)
         if behavior.launch_error and self._rng.random() < behavior.launch_error_probability:
             del self.replicas[effect.replica]
-            done(LaunchFailed(effect.id, effect.replica, behavior.launch_error))
+            done(LaunchFailed(effect.id, effect.replica, behavior.launch_error, is_crash=True))
             return
         if not running.launched and not behavior.never_materializes:
             if running.specification.volume is not None:
@@ -212,7 +216,7 @@ class SimEnvironment:
         def finish() -> None:
             if self._release_commands.get(effect.service) is effect:
                 del self._release_commands[effect.service]
-                state: ReleaseState = "failed" if command == ("false",) else "passed"
+                state: ReleaseState = "failed" if command == ("false",) else "starting"
                 submit(ReportReleasePhase(effect.service, effect.release_id, state))
 
         if effect.service not in self._release_commands:
@@ -236,6 +240,8 @@ class SimEnvironment:
     # -- replica lifecycle ----------------------------------------------------------------------------------
 
     def _get_behavior(self, running: SimReplica) -> ReplicaBehavior:
+        if running.specification.command == ("false",):
+            return EXITS_AT_ONCE
         return self.behavior_by_service.get(running.specification.name, self.behavior)
 
     def _add_jitter(self, seconds: float) -> float:
@@ -247,9 +253,12 @@ class SimEnvironment:
     def _start_listening(self, running: SimReplica) -> None:
         if not self._is_running(running):
             return
+        behavior = self._get_behavior(running)
+        if behavior.exits_unready:
+            self._exit(running, "exit status 1")
+            return
         running.listening = True
         self._post_if_attached(ReplicaReady(running.replica))
-        behavior = self._get_behavior(running)
         if behavior.crash_after_s is not None:
             self._world.after(behavior.crash_after_s, self._exit, running, "exit status 1")
         if behavior.hang_after_s is not None:
@@ -278,7 +287,7 @@ class SimEnvironment:
     def _exit(self, running: SimReplica, reason: str) -> None:
         if self._is_running(running):
             del self.replicas[running.replica]
-            self._post_if_attached(ReplicaExited(running.replica, reason))
+            self._post_if_attached(ReplicaExited(running.replica, reason, is_crash=True))
 
     # -- queries and faults ---------------------------------------------------------------------------------
 

@@ -335,11 +335,8 @@ def update_fails(node: RealNode, directory: Path, *words: str) -> str:
     assert deploy(node, directory, {"app.py": GOOD}, *words).exit_code == 0
     result = deploy(node, directory, {"app.py": "print('so far'); import gone"})
     assert result.exit_code == 1
-    first = (
-        "version 2 failed to start: the Python module gone is missing; version 1 "
-        "(is still running|was restored)"
-    )
-    assert re.search(first, result.stderr)
+    assert "version 2 failed to start: the Python module gone is missing" in result.stderr
+    assert "The group has restored version 1." in result.stderr
     assert asyncio.run(eventually(lambda: fetch_front_page(node, directory.name))) == "good"
     assert "so far" in colla(node, "why", directory.name).stderr
     assert "so far" in colla(node, "logs", directory.name).stdout
@@ -371,7 +368,7 @@ def test_failed_update_leaves_previous_version_running_elsewhere(tmp_path: Path)
     group = asyncio.run(make_group(tmp_path, "hashing", 3, ("process",)))
     try:
         assert colla(group[0], "node", "contribute", "--contribute", "nothing").exit_code == 0
-        assert "was restored" not in update_fails(group[0], tmp_path / "shop")
+        assert "version 1 is still running" in update_fails(group[0], tmp_path / "shop")
         assert (
             "home3: not enough free memory"
             in deploy(group[0], tmp_path / "shop", {}, "--memory", "2GiB").stderr

@@ -140,6 +140,67 @@ async def create_key(node: RealNode, service: str, port: int) -> str:
     return output.splitlines()[-1]
 
 
+async def upload_in_dashboard(node: RealNode, directory: Path) -> None:
+    """Replace the service that is named like `directory` with its files, as the dashboard's page does."""
+    port = (await node.ask(lambda client: client.get_node())).gateway.rpartition(":")[2]
+    url, headers = f"http://localhost:{port}/api/uploads/0123abcd", {"X-Colla-Dashboard": "1"}
+    async with aiohttp.ClientSession(headers=headers, raise_for_status=True) as session:
+        for file in await asyncio.to_thread(lambda: list(directory.iterdir())):
+            await session.put(f"{url}/{directory.name}/{file.name}", data=file.read_bytes())
+        await session.post(url, json={"name": directory.name, "replace": True})
+
+
+async def run_app_command(node: RealNode, recipe: Path, *words: str) -> int:
+    """Run `colla app` with `recipe` as the only starter app, and return its exit code."""
+    program = (
+        "import pathlib; from colla.cli import main; from colla.client import starter_apps; "
+        f"starter_apps.RECIPES_DIRECTORY = pathlib.Path({str(recipe.parent)!r}); main()"
+    )
+    command = [sys.executable, "-c", program, "app", *words, "--home", str(node.home)]
+    return (await asyncio.to_thread(subprocess.run, command, stdin=subprocess.DEVNULL)).returncode
+
+
+@pytest.mark.parametrize("volume", ['volume.paths = ["/data"]', ""], ids=["stateful", "stateless"])
+@pytest.mark.parametrize("path", ["cli", "no-wait", "dashboard", "key", "app"])
+async def test_crashing_update_is_restored_on_every_deploy_path(
+    tmp_path: Path, nodes: list[RealNode], path: str, volume: str
+) -> None:
+    attic = nodes[0]
+    attic.create_group("club", "hashing", everything(("process",)))
+    await attic.up()
+    (tmp_path / "recipes").mkdir()
+    app = write_app(tmp_path / "recipes" / "shop", "one", settings=volume)
+    about = 'slogan = ""\ndocumentation = ""\ncategory = ""\ntags = []\nrequirements = []\nusage = ""\n'
+    (app / "app.toml").write_text(f"{about}revision = 1")
+    if path == "app":
+        assert await run_app_command(attic, app, "install", "shop") == 0
+    else:
+        await colla(attic.home, "deploy", app)
+    before = await attic.ask(lambda client: client.get_service("shop"))
+
+    (app / "app.py").write_text("import gone")
+    (app / "app.toml").write_text(f"{about}revision = 2")
+    if path == "cli":
+        assert "is serving on attic" in await colla(attic.home, "deploy", app, code=1)
+    elif path == "no-wait":
+        await colla(attic.home, "deploy", app, "--no-wait")
+    elif path == "dashboard":
+        await upload_in_dashboard(attic, app)
+    elif path == "key":
+        key = await create_key(attic, "shop", await open_gateway(attic))
+        output = await colla(tmp_path / "ci", "deploy", app, code=1, COLLA_DEPLOY_KEY=key)
+        assert "No module named 'gone'" in output or "exited with code 1" in output
+    else:
+        assert await run_app_command(attic, app, "upgrade", "--yes") == 1
+
+    async def is_restored() -> bool:
+        return (await attic.ask(lambda client: client.get_service("shop"))).object == before.object
+
+    await eventually(is_restored, "the previous version is in effect")
+    await expect_page(attic, "shop", "one file 1")
+    assert "already in effect" in await colla(attic.home, "rollback", "shop", code=1)
+
+
 @needs_internet
 @pytest.mark.partition
 @pytest.mark.nat

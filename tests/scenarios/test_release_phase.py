@@ -151,7 +151,7 @@ def test_nodes_may_decline_for_reasons_that_the_master_cannot_see(willing):
         )
     deploy(group, service, "true")
     group.run_until(
-        lambda: group[0].core.catalog.service(service).release.state != "pending", 20.0, "it ends"
+        lambda: group[0].core.catalog.service(service).release.state in ("passed", "failed"), 20.0, "it ends"
     )
     phase = group[0].core.catalog.service(service).release
     assert list_runners(group) == [group[3]] * willing

@@ -26,6 +26,9 @@ class ReleasePhaseInfo(msgspec.Struct, frozen=True):
         attempt: Grows whenever it starts again, as after a failover.
         reason: Why it failed.
         restored_version: The earlier version that is in effect because it failed, or 0.
+        has_fallback: While it is `starting`, whether a failure would restore an earlier version.
+        is_guarded: Whether it began with a release command or a trial, so that a failure leaves no data.
+        crashes: How many replicas of the version crashed before any had served.
         lines: Its output, if its node is online and the caller may read the service's logs. Each node
             numbers its lines from 1.
     """
@@ -38,3 +41,6 @@ class ReleasePhaseInfo(msgspec.Struct, frozen=True):
     reason: str = ""
     restored_version: int = 0
     lines: tuple[ServiceLogLine, ...] = ()
+    has_fallback: bool = False
+    is_guarded: bool = False
+    crashes: int = 0

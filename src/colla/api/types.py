@@ -564,12 +564,6 @@ class DeployRequest(msgspec.Struct, frozen=True):
     can vote, and an unspecified size from their contributions.
     Existing volume paths stay persistent even if the request omits them.
     """
-    after_failure: bool = False
-    """Whether the version being replaced failed to start.
-
-    If so, the rollback target stays the version before that one, with its snapshot. With the `origins` of an
-    earlier `ServiceInfo`, the request restores that version's settings exactly.
-    """
     origins: SettingOrigins = SettingOrigins("api")
     """Where the request's settings came from. Those in its `flags` stay in later deploys."""
     unset: tuple[str, ...] = ()

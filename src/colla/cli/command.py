@@ -24,6 +24,7 @@ from typer.core import TyperCommand, TyperGroup
 
 from colla.api import paths as directories
 from colla.api.paths import IDENTITY_NAME
+from colla.api.release_phase import ReleasePhaseInfo
 from colla.api.types import (
     GroupChangeResponse,
     NodePlacementInfo,
@@ -305,10 +306,13 @@ class RolloutMonitor:
     Args:
         report: The service, at the version that was just requested.
         directory: The local directory of the deployed files, used to explain failures.
+        release: The ID of the deploy's release phase, or 0.
     """
 
-    def __init__(self, client: Client, report: ServiceInfo, directory: Path | None = None) -> None:
-        self._client, self._report, self._directory = client, report, directory
+    def __init__(
+        self, client: Client, report: ServiceInfo, directory: Path | None = None, release: int = 0
+    ) -> None:
+        self._client, self._report, self._directory, self._release = client, report, directory, release
         self._started_s = self._checked_s = self._last_viable_s = time.monotonic()
         self.was_ready = False
 
@@ -324,11 +328,8 @@ class RolloutMonitor:
         """
         if time.monotonic() - self._checked_s < FAILURE_CHECK_INTERVAL_S:
             return
-        try:
-            why = await self._client.explain_placement(self._report.name)
-        except CollaError as error:
-            if error.code not in ("no_master", "timeout", "not_found"):
-                raise
+        phase = await self.fetch_unfinished_phase()
+        if (why := await self._explain()) is None:
             return
         now = self._checked_s = time.monotonic()
         version, refusing = (
@@ -341,6 +342,8 @@ class RolloutMonitor:
             + (RESTART_BACKOFF_MAX_S if refusing and version not in why.serving_versions else REFUSAL_GRACE_S)
         )
         failures = [item for item in why.failures if item.version == version and item.age_s <= since_s]
+        if failures and phase is not None and phase.has_fallback:
+            return  # The group decides whether the update has failed.
         # Exit summaries from an environment are capitalized sentences. Lowercase ones come from the node,
         # such as missing files or keys, and may be transient.
         exited = [item for item in failures if item.log_lines or item.exit_summary[:1].isupper()]
@@ -355,6 +358,31 @@ class RolloutMonitor:
             raise self._build_start_error((exited or failures)[0], why)
         elif now - self._last_viable_s >= REFUSAL_GRACE_S:
             await self._check_capacity(why, now - self._last_viable_s)
+
+    async def fetch_unfinished_phase(self) -> ReleasePhaseInfo | None:
+        """Return the deploy's release phase if the group has not seen the version serve yet.
+
+        Raises:
+            CollaError: `does_not_start` if the group has given up the version.
+        """
+        phase = await self._client.get_release_phase(self._report.name) if self._release else None
+        if phase is None or phase.id != self._release or phase.state == "passed":
+            return None
+        if phase.state != "failed":
+            return phase
+        why = await self._explain()
+        if why is not None and (failures := [one for one in why.failures if one.version == phase.version]):
+            raise self._build_start_error(failures[0], why)
+        text = f"{self._report.name}: version {phase.version} was not released. {phase.reason}"
+        raise CollaError("does_not_start", text, f"Run `colla logs {self._report.name}` for its output.")
+
+    async def _explain(self) -> WhyResponse | None:
+        try:
+            return await self._client.explain_placement(self._report.name)
+        except CollaError as error:
+            if error.code not in ("no_master", "timeout", "not_found"):
+                raise
+            return None
 
     async def _check_capacity(self, why: WhyResponse, refused_s: float) -> None:
         from colla.client.diagnosis import no_capacity_error

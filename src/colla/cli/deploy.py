@@ -1,4 +1,4 @@
-"""`colla deploy`: uploads a service, waits for its replicas, and reverts an update that fails to start."""
+"""`colla deploy`: uploads a service, waits for its replicas, and reports what the group did with it."""
 
 from __future__ import annotations
 
@@ -15,7 +15,6 @@ import msgspec
 import typer
 
 from colla.api.types import (
-    DeployRequest,
     ObjectPutResponse,
     PlacementCheckRequest,
     ServiceChangeResponse,
@@ -457,36 +456,26 @@ async def _wait_for_rollout(
     directory: Path,
 ) -> ServiceInfo:
     """Wait for a deploy's release phase and then for its replicas, and return the service's status."""
+    from colla.client.release_phase import wait_for_release
+
     changed = before is not None and report.version != before.version
     old_replicas = {item.replica for item in before.locations} if before and changed else set()
     # Extend the default timeout by the time that the service's first start may take.
     wait_s += report.specification.start_timeout_s(report.object_bytes) if wait_s == WAIT_S else 0.0
-    if change.release:
-        from colla.client.release_phase import wait_for_release
 
-        def show_status(text: str) -> None:
-            progress.update(f"{report.name}: {text}")
+    def show_status(text: str) -> None:
+        progress.update(f"{report.name}: {text}")
 
-        try:
-            await wait_for_release(client, change, wait_s, context.out.note_verbatim, show_status)
-        except CollaError as error:
-            if error.code != "release_failed" or before is None:
-                raise
-            raise await _wait_until_restored(client, report, error, progress, wait_s) from None
+    monitor = RolloutMonitor(client, report, directory, change.release)
     try:
+        await wait_for_release(client, change, wait_s, context.out.note_verbatim, show_status)
         return await wait_until_ready(
-            context, client, report, progress, wait_s, old_replicas, watch_s, directory
+            context, client, report, progress, wait_s, old_replicas, watch_s, monitor
         )
     except CollaError as error:
-        if before is None or not old_replicas or error.code not in ("does_not_start", "no_capacity"):
+        if before is None or error.code not in ("release_failed", "does_not_start", "no_capacity"):
             raise
-        if change.release and report.specification.volume:
-            text = (
-                "It had passed its health check, so nothing was restored. To return to the earlier version "
-                f"and its data, run `colla rollback {report.name} --with-volume`."
-            )
-            raise CollaError(error.code, f"{error.message}\n{text}", error.hint) from None
-        raise await _revert_failed_update(client, before, report, error, progress, wait_s) from None
+        raise await _report_failed_update(client, change, error, progress, wait_s) from None
 
 
 def _warn_about_missing_copies(context: CommandContext, stored: ObjectPutResponse) -> None:
@@ -641,7 +630,7 @@ async def wait_until_ready(
     wait_s: float,
     old_replicas: set[str],
     watch_s: float = 0.0,
-    directory: Path | None = None,
+    monitor: RolloutMonitor | None = None,
 ) -> ServiceInfo:
     """Wait for the replicas of the service in `report`, and warn if fewer than desired become ready.
 
@@ -649,7 +638,7 @@ async def wait_until_ready(
         wait_s: The timeout.
         old_replicas: The IDs of the replicas that are being replaced.
         watch_s: How long a program must then stay up.
-        directory: The local directory of the deployed files, used to explain failures.
+        monitor: Detects that the replicas cannot start, and knows the deploy that started them.
     Returns:
         The service's status after the wait.
     Raises:
@@ -664,12 +653,16 @@ async def wait_until_ready(
         progress.update(f"{report.name}: {running} of {format_replicas(desired)} ready")
 
     show_progress(0)
-    monitor = RolloutMonitor(client, report, directory)
+    monitor = monitor or RolloutMonitor(client, report)
     found = await wait_for_replicas(
         client, report.name, desired, wait_s, show_progress, old_replicas, monitor
     )
     running = sum(item.replica not in old_replicas for item in found.locations)
-    if running == 0:
+    # The new replicas may be those of a restored version, so only the release phase can tell.
+    unfinished = await poll_until(
+        monitor.fetch_unfinished_phase, lambda one: one is None, wait_s * bool(running)
+    )
+    if running == 0 or unfinished is not None:
         raise CollaError(
             "timeout",
             f"No {'new ' * bool(old_replicas)}replica of {report.name} is ready after {wait_s:.0f} s.",
@@ -770,13 +763,40 @@ async def warn_about_unpersisted_files(context: CommandContext, client: Client, 
             context.out.warn(format_unpersisted_warning(report.specification, files))
 
 
-async def _wait_until_restored(
-    client: Client, failed: ServiceInfo, error: CollaError, progress: StatusLine, wait_s: float
+async def _report_failed_update(
+    client: Client, change: ServiceChangeResponse, error: CollaError, progress: StatusLine, wait_s: float
 ) -> CollaError:
-    """Wait up to `wait_s` seconds for the version that replaced `failed`, and add the result to `error`."""
-    name, report = failed.name, await client.get_service(failed.name)
-    if report.version == failed.version or not report.active or report.secrets_missing:
+    """Return `error` with what the group has done about the failed update, or with what the user can do."""
+    name = change.name
+    phase, report = await client.get_release_phase(name), await client.get_service(name)
+    if not change.release or phase.id != change.release:
         return error
+    lines, has_volume = [error.message], report.specification.volume is not None
+    if not phase.restored_version and (phase.state == "passed" or phase.has_fallback):
+        command = (
+            f"`colla rollback {name} --with-volume`"
+            if has_volume and phase.state == "passed"
+            else f"`colla rollback {name}`"
+        )
+        why = "It had passed its health check" if phase.state == "passed" else "The group keeps trying"
+        lines.append(f"{why}, so nothing was restored. To return to the earlier version, run {command}.")
+    elif phase.restored_version:
+        if error.code != "release_failed":
+            lines.append(f"The group has restored version {phase.restored_version}.")
+        if has_volume and not phase.is_guarded:
+            lines.append(
+                f"If the failed version damaged the volume, run `colla rollback {name} --with-volume`."
+            )
+        if report.active and not report.secrets_missing:
+            lines.append(await _wait_until_restored(client, report, progress, wait_s))
+    return CollaError(error.code, "\n".join(lines), error.hint)
+
+
+async def _wait_until_restored(
+    client: Client, report: ServiceInfo, progress: StatusLine, wait_s: float
+) -> str:
+    """Wait up to `wait_s` seconds for the restored version in `report`, and say whether it serves."""
+    name = report.name
     progress.update(f"{name}: the update failed; waiting for version {report.version}")
     monitor = RolloutMonitor(client, report)
 
@@ -798,46 +818,4 @@ async def _wait_until_restored(
     except CollaError as cause:
         nodes, outcome = "", f"is not known to be serving: {cause.message}"
     advice = "" if nodes else f"\nThe group keeps trying. Run `colla why {name}` for details."
-    return CollaError(error.code, f"{error.message}\nVersion {report.version} {outcome}{advice}", error.hint)
-
-
-async def _revert_failed_update(
-    client: Client,
-    before: ServiceInfo,
-    failed: ServiceInfo,
-    error: CollaError,
-    progress: StatusLine,
-    wait_s: float,
-) -> CollaError:
-    """Redeploy the previous version if the failed update stopped it, and wait until it serves.
-
-    Return `error` with the outcome added.
-    """
-    first, *more = error.message.split("\n")
-    if first.endswith(" is still running."):
-        more.append(
-            f"Lost replicas are not replaced until you deploy a fix or run `colla rollback {before.name}`."
-        )
-        return CollaError(error.code, "\n".join([first, *more]), error.hint)
-    request = DeployRequest(
-        before.specification,
-        before.object,
-        before.object_bytes,
-        before.desired_replicas,
-        after_failure=True,
-        origins=before.origins,
-    )
-    if before.specification.volume:
-        more.append(
-            f"If the failed version damaged the volume, run `colla rollback {before.name} --with-volume`."
-        )
-    try:
-        await client.deploy(request)
-    except CollaError as refusal:
-        outcome = f"could not be restored: {refusal}"
-    else:
-        outcome = f"was restored as version {(await client.get_service(before.name)).version}."
-    text = "\n".join([f"{first.rstrip('.')}; version {before.version} {outcome}", *more])
-    return await _wait_until_restored(
-        client, failed, CollaError(error.code, text, error.hint), progress, wait_s
-    )
+    return f"Version {report.version} {outcome}{advice}"

@@ -215,7 +215,8 @@ async def _wait_for_rollout(
                     ROLLOUT_POLL_S,
                 )
                 outcome += " It is serving." if state.ready else " It is not serving yet."
-            text = f"The new version of {name} was not released. {state.release_failure} {outcome}"
+            cause = f"{state.release_failure} {state.failure}".strip().rstrip(".")
+            text = f"The new version of {name} was not released. {cause}. {outcome}"
             raise CollaError("release_failed", text, f"A member can run `colla logs {name}` for its output.")
         if state.specification.object != wanted.object:
             text = f"{name} was rolled back, or another deploy replaced this one, before it was ready."

@@ -27,7 +27,9 @@ async def wait_for_release(
     on_line: Callable[[str], None] = lambda text: None,
     on_status: Callable[[str], None] = lambda text: None,
 ) -> None:
-    """Wait until the release phase of a deploy has passed. This returns at once if the deploy has none.
+    """Wait until the release phase of a deploy lets the version start. This returns at once without one.
+
+    Whether its replicas then start is for the caller to watch.
 
     Args:
         start_timeout_s: How long to wait for a node to begin. The phase itself has its own time limits.
@@ -54,7 +56,7 @@ async def wait_for_release(
         for line in phase.lines:
             on_line(line.text)
             after, texts = line.number, [*texts[-DIAGNOSED_LINES_MAX:], line.text.partition("] ")[2]]
-        if phase.state == "passed":
+        if phase.state in ("starting", "passed") or phase.crashes:
             return
         if phase.state == "failed":
             raise await _build_failure(client, change.name, phase, texts)

@@ -372,7 +372,9 @@ class Core:
             self.keyring,
             self.dispatcher.rank_release_nodes,
             self.executor.check_release_command,
+            self.executor.get_replica,
         )
+        self.executor.on_replicas_changed = self.release_phases.on_replicas_changed
         return (
             ServiceRequests(context, self.catalog, self.writes),
             self.key_deployments,

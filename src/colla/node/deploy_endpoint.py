@@ -153,9 +153,17 @@ class DeployEndpoint:
             if error.code not in ("no_master", "timeout"):
                 raise
             return state  # A master is being elected, so nothing is known to be ready.
-        version, is_released = service.specification.version, not service.release.is_unresolved
-        serving = [is_released and one.version == version for one in found.replicas if one.phase in SERVING]
-        failures = [one.detail or "it ended" for one, _ in found.failed if one.version == version]
+        version, phase = service.specification.version, service.release
+        serving = [
+            phase.is_proven and one.version == version for one in found.replicas if one.phase in SERVING
+        ]
+        failed = phase.version if phase.reverted else version
+        # While the group may still restore the earlier version, a crash is not the outcome yet.
+        failures = [
+            one.detail or "it ended"
+            for one, _ in found.failed
+            if one.version == failed and not phase.has_fallback
+        ]
         return msgspec.structs.replace(
             state, ready=sum(serving), outdated=serving.count(False), failure="".join(failures[-1:])
         )

@@ -38,7 +38,7 @@ from colla.environments.protocol import ReplicaExit, ReplicaStatus
 from colla.model.errors import CollaError
 from colla.model.ids import RANDOM_ID_BYTES, ReplicaId, ServiceId
 from colla.model.processes import get_main_worker
-from colla.model.release_phase import ReleaseState
+from colla.model.release_phase import WORKER_WATCH_S, ReleaseState
 from colla.model.service import HealthCheck, Service, SignedSpecification
 from colla.node.background import BackgroundTasks
 from colla.node.object_service import ObjectService
@@ -57,8 +57,6 @@ COMMANDS_MAX: Final = 2
 """How many release commands of stateless services run here at once. Further ones wait."""
 KEYS_WAIT_S: Final = 60.0
 REPORT_ATTEMPTS_MAX, REPORT_RETRY_S = 30, 1.0
-WORKER_WATCH_S: Final = 3.0
-"""How long a worker without a health check must run to pass. It counts as ready as soon as it has started."""
 START_MARGIN_S: Final = 60.0
 """The environment's own limit for a command that never listens is this much longer than the time limit."""
 
@@ -125,7 +123,7 @@ class ReleasePhaseRunner:
             except ReleaseFailedError as error:
                 await self._report(effect.service, effect.release_id, "failed", str(error))
             else:
-                await self._report(effect.service, effect.release_id, "passed")
+                await self._report(effect.service, effect.release_id, "starting")
         except ReleaseInterruptedError as error:
             log.info("a release command did not finish here: %s", error)
 

@@ -73,6 +73,21 @@ FAILED_SERVICES_MAX, FAILURE_LINES_MAX, FAILURE_LINE_CHARS_MAX = 64, 100, 400
 """Limits on the failure history, which keeps the first and last failure of each service."""
 PROGRESS_EVERY_S = 5.0
 """How often the progress of a slow preparation is logged."""
+PROGRAM_FAULTS = (
+    *("exec_failed", "not_started", "command_missing", "command_malformed", "command_too_long"),
+    *("artifact_empty", "fallback_missing", "health_check_malformed", "health_path_malformed"),
+    *(
+        "image_malformed",
+        "image_missing",
+        "image_not_linux",
+        "layer_refused",
+        "pod_malformed",
+        "port_malformed",
+    ),
+    *("module_is_component", "module_malformed", "module_missing", "module_too_complex", "module_too_large"),
+    *("packages_do_not_fit", "packages_failed", "packages_malformed", "packages_too_large"),
+)
+"""The codes with which an environment refuses a launch because of the service's files or settings."""
 HIDDEN_DIRECTORY = "hidden"
 """Holds an empty file for each hidden replica. A label would not do, because a replica can be revealed."""
 
@@ -409,7 +424,7 @@ class ReplicaManager:
             log.warning("replica %s of %s: %s", short_id(effect.replica), specification.name, error)
             self._record_failure(effect.replica, f"The replica failed to start: {error}")
             await self._forget(effect.replica)
-            return LaunchFailed(effect.id, effect.replica, str(error))
+            return LaunchFailed(effect.id, effect.replica, str(error), error.code in PROGRAM_FAULTS)
         except OSError as error:
             await self._forget(effect.replica)
             return LaunchFailed(effect.id, effect.replica, f"{error.strerror or error}")
@@ -817,7 +832,8 @@ class ReplicaManager:
             await self._record_exit(replica, replica_exit)
         if self._volumes:
             await self._volumes.on_replica_ended(replica)
-        self._post(ReplicaExited(replica, _summarize_exit(replica_exit)))
+        is_crash = replica_exit.reason not in ("stopped", "lost")
+        self._post(ReplicaExited(replica, _summarize_exit(replica_exit), is_crash))
 
     async def _cancel_supervisor(self, kind: str) -> None:
         supervisor = self._supervisors.pop(kind)

@@ -104,18 +104,19 @@ def test_deploy_times_out_without_any_replica(
 def test_failed_deploy_says_whether_the_old_version_is_back(
     colla: RunColla, prepared: Any, samples: Any, site: Path, has_release: bool, returns: bool
 ) -> None:
-    restored = 1 if has_release else 3
+    restored = 1
     failure = types.ReplicaFailureInfo("aa", 2, 0.0, "It exited.", "It crashed.", "Fix it.")
     down = types.WhyResponse("blog", "aa", 1, 1, 0, (types.NodePlacementInfo("aa", "chosen", "", 0),), ())
     up = msgspec.structs.replace(down, serving_versions=(restored,))
     failing = [] if has_release else [msgspec.structs.replace(down, failures=(failure,))]
     prepared.respond("GET services/blog/why", *failing, down, down, up if returns else down)
-    prepared.respond("GET services/blog/release", ReleasePhaseInfo(7, "failed", 2, restored_version=1))
     prepared.respond(
-        "POST services", types.ServiceChangeResponse("11" * 16, "blog", 2, release=7 * has_release)
+        "GET services/blog/release",
+        ReleasePhaseInfo(7, "failed", 2, restored_version=1, crashes=int(not has_release)),
     )
+    prepared.respond("POST services", types.ServiceChangeResponse("11" * 16, "blog", 2, release=7))
     # The local node still lists the stopped replica, so only the master knows whether the service is back.
-    versions = (1, 1, 2, *[2] * (not has_release), restored)
+    versions = (1, 1, 2, restored)
     prepared.respond("GET services/blog", *(samples.service("blog", "aa", version=one) for one in versions))
     result = colla("deploy", site, "--name", "blog", "--timeout", "30" if returns else "0.4")
     outcome = "is serving on aa." if returns else "is not serving after 0 s."

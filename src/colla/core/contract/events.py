@@ -204,6 +204,8 @@ class LaunchFailed(EffectOutcome, frozen=True):
 
     replica: ReplicaId
     why: str
+    is_crash: bool = False
+    """Whether the program is at fault, as opposed to this node or the volume."""
 
 
 class ReplicaReady(CoreEvent, frozen=True):
@@ -246,6 +248,8 @@ class ReplicaExited(CoreEvent, frozen=True):
 
     replica: ReplicaId
     why: str
+    is_crash: bool = False
+    """See `LaunchFailed.is_crash`."""
 
 
 class ReplicaStopped(EffectOutcome, frozen=True):

@@ -159,11 +159,12 @@ class SpecificationBody(msgspec.Struct, frozen=True, array_like=True):
         replicas: In a `before` record, the number of replicas before the update.
         outcome: In a `before` record, the result of the update, or None if only its program can be restored.
         release_id: The ID of the release phase that this version must pass, or 0 if it has none. In a
-            `before` record, it is that of the update.
+            `before` record, it is that of the update, if that was guarded.
         is_released: Whether that phase had passed when the record was written.
         deployment: In the confirmation of a deployment that a deploy key signed, that deployment's mark.
         earlier: In a `before` record, the encoded body that it replaced, or nothing. That body is the target
             of a rollback if the update fails and `specification` is in effect again.
+        is_guarded: See `ReleasePhase.is_guarded`.
     """
 
     nonce: bytes
@@ -176,6 +177,7 @@ class SpecificationBody(msgspec.Struct, frozen=True, array_like=True):
     is_released: bool = False
     deployment: DeploymentMark | None = None
     earlier: bytes = b""
+    is_guarded: bool = True
 
 
 class FallbackBody(msgspec.Struct, frozen=True, array_like=True):
@@ -521,20 +523,24 @@ class _Entry(msgspec.Struct, frozen=True):
     names: tuple[str, ...]
     keyed: KeyedSpecification
 
-    def make_body(
-        self, specification: SignedSpecification, origins: SettingOrigins, release_id: int | None = None
-    ) -> SpecificationBody:
-        """Return the body of a new `spec` record. Without `release_id`, it keeps the release phase."""
-        claimed = self.claimed if specification.name == self.service.name else None
-        phase = self.service.release
-        return SpecificationBody(
-            self.nonce,
-            claimed,
-            specification,
-            origins,
-            release_id=phase.applied_id if release_id is None else release_id,
-            is_released=release_id is None and phase.applied_id > 0 and not phase.is_unresolved,
-        )
+    def make_body(self, specification: SignedSpecification, origins: SettingOrigins) -> SpecificationBody:
+        """Return the body of a new `spec` record that keeps the release phase.
+
+        A change to a version that is still starting ends the phase instead, because a fallback would undo it.
+        """
+        current, phase = self.service.specification, self.service.release
+        claimed = self.claimed if specification.name == current.name else None
+        body = SpecificationBody(self.nonce, claimed, specification, origins)
+        replace = msgspec.structs.replace
+        if phase.state != "starting":
+            is_released = phase.applied_id > 0 and phase.is_proven
+            return replace(body, release_id=phase.applied_id, is_released=is_released)
+        if (
+            phase.has_fallback
+            and replace(specification, version=current.version, runs_on=current.runs_on) != current
+        ):
+            return body
+        return replace(body, release_id=phase.id, is_guarded=phase.is_guarded)
 
 
 class ServiceCatalog:
@@ -625,9 +631,11 @@ class ServiceCatalog:
 
     def list_rollback_targets(self, service: ServiceId) -> list[SignedSpecification]:
         """Return the specifications that a rollback needs, whether or not a pending release passes."""
-        bodies = [self._find_previous(service)]
-        if bodies[0] and bodies[0].earlier and self._entries[service].service.release.state == "pending":
-            bodies.append(decode_spec(bodies[0].earlier))
+        entry, bodies = self._entries[service], [self._find_previous(service)]
+        if (phase := entry.service.release).state in ("pending", "starting"):
+            if bodies[0] and bodies[0].earlier:
+                bodies.append(decode_spec(bodies[0].earlier))
+            bodies.append(entry.keyed.previous or self._find_fallback(service, phase.id, entry.authority))
         return [one.specification for one in bodies if one]
 
     def rollback_settings(self, service: ServiceId, *, with_volume: bool = False) -> ServiceSettings | None:
@@ -721,6 +729,8 @@ class ServiceCatalog:
         author: MemberId,
         origins: SettingOrigins = UNKNOWN_ORIGINS,
         release_id: int = 0,
+        *,
+        is_guarded: bool = True,
     ) -> tuple[ServiceId, RecordItems]:
         """Return the id of a new service owned by `author`, and the records that create it.
 
@@ -734,12 +744,12 @@ class ServiceCatalog:
         service, nonce = new_service_id(rng, specification.owner)
         allowed_nodes = AllowedNodesBody(specification.runs_on, (), origins.runs_on)
         specification = msgspec.structs.replace(specification, runs_on=AllowedNodes())
+        body = SpecificationBody(
+            nonce, None, specification, origins, release_id=release_id, is_guarded=is_guarded
+        )
         return service, [
             (RecordKey(KIND_RUNS_ON, service), encode_body(allowed_nodes)),
-            (
-                RecordKey(KIND_SPEC, service),
-                encode_body(SpecificationBody(nonce, None, specification, origins, release_id=release_id)),
-            ),
+            (RecordKey(KIND_SPEC, service), encode_body(body)),
             (RecordKey(KIND_WANTED, service), encode_body(ActivationBody(active, int(active)))),
             (RecordKey(KIND_REPLICAS, service), encode_body(ReplicaCountBody(replicas, origins.replicas))),
         ]
@@ -753,6 +763,7 @@ class ServiceCatalog:
         remember: bool = True,
         origins: SettingOrigins | None = None,
         release_id: int | None = None,
+        is_guarded: bool = True,
     ) -> RecordItems:
         """Return the records that replace the service's specification, keeping its owner and raising its
         version.
@@ -760,7 +771,7 @@ class ServiceCatalog:
         A specification without allowed nodes leaves them unchanged; only `set_allowed_nodes` can open a
         service to all nodes. If `remember` is true, the current specification is saved for rollback.
         `origins` replaces the origins of its settings. `release_id` begins a release phase, or with 0 makes
-        the version need none. Without it, the current phase continues.
+        the version need none. Without it, the current phase continues. `is_guarded` describes a new phase.
 
         Raises:
             CollaError: `not_found`, `not_owner`, `guest`, `bad_name`, `bad_specification`, `name_taken` or
@@ -779,18 +790,24 @@ class ServiceCatalog:
         if release_id is None and phase.is_unresolved and phase.state == "failed":
             # No version could run otherwise, so a restart or a new variable tries the release again.
             release_id = phase.id % RELEASE_ID_MAX + 1
-        body = encode_body(entry.make_body(specification, origins or entry.service.origins, release_id))
+        body = entry.make_body(specification, origins or entry.service.origins)
+        if release_id is not None:
+            body = msgspec.structs.replace(
+                body, release_id=release_id, is_released=False, is_guarded=is_guarded
+            )
         former = (RecordKey(KIND_BEFORE, service), encode_body(SpecificationBody(entry.nonce, None, before)))
-        remember = remember and not entry.service.release.is_unresolved
+        remember = remember and phase.allows_rollback
         remembered = [former] if remember and is_update(before, specification) else []
         fallback = self._list_fallback_items(entry, release_id) if release_id else []
-        return [*allowed_items, *remembered, *fallback, (RecordKey(KIND_SPEC, service), body)]
+        return [*allowed_items, *remembered, *fallback, (RecordKey(KIND_SPEC, service), encode_body(body))]
 
     def _list_fallback_items(self, entry: _Entry, release_id: int) -> RecordItems:
         """Return the record that names the last version that has passed, if there is one."""
         service = entry.service
-        if service.release.is_unresolved:
-            previous = self._find_fallback(service.id, service.release.id, entry.authority)
+        if not service.release.is_proven:
+            previous = entry.keyed.previous or self._find_fallback(
+                service.id, service.release.id, entry.authority
+            )
         else:
             same = msgspec.structs.replace(
                 service.specification, version=entry.version, runs_on=AllowedNodes()
@@ -807,12 +824,13 @@ class ServiceCatalog:
         *,
         remember: bool = True,
         release_id: int | None = None,
+        is_guarded: bool = True,
     ) -> RecordItems:
         """Return the records that give the service the settings `wanted`, for a deploy or a rollback.
 
         The version grows, which replaces the replicas, only if the specification changes. If `remember` is
         true and any value changes, the current settings are saved for rollback, unless they never passed
-        their release phase. `release_id` is as for `modify`.
+        their release phase. `release_id` and `is_guarded` are as for `modify`.
 
         Raises:
             CollaError: Any error of `modify`, `set_allowed_nodes` or `scale`.
@@ -828,15 +846,21 @@ class ServiceCatalog:
             items.append((RecordKey(KIND_RUNS_ON, service), encode_body(allowed)))
         if (wanted.replicas, origins.replicas) != (existing.replicas, existing.origins.replicas):
             items += self.scale(service, wanted.replicas, author, origins.replicas)
-        remember = remember and not existing.release.is_unresolved
+        remember = remember and existing.release.allows_rollback
         if remember and (after, wanted.replicas) != (before, existing.replicas):
             outcome = UpdateOutcome(wanted.replicas, after.runs_on, after.volume)
             saved = SpecificationBody(entry.nonce, None, before, existing.origins, existing.replicas, outcome)
-            items.append(self._save_previous(service, saved, after, release_id or 0))
+            items.append(self._save_previous(service, saved, after, (release_id or 0) * is_guarded))
         after = replace(after, runs_on=before.runs_on)
         if after != before or release_id:
             return items + self.modify(
-                service, after, author, remember=False, origins=origins, release_id=release_id
+                service,
+                after,
+                author,
+                remember=False,
+                origins=origins,
+                release_id=release_id,
+                is_guarded=is_guarded,
             )
         stored = existing.origins
         if (origins.source, origins.flags, origins.defaults, origins.app) != (
@@ -866,9 +890,8 @@ class ServiceCatalog:
         )
         existing, keyed, body = entry.service, entry.keyed, decode_spec(entry.record.body)
         if (pending := keyed.pending) is not None:
-            specification, release_id = pending.content.specification, pending.release_id
-            body = SpecificationBody(
-                entry.nonce, None, specification, keyed.target.origins, release_id=release_id
+            body = _apply_deployment(
+                SpecificationBody(entry.nonce, None, body.specification, keyed.target.origins), pending
             )
         if pending is not None and (previous := keyed.previous) is not None:
             runs_on, revisions = (
@@ -880,11 +903,11 @@ class ServiceCatalog:
             )
             outcome = UpdateOutcome(existing.replicas, runs_on, body.specification.volume)
             saved = SpecificationBody(entry.nonce, None, before, existing.origins, existing.replicas, outcome)
-            items.append(self._save_previous(service, saved, body.specification, body.release_id))
-            if body.release_id:
-                items.append(
-                    (RecordKey(KIND_FALLBACK, service), encode_body(FallbackBody(body.release_id, previous)))
-                )
+            items.append(
+                self._save_previous(service, saved, body.specification, body.release_id * body.is_guarded)
+            )
+            fallback = FallbackBody(body.release_id, previous)
+            items.append((RecordKey(KIND_FALLBACK, service), encode_body(fallback)))
         body = replace(body, claimed=entry.claimed, deployment=keyed.mark if as_confirmation else None)
         return [*items, (RecordKey(KIND_SPEC, service), encode_body(body))]
 
@@ -1264,15 +1287,8 @@ class ServiceCatalog:
         pending, passed = found.latest, found.passed
         if pending is None:
             return body, phase, KeyedSpecification(target, record.stamp)
-
-        def apply(deployment: VerifiedDeployment) -> SpecificationBody:
-            specification, release_id = deployment.content.specification, deployment.release_id
-            return SpecificationBody(
-                stored.nonce, stored.claimed, specification, body.origins, release_id=release_id
-            )
-
-        if passed is not None or not phase.is_unresolved:
-            last = apply(passed) if passed else body
+        if passed is not None or phase.is_proven:
+            last = _apply_deployment(body, passed) if passed else body
             previous: SpecificationBody | None = replace(
                 last, is_released=last.release_id > 0, deployment=None
             )
@@ -1284,7 +1300,9 @@ class ServiceCatalog:
             ):
                 previous = None
         keyed = KeyedSpecification(target, record.stamp, pending, previous, phase, found.highest)
-        return *self._merge_release(service, apply(pending), allowed, authority, previous), keyed
+        return *self._merge_release(
+            service, _apply_deployment(body, pending), allowed, authority, previous
+        ), keyed
 
     def _merge_release(
         self,
@@ -1306,22 +1324,27 @@ class ServiceCatalog:
         ]
         by_editors = [decode_release_report(one.body) for one in self._authorized(records, authority)]
         phase = merge_release_reports(
-            body.release_id, latest.version, by_editors, by_nodes, has_volume=latest.volume is not None
+            body.release_id,
+            latest.version,
+            by_editors,
+            by_nodes,
+            has_volume=latest.volume is not None,
+            is_guarded=body.is_guarded,
         )
         if body.is_released:
             return body, replace(phase, state="passed", reason="", settled=True)
-        previous = (
-            (fallback or self._find_fallback(service, phase.id, authority))
-            if phase.state == "failed"
-            else None
-        )
+        if phase.state in ("pending", "passed"):
+            return body, phase
+        previous = fallback or self._find_fallback(service, phase.id, authority)
+        if phase.state == "starting":
+            return body, replace(phase, has_fallback=previous is not None)
         if previous is None:
             return body, phase
         # As in a rollback, a volume and its directories are never taken away.
         earlier = previous.specification.volume
         volume = replace(earlier, paths=latest.volume.paths) if earlier and latest.volume else latest.volume
         restored = replace(previous.specification, name=latest.name, volume=volume)
-        phase = replace(phase, reverted=True, applied_id=previous.release_id)
+        phase = replace(phase, reverted=True, applied_id=previous.release_id * previous.is_guarded)
         return replace(previous, claimed=body.claimed, specification=restored), phase
 
     def _is_by_allowed_node(
@@ -1510,6 +1533,18 @@ class ServiceCatalog:
                     "Choose another domain, or ask its owner or an administrator to run "
                     f"`colla service release {holder.name} {domain}`.",
                 )
+
+
+def _apply_deployment(stored: SpecificationBody, deployment: VerifiedDeployment) -> SpecificationBody:
+    specification = deployment.content.specification
+    return SpecificationBody(
+        stored.nonce,
+        stored.claimed,
+        specification,
+        stored.origins,
+        release_id=deployment.release_id,
+        is_guarded=bool(specification.release_command),
+    )
 
 
 def with_program(specification: SignedSpecification, other: SignedSpecification) -> SignedSpecification:

@@ -4,9 +4,8 @@
 - `deploy_key_revoked`: the owner or an administrator revokes it for good. It has the same subject and no
   body.
 - `deployment`: a signed deployment. It does not matter which node wrote it.
-- `deployment_passed`: the same, once it has passed its release phase or if it has none. A later deployment
-  whose release fails falls back to it. If it has a release command, only the word of a node that may report
-  on releases counts.
+- `deployment_passed`: the same, once it has passed its release phase. A later deployment whose release fails
+  falls back to it. Only the word of a node that may report on releases counts.
 - `deployment_highest`: the same, for an overtaken deployment that has the highest version.
 - `release_kept`: a copy of the `release` record about the stored specification, which the reports about a
   deployment would overwrite.
@@ -115,9 +114,8 @@ class VerifiedDeployment(msgspec.Struct, frozen=True):
 
     @property
     def release_id(self) -> int:
-        """The ID of the release phase that this deployment must pass, or 0 if it has no release command."""
-        has_release = bool(self.content.specification.release_command)
-        return 1 + int.from_bytes(digest(self.data)[:8]) % RELEASE_ID_MAX if has_release else 0
+        """The ID of the release phase that this deployment must pass."""
+        return 1 + int.from_bytes(digest(self.data)[:8]) % RELEASE_ID_MAX
 
 
 class PendingDeployments(msgspec.Struct, frozen=True):
@@ -246,7 +244,7 @@ class DeployKeyReader:
         passed = [
             _with_version_above(target, found[:at], earlier)
             for at, earlier in enumerate(found[:-1])
-            if any(one.body == earlier.data and (not earlier.release_id or may_report(one)) for one in copies)
+            if any(one.body == earlier.data and may_report(one) for one in copies)
         ]
         latest = _with_version_above(target, found[:-1], found[-1])
         highest = max(found[:-1], key=lambda one: one.content.specification.version, default=None)

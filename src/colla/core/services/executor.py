@@ -785,6 +785,8 @@ class Executor:
         self._orders = OrderHandler(context, self._lifecycle)
         durable_ballot = self._orders.floors.durable_ballot
         self._key_fetcher = SecretKeyFetcher(context, self._lifecycle, secrets, durable_ballot)
+        self.on_replicas_changed: Callable[[ReplicaChanges, Instant], None] = lambda changes, now: None
+        """Receives each batch of changes to the local replicas. The core sets it."""
         self._partners: list[NodeId] = []
         self._epoch = 0
         iterations = context.config.iterations
@@ -795,6 +797,10 @@ class Executor:
     def replicas(self) -> tuple[Replica, ...]:
         """Return the current state of this node's replicas, oldest first."""
         return tuple(self._lifecycle.to_report(local) for local in self._lifecycle.table.all())
+
+    def get_replica(self, service: ServiceId) -> LocalReplica | None:
+        """Return the service's local replica, or None if there is none."""
+        return self._lifecycle.table.get(service)
 
     def count_leaving_replicas(self) -> int:
         """Return how many local replicas are stopping or, if the node is draining, must still move."""
@@ -1083,13 +1089,13 @@ class Executor:
             self._context.outbox.notify("unkept", text, service=local.service)
 
     @handles(ReplicaExited)
-    def on_replica_exited(self, replica: ReplicaId, why: str, now: Instant) -> None:
+    def on_replica_exited(self, replica: ReplicaId, why: str, is_crash: bool, now: Instant) -> None:
         """Remove a local replica whose program has exited, and tell the service's scheduler.
 
         Unless the replica was being stopped anyway, this counts as a failure with the reason `why`, and
         delays the next start of that version on this node.
         """
-        self._lifecycle.on_exited(replica, why, now)
+        self._lifecycle.on_exited(replica, why, now, is_crash=is_crash)
         self._flush(now)
 
     @handles(PresenceChanged)
@@ -1136,6 +1142,7 @@ class Executor:
         self._lifecycle.check_deadlines(now)
         changes = self._lifecycle.take_changes()
         self._orders.report(changes, now)
+        self.on_replicas_changed(changes, now)
         for service in changes.services:
             self._volumes().on_program_changed(service, now)
         partners = self._orders.partners()

@@ -175,7 +175,7 @@ class KeyDeployments:
         if phase.state == "pending" and known.active and self._context.presence.is_present(phase.node):
             text = f"The release of the previous version of {known.name} is still running."
             raise CollaError("release_running", text, "Deploy again when it has ended.")
-        self._check_older_nodes(keyed.target, has_release=deployment.release_id > 0)
+        self._check_older_nodes(keyed.target, has_release=bool(new.specification.release_command))
         return deployment
 
     def _check_older_nodes(self, target: DeployTarget, *, has_release: bool) -> None:

@@ -4,15 +4,22 @@ The master assigns the command with a `release` record, and assigns it again if 
 Meanwhile it neither starts nor stops replicas (`Service.is_held_back`). A service with a volume needs no
 assignment, because its primary runs the phase as part of a launch (`colla.node.release_phase`).
 
+While a version is `starting`, the nodes that run its replicas report on it. It passes when one has served. It
+fails, which restores the earlier version, once `CRASHES_MAX` have crashed or no other node could try.
+
 Invariants:
+- Only a crash counts against a version. A lost node, lease or quorum, or a lack of capacity, does not.
 - A new master keeps an assignment, so the command runs twice only if its node fails or is partitioned.
 - The nodes of a service's editors repeat each outcome, so it outlasts the permission of the reporting node.
-- No timer runs while no phase is pending.
+- No timer runs while no phase is pending or has something to report.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from math import inf
+
+from msgspec.structs import replace
 
 from colla.core.contract.codec import Timer
 from colla.core.contract.context import Context
@@ -20,17 +27,18 @@ from colla.core.contract.dispatch import handles
 from colla.core.contract.effects import Respond, RunReleaseCommand
 from colla.core.contract.events import CatalogChanged, WriteRequest
 from colla.core.contract.outbox import DeadlineTimer
-from colla.core.contract.time import Instant
+from colla.core.contract.time import TIMER_SLACK_S, Instant
 from colla.core.records.gossip import RecordWriter
 from colla.core.services.catalog import may_change
 from colla.core.services.messages import KeysQuery
-from colla.core.services.release_records import KIND_RELEASE, RANKS, ReleaseReportBody
-from colla.core.services.replicas import AdmissionRefusal
+from colla.core.services.release_records import KIND_RELEASE, ReleaseReportBody
+from colla.core.services.replicas import AdmissionRefusal, LocalReplica, ReplicaChanges
 from colla.core.services.secrets import LocalSecrets
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ServiceId
+from colla.model.processes import get_main_worker
 from colla.model.record import TOPIC_CATALOG, RecordKey, encode_body
-from colla.model.release_phase import ReleaseState
+from colla.model.release_phase import CRASHES_MAX, WORKER_WATCH_S, ReleaseState
 from colla.model.service import Service
 from colla.model.volume import COUNT_MAX, REASON_CHARS_MAX
 
@@ -65,6 +73,7 @@ class ReleasePhaseCoordinator:
         rank_nodes: Returns the nodes that could run a service's release command, best first. The list is
             empty unless this node is the master.
         check_admission: Returns why this node's owner rules out a service's release command, or None.
+        get_replica: Returns a service's replica on this node, or None.
     """
 
     def __init__(
@@ -74,10 +83,13 @@ class ReleasePhaseCoordinator:
         secrets: LocalSecrets,
         rank_nodes: Callable[[Service, Instant], list[NodeId]],
         check_admission: Callable[[Service], AdmissionRefusal | None],
+        get_replica: Callable[[ServiceId], LocalReplica | None],
     ) -> None:
         self._context, self._writes, self._secrets, self._rank_nodes = context, writes, secrets, rank_nodes
         self._timer = DeadlineTimer(context.outbox, ReleaseReviewDue)
-        self._check_admission = check_admission
+        self._check_admission, self._get_replica = check_admission, get_replica
+        self._start_reports: dict[ServiceId, ReleaseReportBody] = {}
+        """What this node has seen of each starting version, and has not been able to record yet."""
         self._key_requests = 0
         self._declined: dict[tuple[ServiceId, int], dict[NodeId, None]] = {}
         """For each pending phase, the nodes that have declined it while this node was its master."""
@@ -95,6 +107,14 @@ class ReleasePhaseCoordinator:
         if any(_awaits_command(one) or self._should_settle(one) for one in found):
             self._timer.set(now.boot_s, now)
 
+    def on_replicas_changed(self, changes: ReplicaChanges, now: Instant) -> None:
+        """Schedule a report on each starting version whose local replica has changed."""
+        for service in filter(None, map(self._context.catalog.service, changes.services)):
+            if service.release.state == "starting":
+                for local in changes.crashed:
+                    self._observe_start(service, local, now, has_crashed=True)
+                self._timer.set(now.boot_s, now)
+
     @handles(ReleaseReviewDue)
     def on_review_due(self, timer: ReleaseReviewDue, late_s: float, now: Instant) -> None:
         """Assign, start and settle release phases, and repeat that for as long as any needs it."""
@@ -104,10 +124,22 @@ class ReleasePhaseCoordinator:
         pending = [(one.id, one.release.id) for one in services if _awaits_command(one)]
         self._declined = {key: self._declined.get(key, {}) for key in pending}
         self._admitted = {key: self._admitted[key] for key in pending if key in self._admitted}
+        starting = {one.id: one.release.id for one in services if one.release.state == "starting"}
+        self._start_reports = {
+            key: one for key, one in self._start_reports.items() if starting.get(key) == one.id
+        }
         for service in services:
             phase = service.release
-            if self._should_settle(service):
-                body = ReleaseReportBody(phase.id, phase.state, phase.attempt, phase.node, phase.reason)
+            if service.id in starting and (local := self._get_replica(service.id)):
+                self._observe_start(service, local, now, has_crashed=False)
+            if (report := self._start_reports.get(service.id)) is not None:
+                if self._try_write(service, report, now):
+                    del self._start_reports[service.id]
+                    self._publish_failure(service, report)
+            elif self._should_settle(service):
+                body = ReleaseReportBody(
+                    phase.id, phase.state, phase.attempt, phase.node, phase.reason, phase.crashes
+                )
                 self._try_write(service, body, now)
             elif _awaits_command(service):
                 if (assignment := self._choose_assignment(service, now)) is not None:
@@ -135,7 +167,7 @@ class ReleasePhaseCoordinator:
             message = f"The service {service.name!r} belongs to another member."
             raise CollaError("not_owner", message, "Ask its owner or an administrator.")
         phase = service.release
-        if phase.state != "pending" and RANKS[request.state] <= RANKS[phase.state]:
+        if phase.state == "passed" or (phase.state != "pending" and request.state != "passed"):
             context.outbox.put(Respond(request_id, 0))
             return
         attempt = min(phase.attempt + (request.state == "pending"), COUNT_MAX)
@@ -145,6 +177,31 @@ class ReleasePhaseCoordinator:
         items = [(RecordKey(KIND_RELEASE, service.id), encode_body(body))]
         self._writes.submit_for_request(request_id, TOPIC_CATALOG, items, int, now)
         self._publish_failure(service, body)
+
+    def _observe_start(
+        self, service: Service, local: LocalReplica, now: Instant, *, has_crashed: bool
+    ) -> None:
+        """Prepare the report that a replica of a starting version has served or crashed, if it has."""
+        phase, specification = service.release, service.specification
+        if (local.service, local.version) != (service.id, specification.version):
+            return
+        unrecorded = self._start_reports.get(service.id)
+        known = unrecorded if unrecorded and unrecorded.id == phase.id else phase
+        is_unchecked = bool(get_main_worker(specification)) and not specification.healthcheck.command
+        served_s = inf if local.ready_since_s is None else local.ready_since_s + WORKER_WATCH_S * is_unchecked
+        report = ReleaseReportBody(phase.id, "passed", phase.attempt, phase.node)
+        if now.boot_s + TIMER_SLACK_S >= served_s:
+            self._start_reports[service.id] = report
+        elif has_crashed and known.state == "starting" and known.crashes < CRASHES_MAX:
+            me, report = self._context.me, replace(report, state="starting", crashes=known.crashes + 1)
+            # The cause may lie with this node, such as a missing executable, so the others try first.
+            is_alone = all(node == me for node in self._context.executors_for(service.id))
+            if phase.has_fallback and (is_alone or report.crashes == CRASHES_MAX):
+                reason = f"It failed to start on {self._context.node_name(me)}."
+                report = replace(report, state="failed", reason=reason)
+            self._start_reports[service.id] = report
+        elif not has_crashed and served_s < inf:
+            self._timer.set(served_s, now)
 
     def _publish_failure(self, service: Service, body: ReleaseReportBody) -> None:
         if body.state == "failed":

@@ -4,8 +4,8 @@ Any node that may run a service can write one, because the outcome must not depe
 
 Invariants:
 - Only reports that name the phase's ID count, so a late report never affects a later deploy.
-- For a service with a volume, `passed` outranks `failed`: it is reported only after a quorum has stored the
-  migrated data, which the earlier version must not get.
+- For a service with a volume, `passed` outranks `failed`: it is reported only after the new version has
+  served or a quorum has stored the migrated data, which the earlier version must not get.
 - Otherwise the outcome that one of the service's editors has recorded is final.
 """
 
@@ -23,7 +23,7 @@ from colla.model.volume import Count, ReasonText
 
 KIND_RELEASE = "release"
 KIND_FALLBACK = "fallback"
-RANKS: dict[ReleaseState, int] = {"pending": 0, "failed": 1, "passed": 2}
+RANKS: dict[ReleaseState, int] = {"pending": 0, "starting": 1, "failed": 2, "passed": 3}
 
 ReleaseId = Annotated[int, Meta(ge=0, le=RELEASE_ID_MAX)]
 
@@ -39,6 +39,7 @@ class ReleaseReportBody(msgspec.Struct, frozen=True, array_like=True):
     attempt: Count
     node: Annotated[NodeId, Meta(max_length=KEY_BYTES)]
     reason: ReasonText = ""
+    crashes: Count = 0
 
 
 decode_release_report = msgspec.msgpack.Decoder(ReleaseReportBody).decode
@@ -51,6 +52,7 @@ def merge_release_reports(
     by_nodes: Sequence[ReleaseReportBody],
     *,
     has_volume: bool,
+    is_guarded: bool,
 ) -> ReleasePhase:
     """Return the state of a release phase, without regard to a fallback.
 
@@ -59,10 +61,13 @@ def merge_release_reports(
         by_nodes: The reports of the nodes that may run it.
     """
     settled = [one for one in by_editors if one.id == release_id and one.state != "pending"]
-    reports = [one for one in (*by_editors, *by_nodes) if one.id == release_id]
+    if not is_guarded:
+        settled.append(ReleaseReportBody(release_id, "starting", 0, NodeId(b"")))
+    final = [one for one in settled if one.state != "starting"]
+    reports = [one for one in (*settled, *by_editors, *by_nodes) if one.id == release_id]
     best = max(
-        settled if settled and not has_volume else reports,
-        key=lambda one: (RANKS[one.state], one.attempt, one.node, one.reason),
+        final if final and not has_volume else reports,
+        key=lambda one: (RANKS[one.state], one.crashes, one.attempt, one.node, one.reason),
         default=ReleaseReportBody(release_id, "pending", 0, NodeId(b"")),
     )
     return ReleasePhase(
@@ -72,6 +77,8 @@ def merge_release_reports(
         best.node,
         best.attempt,
         best.reason,
-        applied_id=release_id,
+        applied_id=release_id if is_guarded else 0,
         settled=any(one.state == best.state for one in settled),
+        is_guarded=is_guarded,
+        crashes=best.crashes,
     )

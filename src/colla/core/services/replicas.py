@@ -396,11 +396,12 @@ class ReplicaChanges(msgspec.Struct):
     """The changes to local replicas that have not been reported to their schedulers yet.
 
     `services` is the ordered set of the services whose replica changed, and `failed` holds the final state of
-    the replicas that failed.
+    the replicas that failed. `crashed` holds those among them whose program was at fault.
     """
 
     services: dict[ServiceId, None] = {}
     failed: list[Replica] = []
+    crashed: list[LocalReplica] = []
 
 
 class ObjectAvailability(Protocol):
@@ -902,7 +903,7 @@ class ReplicaLifecycle:
             if local.stage is ReplicaStage.LEAVING and (failed or local.stop_due):
                 self._stop_now(local)
         elif isinstance(outcome, LaunchFailed):
-            self._fail(local, f"it could not be started: {outcome.why}", now)
+            self._fail(local, f"it could not be started: {outcome.why}", now, is_crash=outcome.is_crash)
         elif local.stage is ReplicaStage.LAUNCHING:
             local.stage, local.slot_until_s = ReplicaStage.STARTING, now.boot_s + self._config.start_slot_s
             self._context.outbox.wake_in(self._config.start_slot_s, StartSlotDue(local.id), now)
@@ -925,7 +926,7 @@ class ReplicaLifecycle:
             self._mark_changed(local.service)
             self._fill_slots(now)
 
-    def on_exited(self, replica: ReplicaId, why: str, now: Instant) -> None:
+    def on_exited(self, replica: ReplicaId, why: str, now: Instant, *, is_crash: bool = False) -> None:
         local = self.table.by_id(replica)
         if local is None or local.stage is ReplicaStage.STOPPING:
             return
@@ -933,7 +934,7 @@ class ReplicaLifecycle:
             self._remove(local, now)
             return
         self._notify("replica_exited", f"a replica exited: {why}", local)
-        self._fail(local, why, now)
+        self._fail(local, why, now, is_crash=is_crash)
 
     def _on_stopped(self, local: LocalReplica, outcome: EffectOutcome, now: Instant) -> None:
         if not isinstance(outcome, StopFailed):
@@ -1143,7 +1144,9 @@ class ReplicaLifecycle:
         self._mark_changed(local.service)
         self._context.outbox.put(StopReplica(request, local.id, grace_s))
 
-    def _fail(self, local: LocalReplica, why: str, now: Instant) -> None:
+    def _fail(self, local: LocalReplica, why: str, now: Instant, *, is_crash: bool = False) -> None:
+        if is_crash:
+            self._changes.crashed.append(local)
         self._report_failure(local, why, now)
         self._remove(local, now)
 

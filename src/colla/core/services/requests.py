@@ -237,7 +237,14 @@ class ServiceRequests:
             specification, origin = self._apply_volume_defaults(specification, None)
         release_id = self._choose_release_id(request.release) or 0
         service, items = self._catalog.create(
-            rng, specification, request.active, request.replicas, me, request.origins, release_id
+            rng,
+            specification,
+            request.active,
+            request.replicas,
+            me,
+            request.origins,
+            release_id,
+            is_guarded=request.release != "watch",
         )
         if specification.jobs:
             items = self._job_origin_items(service, now) + items
@@ -295,7 +302,12 @@ class ServiceRequests:
                 settings = msgspec.structs.replace(settings, specification=specification)
                 release_id = self._choose_release_id(request.release)
                 items = self._catalog.update(
-                    service, settings, me, remember=not failed, release_id=release_id
+                    service,
+                    settings,
+                    me,
+                    remember=not failed,
+                    release_id=release_id,
+                    is_guarded=request.release != "watch",
                 )
                 items += self._secrets.remove(service, request.removed_secrets, me)
                 if request.secrets:
@@ -333,7 +345,7 @@ class ServiceRequests:
                 assert_never(request)
 
     def _choose_release_id(self, action: ReleaseAction) -> int | None:
-        if action == "run":
+        if action in ("run", "watch"):
             return self._context.rng.randint(1, RELEASE_ID_MAX)
         return 0 if action == "skip" else None
 

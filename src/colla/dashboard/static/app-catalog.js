@@ -156,7 +156,7 @@ export function readInstallForm(form) {
 /** Show the startup of a newly installed app, and the secrets that were generated for it. */
 export function InstallResult({ result, status }) {
   const service = status.services.find(({ name }) => name === result.name)
-  // An update of an app has a release phase. Until that has passed, the previous version runs.
+  // Until the release phase has passed, the running replicas may be those of the previous version.
   const [phase] = usePoll(result.release ? `${servicePath(result.name)}/release` : '')
   const isRefused = phase?.id === result.release && phase.state === 'failed'
   const isRunning = service?.locations.length > 0 && (!result.release || phase?.state === 'passed')
@@ -170,7 +170,7 @@ export function InstallResult({ result, status }) {
     && serviceUrl(service)
   return html`<h1 aria-live="polite">${result.name} <em class=${isRunning ? 'good' : ''}>${headline}</em></h1>
     <${ErrorNotice} error=${isRefused ? { message: phase.reason,
-      hint: phase.restored_version ? labels.restored : '' }
+      hint: phase.restored_version ? labels.restored(phase.is_guarded) : '' }
       : failure && { message: `${failure.exit_summary} ${failure.cause}`, hint: failure.hint }} />
     <p class="buttons">
       ${url && html`

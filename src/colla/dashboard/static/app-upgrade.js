@@ -20,7 +20,8 @@ const labels = {
   upgrade: 'Upgrade',
   waiting: 'Waiting for the new version to become healthy…',
   upgraded: 'The app was upgraded, and the new version is healthy.',
-  restored: reason => `The upgrade failed, so the previous version and its data were restored. ${reason}`,
+  restored: (reason, withData) =>
+    `The upgrade failed, so the previous version ${withData ? 'and its data were' : 'was'} restored. ${reason}`,
   failed: reason => `The new version does not start. ${reason}`,
   superseded: 'Another change to the service has replaced this upgrade.',
   rollBack: 'Roll back',
@@ -79,7 +80,7 @@ function UpgradeOutcome({ service, result, refresh }) {
   }
   if (result.release) {
     const describe = state.restored_version ? labels.restored : labels.failed
-    if (state.state === 'failed') return failure(describe(state.reason))
+    if (state.state === 'failed') return failure(describe(state.reason, state.is_guarded))
     return state.state === 'passed' ? upgraded : waiting
   }
   const exit = state.failures.findLast(({ version }) => version === result.version)

@@ -1,11 +1,11 @@
 // The Deploy view: uploads a dropped directory or files to the local node and deploys them as a service.
 
-import { encode, request, serviceUrl } from './api.js'
+import { encode, request, servicePath, serviceUrl } from './api.js'
 import {
   AppCatalog, InstallOptions, InstallResult, NameField, readInstallForm, slugify, SubmitButtons,
   VariableFields,
 } from './app-catalog.js'
-import { ErrorNotice, handleSubmit, serviceHref, useAction } from './components.js'
+import { ErrorNotice, handleSubmit, serviceHref, useAction, usePoll } from './components.js'
 import { formatSize, texts } from './texts.js'
 import { html, useRef, useState } from './vendor/preact-htm.js'
 
@@ -97,12 +97,17 @@ export function DeployView({ status, refresh }) {
       throw failure
     })
   }, refresh)
+  const [phase] = usePoll(result?.release && !result.generated ? `${servicePath(result.name)}/release` : '')
   const reset = () => { resetAction(); setFiles(null); setVariables([]); setRequests([]) }
   if (result?.generated) return html`<${InstallResult} ...${{ result, status }} />`
   if (result && files) {
     const service = status.services.find(one => one.name === result.name)
     const url = service && serviceUrl(service)
-    return html`<h1><em class="good">${labels.deployed(result.name)}</em></h1>
+    const hasFailed = phase?.id === result.release && phase.state === 'failed'
+    return html`<h1 aria-live="polite"><em class=${hasFailed ? '' : 'good'}>${
+        (hasFailed ? labels.notReleased : labels.deployed)(result.name)}</em></h1>
+      <${ErrorNotice} error=${hasFailed && { message: phase.reason,
+        hint: phase.restored_version ? labels.restored(phase.restored_version) : '' }} />
       <p class="buttons">
         <a class="button primary" href=${serviceHref(result.name)}>${labels.viewService}</a>
         <button type="button" onClick=${reset}>${labels.deployAnother}</button>

@@ -16,7 +16,6 @@ from colla.model.ids import MemberId, NodeId
 from colla.model.processes import with_processes_label
 from colla.model.service import AllowedNodes, Service, SettingOrigins, SignedSpecification
 from colla.model.service_settings import (
-    API,
     FILES,
     FLAG,
     OWN_RECORD_SETTINGS,
@@ -65,8 +64,6 @@ def merge_request(
         )
     have, origins = current.specification, current.origins
     requested = replace(requested, owner=have.owner, version=have.version)
-    if body.after_failure and asked != SettingOrigins(API):
-        return ServiceSettings(requested, 1 if requested.volume else body.replicas or 1, asked), []
     kept = list_kept(have, origins, requested, asked, unset)
     given_paths = body.specification.volume.paths if body.specification.volume else ()
     if requested.volume and not set(requested.volume.paths) <= set(given_paths) and VOLUME_PATHS not in kept:

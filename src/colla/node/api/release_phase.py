@@ -25,8 +25,8 @@ def plan_release_phase(
 ) -> tuple[ServiceSettings, ReleaseAction]:
     """Decide whether a deploy has a release phase, and return its settings with the label that this needs.
 
-    It has one if it changes the program of a service that has a release command, or if the request is
-    `guarded` and the service has a volume.
+    It has one if it changes the program. That phase is guarded if the service has a release command, or if
+    the request is `guarded` and the service has a volume.
 
     Raises:
         CollaError: `not_supported` if the service cannot run a release command or an online node is too old,
@@ -48,8 +48,8 @@ def plan_release_phase(
         if not has_failed and not is_update(existing.specification, specification):
             return replace(settings, specification=specification), "keep"
         _refuse_while_running(call, existing)
-    if body.after_failure or not (specification.release_command or (body.guarded and specification.volume)):
-        return replace(settings, specification=specification), "skip"
+    if not (specification.release_command or (body.guarded and specification.volume)):
+        return replace(settings, specification=specification), "watch"
     _refuse_older_nodes(call, existing.id if existing else ServiceId(b""))
     return replace(settings, specification=labeled), "run"
 
@@ -99,6 +99,9 @@ async def _describe_phase(call: ApiCall[Any], after: int) -> ReleasePhaseInfo:
         phase.reason,
         service.specification.version if phase.reverted else 0,
         tuple(lines),
+        phase.has_fallback,
+        phase.is_guarded,
+        phase.crashes,
     )
 
 

@@ -434,9 +434,9 @@ async def deploy(call: ApiCall[types.DeployRequest]) -> types.ServiceChangeRespo
     """Create a service, or update the caller's service of the same name.
 
     The service's files must already be uploaded. The request also sets the number of replicas, and may start
-    the service. Before a service with a volume is updated, a snapshot of the volume is attempted, unless the
-    request undoes a failed update. If the snapshot fails, the response carries a warning. A request that
-    changes nothing restarts nothing.
+    the service. Before a service with a volume is updated, a snapshot of the volume is attempted. If that
+    fails, the response carries a warning. If the new version crashes before it has served, the group restores
+    the previous one. A request that changes nothing restarts nothing.
 
     Raises:
         CollaError: For example `bad_replicas`, or `in_trash` if the service was removed and must be restored
@@ -490,7 +490,9 @@ async def deploy(call: ApiCall[types.DeployRequest]) -> types.ServiceChangeRespo
 def _get_release_id(call: ApiCall[Any], written: ServiceWritten, release: ReleaseAction) -> int:
     """Return the ID of the release phase for which the caller of a deploy should wait, or 0."""
     service = call.core.catalog.service(written.service)
-    return service.release.id if service and (release == "run" or service.release.state == "pending") else 0
+    if service is None or (release == "keep" and service.release.state in ("passed", "failed")):
+        return 0
+    return service.release.id
 
 
 async def _prepare_single_sign_on(
@@ -528,27 +530,19 @@ async def _update_service(
     values = {key: one for key, one in secrets.items() if stored.get(key) != one or key in unset}
     removed = tuple(one for one in unset if one not in values)
     has_changes = settings != ServiceSettings.from_service(existing)
-    after_failure = has_changes and (body.after_failure or await is_update_unstarted(call, existing))
-    if release == "run":
-        # The secrets are part of the same write, or the release command could run with the old ones. The
-        # primary takes the snapshot once the old version has stopped.
+    after_failure = has_changes and await is_update_unstarted(call, existing)
+    is_new_version = settings.specification != existing.specification
+    # In a guarded release, the primary takes the snapshot once the old version has stopped.
+    if existing.specification.volume and is_new_version and release != "run":
+        warnings.append((await snapshot_before_change(call, existing, "update"))[1])
+    if has_changes or values or removed or release != "keep":
+        # The secrets are part of the same write, or the new version could start with the old ones and fail.
         texts = _to_secret_texts(values)
         written = await call.submit(
             UpdateService(
                 existing.id, settings, after_failure, texts, removed, release, secrets_by_command=False
             )
         )
-    else:
-        if has_changes:
-            is_new_version = settings.specification != existing.specification
-            if existing.specification.volume and is_new_version and not after_failure:
-                warnings.append((await snapshot_before_change(call, existing, "update"))[1])
-            request = UpdateService(existing.id, settings, after_failure, release=release)
-            written = await call.submit(request)
-        if values:
-            written = await call.submit(SetSecrets(existing.id, _to_secret_texts(values)))
-        if removed:
-            written = await call.submit(RemoveSecrets(existing.id, removed))
     changes = describe_changes(call, existing)
     changes += [SettingChange(SECRET_PREFIX + key, "set") for key in sorted(values)]
     changes += [SettingChange(SECRET_PREFIX + key, "removed") for key in removed]

@@ -487,7 +487,7 @@ async def _restore_from(
 
 
 def _find_rollback_snapshot(call: ApiCall[Any], service: Service) -> VolumeSnapshot | None:
-    if service.release.state != "passed":
+    if service.release.is_guarded and service.release.state != "passed":
         return None  # The release has not changed the volume, so a restore would only remove later writes.
     before = call.core.catalog.previous_specification(service.id, with_volume=True)
     updates = (
@@ -505,7 +505,7 @@ def _refuse_futile_rollback(call: ApiCall[types.RollbackRequest], service: Servi
     name, with_volume = call.core.display_name(service), call.body.restore_volume
     is_empty = call.core.catalog.rollback_settings(service.id) == ServiceSettings.from_service(service)
     hint = "No older version is kept. Deploy the version that you want."
-    if service.release.reverted and (with_volume or is_empty):
+    if service.release.reverted and service.release.is_guarded and (with_volume or is_empty):
         text = f"The last release of {name} failed, so the version before is already in effect with its data."
         older = (
             f"To go back to version {version}, roll back without `--with-volume`, then choose a snapshot "

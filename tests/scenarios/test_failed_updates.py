@@ -1,0 +1,175 @@
+"""The group restores the previous version after an update that crashes, and only after such an update."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+from sim_groups import start_sim_group
+
+from colla.core.services.requests import (
+    CreateService,
+    ModifyService,
+    ServiceWritten,
+    SetActive,
+    UpdateService,
+)
+from colla.model.service import VolumeSpec
+from colla.model.service_settings import ServiceSettings
+from sim.environment import CRASHES, EXITS_AT_ONCE, SLOW_TO_START, WELL_BEHAVED
+from sim.group import DEFAULT_CONTRIBUTION
+
+pytestmark = pytest.mark.extended
+
+
+class UpdatedService:
+    """A running service. In a group of several nodes, the owner's node runs nothing itself."""
+
+    def __init__(self, nodes: int, volume: VolumeSpec | None = None) -> None:
+        contribution = replace(DEFAULT_CONTRIBUTION, environments=("static", "process"))
+        self.group = group = start_sim_group(nodes, contribution=contribution, settle_s=2.0)
+        if nodes > 1:
+            group[0].contribute(replace(group[0].settings.contribution, paused=True))
+        self.id = group.deploy("shop", 1, volume=volume)
+        self.wait_for("")
+        group.run(10.0)
+
+    def get_service(self):
+        return self.group.get_up_hosts()[0].core.catalog.service(self.id)
+
+    def update(self, command: str, /, release: str = "watch", **changes) -> None:
+        before = self.get_service()
+        wanted = replace(before.specification, **{"command": (command,)} | changes)
+        settings = replace(ServiceSettings.from_service(before), specification=wanted)
+        written = self.group.call(self.group[0], UpdateService(self.id, settings, release=release))
+        assert isinstance(written, ServiceWritten)
+
+    def set_behavior(self, behavior) -> None:
+        for host in self.group.hosts:
+            host.environment.behavior = behavior
+
+    def wait_for(self, command: str) -> None:
+        """Run until the version with `command` is in effect, has passed, and is the only one that serves."""
+
+        def is_done() -> bool:
+            service, hosts = self.get_service(), self.group.get_serving_hosts(self.id)
+            found = [one.specification for host in hosts for one in host.environment.get_replicas(self.id)]
+            is_wanted = "".join(service.specification.command) == command
+            return is_wanted and service.release.is_proven and found == [service.specification]
+
+        self.group.run_until(is_done, 180.0, f"the version {command!r} serves")
+
+
+@pytest.mark.parametrize("volume", [None, VolumeSpec()], ids=["stateless", "stateful"])
+@pytest.mark.parametrize("nodes", [1, 4])
+def test_crashing_update_is_restored_without_the_deploying_node(nodes, volume):
+    shop = UpdatedService(nodes, volume)
+    shop.update("false")
+    if nodes > 1:
+        shop.group.crash(shop.group[0])
+    shop.wait_for("")
+    assert shop.get_service().release.reverted
+
+
+def test_version_that_crashes_after_its_release_command_is_restored():
+    shop = UpdatedService(1)
+    shop.update("false", "run", release_command=("true",))
+    shop.wait_for("")
+    assert len(shop.group[0].environment.release_runs) == 1
+
+
+@pytest.mark.parametrize("nodes", [1, 4])
+def test_version_that_has_served_survives_later_crashes(nodes):
+    shop = UpdatedService(nodes, VolumeSpec())
+    shop.set_behavior(replace(CRASHES, crash_after_s=0.01))
+    shop.update("two")
+    shop.group.run_until(lambda: shop.get_service().release.state == "passed", 30.0, "it has served")
+    shop.set_behavior(EXITS_AT_ONCE)
+    shop.group.run(30.0)
+    shop.set_behavior(WELL_BEHAVED)
+    shop.wait_for("two")
+
+
+@pytest.mark.parametrize(("stays_s", "expected"), [(1.0, "failed"), (None, "passed")])
+def test_worker_must_stay_up_to_count_as_serving(stays_s, expected):
+    shop = UpdatedService(1)
+    shop.set_behavior(replace(WELL_BEHAVED, crash_after_s=stays_s))
+    shop.update("", command=(), environment="process", workers={"bot": ("two",)})
+    shop.group.run(20.0)
+    assert shop.get_service().release.state == expected
+
+
+@pytest.mark.parametrize("fault", ["node", "quorum"])
+def test_fault_of_the_group_does_not_fail_an_update(fault):
+    shop = UpdatedService(4, VolumeSpec())
+    group = shop.group
+    shop.set_behavior(SLOW_TO_START)
+    shop.update("two")
+
+    def find_starting():
+        replicas = (
+            (host, one) for host in group.get_up_hosts() for one in host.environment.get_replicas(shop.id)
+        )
+        return [host for host, one in replicas if one.specification.version == 2 and one.launched]
+
+    for _ in range(3):
+        group.run_until(lambda: bool(find_starting()), 120.0, "the new version starts")
+        (primary,) = find_starting()
+        lost = [primary] if fault == "node" else [one for one in group.hosts[1:] if one is not primary]
+        group.crash(*lost)
+        group.run_until(lambda host=primary: host not in find_starting(), 60.0, "the start is interrupted")
+        for host in lost:
+            group.restart(host)
+    shop.wait_for("two")
+    assert shop.get_service().release.crashes == 0
+
+
+def test_crash_on_one_node_lets_another_node_try():
+    shop = UpdatedService(4, VolumeSpec())
+    (primary,) = shop.group.get_serving_hosts(shop.id)
+    primary.environment.behavior = EXITS_AT_ONCE
+    shop.update("two")
+    shop.wait_for("two")
+
+
+@pytest.mark.parametrize("sequel", ["nothing", "restart", "failure", "update"])
+def test_rollback_never_goes_to_a_failed_version(sequel):
+    shop = UpdatedService(1, VolumeSpec())
+    owner = shop.group[0]
+    for command in ("one", "two"):
+        shop.update(command)
+        shop.wait_for(command)
+    for _ in range(2 if sequel == "failure" else 1):
+        shop.update("false")
+        shop.wait_for("two")
+    assert owner.core.catalog.previous_specification(shop.id, with_volume=True).command == ("two",)
+    if sequel == "restart":
+        shop.group.call(owner, ModifyService(shop.id, shop.get_service().specification))
+    elif sequel == "update":
+        shop.update("three")
+    target = owner.core.catalog.rollback_settings(shop.id).specification
+    assert target.command == ("two" if sequel == "update" else "one",)
+
+
+def test_version_that_never_served_is_not_restored():
+    shop = UpdatedService(1)
+    broken = replace(shop.get_service().specification, name="blog", command=("false",))
+    shop.id = shop.group.call(shop.group[0], CreateService(broken, 1, True, release="watch")).service
+    shop.group.services[shop.id] = "blog"
+    shop.group.run(10.0)
+    shop.update("false", env={"STEP": "2"})
+    shop.group.run(20.0)
+    assert shop.get_service().specification.env == {"STEP": "2"}
+    shop.update("fixed")
+    shop.wait_for("fixed")
+
+
+def test_failure_does_not_undo_a_later_change_of_access():
+    shop = UpdatedService(1)
+    shop.update("one", public=True)
+    shop.wait_for("one")
+    shop.group.call(shop.group[0], SetActive(shop.id, False))
+    shop.update("false")
+    shop.update("false", "keep", public=False)
+    shop.group.call(shop.group[0], SetActive(shop.id, True))
+    shop.group.run(20.0)
+    assert not shop.get_service().specification.public
