@@ -4,7 +4,7 @@ For each call, the binding builds several Python objects, copies the data throug
 event loop through its pipe even if the result is ready. A request between two nodes makes four such calls.
 
 Invariants:
-- Only the versions in `DIRECT_VERSIONS` are called directly. Any other version goes through the binding.
+- The installed version is `iroh_patches.IROH_VERSION`, which is checked before an endpoint is bound.
 - Every Rust future and buffer is freed exactly once, also when the caller is canceled.
 - The GIL is released during every call into iroh, whose thread may hold a lock while it waits for the GIL.
 
@@ -23,13 +23,8 @@ from typing import Any
 import iroh
 from iroh import iroh_ffi
 
-from colla.node.links.endpoint import find_iroh_version
-
-DIRECT_VERSIONS = ("1.2.0",)
-"""The versions of `iroh` whose C interface this module was tested against."""
-IS_SUPPORTED = find_iroh_version() in DIRECT_VERSIONS
-
 _ffi: Any = iroh_ffi
+_lib = _ffi._UniffiLib
 _POLL_READY = 0
 _LENGTH_BYTES = 4
 """UniFFI puts this many bytes of big-endian length before a byte string."""
@@ -96,13 +91,10 @@ class _BytesView(ctypes.Structure):
     _fields_ = (("length", ctypes.c_int32), ("data", ctypes.c_char_p))
 
 
-if IS_SUPPORTED:
-    _lib = _ffi._UniffiLib
-    _make_buffer = _lib[
-        "ffi_iroh_ffi_rustbuffer_from_bytes"
-    ]  # Indexing leaves the binding's own types alone.
-    _make_buffer.argtypes = (_BytesView, ctypes.POINTER(_ffi._UniffiRustCallStatus))
-    _make_buffer.restype = _ffi._UniffiRustBuffer
+# Indexing returns a new function object, which leaves the binding's own argument types alone.
+_make_buffer = _lib["ffi_iroh_ffi_rustbuffer_from_bytes"]
+_make_buffer.argtypes = (_BytesView, ctypes.POINTER(_ffi._UniffiRustCallStatus))
+_make_buffer.restype = _ffi._UniffiRustBuffer
 
 
 class DirectStreamCalls:

@@ -664,7 +664,7 @@ class IrohLinks:
         port.
 
         Raises:
-            CollaError: `port_in_use` or `cannot_bind`.
+            CollaError: `port_in_use`, `cannot_bind` or `wrong_iroh_version`.
         """
         endpoint, bound = await bind_endpoint(secret, port, group_alpn, bind_host)
         links = cls(endpoint, secret, bound, group_alpn, events, bind_host)

@@ -301,7 +301,7 @@ class IrohStream:
         self._counters = counters
         self._on_end: Callable[[IrohStream], None] | None = on_end
         self._pending: dict[asyncio.Future[Any], None] = {}
-        self._direct = iroh_calls.DirectStreamCalls() if iroh_calls.IS_SUPPORTED else None
+        self._direct = iroh_calls.DirectStreamCalls()
         self._turn_bytes = 0
         self._finished = False
         self._read_bytes = QUIET_READ_BYTES
@@ -317,14 +317,11 @@ class IrohStream:
         if self._receiving is None:
             raise LinkError(self.close_reason)
         size = min(max_bytes, self._read_bytes)
-        if self._direct is None:
-            data = await self._run(self._receiving.read(size))
-        else:
-            try:
-                data = await self._direct.read(self._receiving, size)
-            except (iroh.IrohError, asyncio.CancelledError) as error:
-                raise self._translate_error(error) from None
-            self._count_call(self._direct, len(data))
+        try:
+            data = await self._direct.read(self._receiving, size)
+        except (iroh.IrohError, asyncio.CancelledError) as error:
+            raise self._translate_error(error) from None
+        self._count_call(len(data))
         self._read_bytes = READ_BYTES_MAX if len(data) >= QUIET_READ_BYTES else QUIET_READ_BYTES
         self._counters.stream_bytes_in += len(data)
         if not data:
@@ -341,19 +338,16 @@ class IrohStream:
             if self._sending is None:
                 raise LinkError(self.close_reason)
             piece = data[start : start + WRITE_BYTES_MAX]
-            if self._direct is None:
-                await self._run(self._sending.write_all(piece))
-            else:
-                try:
-                    await self._direct.write(self._sending, piece)
-                except (iroh.IrohError, asyncio.CancelledError) as error:
-                    raise self._translate_error(error) from None
-                self._count_call(self._direct, len(piece))
+            try:
+                await self._direct.write(self._sending, piece)
+            except (iroh.IrohError, asyncio.CancelledError) as error:
+                raise self._translate_error(error) from None
+            self._count_call(len(piece))
             self._counters.stream_bytes_out += len(piece)
 
-    def _count_call(self, direct: iroh_calls.DirectStreamCalls, size_bytes: int) -> None:
-        self._turn_bytes = 0 if direct.has_waited else self._turn_bytes + size_bytes + CALL_COST_BYTES
-        direct.has_waited = False
+    def _count_call(self, size_bytes: int) -> None:
+        self._turn_bytes = 0 if self._direct.has_waited else self._turn_bytes + size_bytes + CALL_COST_BYTES
+        self._direct.has_waited = False
 
     async def _end_turn(self) -> None:
         self._turn_bytes = 0
@@ -411,8 +405,7 @@ class IrohStream:
             self.close_reason = close_reason
         for operation in list(self._pending):
             operation.cancel()
-        if self._direct is not None:
-            self._direct.cancel()
+        self._direct.cancel()
         self._notify_if_closed()
         return sending, receiving
 

@@ -7,7 +7,7 @@ import iroh
 from iroh import iroh_ffi
 from waiting import eventually
 
-from colla.node.links.endpoint import install_finalizer_thread
+from colla.node.links.iroh_patches import install_finalizer_thread
 
 
 async def test_cyclic_garbage_is_freed_once_on_separate_thread(monkeypatch):

@@ -6,27 +6,36 @@ import asyncio
 import importlib.metadata
 import inspect
 import socket
+import tomllib
+from pathlib import Path
+from typing import Any
 
 import iroh
 import pytest
 from waiting import eventually
 
 from colla.model.errors import CollaError
-from colla.node.links import FRAME_BYTES_MAX, LinkError, endpoint, iroh_calls
+from colla.node.links import FRAME_BYTES_MAX, LinkError, iroh_calls, iroh_patches
 from colla.node.links.endpoint import describe_error, parse_close_reason
 from colla.node.links.iroh_links import LinkHello, LinkListener
 from colla.node.links.reachability import Reachability
 
 
+@pytest.fixture
+def unpatched_builder() -> Any:
+    """A second copy of the binding's buffer builder, since other tests may have patched the first."""
+    source = inspect.getsource(iroh.iroh_ffi._UniffiRustBufferBuilder)
+    exec(source, names := dict(vars(iroh.iroh_ffi)))
+    return names["_UniffiRustBufferBuilder"]
+
+
 def test_iroh_still_needs_the_patch() -> None:
     """If this fails, iroh has fixed its slow buffer copy. Delete our patch and the call that installs it."""
-    assert endpoint.patch_slow_copy()
-    for original in (endpoint.ORIGINAL_WRITE, endpoint.ORIGINAL_PACK_INTO):
-        source = inspect.getsource(original)
-        assert "enumerate(" in source and "self.rbuf.data[self.rbuf.len + i] = byte" in source
+    source = inspect.getsource(iroh.iroh_ffi._UniffiRustBufferBuilder)
+    assert source.count("self.rbuf.data[self.rbuf.len + i] = byte") == 2
 
 
-def test_patch_copies_same_bytes_as_original() -> None:
+def test_patch_copies_same_bytes_as_original(unpatched_builder: Any) -> None:
     def lowered(write, pack_into) -> bytes:
         builder = iroh.iroh_ffi._UniffiRustBufferBuilder()
         pack_into(builder, 4, ">i", 5)
@@ -37,17 +46,20 @@ def test_patch_copies_same_bytes_as_original() -> None:
         buffer.free()
         return copied
 
-    original = lowered(endpoint.ORIGINAL_WRITE, endpoint.ORIGINAL_PACK_INTO)
-    assert lowered(endpoint._write, endpoint._pack_into) == original
+    original = lowered(unpatched_builder.write, unpatched_builder._pack_into)
+    assert lowered(iroh_patches._write, iroh_patches._pack_into) == original
 
 
-def test_iroh_version_is_that_of_the_installed_package() -> None:
-    assert endpoint.find_iroh_version() == importlib.metadata.version("iroh")
+def test_colla_requires_exactly_the_patched_version() -> None:
+    project = tomllib.loads((Path(__file__).parents[4] / "pyproject.toml").read_text("utf-8"))["project"]
+    assert f"iroh=={iroh_patches.IROH_VERSION}" in project["dependencies"]
 
 
-def test_other_iroh_version_is_not_patched(monkeypatch) -> None:
-    monkeypatch.setattr(endpoint, "find_iroh_version", lambda: "9.9.9")
-    assert not endpoint.patch_slow_copy()
+async def test_other_iroh_version_is_refused(bind, monkeypatch) -> None:
+    monkeypatch.setattr(importlib.metadata, "version", lambda _: "1.2.1")
+    with pytest.raises(CollaError, match=r"iroh 1\.2\.1 is installed") as error:
+        await bind(1)
+    assert error.value.code == "wrong_iroh_version" and iroh_patches.IROH_VERSION in error.value.hint
 
 
 async def test_port_in_use_is_reported(bind) -> None:
@@ -251,14 +263,7 @@ async def test_idle_links_are_closed_unless_pinned_or_busy(bind, monkeypatch) ->
     await stream.abort()
 
 
-def test_the_locked_iroh_is_called_directly() -> None:
-    """If this fails after an update, compare `iroh_calls` with the new binding and add its version."""
-    assert iroh_calls.IS_SUPPORTED
-
-
-@pytest.mark.parametrize("direct", [True, False])
-async def test_streams_yield_to_the_loop_and_fail_cleanly(bind, monkeypatch, direct: bool) -> None:
-    monkeypatch.setattr(iroh_calls, "IS_SUPPORTED", direct)
+async def test_streams_yield_to_the_loop_and_fail_cleanly(bind) -> None:
     (a, heard_a), (b, heard_b) = await bind(1), await bind(2)
     assert await a.dial(b.node_id, (f"127.0.0.1:{b.port}",))
     await heard_b.until(lambda: heard_b.opened)
