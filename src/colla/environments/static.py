@@ -35,7 +35,6 @@ from colla.environments.protocol import (
     ReplicaStats,
     StopSignal,
 )
-from colla.environments.response_cache import CachingConnection, ResponseCache
 from colla.environments.runtime import ReplicaPaths, check_artifact, count_artifact, make_error
 from colla.environments.server import make_builtin_info
 from colla.http_server import RedactingServer
@@ -367,9 +366,8 @@ class StaticReplica:
         self._paths = paths
         self._site = site
         self._encodings: dict[str, frozenset[str]] = {}
-        self._responses = ResponseCache()
         self._server = RedactingServer(
-            self._handle_and_cache, access_log=None, keepalive_timeout=IDLE_TIMEOUT_S
+            self._handle_request, access_log=None, keepalive_timeout=IDLE_TIMEOUT_S
         )
         self._listener: asyncio.Server | None = None
         self._ended: asyncio.Future[ReplicaExit] = asyncio.get_running_loop().create_future()
@@ -379,9 +377,7 @@ class StaticReplica:
         self._listener = await start_local_server(self._connection, self._paths.endpoint)
 
     def _connection(self) -> asyncio.Protocol:
-        if len(self._server.connections) >= CONNECTIONS_MAX:
-            return RejectingProtocol()
-        return CachingConnection(self._server(), self._responses)
+        return self._server() if len(self._server.connections) < CONNECTIONS_MAX else RejectingProtocol()
 
     async def wait_until_listening(self) -> None:
         """Return immediately, because the site listens from the start."""
@@ -413,11 +409,6 @@ class StaticReplica:
     def stats(self) -> ReplicaStats:
         """Return empty statistics, because all sites share one process and cannot be measured separately."""
         return ReplicaStats(replica=self._spec.replica)
-
-    async def _handle_and_cache(self, request: web.BaseRequest) -> web.StreamResponse:
-        response = await self._handle_request(request)
-        CachingConnection.observe(request, response)
-        return response
 
     async def _handle_request(self, request: web.BaseRequest) -> web.StreamResponse:
         if request.method not in ("GET", "HEAD"):

@@ -20,7 +20,6 @@ from colla.environments.static import (
     CACHED_FILE_BYTES_MAX,
     ByteRange,
     StaticDriver,
-    StaticReplica,
     StaticSite,
     content_type,
     parse_accept_encoding,
@@ -350,30 +349,3 @@ async def test_idle_connection_does_not_delay_stop(root, tmp_path):
     await replica.stop("SIGTERM", 3600.0)
     assert await reader.read() == b""
     writer.close()
-
-
-async def test_repeated_responses_equal_the_first_and_skip_the_handler(browser: Browser, monkeypatch) -> None:
-    handled, handle = [], StaticReplica._handle_request
-
-    async def note(self: StaticReplica, request: aiohttp.web.BaseRequest) -> aiohttp.web.StreamResponse:
-        handled.append(request.path)
-        return await handle(self, request)
-
-    monkeypatch.setattr(StaticReplica, "_handle_request", note)
-    monkeypatch.setattr("colla.environments.response_cache.LIFETIME_S", 3600.0)
-    etag = (await browser.send_request("/"))[1]["ETag"]
-    cases = [
-        ("/", "GET", {}, 200),
-        ("/", "HEAD", {}, 200),
-        ("/", "GET", {"If_None_Match": etag}, 304),
-        ("/", "GET", {"Range": "bytes=0-3"}, 206),
-        ("/style.css", "GET", {}, 200),
-        ("/docs", "GET", {}, 308),
-    ]
-    first = [await browser.send_request(f"{path}?a", method, **more) for path, method, more, _ in cases]
-    handled.clear()
-    for (path, method, more, status), before in zip(cases, first, strict=True):
-        again = await browser.send_request(f"{path}?b", method, **more)
-        assert (again[0], again[2]) == (status, before[2])
-        assert again[1]["Location"] == "/docs/?b" if status == 308 else status == 206 or again == before
-    assert handled == ["/", "/docs"]
