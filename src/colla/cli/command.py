@@ -42,7 +42,6 @@ from colla.model.errors import CollaError
 from colla.process_identity import ProcessIdentity
 
 WAIT_S = 60.0
-TYPER_EXCEPTIONS = (typer.Exit, typer.BadParameter, typer.Abort)
 COMMANDS_WITH_ARGUMENTS = ("run", "exec")
 """The commands whose arguments are a service, and then another program's command line."""
 
@@ -254,7 +253,7 @@ def _wrap_handler(handler: CommandHandler, names: Iterable[str]) -> Callable[...
             arguments[name] = option_group(
                 **{field.name: arguments.pop(field.name) for field in dataclasses.fields(option_group)}
             )
-        code = run_command(context, lambda: handler(context, **arguments), TYPER_EXCEPTIONS)
+        code = run_command(context, lambda: handler(context, **arguments))
         if code:
             raise typer.Exit(code)
 

@@ -1,7 +1,6 @@
 """One invocation of a command: its context, its event loop, its polling, and its exit code.
 
 `run_command` turns errors into a message, a hint and an exit code (see `EXIT_CODE_MEANINGS` in `cli/app.py`).
-This module does not import Typer, so that `colla status` can run without it.
 """
 
 from __future__ import annotations
@@ -15,6 +14,8 @@ import threading
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import TypeVar
+
+import typer
 
 from colla.api import paths as directories
 from colla.cli.output import CommandOutput
@@ -103,16 +104,8 @@ class CommandContext:
             raise CollaError("not_confirmed", unchanged, "Confirm the prompt, or pass --yes.")
 
 
-def run_command(
-    context: CommandContext,
-    handler: Callable[[], Awaitable[None]],
-    reraised: tuple[type[Exception], ...] = (),
-) -> int:
-    """Run `handler` in a new event loop, print any error, and return the process exit code.
-
-    Args:
-        reraised: The exceptions that the caller reports itself.
-    """
+def run_command(context: CommandContext, handler: Callable[[], Awaitable[None]]) -> int:
+    """Run `handler` in a new event loop, print any error, and return the process exit code."""
 
     async def run_until_signal() -> None:
         # Treat SIGTERM and a closed terminal like Ctrl-C, so that cleanup code runs.
@@ -139,7 +132,7 @@ def run_command(
         # The reader closed the pipe, as `head` does. Redirect stdout so that the flush at exit cannot fail.
         os.dup2(open_descriptor(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return OK
-    except reraised:
+    except (typer.Exit, typer.BadParameter, typer.Abort):
         raise
     except OSError as error:
         _raise_if_debugging(error)

@@ -1,4 +1,4 @@
-"""`colla status`. It has a time limit, so this module and those that it imports do not import Typer."""
+"""`colla status`, which shows the state of all nodes and services."""
 
 from __future__ import annotations
 

@@ -16,7 +16,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from functools import cached_property
 from itertools import zip_longest
 from pathlib import Path
@@ -30,7 +30,6 @@ from colla.cli.wrapping import COLUMN_GAP, fit_columns, wrap_words
 from colla.model.errors import CollaError
 from colla.model.public_json import encode_public
 from colla.model.text import escape_controls, escape_json_controls
-from colla.platforms import IS_WINDOWS
 from colla.platforms.processes import HANGUP_SIGNAL
 
 if TYPE_CHECKING:
@@ -58,9 +57,6 @@ STYLES = {
     "inactive": "dim",
 }
 """The style of each status word, applied when the word is the whole content of a table cell."""
-ANSI_CODES = {"bold": "1", "dim": "2", "italic": "3", "red": "31", "green": "32", "yellow": "33"}
-TERMINAL_VARIABLES = ("FORCE_COLOR", "TTY_COMPATIBLE", "NO_COLOR", "COLUMNS")
-"""The environment variables with which a user overrides what `rich` detects about the terminal."""
 
 
 def _build_rich_text(*pieces: tuple[str, str]) -> Text:
@@ -69,28 +65,13 @@ def _build_rich_text(*pieces: tuple[str, str]) -> Text:
     return Text.assemble(*((escape_controls(text), style) for text, style in pieces))
 
 
-def _apply_style(text: str, style: str) -> str:
-    codes = ";".join(ANSI_CODES[word] for word in style.split())
-    return f"\x1b[{codes}m{text}\x1b[0m" if text and codes else text
-
-
-def _needs_rich_console() -> bool:
-    """Return whether a terminal is unusual, or may show a progress indicator that must stay intact."""
-    return (
-        IS_WINDOWS
-        or os.environ.get("TERM", "").lower() in ("dumb", "unknown")
-        or any(name in os.environ for name in TERMINAL_VARIABLES)
-        or "rich.console" in sys.modules
-    )
-
-
 class _OutputStream:
-    """Writes to stdout or stderr. It avoids the `rich` console, which is slow to load, where it can."""
+    """Writes to stdout or stderr. It imports `rich`, which is slow to load, only for a terminal."""
 
     def __init__(self, *, stderr: bool) -> None:
         self._stderr = stderr
         forced = "FORCE_COLOR" in os.environ or "TTY_COMPATIBLE" in os.environ
-        self.is_terminal = self.console.is_terminal if forced else bool(self._file and self._file.isatty())
+        self.is_terminal = (forced or bool(self._file and self._file.isatty())) and self.console.is_terminal
 
     @property
     def _file(self) -> TextIO | None:
@@ -103,14 +84,6 @@ class _OutputStream:
         from rich.console import Console
 
         return Console(stderr=self._stderr, highlight=False, soft_wrap=True)
-
-    @property
-    def width(self) -> int:
-        """The number of columns of the terminal."""
-        if not _needs_rich_console() and self._file:
-            with suppress(OSError):  # The terminal was closed, or it is not a real one.
-                return os.get_terminal_size(self._file.fileno()).columns or self.console.width
-        return self.console.width
 
     def write_wrapped(self, text: str, style: str = "", *, indent: int = 0) -> None:
         """Write one line of prose. On a terminal it wraps at word boundaries; in a pipe it stays one line."""
@@ -131,16 +104,15 @@ class _OutputStream:
             return [text]
         from rich.cells import cell_len
 
-        width = self.width
+        width = self.console.width
         return wrap_words(escape_controls(text), width, indent if 2 * indent < width else 2, cell_len)
 
     def write_line(self, *pieces: tuple[str, str], end: str = "\n") -> None:
         """Write `(text, style)` pieces with control characters escaped. Styles apply only on a terminal."""
-        if self.is_terminal and _needs_rich_console():
+        if self.is_terminal:
             self.console.print(_build_rich_text(*pieces), end=end)
         elif self._file:
-            styled = (_apply_style(escape_controls(text), style * self.is_terminal) for text, style in pieces)
-            self._file.write("".join(styled) + end)
+            self._file.write("".join(escape_controls(text) for text, _ in pieces) + end)
             self._file.flush()
 
 
@@ -270,7 +242,7 @@ class CommandOutput:
         if title:
             self.print_text(title, "italic")
         cleaned = [[escape_controls(cell) for cell in row] for row in rows]
-        widths = fit_columns([columns, *cleaned], self._stdout.width, cell_len)
+        widths = fit_columns([columns, *cleaned], self._stdout.console.width, cell_len)
         if widths is None:
             for row in cleaned:
                 self.print_pairs(zip(columns, row, strict=False))

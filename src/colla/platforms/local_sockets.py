@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import hmac
 import os
 import socket
 import struct
@@ -45,12 +46,6 @@ ProtocolFactory = Callable[[], asyncio.Protocol]
 def fits_socket_address(path: Path | str) -> bool:
     """Return whether every program can use `path` as the address of a local socket."""
     return IS_WINDOWS or len(os.fsencode(path)) <= SOCKET_PATH_BYTES_MAX
-
-
-def _is_same_secret(received: bytes, expected: bytes) -> bool:
-    import hmac  # It loads OpenSSL, which a command that uses a Unix socket does not need.
-
-    return hmac.compare_digest(received, expected)
 
 
 @contextlib.contextmanager
@@ -195,7 +190,7 @@ class _SecretCheck(asyncio.Protocol):
         self._received += data
         if len(self._received) < SECRET_BYTES or self not in self._waiting:
             return
-        if not _is_same_secret(self._received, self._expected):
+        if not hmac.compare_digest(self._received, self._expected):
             self._reject()
             return
         del self._waiting[self]
@@ -257,7 +252,7 @@ async def connect_loopback(path: Path) -> socket.socket:
             await loop.sock_sendall(connection, secret)
             while (left := SECRET_BYTES - len(received)) and (more := await loop.sock_recv(connection, left)):
                 received += more
-        if not _is_same_secret(received, expected):
+        if not hmac.compare_digest(received, expected):
             raise ConnectionRefusedError(f"another program listens on the port in {path}")
         on_error.pop_all()
     return connection
