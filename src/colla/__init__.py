@@ -6,11 +6,9 @@ Programs use `colla.Client` to call the API of the local node.
 from __future__ import annotations
 
 import importlib
+from typing import TYPE_CHECKING, Any
 
-TYPE_CHECKING = False  # Importing `typing` here would load it before `colla.compact_imports` takes effect.
 if TYPE_CHECKING:
-    from typing import Any
-
     from colla.client.client import Client
 
 __version__ = "0.1.0"

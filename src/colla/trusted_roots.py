@@ -1,7 +1,7 @@
 """The certificate authorities that outgoing HTTPS requests trust, loaded only when a request needs them.
 
-In the node and its environments, aiohttp's default context trusts nothing (see `colla.compact_imports`), so
-each HTTPS request must pass the result of `load_trusted_roots`.
+aiohttp's default context trusts only the system's roots, which some systems lack, so each HTTPS request
+passes the result of `load_trusted_roots`.
 """
 
 from __future__ import annotations

@@ -32,9 +32,8 @@ CONTAINER_RUNTIME_NAME = "run/container"
 CATALOGS_NAME = ".shelf"  # pinned
 NEW_GROUP_PREFIX = ".new-"
 """The prefix of a group directory while it is being created."""
-NODE_MODULE_ARGUMENTS = ("-P", "-X", "no_debug_ranges", "-m", "colla.node")
-"""Python's arguments for running a node. `-P` keeps it from importing files in the working directory, and
-the node needs less memory without the column numbers that tracebacks could show."""
+NODE_MODULE_ARGUMENTS = ("-P", "-m", "colla.node")
+"""Python's arguments for running a node. `-P` keeps it from importing files in the working directory."""
 
 
 def find_data_directory(override: Path | None = None) -> Path:

@@ -10,9 +10,6 @@ The second form prints the OpenAPI document of the environment protocol.
 
 from __future__ import annotations
 
-import colla.compact_imports  # noqa: F401  # It affects only the modules that are imported after it.
-
-# isort: split
 import argparse
 import asyncio
 import os

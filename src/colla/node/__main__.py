@@ -6,9 +6,6 @@ MB). Other versions of colla execute it too (`upgrades/program_switch.py`), so i
 
 from __future__ import annotations
 
-import colla.compact_imports  # noqa: F401  # It affects only the modules that are imported after it.
-
-# isort: split
 import argparse
 import asyncio
 import logging
