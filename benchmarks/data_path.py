@@ -15,8 +15,9 @@ alternate `--repeat` times, so that changes in machine load affect them all, and
 *CPU* is the time per request of the nodes or of the proxies, without the origin and wrk. The site responds to
 a POST with status 405, after the request has traveled the whole path.
 
-Two more cases show what the route cache is worth. *Browser* sends a browser's headers with a new query and
-validator each time. *Uncached* also changes a cookie each time, so that no request takes the fast path.
+The main case is *browser*, which sends a browser's headers with a new query and validator each time. The
+others bound it. *Uncached* also changes a cookie each time, so that no request takes the gateway's fast path.
+*Page* repeats one request without those headers, which no real visitor does.
 """
 
 from __future__ import annotations
@@ -179,9 +180,8 @@ def main() -> None:
     if missing := [one for one in ("nginx", "wrk", "openssl") if shutil.which(one) is None]:
         raise SystemExit(f"This benchmark needs {', '.join(missing)} on the PATH.")
     every_route = ("nginx", "local", "nginx-TLS-nginx", "remote")
-    cases = [("page", route) for route in every_route] + [("POST", "local"), ("POST", "remote")]
-    cases += [("file", "nginx-TLS-nginx"), ("file", "remote")]
-    cases += [(case, route) for case in ("browser", "uncached") for route in every_route]
+    cases = [(case, route) for case in ("browser", "uncached", "page") for route in every_route]
+    cases += [("POST", "local"), ("POST", "remote"), ("file", "nginx-TLS-nginx"), ("file", "remote")]
     runs: dict[tuple[str, str], list[WrkResult]] = {
         one: [] for one in cases if re.search(options.only, " ".join(one))
     }

@@ -33,8 +33,8 @@ time_status() {
 }
 export -f time_status
 print_median() { sort -n "$XDG_DATA_HOME/times" | awk 'NR == 16 { printf "| %.3f ", $1 / 1e9 }'; }
-echo "| Processes | PSS, MB | Target | Resident, MB | Anonymous, MB | Status, s | On a terminal, s | Target |"
-echo "| --- | --- | --- | --- | --- | --- | --- | --- |"
+echo "| Processes | PSS, MB | Resident, MB | Anonymous, MB | Status, s | On a terminal, s |"
+echo "| --- | --- | --- | --- | --- | --- |"
 for _ in $(seq "$2"); do
     export XDG_DATA_HOME=$(mktemp -d)
     trap remove_node EXIT
@@ -42,13 +42,13 @@ for _ in $(seq "$2"); do
     sleep 42  # A node stops an environment that has been unused for 30 s.
     for pid in $(pgrep -f "$XDG_DATA_HOME/"); do cat "/proc/$pid/smaps_rollup"; done | awk '
         { mb[$1] += $2 * 1024 / 1e6; lines[$1] += 1 }
-        END { printf "| %d | %.1f | 80 | %.1f | %.1f ", lines["Pss:"],
+        END { printf "| %d | %.1f | %.1f | %.1f ", lines["Pss:"],
               mb["Pss:"], mb["Rss:"], mb["Anonymous:"] }'
     time_status >/dev/null
     print_median
     SHELL=$BASH quietly script -qec 'stty cols 100; time_status' /dev/null
     print_median
-    echo "| 0.25 |"
+    echo "|"
     trap - EXIT
     remove_node
 done

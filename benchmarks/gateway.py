@@ -3,7 +3,8 @@
     python benchmarks/gateway.py [--requests 6000] [--clients 32] [--repeat 3]
 
 Method. The program (aiohttp, on a Unix socket and a TCP port), the gateway and a closed-loop keep-alive
-client each run in their own process, on loopback. Three routes are compared:
+client each run in their own process, on loopback. The client sends a browser's headers, with a new query and
+validator each time. Three routes are compared:
 
 - *direct*: the client connects to the program over TCP.
 - *gateway*: through the gateway to a local replica, over its Unix socket.
@@ -49,7 +50,8 @@ LOCATED = ResolvedService(
     SERVICE, "bench", "friends", (UpstreamLocation(ReplicaId(b"r" * 16), NodeId(b"n" * 32), "node", 0.0),)
 )
 REQUEST = (
-    "GET /{size}?page=1 HTTP/1.1\r\nHost: bench.localhost\r\n"
+    "GET /{size}?page={number} HTTP/1.1\r\nHost: bench.localhost\r\n"
+    'If-None-Match: "{number}"\r\n'
     "User-Agent: Mozilla/5.0 (X11; Linux x86_64; rv:128.0) Gecko/20100101 Firefox/128.0\r\n"
     "Accept: text/html,application/xhtml+xml,application/xml;q=0.9,*/*;q=0.8\r\n"
     "Accept-Language: en-US,en;q=0.5\r\nAccept-Encoding: gzip, deflate, br\r\nConnection: keep-alive\r\n\r\n"
@@ -140,7 +142,6 @@ class TimedConnection(asyncio.Protocol):
     """One closed-loop connection. `times` holds the duration of each request, in seconds."""
 
     def __init__(self, size: int, requests: int) -> None:
-        self.request = REQUEST.format(size=size).encode()
         self.size, self.left, self.times = size, requests, []
         self.done = asyncio.get_running_loop().create_future()
         self.missing, self.head = 0, b""
@@ -152,8 +153,9 @@ class TimedConnection(asyncio.Protocol):
 
     def send_request(self) -> None:
         self.missing, self.head = -1, b""
+        request = REQUEST.format(size=self.size, number=self.left).encode()
         self.sent_at = time.perf_counter()
-        self.transport.write(self.request)
+        self.transport.write(request)
 
     def data_received(self, data: bytes) -> None:
         if self.missing < 0:

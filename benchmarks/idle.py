@@ -33,7 +33,6 @@ from colla.model.service import ResourceLimits
 
 QUIET_S = 30.0
 TARGET_KBIT = 8.0
-TARGET_MB = 80.0
 
 
 async def sees_nodes(node: RealNode, count: int) -> bool:
@@ -101,7 +100,7 @@ async def measure(count: int, seconds: float, services: int) -> None:
             print(
                 f"| {count} | {services} | {kbit:.1f} | {TARGET_KBIT:.0f} | {statistics.median(memory):.0f} "
                 f"| {max(memory):.0f} |"
-                f" {TARGET_MB:.0f} | {statistics.median(others or [0]):.0f} |"
+                f" {statistics.median(others or [0]):.0f} |"
                 f" {100 * statistics.median(cpu) / took:.1f} % |",
                 flush=True,
             )
@@ -119,10 +118,10 @@ def main() -> None:
     parser.add_argument("--services", type=int, default=0)
     options = parser.parse_args()
     print(
-        "| nodes | services | kbit/s sent per node | target | MB per agent, median | MB, max | target "
+        "| nodes | services | kbit/s sent per node | target | MB per agent, median | MB, max "
         "| MB environment | CPU |"
     )
-    print("| --- | --- | --- | --- | --- | --- | --- | --- | --- |")
+    print("| --- | --- | --- | --- | --- | --- | --- | --- |")
     for count in options.nodes:
         asyncio.run(measure(count, options.seconds, options.services))
 
