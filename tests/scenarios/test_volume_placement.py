@@ -273,6 +273,51 @@ def test_volume_moves_off_node_with_too_little_disk() -> None:
     assert wiki.nodes_with_role("voter") == wiki.describe_disks() == set(group.hosts) - {cramped}
 
 
+def test_voter_without_room_keeps_its_data_until_two_others_have_them() -> None:
+    wiki = StatefulService(group_of(3, surplus_retention_s=3.0))
+    primary = wiki.primary()
+    cramped, offline = (one for one in wiki.group.hosts if one is not primary)
+    offline.power_off()
+    wiki.primary()
+    cramped.contribute(replace(DEFAULT_CONTRIBUTION, disk_bytes=1000))
+    wiki.group.run(20.0)
+    assert cramped in wiki.describe_disks()
+    status = wiki.group.call(primary, DescribeVolume(wiki.service))
+    assert f"{cramped.name}: not enough contributed" in status.trouble
+    assert f"switch on {offline.name}" in status.trouble
+    offline.start()
+    wiki.primary(20.0)
+    wiki.group.run(10.0)
+    assert wiki.describe_disks() == {primary, offline}
+
+
+def test_primary_without_room_moves_although_it_keeps_its_vote() -> None:
+    wiki = StatefulService(group_of(3))
+    cramped = wiki.primary()
+    cramped.contribute(replace(DEFAULT_CONTRIBUTION, disk_bytes=1000))
+    wiki.group.run(10.0)
+    assert wiki.primary() is not cramped
+    assert wiki.nodes_with_role("voter") == set(wiki.group.hosts)
+
+
+def test_last_voter_waits_for_a_new_node_after_the_others_were_disallowed() -> None:
+    group = group_of(3)
+    wiki = StatefulService(group)
+    assert wiki.primary() is group[0]
+    for allowed in (group[1], group[0]):
+        group.call(group[0], SetAllowedNodes(wiki.service, AllowedNodes(nodes=(allowed.node.hex(),))))
+        group.run(5.0)
+    acknowledged = len(wiki.clients.writes)
+    group.run(20.0)
+    assert len(wiki.clients.writes) == acknowledged
+    assert "add a node" in wiki.status().trouble
+    group.grow(4)
+    group.call(group[0], SetAllowedNodes(wiki.service, AllowedNodes(nodes=(group[3].node.hex(),))))
+    wiki.primary(20.0)
+    group.run(5.0)
+    assert wiki.nodes_with_role("voter") == {group[0], group[3]}
+
+
 def test_large_volume_replica_is_replaced_only_after_a_delay() -> None:
     wiki = StatefulService(group_of(4, quick_copy_bytes=100, replace_after_s=20.0))
     voters = wiki.nodes_with_role("voter")

@@ -391,7 +391,7 @@ class PrimaryState:
             self._issue_configuration(replace(configuration, previous=None), now)
             return
         since_s = now.boot_s - self._config.lease_s
-        failing = any(
+        failing = self.lacks_second_disk or any(
             peer.last_contact_s < since_s
             or (node in new.voters and not peer.replicating)
             or self._is_stalled(node, now)
@@ -461,10 +461,12 @@ class PrimaryState:
         if plan.invited is not None:
             self.add_peer(plan.invited, now)
         self.settled = plan.complete
-        if plan.voter_set != configuration.voter_set:
+        # Without a second disk no change of voters could finish, so the volume first needs a non-voter.
+        if plan.voter_set != configuration.voter_set and not self.lacks_second_disk:
             self._propose_change(plan.voter_set, non_voters, now)
             return
         self._proposed_s = inf
+        non_voters = tuple(node for node in non_voters if node not in configuration.voter_set.voters)
         if sorted(non_voters) != sorted(configuration.non_voters):
             self._issue_configuration(replace(configuration, non_voters=non_voters), now)
 
