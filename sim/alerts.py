@@ -8,7 +8,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, NamedTuple
 
-from colla.core.alerts.conditions import classify_tolerance, find_incident_cause, is_first_start_under_way
+from colla.core.alerts.conditions import (
+    classify_tolerance,
+    find_incident_cause,
+    find_single_disk_warning,
+    is_first_start_under_way,
+)
 from colla.core.contract.effects import DeliverAlert, SurveyServices
 from colla.core.contract.events import AlertDeliveryEnded, ServiceRisk, ServicesSurveyed
 from colla.core.services.fault_tolerance import GroupObservation, forecast_failure
@@ -92,5 +97,6 @@ class SimAlertService:
             tolerance = classify_tolerance(own) if own else ""
             known = core.catalog.service(service)
             is_starting = known is not None and is_first_start_under_way(core.context, known, observed, spans)
-            risks.append(ServiceRisk(service, tolerance, "", trouble, "", incident, is_starting))
+            single_disk = find_single_disk_warning(observed.volumes.get(service))
+            risks.append(ServiceRisk(service, tolerance, "", trouble, "", incident, is_starting, single_disk))
         process.post(ServicesSurveyed(effect.id, tuple(risks)))

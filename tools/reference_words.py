@@ -244,8 +244,8 @@ VOLUME = {
         "first. A path that was once in the volume stays in it."
     ),
     "consistency": (
-        "`consistent` or `available`. Default: `available` until three nodes can vote, and `consistent` from "
-        "then on."
+        "`consistent` or `available`. Default: `available` until three stable nodes store it, and "
+        "`consistent` from then on."
     ),
     "replicas": "The number of volume replicas, 1 to 7. Default: 3.",
     "exclude": (

@@ -313,6 +313,20 @@ def test_lost_quorum_is_reported_as_down() -> None:
 
 
 @pytest.mark.extended
+def test_writes_on_one_disk_are_reported() -> None:
+    group = start_group(2)
+    service = group.deploy("wiki", 1, volume=VolumeSpec(consistency="consistent"))
+    group.run(20.0)
+    primary, standby = sorted(group.hosts, key=lambda host: not host.is_serving(service))
+    subscribe(group, primary)
+    expect_silence(group, 60.0)
+    standby.stop()
+    expect(group, "Alert: The writes of wiki are on only one disk")
+    standby.start()
+    expect(group, "Resolved: The writes of wiki are on two disks again")
+
+
+@pytest.mark.extended
 def test_crash_loop_is_reported_and_stopping_the_service_ends_the_alert() -> None:
     group = start_group(1)
     web = group.deploy("web", 1)

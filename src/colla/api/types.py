@@ -409,8 +409,9 @@ class FailureForecastInfo(msgspec.Struct, frozen=True):
         remaining_nodes: The other nodes whose replicas would keep serving.
         candidate_nodes: The nodes on which a replacement replica could start.
         blocked_by: What would be missing: `capacity`, `platform`, `files`, `secrets`, `master` (a node to
-            schedule it), `data` (a copy of the volume), `quorum`, `links` or `gateway`. It is `unverified` if
-            no node has confirmed that it could take over, and empty if nothing is missing.
+            schedule it), `data` (a copy of the volume), `quorum`, `disks` (a second disk for writes), `links`
+            or `gateway`. It is `unverified` if no node has confirmed that it could take over, and empty if
+            nothing is missing.
         capacity_contended: Whether the candidates have capacity for this service, but perhaps not for all
             services that would move.
     """

@@ -115,7 +115,7 @@ class VolumeSpec(msgspec.Struct, frozen=True):
     consistency: Literal["consistent", "available"] | None = msgspec.field(name="writes", default=None)
     """The consistency mode. With `consistent`, a response waits until a quorum has stored the writes before
     it. With `available`, the service keeps running on both sides of a partition. If unset, it is
-    `consistent` from the time when three nodes can vote.
+    `consistent` from the time when three nodes that are online most of the time store it.
     """
     replicas: Annotated[int, Meta(ge=1, le=VOLUME_REPLICAS_MAX)] = msgspec.field(name="seats", default=3)
     """How many nodes store the volume."""

@@ -31,6 +31,7 @@ from colla.model.availability import AvailabilitySpan
 from colla.model.domains import GroupDomain, covers_host
 from colla.model.ids import MemberId, NodeId, ServiceId
 from colla.model.service import Service, unset_secrets_message
+from colla.model.volume import VolumeStatus
 
 NODES_NAMED_MAX = 4
 RECENT_INCIDENT_MS = 60_000
@@ -66,6 +67,11 @@ def is_first_start_under_way(
         for report in observed.reports.values()
         for one in report.services
     )
+
+
+def find_single_disk_warning(volume: VolumeStatus | None) -> str | None:
+    """Return `ServiceRisk.single_disk_warning` for a service with this volume, or without one."""
+    return volume.single_disk_warning if volume and volume.consistency == "consistent" else None
 
 
 def _measure_age(certificate: IssuedCertificate, now_s: float) -> float:

@@ -16,9 +16,12 @@ from collections import defaultdict
 from collections.abc import Iterator
 from typing import Final
 
-from msgspec.structs import replace
-
-from colla.core.alerts.conditions import classify_tolerance, find_incident_cause, is_first_start_under_way
+from colla.core.alerts.conditions import (
+    classify_tolerance,
+    find_incident_cause,
+    find_single_disk_warning,
+    is_first_start_under_way,
+)
 from colla.core.contract.effects import DeliverAlert, SurveyServices
 from colla.core.contract.events import AlertDeliveryEnded, NodeInspected, ServiceRisk, ServicesSurveyed
 from colla.gateway.egress_proxy import PORTS_REFUSED
@@ -90,12 +93,14 @@ class AlertService:
                 risks.append(ServiceRisk(service.id, "", "", trouble, "", incident, is_starting))
                 continue
             tolerance = classify_tolerance((one.outcome, one.blocked_by) for one in report.forecasts.values())
-            risk = ServiceRisk(
-                service.id, tolerance, report.summary, trouble, report.volume_warning, incident
+            summary, fullness, single_disk = (
+                report.summary,
+                report.volume_warning,
+                find_single_disk_warning(volume),
             )
-            if volume and volume.consistency == "consistent":
-                risk = replace(risk, single_disk_warning=volume.single_disk_warning)
-            risks.append(risk)
+            risks.append(
+                ServiceRisk(service.id, tolerance, summary, trouble, fullness, incident, False, single_disk)
+            )
         return tuple(risks)
 
     async def inspect_periodically(self) -> None:
