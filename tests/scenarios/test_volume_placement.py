@@ -318,6 +318,15 @@ def test_last_voter_waits_for_a_new_node_after_the_others_were_disallowed() -> N
     assert wiki.nodes_with_role("voter") == {group[0], group[3]}
 
 
+def test_witness_replaces_one_of_two_required_voters() -> None:
+    wiki = StatefulService(group_of(3), consistency="consistent", replicas=2, min_replicas=2)
+    wiki.group.run(3.0)
+    wiki.primary().power_off()
+    wiki.primary(30.0)
+    wiki.group.run(5.0)
+    assert wiki.nodes_with_role("voter") == set(wiki.group.get_up_hosts())
+
+
 def test_large_volume_replica_is_replaced_only_after_a_delay() -> None:
     wiki = StatefulService(group_of(4, quick_copy_bytes=100, replace_after_s=20.0))
     voters = wiki.nodes_with_role("voter")

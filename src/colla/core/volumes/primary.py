@@ -462,11 +462,14 @@ class PrimaryState:
             self.add_peer(plan.invited, now)
         self.settled = plan.complete
         # Without a second disk no change of voters could finish, so the volume first needs a non-voter.
-        if plan.voter_set != configuration.voter_set and not self.lacks_second_disk:
-            self._propose_change(plan.voter_set, non_voters, now)
+        if plan.voter_set == configuration.voter_set or self.lacks_second_disk:
+            self._proposed_s = inf
+        elif self._propose_change(plan.voter_set, non_voters, now):
             return
-        self._proposed_s = inf
-        non_voters = tuple(node for node in non_voters if node not in configuration.voter_set.voters)
+        # A change of voters that has to wait does not delay the copy to a successor.
+        listed = (*plan.voter_set.voters, *non_voters)
+        non_voters = tuple(node for node in listed if node not in configuration.voter_set.voters)
+        non_voters = non_voters[:NON_VOTERS_MAX]
         if sorted(non_voters) != sorted(configuration.non_voters):
             self._issue_configuration(replace(configuration, non_voters=non_voters), now)
 
@@ -497,17 +500,20 @@ class PrimaryState:
             self._issue_configuration(replace(configuration, switch=phase), now)
         return phase != configuration.switch
 
-    def _propose_change(self, proposed: VoterSet, non_voters: tuple[NodeId, ...], now: Instant) -> None:
+    def _propose_change(self, proposed: VoterSet, non_voters: tuple[NodeId, ...], now: Instant) -> bool:
         """Begin a voter change once a quorum of the new voters has acknowledged a fresh lease renewal.
 
         The failure detector takes seconds to notice a dead node, so being listed as online is not enough.
+
+        Returns:
+            Whether the change has begun.
         """
         configuration = self.configuration
         # A reconfiguration cannot finish without a lease, and an unfinished one makes the next election need
         # more voters.
         if self._lease_start_s() + self._config.lease_s <= now.boot_s:
             self._proposed_s = inf
-            return
+            return False
         if self._proposed_s == inf:
             self._proposed_s = now.boot_s
             self.advance_now(now)
@@ -517,7 +523,7 @@ class PrimaryState:
         viable = quorum.viable_voter_set(proposed, [self._context.me, *responsive])
         if viable is None:
             self.settled = False
-            return
+            return False
         self._proposed_s = inf
         others = [
             node
@@ -533,6 +539,7 @@ class PrimaryState:
             ),
             now,
         )
+        return True
 
     def _candidates(
         self, service: Service, storage_refusal: Callable[[], str], leaving: bool, now: Instant
