@@ -326,6 +326,7 @@ NODE_EVENTS = {
     ),
     "confirmation_delayed": "This node cannot record who holds a name or owns a service. It tries again.",
     "disk_full": "This node's disk is full. The node is read-only until space is freed.",
+    "unsent_writes": "This node stopped being a volume's primary before it had sent a program's last writes.",
     "volume_branched": "Two histories of a volume diverged. The losing one is kept as a branch.",
     "volume_consistent": "A volume has switched to `consistent` mode, and all its volume replicas know it.",
     "volume_corrupt": "A page of a volume is corrupt on this disk, and no online volume replica has it.",

@@ -74,7 +74,7 @@ OTHER_SENTENCES = (
         "{} has published",
     ),
     *("{} This node is set to never", "The upgrade to colla {} was rolled back", "This node is downloading"),
-    *("This node upgrades to", "This node is draining"),
+    *("This node upgrades to", "This node is draining", " It is sending the last writes"),
     # With this error, the node does not start.
     *("{} is corrupt, and the database has no copy", "Restore the file from a backup."),
 )

@@ -234,6 +234,19 @@ def test_reported_problems_are_sent_once_and_resolved_from_any_node() -> None:
     )
 
 
+def test_unsent_writes_are_reported_to_the_services_owner_while_their_node_is_off() -> None:
+    group = start_group(3)
+    service = deploy_on(group, "wiki", group[0])
+    subscribe(group, group[0], is_own_only=True)
+    group[1].post(NodeInspected((("unsent", service.hex(), "Text that the owner must not get."),)))
+    group[1].stop()
+    expect(group, "Alert: The last writes of wiki on n1 were not sent")
+    group[1].start()
+    group.run(10.0)
+    group[1].post(NodeInspected(()))
+    expect(group, "Resolved: The unsent writes of wiki on n1 need no more attention")
+
+
 def test_only_allowed_nodes_can_read_and_use_the_url() -> None:
     group = start_group(4)
     group[2].contribute(DEFAULT_CONTRIBUTION)

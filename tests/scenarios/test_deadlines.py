@@ -147,6 +147,19 @@ def test_primary_whose_program_cannot_be_stopped_gives_up_the_lease() -> None:
     )
 
 
+def test_capture_of_large_last_writes_extends_the_stop_deadline_within_a_limit() -> None:
+    wiki = SimulatedWiki("consistent")
+    slow = wiki.primary
+    slow.environment.stop = lambda effect, done: None  # type: ignore[method-assign]
+    wiki.apply(acts.Modify(at_s=0, service="wiki"))
+    was_primary = []
+    for _ in range(36):
+        slow.post(VolumeTransferProgressed(wiki.service, slow.node))
+        wiki.group.run(5.0)
+        was_primary.append(wiki.clients.get_open_hosts() == [slow])
+    assert all(was_primary[:24]) and not was_primary[-1]
+
+
 def test_voter_that_renews_the_lease_but_stores_nothing_loses_its_vote() -> None:
     """With a witness, every write waits for both volume replicas."""
     wiki = SimulatedWiki("consistent", witness=True)

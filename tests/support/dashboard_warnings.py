@@ -17,7 +17,7 @@ PRODUCERS = {
     "core/volumes/mode_switch.py": "may_begin _find_node_blocker UNDER_WAY",
     "core/volumes/status.py": "_advice _explain_missing_guarantee",
     "model/errors.py": "disk_full_error",
-    "model/volume.py": "nearly_full_warning",
+    "model/volume.py": "nearly_full_warning unsent_writes_warning",
     "node/api/alerts.py": "list_alert_warnings _describe_failure",
     "node/api/audit.py": "secret_rotation_warnings",
     "node/api/fault_tolerance.py": "_describe_unstable _describe_unsupported",
@@ -25,7 +25,7 @@ PRODUCERS = {
     "node/api/members.py": "_get_group_status _list_service_warnings",
     "node/api/upgrades.py": "list_upgrade_warnings describe_incompatibility describe_upgrade",
     "node/api/volume_size.py": "describe_fullness",
-    "node/api/volumes.py": "list_capture_warnings fetch_capture_report",
+    "node/api/volumes.py": "list_capture_warnings list_unsent_write_warnings fetch_capture_report",
     "node/backups/service.py": "list_schedules describe_schedule _synchronize",
     "node/diagnostics.py": (
         "diagnose_core check_administrators list_name_conflicts _list_unapproved_hosts DISK_FULL"
@@ -193,6 +193,9 @@ EXAMPLES: dict[str, list[str]] = {
     # Volumes
     "wiki: the volume is 100% full and refuses uploads: delete some data, or run `colla volume resize wiki "
     "SIZE`.": ["Double its size"],
+    "The last writes of wiki were not sent, and are only on cellar. If the service continues without them, "
+    "they are kept there as a branch that does not expire. Run `colla volume inspect wiki` while that node "
+    "is online.": ["Open wiki"],
     OVER_LIMIT: ["Double its size", "Discard unsaved writes"],
     OVER_LIMIT.replace("wiki", "shop"): ["Ask ben"],
     "wiki: An older version of colla started the service, so extended attributes, hard links and the times "

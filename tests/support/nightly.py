@@ -13,6 +13,7 @@ PARTS = {
         "tests/cluster/test_stateful_apps.py",
         "tests/cluster/test_self_hosted_apps.py",
         "tests/cluster/test_volume_moves.py",
+        "tests/cluster/test_last_writes.py",
         "tests/cluster/test_snapshots.py",
     ),
     # The tests that use tests/support/container_cluster.py share fixed user ids, so they must be in the same

@@ -82,6 +82,21 @@ class ConnectBackInfo(msgspec.Struct, frozen=True):
     code: str
 
 
+class LocalVolumeInfo(msgspec.Struct, frozen=True):
+    """What the local node stores of one service's volume, and what it is doing with it.
+
+    Attributes:
+        state: `running` or `stopping` if the service's program is on this node. After it has stopped,
+            `sending` while its last writes are on their way to other nodes, and `unsent` if they are not.
+            Otherwise `stored`.
+    """
+
+    service: str
+    disk_bytes: int
+    is_primary: bool
+    state: Literal["running", "stopping", "sending", "unsent", "stored"]
+
+
 class LocalNodeInfo(msgspec.Struct, frozen=True):
     """The identity, configuration and current load of the local node.
 
@@ -107,6 +122,7 @@ class LocalNodeInfo(msgspec.Struct, frozen=True):
         connect_back: Why this joining node cannot reach the group, and a code that lets the inviter dial it
             instead. None in all other cases.
         forwarded_bytes: How much the node has forwarded between other nodes since it started.
+        replicated_bytes: How much volume data the node has sent to other nodes since it started.
     """
 
     node: str
@@ -134,6 +150,8 @@ class LocalNodeInfo(msgspec.Struct, frozen=True):
     resources: NodeResources = NodeResources()
     connect_back: ConnectBackInfo | None = None
     forwarded_bytes: int = 0
+    replicated_bytes: int = 0
+    volumes: tuple[LocalVolumeInfo, ...] = ()
 
 
 class ContributeRequest(msgspec.Struct, frozen=True):
@@ -181,7 +199,8 @@ class LeaveRequest(msgspec.Struct, frozen=True):
 
     Attributes:
         skip_drain: Leave at once, without waiting for the replicas to move to other nodes.
-        force: Leave even if the group loses its last administrator or the last copy of some data.
+        force: Leave even if the group loses its last administrator or the last copy of some data, and do not
+            wait for the last writes of programs.
         archive_directory: After the node stops, move its group directory out of this machine's list of
             groups.
     """
@@ -192,9 +211,21 @@ class LeaveRequest(msgspec.Struct, frozen=True):
 
 
 class ShutdownRequest(msgspec.Struct, frozen=True):
-    """A request to stop the node. Its running services stop too, unless `keep_replicas` is true."""
+    """A request to stop the node.
+
+    Attributes:
+        keep_replicas: Leave its replicas running.
+        force: Stop within seconds, even if the last writes of its programs have not been sent by then.
+    """
 
     keep_replicas: bool = False
+    force: bool = False
+
+
+class AbsenceQuery(msgspec.Struct, frozen=True):
+    """A query for the effects of stopping the local node, or of pausing it if `stays_online` is true."""
+
+    stays_online: bool = False
 
 
 class NodeEventsQuery(msgspec.Struct, frozen=True):

@@ -311,6 +311,8 @@ class RolloutMonitor:
         self._client, self._report, self._directory = client, report, directory
         self._started_s = self._checked_s = self._last_viable_s = time.monotonic()
         self.was_ready = False
+        self.on_preparing: Callable[[str], None] = lambda text: None
+        """Receives what a replica is waiting for, such as the last writes of its predecessor."""
 
     async def check(self) -> None:
         """Ask the node how the new version's replicas are doing, and raise an error if they cannot start.
@@ -349,6 +351,9 @@ class RolloutMonitor:
                 raise self._build_start_error(item, why)
         failed = {item.node for item in failures if item in exited or item.node in refusing}
         others = [line for line in why.nodes if line.node not in failed]
+        for line in others:
+            if line.reason.startswith("preparing"):
+                self.on_preparing(f"{line.node} is {line.reason}")
         if version in why.serving_versions or any(_may_still_start(line, bool(failed)) for line in others):
             self._last_viable_s = now
         elif (exited and not others) or (failed and now - self._last_viable_s >= REFUSAL_GRACE_S):

@@ -665,6 +665,8 @@ async def wait_until_ready(
 
     show_progress(0)
     monitor = RolloutMonitor(client, report, directory)
+    if report.specification.volume is not None:
+        monitor.on_preparing = lambda text: progress.update(f"{report.name}: {text}")
     found = await wait_for_replicas(
         client, report.name, desired, wait_s, show_progress, old_replicas, monitor
     )

@@ -121,7 +121,7 @@ CHANGES: Final = {
     "POST contribute": ChangeTexts(
         "change to this node's contribution",
         "`colla node contribute` shows it. Undo a drain with `colla node drain --undo`, and a pause with "
-        "`colla node resume`.",
+        "`colla node resume`. The node keeps sending the last writes of its programs while it is online.",
     ),
     "POST shutdown": ChangeTexts("shutdown of this node", "Start it again with `colla up -d`."),
 }

@@ -6,8 +6,9 @@ import asyncio
 import os
 import signal
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from math import inf
 from pathlib import Path
 from typing import Annotated
 
@@ -15,9 +16,9 @@ import msgspec
 import typer
 
 from colla.api.paths import LOG_NAME, PID_NAME, STOPPING_LOG_PREFIX
-from colla.api.types import ContributeResponse
+from colla.api.types import ContributeResponse, LocalNodeInfo
 from colla.cli.command import TimeoutOption, identify_node, read_node_identity, wait_for_exit
-from colla.cli.context import CommandContext, poll_until
+from colla.cli.context import POLL_INTERVAL_S, CommandContext, poll_until
 from colla.cli.contribution import (
     ContributionOptions,
     apply_contribution_options,
@@ -27,13 +28,14 @@ from colla.cli.contribution import (
     report_contribution_changes,
     warn_about_sandbox,
 )
-from colla.cli.output import format_count, format_replicas
+from colla.cli.output import StatusLine, format_count, format_replicas, format_size
 from colla.cli.up import kill_hung_node, stop_service
 from colla.cli.upgrade import find_upgrading_node
 from colla.client.client import Client
 from colla.model.contribution import AgentKind, Contribution
 from colla.model.errors import CollaError
 from colla.model.text import escape_controls
+from colla.model.volume import unsent_writes_warning
 from colla.process_identity import ProcessIdentity
 from colla.tasks import spawn
 
@@ -44,6 +46,14 @@ SLOW_RESPONSE_S = 1.5
 DRAIN_TIMEOUT_S = 120.0
 LOG_CHUNK_BYTES = 64 * 1024
 LOG_POLL_INTERVAL_S = 0.2
+ABSENCE_TIMEOUT_S = 3.0
+"""How long a stop may be delayed in order to find out what it does to the services."""
+PROGRESS_NOTE_INTERVAL_S = 5.0
+BUSY_STATES = ("running", "stopping", "sending")
+
+ForceOption = Annotated[
+    bool, typer.Option("--force", help="Do not wait until the programs' last writes are on other nodes.")
+]
 
 
 async def down(
@@ -52,12 +62,13 @@ async def down(
         bool,
         typer.Option("--keep-replicas", help="Leave the replicas running. `colla up` reattaches to them."),
     ] = False,
+    force: ForceOption = False,
 ) -> None:
     """Stop this node. To stop a service instead, use `colla stop`.
 
-    The node announces its departure, so the group replaces its replicas immediately. Shutdown takes at most
-    ten seconds. A node that hangs is killed. A node that starts at boot stays stopped until `colla up` or the
-    next boot.
+    Its programs stop at once. The node sends their last writes to other nodes for as long as that makes
+    progress; --force or Ctrl-C ends that wait. The rest takes at most ten seconds, and a node that hangs is
+    killed. A node that starts at boot stays stopped until `colla up` or the next boot.
 
     Examples:
         colla down
@@ -74,12 +85,18 @@ async def down(
     slow_notice = asyncio.get_running_loop().call_later(
         SLOW_RESPONSE_S, context.out.note, "waiting for the node to respond"
     )
-    with relay_shutdown_progress(context), context.out.show_progress("stopping this node"):
+    with relay_shutdown_progress(context), context.out.show_progress("stopping this node") as progress:
         try:
             async with asyncio.timeout(STOP_TIMEOUT_S), context.open_client() as client:
                 node = await client.get_node()
                 name, process = node.name, identify_node(directory, node.pid)
-                await client.shut_down(keep_replicas=keep_replicas)
+                slow_notice.cancel()
+                if not keep_replicas:
+                    await warn_about_absence(context, client)
+                await client.shut_down(keep_replicas=keep_replicas, force=force)
+            if not (keep_replicas or force):
+                await _wait_for_handover(context, progress)
+            until_s = time.monotonic() + STOP_TIMEOUT_S
         except TimeoutError:
             process = _find_unresponsive_node(directory)
         except CollaError as error:
@@ -94,6 +111,77 @@ async def down(
     context.out.print_result(
         {"stopped": name}, f"Stopped the node {name}. Start it again with `colla up -d`."
     )
+
+
+async def _wait_for_handover(context: CommandContext, progress: StatusLine) -> None:
+    """Wait until a stopping node is no volume's primary anymore. Ctrl-C makes the node stop without that."""
+    try:
+        async with context.open_client() as client:
+            try:
+                await follow_last_writes(
+                    context, client, progress, lambda node: not any(one.is_primary for one in node.volumes)
+                )
+            except asyncio.CancelledError:
+                context.out.note("no longer waiting for the last writes")
+                await client.shut_down(force=True)
+    except CollaError as error:
+        if error.code != "not_running":
+            raise
+
+
+async def warn_about_absence(context: CommandContext, client: Client, *, stays_online: bool = False) -> None:
+    """Tell the owner what stopping or pausing this node does to the services. This never prevents it."""
+    try:
+        async with asyncio.timeout(ABSENCE_TIMEOUT_S):
+            warnings = await client.describe_absence(stays_online=stays_online)
+    except (CollaError, TimeoutError) as error:
+        why = error.message if isinstance(error, CollaError) else "Some nodes did not respond in time."
+        warnings = (f"The effect on the services is unknown. {why} Run `colla status` on another node.",)
+    for text in warnings:
+        context.out.warn(text)
+
+
+async def follow_last_writes(
+    context: CommandContext,
+    client: Client,
+    progress: StatusLine,
+    is_done: Callable[[LocalNodeInfo], bool],
+    timeout_s: float = inf,
+) -> LocalNodeInfo:
+    """Poll the local node until `is_done` accepts its status, and show how it sends programs' last writes.
+
+    Args:
+        timeout_s: When to give up. It counts from the end of the sending, which the node ends if it stalls.
+    Returns:
+        The last status, also after a timeout.
+    Raises:
+        TimeoutError: The node hangs.
+    """
+    until_s, noted_s, before_bytes = time.monotonic() + timeout_s, -inf, inf
+    while True:
+        async with asyncio.timeout(STOP_TIMEOUT_S):
+            node = await client.get_node()
+        now_s, sending = time.monotonic(), [one.service for one in node.volumes if one.state == "sending"]
+        if is_done(node) or (now_s >= until_s and not sending):
+            return node
+        if sending:
+            until_s, before_bytes = now_s + timeout_s, min(before_bytes, node.replicated_bytes)
+            sent = format_size(node.replicated_bytes - before_bytes)
+            progress.update(text := f"sending the last writes of {', '.join(sending)}: {sent} so far")
+            if not context.out.shows_progress and now_s - noted_s >= PROGRESS_NOTE_INTERVAL_S:
+                noted_s = now_s
+                context.out.note(text)
+        elif node.replicas:
+            progress.update(f"waiting for {format_replicas(node.replicas)} on this node to move or stop")
+        await asyncio.sleep(LOG_POLL_INTERVAL_S if sending else POLL_INTERVAL_S)
+
+
+def _list_unsent_writes(node: LocalNodeInfo) -> list[str]:
+    return [unsent_writes_warning(one.service, node.name) for one in node.volumes if one.state == "unsent"]
+
+
+def _has_busy_volume(node: LocalNodeInfo) -> bool:
+    return any(one.state in BUSY_STATES for one in node.volumes)
 
 
 def _find_unresponsive_node(directory: Path) -> ProcessIdentity:
@@ -145,8 +233,9 @@ def relay_shutdown_progress(context: CommandContext) -> Iterator[None]:
         nonlocal position
         position, lines = _read_from(path, position) if path.exists() else (0, [])
         for line in lines:
-            if message := line.partition(STOPPING_LOG_PREFIX)[2]:
-                context.out.note(message)
+            head, _, message = line.partition(STOPPING_LOG_PREFIX)
+            if message:
+                (context.out.warn if "WARNING" in head.split() else context.out.note)(message)
 
     async def follow() -> None:
         while True:
@@ -274,16 +363,21 @@ async def drain(
 ) -> None:
     """Move all replicas from this node to other nodes, and accept no new ones.
 
+    A program with a volume starts on another node once its last writes have arrived there. The timeout does
+    not apply while they are being sent. The node keeps storing a volume until another node has replaced it.
+
     Examples:
         colla node drain
         colla node drain --undo
     """
     async with context.open_client() as client:
+        node = await client.get_node()
         response = await _update_contribution(client, draining=not undo)
-        if not undo and wait and response.replicas_left:
-            await _check_drain_target(client, response.replicas_left)
-            await _wait_until_empty(context, client, timeout)
-            response = ContributeResponse((await client.get_node()).contribution, 0)
+        if not undo and wait and (response.replicas_left or node.volumes):
+            if response.replicas_left:
+                await _check_drain_target(client, response.replicas_left)
+            node = await _wait_until_moved(context, client, node, timeout)
+            response = ContributeResponse(node.contribution, 0)
     if context.out.json:
         context.out.print_json(response)
         return
@@ -291,10 +385,19 @@ async def drain(
         context.out.print_text("This node accepts replicas again.")
     elif wait:
         context.out.print_text(
-            "This node is drained. Run `colla node drain --undo` to accept replicas again."
+            f"This node is drained. {_describe_stored_data(node)}Run `colla node drain --undo` to accept "
+            "replicas again."
         )
     else:
         context.out.print_text(f"This node is draining: {format_replicas(response.replicas_left)} left.")
+
+
+def _describe_stored_data(node: LocalNodeInfo) -> str:
+    stored = [f"the volume of {one.service} ({format_size(one.disk_bytes)})" for one in node.volumes]
+    stored += [f"{format_count(node.objects, 'object')} ({format_size(node.object_bytes)})"] * bool(
+        node.objects
+    )
+    return f"It still stores {', '.join(stored)}. " if stored else ""
 
 
 async def _check_drain_target(client: Client, replicas: int) -> None:
@@ -312,35 +415,70 @@ async def _check_drain_target(client: Client, replicas: int) -> None:
     )
 
 
-async def _wait_until_empty(context: CommandContext, client: Client, timeout_s: float) -> None:
+async def _wait_until_moved(
+    context: CommandContext, client: Client, before: LocalNodeInfo, timeout_s: float
+) -> LocalNodeInfo:
+    """Wait until this node runs nothing, and its programs with volumes run elsewhere. Return its status.
+
+    Raises:
+        CollaError: `timeout`, or `unsent_writes` if a program's last writes could not be sent.
+    """
+
+    async def list_waiting() -> list[str]:
+        services = [
+            await client.get_service(one.service) for one in before.volumes if one.state in BUSY_STATES
+        ]
+        return [
+            one.name for one in services if one.active and all(at.node == before.node for at in one.locations)
+        ]
+
     with context.out.show_progress("moving replicas to other nodes") as progress:
-
-        async def count_replicas() -> int:
-            replicas = (await client.get_node()).replicas
-            progress.update(f"moving replicas to other nodes: {replicas} left")
-            return replicas
-
-        replicas = await poll_until(count_replicas, lambda count: count == 0, timeout_s)
-    if replicas:
-        raise CollaError(
-            "timeout",
-            f"{format_replicas(replicas)} did not move within {timeout_s:.0f} s.",
-            "This node keeps running its replicas until another node takes them. Run `colla node pause` "
-            "to stop them.",
+        node = await follow_last_writes(
+            context,
+            client,
+            progress,
+            lambda node: not node.replicas and not _has_busy_volume(node),
+            timeout_s,
         )
+        if left := node.replicas or sum(one.state in BUSY_STATES for one in node.volumes):
+            raise CollaError(
+                "timeout",
+                f"{format_replicas(left)} did not move within {timeout_s:.0f} s.",
+                "This node keeps running its replicas until another node takes them. Run `colla node pause` "
+                "to stop them.",
+            )
+        progress.update("waiting for the programs to start on other nodes")
+        waiting = await poll_until(list_waiting, lambda names: not names, timeout_s, LOG_POLL_INTERVAL_S)
+    if unsent := _list_unsent_writes(node):
+        raise CollaError("unsent_writes", " ".join(unsent), "Keep this node online until you have checked.")
+    if waiting:
+        text = f"No other node has started {', '.join(waiting)} within {timeout_s:.0f} s."
+        raise CollaError("timeout", text, f"Run `colla why {waiting[0]}` to see the cause.")
+    return await client.get_node()
 
 
-async def pause(context: CommandContext) -> None:
+async def pause(context: CommandContext, force: ForceOption = False) -> None:
     """Stop all replicas on this node immediately, and accept none until `colla node resume`.
+
+    The command then waits while the node sends the programs' last writes to other nodes. --force or Ctrl-C
+    ends that wait, and the node sends them in the background.
 
     Examples:
         colla node pause
     """
     async with context.open_client() as client:
+        await warn_about_absence(context, client, stays_online=True)
         response = await _update_contribution(client, paused=True)
-    context.out.print_result(
-        response, "This node is paused and runs no replicas. Run `colla node resume` to continue."
-    )
+        if _has_busy_volume(node := await client.get_node()) and not force:
+            with context.out.show_progress("stopping the replicas") as progress:
+                node = await follow_last_writes(
+                    context, client, progress, lambda node: not _has_busy_volume(node), DRAIN_TIMEOUT_S
+                )
+    for text in _list_unsent_writes(node):
+        context.out.warn(text)
+    if busy := ", ".join(one.service for one in node.volumes if one.state in BUSY_STATES):
+        context.out.warn(f"The last writes of {busy} may not be on other nodes yet. Keep this node online.")
+    context.out.print_result(response, "This node is paused. Run `colla node resume` to continue.")
 
 
 async def resume(context: CommandContext) -> None:

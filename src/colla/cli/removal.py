@@ -20,13 +20,22 @@ from colla import engine_images, service_units
 from colla.api import paths
 from colla.cli.command import YesOption, identify_node, read_node_identity
 from colla.cli.context import CommandContext
-from colla.cli.local_node import STOP_TIMEOUT_S, relay_shutdown_progress, wait_or_kill
+from colla.cli.local_node import (
+    STOP_TIMEOUT_S,
+    follow_last_writes,
+    relay_shutdown_progress,
+    wait_or_kill,
+    warn_about_absence,
+)
+from colla.cli.output import StatusLine
 from colla.cli.up import delete_archive, read_group_status, remove_node, start_in_background, stop_node
+from colla.client.client import Client
 from colla.installation import Installation, find_command_link, find_installation
 from colla.model.errors import CollaError
 from colla.platforms import IS_WINDOWS
 from colla.platforms.processes import delete_after_exit
 from colla.platforms.windows_account import set_on_user_path
+from colla.tasks import spawn
 
 NowOption = Annotated[
     bool, typer.Option("--now", help="Do not wait for replicas and volumes to move to other nodes.")
@@ -35,8 +44,8 @@ ForceOption = Annotated[
     bool,
     typer.Option(
         "--force",
-        help="Go ahead even with the last copy of some data, or as the only administrator. The "
-        "longest-standing member then becomes administrator.",
+        help="Go ahead even with the last copy of some data, such as a program's last writes, or as the only "
+        "administrator. The longest-standing member then becomes administrator.",
     ),
 ]
 
@@ -72,6 +81,7 @@ async def leave(
     archive = force if delete is None else not delete
     outcome = f"moved to {context.home / paths.ARCHIVE_DIRECTORY}" if archive else "deleted"
     context.out.note(f"This node will leave {directory.name} and stop. Its keys and files will be {outcome}.")
+    await _warn_if_running(context)
     context.confirm("Leave the group?", yes)
     async with _start_and_check([context], force):
         await _depart(context, now, force)
@@ -82,6 +92,12 @@ async def leave(
         {"left": directory.name, "archive": str(archived or "")},
         f"This node has left {directory.name}." + (f" Its files are in {archived}." if archived else ""),
     )
+
+
+async def _warn_if_running(context: CommandContext) -> None:
+    if (await read_group_status(context.find_group_directory())).running:
+        async with context.open_client() as client:
+            await warn_about_absence(context, client)
 
 
 @asynccontextmanager
@@ -128,12 +144,16 @@ async def _depart(context: CommandContext, now: bool, force: bool) -> None:
     """Make the node of the selected group leave, and wait until its process has ended."""
     directory = context.find_group_directory()
     process, timeout_s = read_node_identity(directory), STOP_TIMEOUT_S
-    with relay_shutdown_progress(context), context.out.show_progress(f"leaving {directory.name}"):
+    with relay_shutdown_progress(context), context.out.show_progress(f"leaving {directory.name}") as progress:
         try:
             async with context.open_client() as client:
                 process = identify_node(directory, (await client.get_node()).pid)
                 nodes = await client.list_nodes()
-                await client.leave(skip_drain=now, force=force)
+                following = spawn(_follow_departure(context, client, progress))
+                try:
+                    await client.leave(skip_drain=now, force=force)
+                finally:
+                    following.cancel()
             statuses = [one.status for one in nodes if not one.me]
             if statuses and "online" not in statuses:
                 name = next(one.name for one in nodes if one.me)
@@ -147,6 +167,11 @@ async def _depart(context: CommandContext, now: bool, force: bool) -> None:
             timeout_s = 0.0
         await wait_or_kill(context, process, timeout_s)
     await stop_node(directory)
+
+
+async def _follow_departure(context: CommandContext, client: Client, progress: StatusLine) -> None:
+    with suppress(CollaError, TimeoutError):  # The request to leave reports a node that fails.
+        await follow_last_writes(context, client, progress, lambda _: False)
 
 
 def list_node_directories(home: Path, installation: Installation | None) -> list[Path]:
@@ -196,8 +221,10 @@ async def uninstall(
     context.out.note("This computer will leave its groups. colla's units and images will be deleted, and:")
     for path in doomed:
         context.out.note_verbatim(f"  {path}")
-    context.confirm("Uninstall colla?", yes)
     groups = [context.select_group(directory) for directory in directories]
+    for group in groups:
+        await _warn_if_running(group)
+    context.confirm("Uninstall colla?", yes)
     problems = []
     async with _start_and_check(groups, force):
         for group, directory in zip(groups, directories, strict=True):

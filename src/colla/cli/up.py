@@ -403,7 +403,7 @@ async def _request_shutdown(directory: Path, keep_replicas: bool) -> None:
     with suppress(CollaError):
         async with Client(directory) as client:
             process = identify_node(directory, (await client.get_node()).pid)
-            await client.shut_down(keep_replicas=keep_replicas)
+            await client.shut_down(keep_replicas=keep_replicas, force=True)
             await wait_for_exit(process, STOP_TIMEOUT_S)
 
 

@@ -1262,12 +1262,18 @@ class Client:
         """Raise the error with which `leave` would be refused before any handover. Nothing changes."""
         await self._call("GET", "leave-check", types.EmptyResponse, timeout_s=TRANSFER_TIMEOUT_S)
 
-    async def shut_down(self, *, keep_replicas: bool = False) -> None:
-        """Stop the local node until the next `colla up`.
+    async def shut_down(self, *, keep_replicas: bool = False, force: bool = False) -> None:
+        """Begin to stop the local node until the next `colla up`.
 
-        Its replicas stop too, unless `keep_replicas` is true.
+        Its replicas stop too, unless `keep_replicas` is true. Without `force`, the node keeps running while
+        it sends their last writes.
         """
-        await self._call("POST", "shutdown", types.EmptyResponse, types.ShutdownRequest(keep_replicas))
+        await self._call("POST", "shutdown", types.EmptyResponse, types.ShutdownRequest(keep_replicas, force))
+
+    async def describe_absence(self, *, stays_online: bool = False) -> tuple[str, ...]:
+        """Return a sentence for each service that suffers if this node stops, or only pauses."""
+        query = {"stays_online": str(stays_online).lower()}
+        return await self._call("GET", "node/absence", tuple[str, ...], query=query)
 
     async def list_environments(self) -> tuple[types.EnvironmentSummary, ...]:
         """Return the status of this node's execution environments: its runtimes, such as `container`."""

@@ -34,6 +34,15 @@ def nearly_full_warning(share: float, service_name: str = "SERVICE") -> str:
     )
 
 
+def unsent_writes_warning(service_name: str, node_name: str) -> str:
+    """Return the warning for the last writes of a stopped program that are only on the node that ran it."""
+    return (
+        f"The last writes of {service_name} were not sent, and are only on {node_name}. If the service "
+        "continues without them, they are kept there as a branch that does not expire. Run `colla volume "
+        f"inspect {service_name}` while that node is online."
+    )
+
+
 def add_reserve(size_bytes: int) -> int:
     """Return how many bytes are replicated for a volume with the size limit `size_bytes`.
 

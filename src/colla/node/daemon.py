@@ -20,7 +20,7 @@ from random import SystemRandom
 
 import msgspec
 
-from colla.api.paths import IDENTITY_NAME, PID_NAME, VOLUMES_NAME
+from colla.api.paths import IDENTITY_NAME, PID_NAME, STOPPING_LOG_PREFIX, VOLUMES_NAME
 from colla.atomic_file import write_atomically
 from colla.client.bundle import get_node_platform
 from colla.core.contract.codec import UnknownMessageError
@@ -32,6 +32,7 @@ from colla.core.contract.events import (
     LinkClosed,
     LinkOpened,
     MessageReceived,
+    NodeInspected,
     ObjectCorrupted,
     PeerFound,
     StopRequested,
@@ -54,7 +55,7 @@ from colla.node.background import BackgroundTasks
 from colla.node.backups.committed_state import BACKUP_STREAM, CommittedStateReader
 from colla.node.backups.service import BackupService
 from colla.node.custom_environments import CustomEnvironments
-from colla.node.departure import GroupDeparture
+from colla.node.departure import HANDOVER_S_MAX, GroupDeparture
 from colla.node.diagnostics import DISK_FULL, CorruptionMonitor
 from colla.node.domains.service import DOMAIN_STREAM, HttpsService
 from colla.node.durable_files import has_free_space, ignore_disk_full
@@ -521,6 +522,28 @@ class NodeDaemon:
                 self.core_client.submit(HandOverVolumes()),
                 self.core.config.volumes.hand_over_s,
             )
+            await timer.wait_for(
+                "the report of unsent writes", self._report_unsent_writes(), shutdown.GOODBYE_BY_S
+            )
+
+    async def send_last_writes(self) -> None:
+        """Stop the programs with volumes, and wait while their last writes are being sent to other nodes.
+
+        The node accepts no such program afterward; see `HandOverVolumes`. A failure is only logged, because
+        the writes stay on this node and are reported when it stops.
+        """
+        try:
+            if self.core.volumes.controllers:
+                await self.core_client.submit(HandOverVolumes(can_wait=True), HANDOVER_S_MAX)
+        except CollaError as error:
+            log.warning("%sno longer waiting for the last writes: %s", STOPPING_LOG_PREFIX, error)
+
+    async def _report_unsent_writes(self) -> None:
+        """Warn the owner, and tell the group while this node still can, so that others send the alert."""
+        if unsent := self.alerts.inspect_volumes():
+            for _, _, text in unsent:
+                log.warning("%s%s", STOPPING_LOG_PREFIX, text)
+            self.runner.post(NodeInspected(await self.alerts.inspect()))
 
     async def _wait_for_stop(self) -> None:
         if is_start_check():
@@ -533,6 +556,10 @@ class NodeDaemon:
         """Make the node stop and stay stopped, even if it was about to restart for an upgrade."""
         self.upgrader.wants_restart = False
         self.stop_requested.set()
+
+    def stop_after_last_writes(self) -> None:
+        """Call `request_stop` as soon as `send_last_writes` has ended, and return at once."""
+        self._tasks.spawn(self.send_last_writes()).add_done_callback(lambda _: self.request_stop())
 
     async def _close(self, timer: ShutdownTimer) -> None:
         self._tasks.cancel()
@@ -654,6 +681,8 @@ class NodeDaemon:
         try:
             await self.core_client.submit(HandOverVolumes(leaving), self.core.config.volumes.hand_over_s)
         finally:
+            if leaving:
+                await self._report_unsent_writes()
             await self.core_client.submit(HandOverJobVotes(leaving), JOB_HANDOVER_S)
 
     # -- periodic tasks -------------------------------------------------------------------------------------

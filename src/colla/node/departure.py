@@ -175,7 +175,8 @@ class GroupDeparture:
 
         Args:
             skip_drain: Wait neither for replicas nor for volumes to move.
-            force: Leave even with the last copy of some data, or as the last administrator.
+            force: Leave even with the last copy of some data, such as a program's last writes, or as the last
+                administrator.
             operation: Can cancel the departure until the handover is complete.
 
         Raises:
@@ -209,6 +210,8 @@ class GroupDeparture:
             await ShutdownTimer().wait_for(
                 "replicas to move to other nodes", node.replicas.wait_until_empty(DRAIN_WAIT_S), DRAIN_WAIT_S
             )
+        if not force:
+            await node.send_last_writes()
         if node.core.volumes.controllers:
             # This comes before the announcement, because the group ignores a node that has left.
             handover = self._submit(HandOverVolumes(), node.core.config.volumes.hand_over_s)
@@ -295,8 +298,8 @@ class GroupDeparture:
         others = self._list_staying_nodes()
         reported = {one.node: one.contents for one in status.replicas if one.contents}
         # This node does not take part in the query if the service may no longer run on it.
-        own = reported.get(node.core.identity.node)
-        if own is None and (controller := node.core.volumes.controllers.get(service.id)):
+        own, controller = reported.get(node.core.identity.node), node.core.volumes.controllers.get(service.id)
+        if own is None and controller:
             own = controller.voter.contents
         if own is None:
             return [f"the volume of {service.name}"]
@@ -304,6 +307,9 @@ class GroupDeparture:
         # A primary keeps the only vote of a volume with one replica until it has stopped the program.
         if wanted.number and not has_other_copy(status, wanted, others, as_voter=node.core.own.leaving):
             found.append(f"the volume of {service.name}")
+        elif node.core.own.leaving and controller and controller.voter.has_unsent_writes:
+            # A successor's state has a higher position even if it lacks these writes.
+            found.append(f"the last writes of {service.name}")
         holders = await node.snapshot_service.find_holders(status)
         retained = node.volumes.get_snapshots(service.id).digests
         snapshots = [

@@ -33,6 +33,7 @@ class FakeNode:
         self.requests: list[tuple[str, str, Any]] = []
         self._responses: dict[tuple[str, str], list[Any]] = {
             ("GET", "environments"): [()],
+            ("GET", "node/absence"): [()],
             ("POST", "placement-check"): [types.EmptyResponse()],
         }
         self._started = threading.Event()

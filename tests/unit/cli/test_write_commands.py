@@ -265,6 +265,38 @@ def test_drain_waits_until_the_node_is_empty(colla: RunColla, node: Any, samples
     assert node.bodies("POST contribute")[-1]["contribution"]["draining"] is False
 
 
+def with_volume(samples: Any, state: Any) -> types.LocalNodeInfo:
+    volume = types.LocalVolumeInfo("wiki", 12 << 20, state != "stored", state)
+    info: types.LocalNodeInfo = msgspec.structs.replace(samples.node, replicas=0, volumes=(volume,))
+    return info
+
+
+def test_drain_waits_for_the_last_writes_and_the_successor(colla: RunColla, node: Any, samples: Any) -> None:
+    sending, stored, unsent = (with_volume(samples, one) for one in ("sending", "stored", "unsent"))
+    elsewhere = (types.ReplicaLocationInfo("ab", "cd", "attic"),)
+    moved = msgspec.structs.replace(samples.service("wiki"), active=True, locations=elsewhere)
+    node.respond("POST contribute", types.ContributeResponse(NO_CONTRIBUTION, 0))
+    node.respond("GET services/wiki", moved).respond("GET node", *[sending] * 4, stored)
+    result = colla("node", "drain", "--timeout", "0")
+    assert result.exit_code == 0 and "sending the last writes of wiki" in result.stderr
+    assert "still stores the volume of wiki (12 MiB)" in result.stdout
+    node.respond("GET node", sending, unsent)
+    result = colla("node", "drain")
+    assert result.exit_code == 1 and "last writes of wiki were not sent" in result.stderr
+    node.respond("GET services/wiki", msgspec.structs.replace(moved, locations=()))
+    node.respond("GET node", sending, stored)
+    result = colla("node", "drain", "--timeout", "0")
+    assert result.exit_code == 5 and "No other node has started wiki" in result.stderr
+
+
+def test_forced_pause_says_what_it_does_and_what_is_unsent(colla: RunColla, node: Any, samples: Any) -> None:
+    node.respond("POST contribute", types.ContributeResponse(NO_CONTRIBUTION, 0))
+    node.respond("GET node", with_volume(samples, "sending")).respond("GET node/absence", ("wiki stops.",))
+    result = colla("node", "pause", "--force")
+    assert result.exit_code == 0 and "wiki stops." in result.stderr
+    assert "last writes of wiki may not be on other nodes yet" in result.stderr
+
+
 def test_pause_and_resume(colla: RunColla, node: Any) -> None:
     node.respond("POST contribute", types.ContributeResponse(NO_CONTRIBUTION, 0))
     assert colla("node", "pause").exit_code == 0 and colla("node", "resume").exit_code == 0
@@ -286,7 +318,7 @@ def test_down_waits_until_the_process_is_gone(colla: RunColla, node: Any, sample
     node.respond("POST shutdown", {})
     process.kill()
     assert colla("down", "--keep-replicas").exit_code == 0
-    assert node.bodies("POST shutdown") == [{"keep_replicas": True}]
+    assert node.bodies("POST shutdown") == [{"keep_replicas": True, "force": False}]
 
 
 def test_down_kills_a_node_that_does_not_stop(

@@ -31,7 +31,7 @@ from colla.model.availability import AvailabilitySpan
 from colla.model.domains import GroupDomain, covers_host
 from colla.model.ids import MemberId, NodeId, ServiceId
 from colla.model.service import Service, unset_secrets_message
-from colla.model.volume import VolumeStatus
+from colla.model.volume import VolumeStatus, unsent_writes_warning
 
 NODES_NAMED_MAX = 4
 RECENT_INCIDENT_MS = 60_000
@@ -357,9 +357,26 @@ class ConditionEvaluator:
             key = make_alert_key("disk", node.id)
             yield AlertCondition(key, "disk", ServiceId(b""), node.name, (node.member,), is_full, 0.0, text)
 
+    def _evaluate_unsent_writes(
+        self, problem: ProblemBody, node: str, member: MemberId
+    ) -> AlertCondition | None:
+        service = next(
+            (one for one in self._context.catalog.services() if one.id.hex() == problem.name), None
+        )
+        if service is None:
+            return None
+        name, members = self._label(service), (service.owner, *service.delegates, member)
+        # Any node can report this problem, so its own text is not passed on to the service's owner.
+        text = unsent_writes_warning(name, node)
+        return AlertCondition(
+            problem.key, "unsent", service.id, f"{name} on {node}", members, True, 0.0, text
+        )
+
     def _evaluate_problem(self, problem: ProblemBody) -> AlertCondition | None:
         key, cause, text = problem.key, problem.cause, problem.text
         if cause in NODE_CAUSES and (node := self._context.membership.node(NodeId(problem.subject))):
+            if cause == "unsent":
+                return self._evaluate_unsent_writes(problem, node.name, node.member)
             label = f"{problem.name} on {node.name}" if problem.name else node.name
             return AlertCondition(key, cause, ServiceId(b""), label, (node.member,), True, 0.0, text)
         service = self._context.catalog.service(ServiceId(problem.subject))

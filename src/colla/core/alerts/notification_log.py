@@ -36,6 +36,7 @@ TITLES = {
     "volume": ("The volume of {} is filling up", "The volume of {} has enough space again"),
     "redundancy": ("The writes of {} are on only one disk", "The writes of {} are on two disks again"),
     "disk": ("The disk of {} is filling up", "The disk of {} has enough space again"),
+    "unsent": ("The last writes of {} were not sent", "The unsent writes of {} need no more attention"),
     "backup": ("The backup of {} failed", "The backup of {} no longer fails"),
     "overdue": ("The backup of {} is overdue", "The backup of {} is no longer overdue"),
     "scheduler": ("The jobs of {} cannot run", "The jobs of {} can run again"),

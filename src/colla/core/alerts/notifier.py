@@ -436,6 +436,7 @@ class AlertNotifier:
             and not (service.trashed_ms or self._conditions.has_stopped_backups(service, now)),
             "certificate": True,
             "upgrade": True,
+            "unsent": service is not None,
         }.get(entry.cause, False)
         if condition is not None or (is_repaired and not exists):
             return AlertChange(replace(self._follow(entry, now), state="ok"), "")

@@ -45,7 +45,7 @@ from colla.model.service import Service
 from colla.model.volume import Count
 
 KIND_PROBLEM, KIND_BACKUP_DEADLINE = "problem", "deadline"
-NODE_CAUSES = ("disk", "certificate", "upgrade")
+NODE_CAUSES = ("disk", "certificate", "upgrade", "unsent")
 SERVICE_CAUSES = ("job", "backup")
 ALERT_KEY_BYTES = 16
 NAME_CHARS_MAX = 253

@@ -863,8 +863,8 @@ class VolumeConfig(msgspec.Struct, frozen=True):
     lets another node try.
     """
     stall_timeout_s: float = 60.0
-    """After this many seconds without progress, a new primary gives up before starting its program, and a
-    standby that lags behind is replaced.
+    """After this many seconds without progress, a new primary gives up before starting its program, a standby
+    that lags behind is replaced, and a handover stops waiting for the last writes.
     """
     resume_within_s: float = 180.0
     """For this many seconds after its program stopped, a draining node restarts it if no other node can."""
@@ -892,7 +892,8 @@ class VolumeConfig(msgspec.Struct, frozen=True):
     hand_over_s: float = 4.0
     """How long, in seconds, a stopping node waits for others to take over its primary roles and votes.
 
-    Its programs get half of this time to exit.
+    If it cannot wait for the last writes, as on a signal or before sleep, its programs get half of this time
+    to exit.
     """
     disk_failure_backoff_s: float = 20.0
     """How long, in seconds, a volume replica is not used after a disk failure."""

@@ -50,6 +50,8 @@ class LocalNodeState:
         self.platform = platform
         self.leaving = False
         """Whether the node is about to stop or sleep and is handing over its volumes."""
+        self.must_hurry = False
+        """Whether it is leaving and has only `hand_over_s` for that."""
         self.upgrading = False
         """Whether the node claims or holds the upgrade lock (see `presence/upgrade_lock.py`)."""
         self.stable = True

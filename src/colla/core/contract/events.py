@@ -379,7 +379,10 @@ class VolumeOperationFailed(EffectOutcome, frozen=True):
 
 
 class VolumeTransferProgressed(CoreEvent, frozen=True):
-    """A transfer of the service's volume to or from `node` has got further than before, but is unfinished."""
+    """A transfer of the service's volume to or from `node` has got further than before, but is unfinished.
+
+    If `node` is this node, the transfer is the capture of a large batch of its program's writes.
+    """
 
     service: ServiceId
     node: NodeId

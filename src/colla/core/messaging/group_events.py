@@ -98,6 +98,7 @@ GROUP_EVENT_KINDS = {
     "unkept": "unkept",
     "keys_given": "keys_given",
     "branched": "branched",
+    "unsent_writes": "unsent_writes",
     "volume_consistent": "volume_consistent",
     "release_failed": "release_failed",
 }

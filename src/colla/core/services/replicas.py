@@ -1138,7 +1138,7 @@ class ReplicaLifecycle:
         local.stage = ReplicaStage.STOPPING
         request = self._new_effect_id(local, self._on_stopped)
         grace_s = min(local.specification.stop_grace_s, self._config.stop_grace_max_s)
-        if self._context.own.leaving:
+        if self._context.own.must_hurry:
             grace_s = min(grace_s, self._context.config.volumes.hand_over_s / 2)
         self._mark_changed(local.service)
         self._context.outbox.put(StopReplica(request, local.id, grace_s))

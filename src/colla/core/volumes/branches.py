@@ -121,12 +121,13 @@ def select_winning_node(promises: Mapping[NodeId, VoterStatus], me: NodeId) -> N
     return best
 
 
-def describe_loss(lineage: Lineage, winner: Lineage) -> BranchReason | None:
+def describe_loss(lineage: Lineage, winner: Lineage, *, is_unsent: bool = False) -> BranchReason | None:
     """Explain what would be lost if one copy of a volume were overwritten by another, so that it can be
     saved.
 
     `lineage` is the write history of the copy to be overwritten, and `winner` that of the other. The result
-    is None if `winner` contains all its writes.
+    is None if `winner` contains all its writes. `is_unsent` says that the copy ends with the last writes of a
+    program that stopped in an orderly way. No client was told of those, but they may be all that it saved.
     """
     lost = diverging_ranges(lineage, winner)
     if not lost:
@@ -134,6 +135,10 @@ def describe_loss(lineage: Lineage, winner: Lineage) -> BranchReason | None:
     answers, consistent = sum(one.answers for one in lost), all(one.consistent for one in lost)
     if not winner or lineage[-1].ballot.epoch != winner[-1].ballot.epoch:
         return BranchReason("a failover to another node was forced", answers, True)
+    if is_unsent:
+        return BranchReason(
+            "its program's last writes were not sent before another node took over", answers, True
+        )
     if _predates_lineage(lineage, winner):
         return BranchReason(
             "it is too old to check whether the other nodes have all its writes", 0, not consistent

@@ -3,12 +3,13 @@
 A node runs for primary when a master has placed the program on it. It also runs without a program if it must
 bootstrap a new volume or has seen no primary for a long time, so that the volumes of stopped services are
 repaired too. A primary without a program hands over to a node that has one. A primary that is leaving also
-hands over: it stops its program, waits until the last segment is confirmed, and steps down.
+hands over: it stops its program, sends the last writes while that makes progress, and steps down.
 
 Invariants: a program is launched only while this node is primary and its output gate is open. The gate is
 closed before the local voter promises to another node. No program is running when this node becomes primary
 on a state that another node wrote. A node that has won an election does not keep the votes or the lease while
-it makes no progress in taking over, or while its program fails to stop.
+it makes no progress in taking over, or while its program fails to stop. The last writes of a program that was
+told to stop either reach another node, or are reported and never deleted without a user's request.
 """
 
 from __future__ import annotations
@@ -71,7 +72,14 @@ from colla.core.volumes.voter import ENTRY_PREFIX, StoredVoterState, VolumeVoter
 from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.ids import NodeId, ServiceId
 from colla.model.service import Service
-from colla.model.volume import NO_POSITION, REASON_CHARS_MAX, GateState, VolumeContents, VolumePosition
+from colla.model.volume import (
+    NO_POSITION,
+    REASON_CHARS_MAX,
+    GateState,
+    VolumeContents,
+    VolumePosition,
+    unsent_writes_warning,
+)
 
 LEAVING_REASON = "this node is shutting down"
 SUPERSEDED_REASON = "another node became primary"
@@ -155,11 +163,14 @@ class VolumeController:
         """The boot clock times of the last progress in taking over, and since when the program has been
         stopping. Each is infinite in all other states.
         """
+        self.captured_s = NEVER
+        """The boot clock time at which the capture of a large batch of writes last got further."""
         self.drained_s = NEVER
         """The boot clock time at which the program last ran here while this node was draining."""
         self.suspended_until_s = NEVER
         self.suspend_requests: list[int] = []
         """The ids of the `SuspendProgram` requests that wait for the program to exit."""
+        self._has_reported_unsent = False
 
     def hosted_service(self) -> Service | None:
         """Return the service if it has a volume that this node may store or vote on.
@@ -313,6 +324,8 @@ class VolumeController:
         idle_s = now.boot_s - max(self._program_seen_s, primary_state.began_s, self.suspended_until_s)
         if idle_s < self._config.abandon_after_s or not service.active or not primary_state.is_accepted:
             return False
+        if primary_state.is_sending(now):
+            return False
         unlinked = self._context.presence.unlinked_from(self._context.me)
         candidates = (placement.describe_candidate(self._context, service, node) for node in unlinked)
         return any(one is not None and one.can_run for one in candidates)
@@ -338,7 +351,11 @@ class VolumeController:
                     self.service, f"it is moving to {self._context.node_name(primary_state.successor)}", now
                 )
             return
+        if primary_state.is_sending(now) and not self._context.own.must_hurry:
+            self._idle_since_s = self._drained_since_s = inf
+            return
         self._idle_since_s = min(self._idle_since_s, now.boot_s)
+        is_sent = primary_state.confirmed == primary_state.last_segment and not self.voter.has_unsent_writes
         handed = primary_state.settled or (
             primary_state.is_configuration_committed and not self._context.own.leaving
         )
@@ -347,12 +364,38 @@ class VolumeController:
         overdue = now.boot_s - self._idle_since_s >= config.lease_s and (
             primary_state.is_accepted or self._context.own.leaving
         )
-        if (handed and primary_state.confirmed == primary_state.last_segment) or overdue:
+        if (handed and is_sent) or overdue:
             self._drained_since_s = min(self._drained_since_s, now.boot_s)
         if now.boot_s + TIMER_SLACK_S >= self._drained_since_s + config.linger_s:
             self._step_down("it has moved to another node", now, lost=True)
         else:
             self.timer.set(self._drained_since_s + config.linger_s, now)
+
+    def _track_last_writes(self, primary_state: PrimaryState, now: Instant) -> None:
+        """Keep on disk how much of a stopped program's writes has been sent, in case this node stops next."""
+        voter, sent = self.voter, primary_state.sent_segment
+        if self._programs.program_phase(self.service) is ProgramPhase.STOPPING:
+            if sent != voter.state.sent_segment:
+                voter.store(replace(voter.state, sent_segment=sent), now)
+        elif voter.state.sent_segment is not None and sent >= primary_state.last_segment:
+            voter.store(replace(voter.state, sent_segment=None), now)
+
+    def is_sending_last_writes(self, now: Instant) -> bool:
+        """Return whether a program has stopped here, and its last writes are on their way to other nodes."""
+        return self.voter.has_unsent_writes and bool(
+            self.primary_state and self.primary_state.is_sending(now)
+        )
+
+    @property
+    def has_abandoned_writes(self) -> bool:
+        """Whether a program's last writes are only here or in a branch, and nothing waits for them."""
+        voter = self.voter
+        if self.primary_state is not None and self._context.own.must_hurry:
+            # The last writes of a program that has not finished stopping are not even stored yet.
+            is_unsent = voter.has_unsent_writes or self._programs.program_phase(self.service) in LAUNCHED
+        else:
+            is_unsent = voter.has_unsent_writes and self.primary_state is None
+        return is_unsent or any(one.position == voter.state.unsent_branch for one in voter.contents.branches)
 
     @property
     def has_pending_handover(self) -> bool:
@@ -414,12 +457,20 @@ class VolumeController:
             for request in self.suspend_requests:
                 self._context.outbox.put(Respond(request, None if self.primary_state else NOT_PRIMARY))
             self.suspend_requests = []
+        self._report_unsent_writes()
         self._delete_if_expired(now)
         self.timer.set(
             now.boot_s + (self._config.reconcile_interval_s if service else self._config.newer_data_wait_s),
             now,
         )
         self._subsystem.finish_handover_if_done()
+
+    def _report_unsent_writes(self) -> None:
+        context, is_unsent = self._context, self.voter.has_unsent_writes and self.primary_state is None
+        if is_unsent and not self._has_reported_unsent and (known := context.catalog.service(self.service)):
+            text = unsent_writes_warning(known.name, context.node_name(context.me))
+            context.outbox.notify("unsent_writes", text, service=self.service, node=context.me)
+        self._has_reported_unsent = is_unsent
 
     def _reconcile(self, service: Service, now: Instant) -> None:
         voter, me = self.voter, self._context.me
@@ -459,7 +510,7 @@ class VolumeController:
         program, config = self._programs.program_phase(self.service), self._config
         if not (self._context.own.contribution.draining and service.active):
             self.drained_s = NEVER
-        elif program is ProgramPhase.RUNNING:
+        elif program is ProgramPhase.RUNNING or (self.drained_s > NEVER and self.is_sending_last_writes(now)):
             self.drained_s = now.boot_s
         stopping = program is ProgramPhase.STOPPING
         self._stopping_since_s = min(self._stopping_since_s, now.boot_s) if stopping else inf
@@ -483,7 +534,10 @@ class VolumeController:
 
     def _is_stop_overdue(self, service: Service, now: Instant) -> bool:
         limit_s = stop_deadline_s(self._context.config.supervision, service.specification)
-        return now.boot_s - self._stopping_since_s >= limit_s
+        overdue_s = now.boot_s - self._stopping_since_s - limit_s
+        # The extension is limited, because a program that cannot be stopped may write forever.
+        is_capturing = now.boot_s - self.captured_s < self._config.abandon_after_s
+        return overdue_s >= (2 * self._config.stall_timeout_s if is_capturing else 0)
 
     def _should_campaign(self, service: Service, program: ProgramPhase, now: Instant) -> bool:
         voter, me = self.voter, self._context.me
@@ -592,6 +646,7 @@ class VolumeController:
         )
         self.timer.set(next_renewal_s, now)
         self._set_gate(primary_state.compute_gate(service, now))
+        self._track_last_writes(primary_state, now)
         closed = self.gate.closed_reason(now.boot_s)
         if now.boot_s - primary_state.leased_s > config.abandon_after_s:
             self.relinquish(closed, now)
@@ -600,6 +655,7 @@ class VolumeController:
             primary_state.has_become_consistent
             and now.boot_s >= self.suspended_until_s
             and program is not ProgramPhase.STOPPING
+            and not self.is_sending_last_writes(now)
         ):
             self._step_down(ELECTING_REASON, now, lost=False)
             return
@@ -635,6 +691,10 @@ class VolumeController:
             else "this node no longer has a volume replica"
         )
         self.election = None
+        if self._is_disallowed and self.primary_state is not None:
+            # The other nodes accept no more writes from this one, so the last ones can only be kept here.
+            self._final_writes_until_s = now.boot_s + self._config.stall_timeout_s
+            voter.store(replace(voter.state, sent_segment=self.primary_state.sent_segment), now)
         self.relinquish(why, now)
         self._programs.stop_program(self.service, why, now)
         if voter.replicating:
@@ -642,6 +702,12 @@ class VolumeController:
         known = context.catalog.is_removed(self.service) or context.catalog.service(self.service) is not None
         if known and not context.own.disk_full and not voter.state.trashed_ms:
             voter.store(replace(voter.state, trashed_ms=now.wall_ms), now)
+
+    @property
+    def _is_disallowed(self) -> bool:
+        context, known = self._context, self._context.catalog.service(self.service)
+        has_volume = known is not None and known.specification.volume is not None
+        return has_volume and not quorum.is_eligible_voter(context, self.service, context.me)
 
     @property
     def deleted_ms(self) -> int:
@@ -654,6 +720,8 @@ class VolumeController:
         stored, config = self.voter.state, self._config
         if self._context.catalog.is_removed(self.service):
             return stored.trashed_ms  # A removed service has already spent its time in the trash.
+        if self.voter.has_unsent_writes and self._is_disallowed:
+            return 0
         if stored.trashed_ms:
             return stored.trashed_ms + int(1000 * config.trash_retention_s)
         return stored.dismissed_ms + int(1000 * config.surplus_retention_s) if stored.dismissed_ms else 0
@@ -846,9 +914,13 @@ class VolumeSubsystem:
         That is the case once no volume needs this node as its primary or for a vote. The requests are also
         answered if the shutdown was canceled.
         """
+        own = self._context.own
         if self._handover_requests and not (
-            self._context.own.leaving
-            and any(controller.has_pending_handover for controller in self.controllers.values())
+            own.leaving
+            and any(
+                controller.has_pending_handover if own.must_hurry else controller.primary_state
+                for controller in self.controllers.values()
+            )
         ):
             for request in self._handover_requests:
                 self._context.outbox.put(Respond(request, None))
@@ -942,6 +1014,8 @@ class VolumeSubsystem:
             controller.taking_over_s = now.boot_s
         if controller is not None and controller.primary_state is not None:
             controller.primary_state.on_transfer_progressed(node, now)
+            if node == self._context.me:
+                controller.captured_s = now.boot_s
 
     @handles(VolumeContentsChanged)
     def on_contents_changed(self, service: ServiceId, contents: VolumeContents, now: Instant) -> None:
@@ -1017,7 +1091,8 @@ class VolumeSubsystem:
         The request is answered when no volume needs this node anymore. If `request.leaving` is false, this
         cancels the handover instead. The returned event makes the other subsystems react to the change.
         """
-        self._context.own.leaving = request.leaving
+        own = self._context.own
+        own.leaving, own.must_hurry = request.leaving, request.leaving and not request.can_wait
         self._handover_requests.append(request_id)
         self.finish_handover_if_done()
         return [ContributionChanged()]
@@ -1054,7 +1129,9 @@ class VolumeSubsystem:
     @handles(NodeResumed)
     def on_resumed(self, gap_s: float, now: Instant) -> list[InternalEvent]:
         own, self.awake_s = self._context.own, now.boot_s
-        left, own.leaving = own.leaving, False
+        # A handover that can wait is not for a sleep, so a stall or a sleep does not cancel it.
+        if left := own.must_hurry:
+            own.leaving = own.must_hurry = False
         for controller in self.controllers.values():
             controller.election, controller.taking_over_s = None, inf
         self.reconcile_all(now)

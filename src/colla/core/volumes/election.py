@@ -69,7 +69,7 @@ class PrimaryElection:
         self._config = context.config.volumes
         self._voter = voter
         self._awake_s = awake_s
-        self.began_s = now.boot_s
+        self.began_s, self._began_bytes = now.boot_s, voter.contents.disk_bytes
         self.wait_reason = ELECTING_REASON
         """What the election is waiting for, as text for users."""
         self.last_blocked_s = now.boot_s
@@ -272,7 +272,9 @@ class PrimaryElection:
         context = self._context
         for node, one in statuses.items() if self.ballot is None else ():
             if node != context.me and one.bound_to == node:
-                return f"waiting for the primary lease, which {context.node_name(node)} holds"
+                received_mib = (self._voter.contents.disk_bytes - self._began_bytes) >> 20
+                progress = f" while it sends its writes ({received_mib} MiB so far)" * (received_mib > 0)
+                return f"waiting for the primary lease, which {context.node_name(node)} holds{progress}"
         if configuration is None and quorum.may_bootstrap(service.origin, context.me):
             unconfirmed = self.ballot is None and quorum.unconfirmed_before_bootstrap(
                 context, service, statuses

@@ -89,6 +89,11 @@ class PrimaryState:
         """The last segment that had been written when the current configuration was issued."""
         self._proposed_s = inf
         """Since when a voter change has waited for the new voters to respond; infinite if none waits."""
+        self._copied_segment = -1
+        """The last segment that any standby has ever stored."""
+        self._sent_before = (
+            self.last_segment if voter.state.sent_segment is None else voter.state.sent_segment
+        )
         self._peers: dict[NodeId, StandbyProgress] = {}
         self._standbys: tuple[NodeId, ...] = ()
         self._in_sync: list[NodeId] = []
@@ -168,6 +173,7 @@ class PrimaryState:
         elif node in self._standbys:
             self.needs_replan |= self._peers[node].stored_segment < 0
             self._peers[node].stored_segment = number
+            self._copied_segment = max(self._copied_segment, number)
             self.on_transfer_progressed(node, now)
         for peer in self._peers.values():
             if peer.stored_segment >= self.last_segment:
@@ -585,6 +591,24 @@ class PrimaryState:
         peer = self._peers[node]
         waited_s = now.boot_s - max(peer.behind_since_s, peer.progress_s)
         return node in self._standbys and waited_s >= self._config.stall_timeout_s
+
+    # The last writes before a handover.
+
+    @property
+    def sent_segment(self) -> int:
+        """The last segment that is confirmed and, if other nodes store the volume, on one of them."""
+        is_alone = self.configuration.data_nodes == (self._context.me,)
+        copied = self.last_segment if is_alone else min(self.confirmed, self._copied_segment)
+        return max(self._sent_before, copied)
+
+    def is_sending(self, now: Instant) -> bool:
+        """Return whether a successor could still miss writes that a standby is receiving without stalling."""
+        peers = {node: self._peers[node] for node in self._standbys}
+        lacking = [node for node, peer in peers.items() if peer.stored_segment < self.last_segment]
+        is_safe = self.confirmed >= self.last_segment and any(
+            node not in lacking and not peer.leaving for node, peer in peers.items()
+        )
+        return not is_safe and not all(self._is_stalled(node, now) for node in lacking)
 
     # The output gate.
 

@@ -45,6 +45,11 @@ class HandOverVolumes(CoreRequest, frozen=True):
     All local programs with a volume are stopped. The response is None, and comes when the handover is done or
     no other node can take over. The node accepts no new roles until it has slept or restarted, or until the
     request is repeated with `leaving` set to False.
+
+    The handover is meant to fit into `hand_over_s`. With `can_wait`, programs instead get their full grace
+    period, and their last writes are sent for as long as that makes progress. The response then comes once
+    this node is not a primary anymore, and a request without `can_wait` must follow for its votes.
     """
 
     leaving: bool = True
+    can_wait: bool = False

@@ -295,13 +295,14 @@ class VolumeStatusCollector:
         if one is None or one.service != answer.service or peer not in one.queried:
             return []
         one.answers[peer] = answer
-        silent = (node for node in one.queried if node not in one.answers)
+        silent = [node for node in one.queried if node not in one.answers]
         can_finish_early = one.request is None and answer.status.configuration is not None
-        return (
-            self._finish_round(answer.nonce, now)
-            if all(can_finish_early and is_draining(self._context, node) for node in silent)
-            else []
-        )
+        if not all(can_finish_early and is_draining(self._context, node) for node in silent):
+            return []
+        events = self._finish_round(answer.nonce, now)
+        if silent:
+            self._rounds[answer.nonce] = one  # A draining node may yet offer to resume the program.
+        return events
 
     @handles(StatusQueryTimeout)
     def on_timeout(self, timer: StatusQueryTimeout, late_s: float, now: Instant) -> list[InternalEvent]:

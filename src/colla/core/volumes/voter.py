@@ -63,6 +63,9 @@ class StoredVoterState(msgspec.Struct, frozen=True, array_like=True):
         trashed_ms: When the volume was removed or became disallowed here (Unix time in milliseconds), or 0.
         former_replicas: The nodes that have stored the volume in `available` mode, as far as this node knows.
             Each must acknowledge a switch to `consistent` mode.
+        sent_segment: From a program's orderly stop until other nodes have its last writes, the last segment
+            that they have. Otherwise None.
+        unsent_branch: The position of the latest branch that holds such writes.
     """
 
     promised: VolumeBallot = NO_VOLUME_BALLOT
@@ -72,6 +75,8 @@ class StoredVoterState(msgspec.Struct, frozen=True, array_like=True):
     dismissed_ms: int = 0
     trashed_ms: int = 0
     former_replicas: tuple[NodeId, ...] = ()
+    sent_segment: int | None = None
+    unsent_branch: VolumePosition = NO_POSITION
 
 
 class VolumeVoter:
@@ -216,6 +221,11 @@ class VolumeVoter:
             return ()
         *ancestors, last = self._lineage_of(at.ballot) or (BallotRange(at.ballot, 0),)
         return (*ancestors, replace(last, number=at.number))
+
+    @property
+    def has_unsent_writes(self) -> bool:
+        """Whether the local data have writes of a stopped program that a successor may lack."""
+        return self.state.sent_segment is not None and self.contents.position.number > self.state.sent_segment
 
     def expect_lineage(self, lineage: Lineage) -> None:
         """Remember the write history (`lineage`) of the data that this node is about to receive or write.
@@ -546,17 +556,20 @@ class VolumeVoter:
         If writes would be lost, this starts saving the local data as a branch and returns False. Call it
         again when that has finished.
         """
-        at = self.contents.position
+        at, is_unsent = self.contents.position, self.state.sent_segment is not None
         loss = (
             None
             if winner and winner[-1].ballot == at.ballot
-            else branches.describe_loss(self.lineage, winner)
+            else branches.describe_loss(self.lineage, winner, is_unsent=is_unsent)
         )
         if (
             loss is None
             or at == self._branched_position
             or any(one.position == at for one in self.contents.branches)
         ):
+            if is_unsent:
+                unsent_branch = at if loss else self.state.unsent_branch
+                self.store(replace(self.state, sent_segment=None, unsent_branch=unsent_branch), now)
             return True
 
         def done(why: str, now: Instant) -> None:

@@ -209,6 +209,7 @@ const PHRASES = [
   [/create a token that opens nothing else/, () => html`<button type="button"
     onClick=${() => document.querySelector('#new-token select').focus()}>${labels.chooseService}</button>`],
   [/^(\S+): concurrent changes/, ([, name]) => link(serviceHref(name, 'versions'), labels.versions)],
+  [/^The last writes of (\S+) were not/, ([, name]) => link(serviceHref(name), labels.open(name))],
   [/^(\S+): (Its backup|\d+ scheduled backups|Your nodes cannot share the backup)/,
     ([, name]) => link(serviceHref(name, 'backups'), labels.backups)],
   [/send to \S+ now/, () => link('#/settings/alerts', labels.alerts)],

@@ -27,6 +27,7 @@ from colla.core.contract.events import AlertDeliveryEnded, NodeInspected, Servic
 from colla.gateway.egress_proxy import PORTS_REFUSED
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, ServiceId
+from colla.model.volume import unsent_writes_warning
 from colla.node.api.fault_tolerance import describe_fault_tolerance, observe_group
 from colla.node.api.routes import ApiCall, NodeComponents
 from colla.node.api.upgrades import describe_upgrade
@@ -104,12 +105,12 @@ class AlertService:
         return tuple(risks)
 
     async def inspect_periodically(self) -> None:
-        """Tell the core about this node's disk, certificates and upgrade. Runs until canceled."""
+        """Tell the core about this node's problems. Runs until canceled."""
         while True:
             await asyncio.sleep(INSPECTION_INTERVAL_S)
             core = self._node.core
             has_problem = any(one.subject == core.context.me for one in core.problems.list_open())
-            if has_problem or core.subscriptions.list_all():
+            if has_problem or core.subscriptions.list_all() or self.inspect_volumes():
                 try:
                     self._node.runner.post(NodeInspected(await self.inspect()))
                 except (OSError, CollaError) as error:
@@ -120,7 +121,16 @@ class AlertService:
         usage = await asyncio.to_thread(shutil.disk_usage, self._node.directory)
         # Blocks that are reserved for root are neither used nor free.
         disk = self._inspect_disk(usage.used + usage.free, usage.free)
-        return (*disk, *self._inspect_upgrade(), *self._inspect_certificates())
+        return (*disk, *self.inspect_volumes(), *self._inspect_upgrade(), *self._inspect_certificates())
+
+    def inspect_volumes(self) -> list[tuple[str, str, str]]:
+        """Return a problem for each volume with unsent writes, until they are sent or deleted."""
+        core, found = self._node.core, []
+        for service in core.catalog.services():
+            if (controller := core.volumes.controllers.get(service.id)) and controller.has_abandoned_writes:
+                text = unsent_writes_warning(core.display_name(service), core.node_name(core.context.me))
+                found.append(("unsent", service.id.hex(), text))
+        return found
 
     def _inspect_disk(self, total_bytes: int, free_bytes: int) -> Iterator[tuple[str, str, str]]:
         core = self._node.core

@@ -61,6 +61,8 @@ DOUBT_REASONS: Final = {
     "data, or run an older version of colla",
     "": "other services may use up the remaining capacity first",
 }
+PAUSE_BLOCKERS: Final = ("capacity", "platform", "files", "secrets", "master")
+"""What can stop a service when a node only pauses, and so still votes and forwards requests."""
 
 routes = RouteTable()
 
@@ -102,6 +104,41 @@ async def _forecast_node_failure(call: ApiCall[None]) -> tuple[types.FailureFore
     """Predict what would happen to the services that depend on a node if that node failed now."""
     name = call.core.node_name(call.resolve_node(call.path["name"]))
     return tuple(one.forecasts[name] for one in await assess_fault_tolerance(call) if name in one.forecasts)
+
+
+@routes.get("node/absence")
+async def _describe_absence(call: ApiCall[types.AbsenceQuery]) -> tuple[str, ...]:
+    """Say what stopping or pausing this node would do to the running services, one sentence for each."""
+    core, observed = call.core, await observe_group(call)
+    effects = (
+        (service, describe_absence(core, one, observed.volumes.get(one.service), call.body.stays_online))
+        for one in forecast_failure(core.context, observed, core.identity.node)
+        if (service := core.catalog.service(one.service))
+    )
+    return tuple(f"Without this node, {core.display_name(one)} {text}." for one, text in effects if text)
+
+
+def describe_absence(
+    core: Core, forecast: ServiceForecast, volume: VolumeStatus | None, stays_online: bool
+) -> str:
+    """Return what this node's orderly stop or pause does to a service, as a verb phrase, or "" if nothing.
+
+    `forecast` is for a failure of this node, which hands nothing over.
+    """
+    stored = {one.node: one for one in volume.replicas if one.role in ("voter", "copy")} if volume else {}
+    needed = volume.min_replicas if volume and stored.pop(core.identity.node, None) else 0
+    online = sorted(core.node_name(node) for node, one in stored.items() if one.contents and one.is_storing)
+    offline = sorted(name for name in map(core.node_name, stored) if name not in online)
+    if needed > max(1, len(online)):
+        until = f" until {' or '.join(offline)} is back" if offline else ""
+        return f"stops{until}: its writes need {needed} disks"
+    is_handed_over = forecast.blocked_by == "quorum" and needed == 1
+    is_spared = forecast.blocked_by not in PAUSE_BLOCKERS if stays_online else is_handed_over
+    if forecast.outcome != "survives" and not is_spared:
+        return f"{'stops' if forecast.outcome == 'stops' else 'may stop'}: {_explain(forecast)}"
+    if needed and needed == len(online):
+        return f"has no spare: it stops if {' or '.join(online)} fails before another node has its volume"
+    return ""
 
 
 async def observe_group(call: ApiCall[Any]) -> GroupObservation:

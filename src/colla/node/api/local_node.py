@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Iterator, Sequence
+from functools import partial
 
 import msgspec
 import psutil
@@ -12,6 +13,8 @@ import psutil
 from colla.api import types
 from colla.core.node import Core
 from colla.core.presence.messages import Reconnect
+from colla.core.services.replicas import ProgramPhase
+from colla.core.volumes.controller import LAUNCHED
 from colla.environments.protocol import THREATS
 from colla.model.text import escape_controls
 from colla.node.api.nat_traversal import (
@@ -23,6 +26,7 @@ from colla.node.api.nat_traversal import (
 )
 from colla.node.api.routes import ApiCall, NodeComponents, RouteTable
 from colla.node.diagnostics import diagnose_core, diagnose_engines, diagnose_root_containers, diagnose_tasks
+from colla.node.runner import now
 from colla.node.volumes.watch_limit import check_watch_limit
 from colla.version import build_version
 
@@ -72,7 +76,28 @@ async def get_local_node(call: ApiCall[None]) -> types.LocalNodeInfo:
         resources=_measure_resources(node),
         connect_back=build_connect_back_info(node),
         forwarded_bytes=node.forwarding.forwarded_bytes,
+        replicated_bytes=node.volumes.sent_bytes,
+        volumes=tuple(_describe_volumes(core)),
     )
+
+
+def _describe_volumes(core: Core) -> Iterator[types.LocalVolumeInfo]:
+    for service in core.catalog.services():
+        controller = core.volumes.controllers.get(service.id)
+        if controller is None or not (disk_bytes := controller.voter.contents.disk_bytes):
+            continue
+        info = partial(
+            types.LocalVolumeInfo,
+            core.display_name(service),
+            disk_bytes,
+            controller.primary_state is not None,
+        )
+        if (program := core.volumes.programs.program_phase(service.id)) in LAUNCHED:
+            yield info("running" if program is ProgramPhase.RUNNING else "stopping")
+        elif controller.primary_state and controller.primary_state.is_sending(now()):
+            yield info("sending")
+        else:
+            yield info("unsent" if controller.voter.has_unsent_writes else "stored")
 
 
 def _measure_resources(node: NodeComponents) -> types.NodeResources:
@@ -152,9 +177,12 @@ async def _cancel_operation(call: ApiCall[None]) -> types.OperationCancelRespons
 
 @routes.post("shutdown")
 async def _shut_down(call: ApiCall[types.ShutdownRequest]) -> types.EmptyResponse:
-    """Stop the node. `colla up` starts it again."""
+    """Begin to stop the node. `colla up` starts it again."""
     call.node.keep_replicas = call.body.keep_replicas
-    call.node.request_stop()
+    if call.body.keep_replicas or call.body.force:
+        call.node.request_stop()
+    else:
+        call.node.stop_after_last_writes()
     return types.EmptyResponse()
 
 

@@ -43,7 +43,7 @@ from colla.node.api.nat_traversal import add_reachability, connectivity_warning,
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, NodeComponents, RouteTable
 from colla.node.api.services import list_services
 from colla.node.api.upgrades import describe_incompatibility, describe_upgrade, list_upgrade_warnings
-from colla.node.api.volumes import list_capture_warnings
+from colla.node.api.volumes import list_capture_warnings, list_unsent_write_warnings
 from colla.node.diagnostics import check_administrators, diagnose_core, list_name_conflicts
 from colla.node.runner import boot_to_unix_s, now
 
@@ -101,6 +101,7 @@ async def _get_group_status(call: ApiCall[None]) -> types.GroupStatusResponse:
                 unpersisted[at.node] for at in core.user.locations(existing.id) if at.node in unpersisted
             ][:1]
     warnings += await list_capture_warnings(call)
+    warnings += list_unsent_write_warnings(core)
     warnings += secret_rotation_warnings(core)
     warnings += list_name_conflicts(core)
     warnings += [f"{one.service}: {one.warning}" for one in node.backups.list_schedules() if one.warning]

@@ -18,6 +18,7 @@ from colla.model.ids import NodeId
 from colla.model.record import Record
 from colla.model.versions import is_newer
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, NodeComponents, RouteTable
+from colla.node.runner import now
 from colla.node.upgrades.upgrader import UpgradeOffer
 from colla.version import build_version
 
@@ -117,6 +118,11 @@ def describe_upgrade(node: NodeComponents) -> types.UpgradeStatus:
         "waiting": f"This node upgrades to colla {offer.version} {when}.",
         "draining": f"This node is draining, and then restarts with colla {offer.version}.",
     }
+    if core.own.leaving and any(
+        one.is_sending_last_writes(now()) for one in core.volumes.controllers.values()
+    ):
+        sent_mib = (node.volumes.sent_bytes - upgrader.sent_before_bytes) / 2**20
+        texts["draining"] += f" It is sending the last writes of its programs: {sent_mib:.1f} MiB so far."
     is_stalled = phase == "downloading" and bool(upgrader.error)
     return types.UpgradeStatus(
         build_version(), policy, phase, texts[phase], offer.version, offer.id, release, is_stalled

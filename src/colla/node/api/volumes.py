@@ -20,6 +20,7 @@ from colla.api import types
 from colla.capture.attribute_files import CAPTURED_REMARK
 from colla.capture.protocol import OVER_LIMIT_ERROR, FileChange
 from colla.core.contract.effects import LocalEvent
+from colla.core.node import Core
 from colla.core.services.catalog import with_program
 from colla.core.services.requests import (
     CreateService,
@@ -38,7 +39,14 @@ from colla.model.ids import NodeId
 from colla.model.processes import with_processes_label
 from colla.model.service import SecretText, Service, VolumeSpec
 from colla.model.service_settings import ServiceSettings
-from colla.model.volume import VolumeBranch, VolumeContents, VolumeReplicaStatus, VolumeStatus, add_reserve
+from colla.model.volume import (
+    VolumeBranch,
+    VolumeContents,
+    VolumeReplicaStatus,
+    VolumeStatus,
+    add_reserve,
+    unsent_writes_warning,
+)
 from colla.node.api.deploy_settings import describe_changes, is_update_unstarted
 from colla.node.api.objects import parse_absolute_path
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, RouteTable
@@ -226,6 +234,16 @@ async def list_capture_warnings(call: ApiCall[Any]) -> list[str]:
         for (service, _), answer in zip(running, answers, strict=True)
         # The assessment of fault tolerance reports a volume that is over its limit.
         if answer.problem and not answer.problem.startswith(OVER_LIMIT_ERROR)
+    ]
+
+
+def list_unsent_write_warnings(core: Core) -> list[str]:
+    """Return a warning for each node that has reported unsent writes of a service, even if it is offline."""
+    names = {one.id.hex(): core.display_name(one) for one in core.catalog.services()}
+    return [
+        unsent_writes_warning(names[one.name], core.node_name(NodeId(one.subject)))
+        for one in core.problems.list_open()
+        if one.cause == "unsent" and one.name in names
     ]
 
 

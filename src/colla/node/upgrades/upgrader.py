@@ -52,6 +52,7 @@ from colla.node.runner import CoreClient
 from colla.node.settings import SettingsStore
 from colla.node.upgrades.program_switch import read_last_line
 from colla.node.upgrades.release_store import ReleaseStore
+from colla.node.volumes import VolumeManager
 from colla.version import build_version
 
 log = logging.getLogger(__name__)
@@ -79,6 +80,9 @@ class UpgradableNode(Protocol):
     replicas: ReplicaManager
     node_events: NodeEventLog
     stop_requested: asyncio.Event
+    volumes: VolumeManager
+
+    async def send_last_writes(self) -> None: ...
 
 
 class UpgradeOffer(NamedTuple):
@@ -110,6 +114,8 @@ class NodeUpgrader:
         self.state = read_program_state(node.directory)
         self.wants_restart = False
         self.error = ""
+        self.sent_before_bytes = 0
+        """How much volume data the node had sent when it began to wait for its programs' last writes."""
         self._step: UpgradePhase = "downloading"
         self._accepted_installed = ""
         self._has_lock = False
@@ -281,11 +287,13 @@ class NodeUpgrader:
         if any(one != node.core.identity.node for one in node.core.context.executors()):
             await node.core_client.submit(SetContribution(replace(node.core.contribution, draining=True)))
             await node.replicas.wait_until_empty(DRAIN_S)
-            try:
-                # The shutdown hands over too, but allows only a few seconds for it.
-                await node.core_client.submit(HandOverVolumes(), DRAIN_S)
-            except CollaError as error:
-                log.info("upgrading although a volume was not handed over: %s", error)
+        self.sent_before_bytes = node.volumes.sent_bytes
+        await node.send_last_writes()
+        try:
+            # The shutdown hands over too, but allows only a few seconds for it.
+            await node.core_client.submit(HandOverVolumes(), DRAIN_S)
+        except CollaError as error:
+            log.info("upgrading although a volume was not handed over: %s", error)
 
     async def _finish_restart(self) -> None:
         if self.state.failed:

@@ -32,7 +32,12 @@ from colla.capture.protocol import (
     encode,
 )
 from colla.core.contract.effects import LocalEvent
-from colla.core.contract.events import ReplicaMaterialized, ReplicaProgressed, WriteAcknowledged
+from colla.core.contract.events import (
+    ReplicaMaterialized,
+    ReplicaProgressed,
+    VolumeTransferProgressed,
+    WriteAcknowledged,
+)
 from colla.model.errors import CollaError
 from colla.model.ids import ReplicaId, short_id
 from colla.model.volume import VolumeBallot, VolumePosition, add_reserve
@@ -133,6 +138,8 @@ class ChangeIngest:
         self._precopy_request: bytes | None = None
         self._replica = replica
         self._meter = ProgressMeter(partial(volume_replica.context.post, ReplicaProgressed(replica)))
+        captured = VolumeTransferProgressed(volume_replica.service, volume_replica.context.node)
+        self._capture_meter = ProgressMeter(partial(volume_replica.context.post, captured))
         self.capture_status: CaptureStatus | None = None
         self.sidecar_bytes_max = 0
         """The limit that the connected sidecar enforces, or 0 if it has not reported one."""
@@ -546,6 +553,8 @@ class ChangeIngest:
                     self._bulk_since_s = min(time.monotonic(), self._pending_since_s)
                 self._batch_bytes += sum(map(_measure_content_bytes, batch))
                 head = await volume_replica.write(partial(self._store_batch, batch, ballot, bytes_max))
+                if self._batch_bytes >= BULK_BYTES:
+                    self._capture_meter.advance()
                 if isinstance(batch[-1], protocol.ConsistencyPoint):
                     if self._batch_bytes >= BULK_BYTES:
                         self._bulk_segment = head.position.number

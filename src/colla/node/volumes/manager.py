@@ -188,6 +188,11 @@ class VolumeManager:
         """Return the disk space that all volume replicas on this node use, in bytes."""
         return sum(volume_replica.disk_bytes for volume_replica in self._volume_replicas.values())
 
+    @property
+    def sent_bytes(self) -> int:
+        """How much the volume replicas have sent to other nodes since this node started."""
+        return self._context.upload.sent_bytes
+
     async def _drop_staged_chunks(self) -> None:
         for service in self.services():
             try:

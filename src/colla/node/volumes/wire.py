@@ -317,6 +317,8 @@ class UploadLimiter:
         self._next_send_s = float("-inf")
         self._own_turn_s = self._spare_turn_s = float("-inf")
         self._spare_lock = asyncio.Lock()
+        self.sent_bytes = 0
+        """The total that `send` has written."""
 
     @property
     def bytes_per_s(self) -> int:
@@ -352,6 +354,7 @@ class UploadLimiter:
                 await asyncio.sleep(wait_s)
             async with asyncio.timeout(timeout_s):
                 await stream.write(part)
+            self.sent_bytes += len(part)
 
 
 class ReplicationChannel:
