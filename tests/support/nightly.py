@@ -7,7 +7,7 @@ from collections.abc import Generator
 import pytest
 
 PARTS = {
-    "volume-faults": ("tests/cluster/test_volume_faults.py",),
+    "volume-faults": ("tests/cluster/test_volume_faults.py", "tests/cluster/test_two_disks.py"),
     "large-volumes": ("tests/cluster/test_large_uploads.py",),
     "volume-apps": (
         "tests/cluster/test_stateful_apps.py",
