@@ -61,6 +61,8 @@ MISSING_LINKS_PROBABILITY = 0.3
 """The fraction of scenarios in which some links stay missing during the liveness check."""
 FEW_GROUP_AGENTS_PROBABILITY = 0.15
 """The fraction of scenarios in which only the first one or two nodes run a group agent."""
+VOLUME_PROBABILITY = 0.3
+"""The fraction of scenarios that also have a stateful service, whose clients write throughout."""
 NETWORK_PROFILES = (
     BROADBAND,
     BROADBAND,
@@ -108,6 +110,7 @@ class ChaosScenarioGenerator:
     def __init__(self, seed: int) -> None:
         self._rng = Random(f"chaos/{seed}")
         self._topology_rng = Random(f"chaos/topology/{seed}")
+        self._volume_rng = Random(f"chaos/volume/{seed}")
         self._election = list(ElectionKind)[seed % 2]
         self._ends_s = round(self._rng.uniform(ENDS_S_MIN, ENDS_S_MAX), 1)
         self._count = self._rng.choices(NODE_COUNTS, NODE_COUNT_WEIGHTS)[0]
@@ -169,6 +172,15 @@ class ChaosScenarioGenerator:
             drawn += self._generators[kind][1](at_s)
         if self._topology_rng.random() < MISSING_LINKS_PROBABILITY and self._keeps_addresses(drawn):
             drawn += draw_missing_links(self._topology_rng, self._nodes, self._ends_s)
+        # A volume cannot recover without its program, of which corruption may destroy every copy.
+        corrupts = any(isinstance(one, actions.CorruptObjects) for one in drawn)
+        if self._volume_rng.random() < VOLUME_PROBABILITY and not corrupts:
+            shrinks = self._volume_rng.random() < 0.2
+            services += (
+                InitialService(name="notes", consistency="consistent", min_replicas=1 if shrinks else None),
+            )
+            written_s = round(self._volume_rng.uniform(0.0, self._ends_s), 2)
+            drawn.append(actions.WriteNote(at_s=written_s, size_bytes=2_000_000))
         return Scenario(
             nodes=self._count,
             election=self._election,
@@ -180,6 +192,7 @@ class ChaosScenarioGenerator:
             actions=tuple(sorted(drawn, key=lambda action: action.at_s)),  # type: ignore[arg-type]
             ends_s=self._ends_s,
             stable_for_s=STABLE_FOR_S,
+            write_interval_s=2.0,
         )
 
     # -- initial state --------------------------------------------------------------------------------------

@@ -101,8 +101,16 @@ def make_base_scenario(number: int) -> Scenario:
         # The scenario adds the third volume replica, so that the automatic switch happens among the faults.
         service = replace(service, volume_replicas=2, default_consistency=True)
     idle = count == 3 and rng.random() < 0.2
+    # Later additions draw from their own generator, so that a group keeps its other properties.
+    extra = Random(f"data/group/min_replicas/{number}")
+    if (share := extra.random()) < 0.2:
+        service = replace(service, min_replicas=1)
+    elif share < 0.4 and service.volume_replicas >= 2:
+        service = replace(service, min_replicas=2)
+    laptops = extra.sample(range(count), extra.randint(1, count - 1)) if extra.random() < 0.2 else ()
     return Scenario(
         seed=number,
+        laptops=tuple(f"n{one}" for one in sorted(laptops)),
         nodes=count,
         election=list(ElectionKind)[number % 2],
         network_profile=rng.choice(NETWORK_PROFILES),
@@ -115,7 +123,10 @@ def make_base_scenario(number: int) -> Scenario:
         services=(service,),
         stable_for_s=1.0,
         workload=VolumeWorkload(
-            rng.choice((20_000, 20_000, 500_000)), rng.choice((0.0, 0.0, 0.05)), rng.random() < 0.3
+            rng.choice((20_000, 20_000, 500_000)),
+            rng.choice((0.0, 0.0, 0.05)),
+            rng.random() < 0.3,
+            extra.choice((0, 0, 0, 1_000_000)),
         ),
         write_interval_s=2.0,
         volume_only=number % FULL_CHECK_EVERY != FULL_CHECK_EVERY - 1,
@@ -126,7 +137,7 @@ class VolumeScenarioGenerator:
     """Generates one short random scenario for a stateful service.
 
     Faults mostly target the primary and the most recent standby, often in the middle of a failover. At most
-    one disk is lost.
+    one disk is lost or one node is removed.
     """
 
     def __init__(self, seed: int) -> None:
@@ -149,7 +160,9 @@ class VolumeScenarioGenerator:
             self._program_fault,
         )
         generators: list[Callable[[float], list[AnyAction]]] = [self._fault, self._triggered_fault]
-        generators += rng.sample((*rare, self._blackout, self._lag), 3)
+        generators += rng.sample(
+            (*rare, self._blackout, self._lag, self._large_write, self._two_withdrawals), 4
+        )
         active = self._base_scenario.services[0].active
         drawn: list[AnyAction] = [] if active else [actions.Activate(at_s=0.0, service=SERVICE)]
         at_s = round(rng.uniform(0.03, 1.0), 3)
@@ -219,6 +232,23 @@ class VolumeScenarioGenerator:
             actions.make_fault(self._pick_fault_kind(), "writer", later_s, self._draw_duration_s()),
         ]
 
+    def _large_write(self, at_s: float) -> list[AnyAction]:
+        """Write what takes seconds to replicate over slow uplinks, often while a standby is away."""
+        rng, lasts_s = self._rng, self._draw_duration_s()
+        rate = rng.choice((20_000.0, 100_000.0, 500_000.0))
+        drawn: list[AnyAction] = [
+            actions.DegradeNetwork(at_s=at_s, node=node, upload_bytes_s=rate, lasts_s=lasts_s)
+            for node in self._nodes
+        ]
+        if rng.random() < 0.5:
+            drawn.append(actions.make_fault(self._pick_fault_kind(), "second", at_s, self._draw_duration_s()))
+        written_s = round(at_s + self._draw_gap_s(), 3)
+        return [*drawn, actions.WriteNote(at_s=written_s, size_bytes=int(rate * rng.uniform(1.0, 8.0)))]
+
+    def _two_withdrawals(self, at_s: float) -> list[AnyAction]:
+        nodes = self._rng.sample(actions.ROLE_ALIASES[: len(self._nodes)], 2)
+        return [action for node in nodes for action in self._graceful_withdrawal(at_s, node)]
+
     def _one_of(self, *choices: AnyAction) -> list[AnyAction]:
         return [self._rng.choice(choices)]
 
@@ -249,8 +279,8 @@ class VolumeScenarioGenerator:
             actions.ClockDrift(at_s=at_s, node=node, ppm=rng.choice((-10_000.0, 10_000.0))),
         )
 
-    def _graceful_withdrawal(self, at_s: float) -> list[AnyAction]:
-        node, lasts_s = self._pick_target(), self._draw_duration_s()
+    def _graceful_withdrawal(self, at_s: float, node: str = "") -> list[AnyAction]:
+        node, lasts_s = node or self._pick_target(), self._draw_duration_s()
         return self._one_of(
             actions.Stop(at_s=at_s, node=node, lasts_s=lasts_s, keep_replicas=self._rng.random() < 0.3),
             actions.ChangeContribution(
@@ -274,6 +304,7 @@ class VolumeScenarioGenerator:
             actions.ConfigureVolume(
                 at_s=at_s, service=SERVICE, consistency=rng.choice(get_args(Consistency))
             ),
+            actions.ConfigureVolume(at_s=at_s, service=SERVICE, min_replicas=rng.choice((1, 2))),
             actions.Failover(at_s=at_s, service=SERVICE, to=self._pick_target()),
         )
 
@@ -299,6 +330,9 @@ class VolumeScenarioGenerator:
         if self._disk_lost:
             return self._fault(at_s)
         self._disk_lost, node = True, self._pick_target()
+        if len(self._nodes) >= 3 and self._rng.random() < 0.35:
+            # The first node stays, because it belongs to the service's owner.
+            return [actions.ExpelNode(at_s=at_s, node=self._rng.choice(self._nodes[1:]), by="n0")]
         return self._one_of(
             actions.Wipe(at_s=at_s, node=node, lasts_s=self._draw_gap_s()),
             actions.RestoreOldDisk(at_s=at_s, node=node, restore_after_s=self._draw_gap_s()),

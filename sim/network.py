@@ -394,6 +394,11 @@ class SimNetwork:
         self._rules.clear()
         self.notify_changed()
 
+    @property
+    def has_rules(self) -> bool:
+        """Whether any fault rule is active."""
+        return bool(self._rules)
+
     def notify_changed(self) -> None:
         """Drop cached paths and recheck every link. Call this after a rule or a host's state has changed."""
         self._paths.clear()

@@ -27,6 +27,7 @@ from msgspec import Meta
 
 from colla.core.contract.config import CoreConfig
 from colla.core.contract.views import ElectionKind
+from colla.core.presence.last_seen import UPTIME_ENTRY
 from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.service import VolumeSpec
 from colla.model.volume import Consistency
@@ -72,6 +73,8 @@ MISSING_LINKS_STABLE_S = 12.0
 DAYS_OF_WEEK = 7
 WORKING_DAYS = 5
 HOURS_OF_DAY = 24.0
+LAPTOP_UPTIME = msgspec.msgpack.encode((0.0, 86_400.0, [(86_400.0, 43_200.0)]))
+"""The stored uptime of a node that was off for half of its first day."""
 ABSENCE_MIN_S = 0.05
 """Absences shorter than this many virtual seconds are skipped."""
 
@@ -155,6 +158,7 @@ class InitialService(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     If `consistency` is set, the service has a volume with `volume_replicas` copies, and simulated clients
     write to it continuously. A service that is not `active` waits for an action to activate it. With
     `default_consistency`, the owner did not choose that mode, so `available` becomes `consistent` by itself.
+    `min_replicas` is the owner's setting of that name.
     """
 
     name: ServiceName
@@ -174,7 +178,7 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     nodes (`n0`, `n1`, ...), each with its own member. All faults end at `ends_s`. The group must then become
     consistent within `consistent_within_s` and remain so for `stable_for_s`. `config` overrides values of
     `core/contract/config.py` by dotted name, such as `presence.silence_s`. If `seed` is set, it replaces the
-    run's seed.
+    run's seed. The nodes in `laptops` have been offline too often to count as stable.
 
     Stateful services behave as `workload` says and receive a write about every `write_interval_s`. Actions
     may then name a node by role: `writer` is the latest primary, and `second` and `third` are the others with
@@ -187,6 +191,7 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     network_profile: NetworkProfile = BROADBAND
     config: dict[str, float | int] = {}
     sites: tuple[SiteSpec, ...] = ()
+    laptops: tuple[NodeName, ...] = ()
     contributions: tuple[InitialContribution, ...] = ()
     services: tuple[InitialService, ...] = ()
     presence: tuple[PresencePattern, ...] = ()
@@ -288,6 +293,7 @@ def find_scenario_errors(scenario: Scenario) -> Iterator[str]:
     services = {service.name: None for service in scenario.services}
     services |= {action.service: None for action in scenario.actions if isinstance(action, Create)}
     named: list[tuple[str, tuple[str, ...], tuple[str, ...]]] = [
+        ("$.laptops", scenario.laptops, ()),
         *((f"$.sites[{n}]", one.nodes, ()) for n, one in enumerate(scenario.sites)),
         *((f"$.contributions[{n}]", (one.node,), ()) for n, one in enumerate(scenario.contributions)),
         *((f"$.services[{n}]", (one.node,), ()) for n, one in enumerate(scenario.services)),
@@ -416,14 +422,14 @@ class ScenarioRun:
     def _check_with_missing_links(self) -> None:
         """Require liveness while the missing links last, and then restore them.
 
-        Liveness is not required after a volume has lost a disk, because that may need a forced failover.
+        Liveness is not required after a volume has lost a disk or a node, because the others may lack a link.
         """
         context, clients = self.context, self.context.clients.values()
         if clients:
             self.group.run_until(
                 context.restart_stopped, RECOVERY_TIMEOUT_S, "the nodes that were stopping are back"
             )
-        if not any(one.disk_lost for one in clients):
+        if not any(one.disk_lost or one.disk_count.list_excluded_hosts() for one in clients):
             stable_for_s = max(self.scenario.stable_for_s, MISSING_LINKS_STABLE_S)
             MissingLinksCheck(self.group, clients).run(self.scenario.consistent_within_s, stable_for_s)
         context.missing_links.clear()
@@ -432,7 +438,7 @@ class ScenarioRun:
     def _settle_volume(self, name: str, clients: VolumeClients) -> None:
         """Activate the service and wait for its volume to recover.
 
-        A forced failover is used only if a disk was lost.
+        A forced failover is used only if too many disks or nodes were lost.
         """
         context = self.context
         self.group.run_until(
@@ -440,12 +446,15 @@ class ScenarioRun:
         )
         activated = self._activate_if_inactive(name, clients)
         if (
-            clients.disk_lost
+            (clients.disk_lost or context.departed or context.removal_requested or context.demoted_to_guest)
             and clients.try_settle(OPERATOR_DELAY_S) is None
+            and clients.may_need_operator
             and not clients.get_open_hosts()
         ):
+            excluded = clients.disk_count.list_excluded_hosts()
             new_primary = max(
-                self.group.get_up_hosts(), key=lambda one: one.volumes.get_state(clients.service).position
+                (one for one in self.group.get_up_hosts() if one not in excluded),
+                key=lambda one: one.volumes.get_state(clients.service).position,
             )
             context.perform(Failover(at_s=0.0, service=name, to=new_primary.name))
         if not activated:
@@ -478,6 +487,10 @@ class ScenarioRun:
             self._add_founder_as_peer()
         for host in group.hosts:
             host.volumes.workload = scenario.workload
+            if host.name in scenario.laptops:
+                durable = host.disk.snapshot()
+                durable.local_entries[UPTIME_ENTRY] = LAPTOP_UPTIME
+                host.disk.restore(durable)
             host.start()
         group.run(WARM_UP_S)
         for service in scenario.services:

@@ -1071,10 +1071,11 @@ class WriteNote(Action, frozen=True, kw_only=True):
 
 
 class ConfigureVolume(ServiceChange, frozen=True, kw_only=True):
-    """An action that changes a service's number of volume replicas, its consistency mode, or both."""
+    """An action that changes a service's number of volume replicas, consistency mode or `min_replicas`."""
 
     volume_replicas: VolumeReplicaCount | None = None
     consistency: Consistency | None = None
+    min_replicas: Literal[1, 2] | None = None
 
     def submit_change(self, service: ServiceId, host: SimHost, context: ScenarioContext) -> bool:
         found = host.core.catalog.service(service)
@@ -1087,6 +1088,7 @@ class ConfigureVolume(ServiceChange, frozen=True, kw_only=True):
             replicas=self.volume_replicas or volume.replicas,
             consistency=self.consistency or volume.consistency,
             consistency_source="owner" if self.consistency else volume.consistency_source,
+            min_replicas=self.min_replicas or volume.min_replicas,
         )
         host.submit(ModifyService(service, msgspec.structs.replace(found.specification, volume=volume)))
         return True

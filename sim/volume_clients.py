@@ -11,6 +11,7 @@ A note is *confirmed* once any response, even to a read, has contained it. The i
 5. After all faults end there is one primary, it confirms writes, and as many volume replicas as possible are
    in sync.
 6. No program is frozen for more than a second.
+7. When a response leaves, as many disks hold its notes as were promised; see `sim.disk_count`.
 
 Clients send requests to every host that runs the program, including a deposed primary. They inspect disks and
 output gates, never a core's state.
@@ -23,6 +24,7 @@ invariants 1, 2 and 4 apply from the event that reports it as `consistent`. They
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from typing import NoReturn
@@ -33,6 +35,7 @@ from colla.model.ids import ServiceId
 from colla.model.volume import NO_VOLUME_BALLOT, VolumeBallot, VolumePosition
 from sim.checkers import SafetyViolationError
 from sim.consistency import get_live_members, get_willing_hosts
+from sim.disk_count import DiskCountCheck
 from sim.group import SimGroup
 from sim.host import HostObserver, SimHost
 from sim.volumes import Notes, SimVolumeState, make_note
@@ -71,7 +74,7 @@ class VolumeClients(HostObserver):
         """The mean seconds between writes, or None to only read."""
         self.confirmed_notes: dict[int, None] = {}
         self.excused_notes: dict[int, None] = {}
-        self._corrupted = False
+        self.disk_count = DiskCountCheck(group, service)
         self.writes: list[tuple[float, float, SimHost]] = []
         """The request time, response time and host of each acknowledged write."""
         self.primary: SimHost | None = None
@@ -92,7 +95,26 @@ class VolumeClients(HostObserver):
     @property
     def disk_lost(self) -> bool:
         """Whether any disk has lost data that it had synced."""
-        return self._corrupted or any(host.disk_losses for host in self.group.hosts)
+        return bool(self.disk_count.data_losses) or any(host.disk_losses for host in self.group.hosts)
+
+    @property
+    def may_need_operator(self) -> bool:
+        """Whether so many disks were lost, or nodes removed, that only a forced failover may help.
+
+        With three voters that keep their place, one such loss is never enough.
+        """
+        check, members = self.disk_count, get_live_members(self.group)
+        excluded = check.list_excluded_hosts()
+        lost = [one for one in self.group.hosts if one.disk_losses or one in (*check.data_losses, *excluded)]
+        service = members[0].core.catalog.service(self.service) if members else None
+        is_protected = (
+            self.strict
+            and service is not None
+            and min(service.volume_replicas, len(self.group.hosts)) >= 3
+            and service.origin.epoch == 0
+            and 0 in check.promised_s
+        )
+        return len(lost) > is_protected
 
     def allow_divergence(self) -> None:
         """Stop requiring a single history. Diverged writes must still be preserved in a branch."""
@@ -121,6 +143,10 @@ class VolumeClients(HostObserver):
     def _poll(self) -> None:
         world = self.group.world
         world.after(POLL_INTERVAL_S * (0.5 + self._rng.random()), self._poll)
+        open_hosts = self.get_open_hosts()
+        self.disk_count.observe(
+            open_hosts[0] if len(open_hosts) == 1 else None, has_switched=self.switched_s is not None
+        )
         for host in self.group.hosts:
             program = host.volumes.programs.get(self.service)
             if program is None:
@@ -144,9 +170,9 @@ class VolumeClients(HostObserver):
             volume_replica.gate.ballot,
             make_note(self._number + 1, size_bytes) if is_write else None,
         )
-        known = self._get_history(ballot).notes
+        known, check = self._get_history(ballot).notes, self.disk_count.on_request(host, is_write=is_write)
         reached = volume_replica.handle_request(
-            note, partial(self._on_response, host, self.group.world.now_s, is_write, known)
+            note, partial(self._on_response, host, self.group.world.now_s, is_write, known, check)
         )
         if reached and is_write:
             self._number += 1
@@ -161,7 +187,15 @@ class VolumeClients(HostObserver):
     def _get_history(self, ballot: VolumeBallot) -> EpochHistory:
         return self._histories.setdefault(ballot.epoch, EpochHistory())
 
-    def _on_response(self, host: SimHost, sent_s: float, wrote: bool, known: Notes, notes: Notes) -> None:
+    def _on_response(
+        self,
+        host: SimHost,
+        sent_s: float,
+        wrote: bool,
+        known: Notes,
+        check_disks: Callable[[Notes], str],
+        notes: Notes,
+    ) -> None:
         history = self._get_history(host.volumes.get_replica(self.service).gate.ballot)
         if wrote:
             self.writes.append((sent_s, self.group.world.now_s, host))
@@ -177,6 +211,8 @@ class VolumeClients(HostObserver):
             self.confirmed_notes |= dict.fromkeys(new)
             if self._find_unstored(new):
                 self._raise_violation(f"(3) {host.name} acknowledges a note that is on no disk", host)
+        if problem := check_disks(notes):
+            self._raise_violation(f"(7) {problem}", host)
 
     # -- HostObserver ---------------------------------------------------------------------------------------
 
@@ -219,7 +255,6 @@ class VolumeClients(HostObserver):
         if service != self.service:
             return
         state = host.volumes.get_state(service)
-        self._corrupted |= by_fault
         if self._contents.setdefault(state.position, state.notes) != state.notes:
             self._raise_violation(
                 f"(2) {host.name} has different contents than were written at that position", host
@@ -286,6 +321,10 @@ class VolumeClients(HostObserver):
         if service is None or service.specification.volume is None:
             return "(5) the service is not known"
         running = [host for host in self.group.get_up_hosts() if host.environment.get_replicas(self.service)]
+        if missing_links and not self.strict and len(running) == 1:
+            # An idle primary serves nobody, and without a link it cannot learn of the other.
+            is_linked = partial(self.group.network.is_connected, running[0])
+            open_hosts = [host for host in open_hosts if host in running or is_linked(host)]
         if len(open_hosts) != 1 or running != open_hosts:
             return f"(5) {len(open_hosts)} open output gates and {len(running)} programs"
         primary = open_hosts[0]

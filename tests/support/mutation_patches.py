@@ -24,6 +24,8 @@ from colla.core.services.mastership import Mastership, MastershipPhase
 from colla.core.services.placement import ReconcileInput, ReconcilePlan, plan_replicas
 from colla.core.services.replicas import ReplicaLifecycle
 from colla.core.services.supervision import ReplicaSupervisor
+from colla.core.volumes import placement
+from colla.core.volumes.primary import PrimaryState
 from colla.model.ids import NodeId, ServiceId
 from colla.model.location import NO_BALLOT, Ballot
 
@@ -213,3 +215,13 @@ def waits_for_orders_to_stop(patch: MonkeyPatch) -> None:
 
 def skips_location_updates(patch: MonkeyPatch) -> None:
     patch.setattr("colla.core.services.discovery.LocationServer.flush", lambda server, now: None)
+
+
+def stops_waiting_for_lagging_standby(patch: MonkeyPatch) -> None:
+    patch.setattr(PrimaryState, "_is_awaited", PrimaryState.is_caught_up)
+
+
+def shrinks_voters_to_one_disk(patch: MonkeyPatch) -> None:
+    """Restore the earlier rule: the voters shrink, and a standby that lags is not waited for."""
+    patch.setattr(placement, "update_min_replicas", lambda configuration, *_: configuration)
+    stops_waiting_for_lagging_standby(patch)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable
 
+from mutation_patches import shrinks_voters_to_one_disk, stops_waiting_for_lagging_standby
 from pytest import MonkeyPatch
 from volume_scenarios import SimulatedWiki
 
@@ -19,6 +20,7 @@ from lab.chaos import SeedCase
 from lab.volumes import SEEDS_PER_GROUP, SHORT_TIMEOUTS, run_seed
 from sim import scenario_actions as acts
 from sim import volumes
+from sim.disk_count import GRACE_S
 from sim.network import MessageLossRule
 from sim.scenario import InitialService, Scenario, ScenarioRun
 
@@ -181,6 +183,21 @@ def freeze_hangs(seed: int) -> None:
     run_faults_then_recover(wiki, 3.0, acts.HangFreezes(at_s=0, node="writer"), acts.WriteNote(at_s=0.1))
 
 
+def both_standbys_drain(seed: int) -> None:
+    wiki, draining = SimulatedWiki("consistent"), acts.ContributionOverrides(draining=True)
+    drains = [
+        acts.ChangeContribution(at_s=GRACE_S, node=host.name, contribution=draining)
+        for host in wiki.clients.rank_hosts()[1:]
+    ]
+    run_faults_then_recover(wiki, GRACE_S + 8.0, *drains)
+
+
+def only_standby_is_behind_slow_uplink(seed: int) -> None:
+    slow = acts.DegradeNetwork(at_s=0, node="writer", upload_bytes_s=100_000)
+    large = acts.WriteNote(at_s=GRACE_S, size_bytes=1_000_000)
+    run_faults_then_recover(SimulatedWiki("consistent", nodes=2), GRACE_S + 8.0, slow, large)
+
+
 FIRST_SEED = 2000
 LOST_WRITE_VIOLATION = ("volume (1): a response lacks an acknowledged note", r"\([12]\) n\d")
 GATE_VIOLATION = (
@@ -296,6 +313,20 @@ VOLUME_MUTATIONS = (
         r"\(6\) ",
         patch_attribute(volumes, "FREEZE_TIMEOUT_S", 60.0),
         freeze_hangs,
+    ),
+    (
+        "the voters shrink until the primary alone is a quorum",
+        "volume (7): a response leaves with its write on one disk, although two are promised",
+        r"\(7\) .* two disks are promised",
+        shrinks_voters_to_one_disk,
+        both_standbys_drain,
+    ),
+    (
+        "the primary stops waiting for a standby that lags",
+        "volume (7): a response leaves with its write on one disk, although a standby is online",
+        r"\(7\) .* a standby is online",
+        stops_waiting_for_lagging_standby,
+        only_standby_is_behind_slow_uplink,
     ),
 )
 

@@ -32,6 +32,7 @@ class SimulatedWiki:
         witness: bool = False,
         config: dict[str, float] | None = None,
         habit: VolumeWorkload = DEFAULT_WORKLOAD,
+        laptops: tuple[str, ...] = (),
         min_replicas: Literal[1, 2] | None = None,
     ) -> None:
         service = InitialService(
@@ -39,6 +40,7 @@ class SimulatedWiki:
         )
         scenario = Scenario(
             nodes=nodes,
+            laptops=laptops,
             election=list(ElectionKind)[SEED % 2],
             contributions=(
                 InitialContribution(node="n2", contribution=acts.ContributionOverrides(environments=())),
