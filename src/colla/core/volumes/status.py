@@ -327,28 +327,13 @@ class VolumeStatusCollector:
             next(iter(_claimed_primaries(answers)), NodeId(b"")),
         )
         primary_response = answers.get(primary, VolumeStatusReply(service_id, 0))
-        lags = {lag.node: lag for lag in primary_response.lags}
         nodes_with_data = sorted(
             node
             for node, one in statuses.items()
             if one.contents.position != NO_POSITION or one.contents.branches
         )
-        volume_replicas, trusted = [], quorum.trusted_voters(statuses)
-        for node in dict.fromkeys((*(configuration.all_nodes if configuration else ()), *nodes_with_data)):
-            answer, lag = answers.get(node), lags.get(node, ReplicationLag(node, 0, 0))
-            contents, problem = (answer.status.contents, answer.trouble) if answer else (None, "")
-            volume_replicas.append(
-                VolumeReplicaStatus(
-                    node,
-                    _role(configuration, node),
-                    contents,
-                    lag.segments,
-                    lag.ms / 1000,
-                    problem,
-                    node in trusted,
-                    answer is not None and answer.is_storing,
-                )
-            )
+        nodes = dict.fromkeys((*(configuration.all_nodes if configuration else ()), *nodes_with_data))
+        volume_replicas = _describe_replicas(nodes, configuration, answers, primary_response.lags)
         writes = (
             configuration.voter_set.consistency
             if configuration
@@ -357,7 +342,7 @@ class VolumeStatusCollector:
             else "consistent"
         )
         status = VolumeStatus(
-            service_id, writes, primary, primary_response.confirmed or NO_POSITION, tuple(volume_replicas)
+            service_id, writes, primary, primary_response.confirmed or NO_POSITION, volume_replicas
         )
         if service is None or service.specification.volume is None:
             deleted_ms = max((one.deleted_ms for one in answers.values()), default=0)
@@ -412,6 +397,31 @@ class VolumeStatusCollector:
                 'consistency = "available" under [volume]'
             )
         return found
+
+
+def _describe_replicas(
+    nodes: Iterable[NodeId],
+    configuration: VolumeConfiguration | None,
+    answers: Mapping[NodeId, VolumeStatusReply],
+    lags: Sequence[ReplicationLag],
+) -> tuple[VolumeReplicaStatus, ...]:
+    trusted, found = quorum.trusted_voters({node: one.status for node, one in answers.items()}), []
+    for node in nodes:
+        answer = answers.get(node)
+        lag = next((one for one in lags if one.node == node), ReplicationLag(node, 0, 0))
+        found.append(
+            VolumeReplicaStatus(
+                node,
+                _role(configuration, node),
+                answer.status.contents if answer else None,
+                lag.segments,
+                lag.ms / 1000,
+                answer.trouble if answer else "",
+                node in trusted,
+                answer is not None and answer.is_storing,
+            )
+        )
+    return tuple(found)
 
 
 def _find_min_replicas(configuration: VolumeConfiguration, statuses: Mapping[NodeId, VoterStatus]) -> int:
