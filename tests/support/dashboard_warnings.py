@@ -15,7 +15,10 @@ PRODUCERS = {
     "core/presence/anomalies.py": "find_skewed warnings _text CLOCK_HINT DUPLICATE_KEY_HINT",
     "core/services/executor.py": "on_write_outside_volume",
     "core/volumes/mode_switch.py": "may_begin _find_node_blocker UNDER_WAY",
-    "core/volumes/status.py": "_advice _explain_missing_guarantee",
+    "core/volumes/status.py": (
+        "_advice _describe_single_disk _explain_low_min_replicas _explain_missing_guarantee "
+        "GUARANTEE_NOT_IN_FORCE"
+    ),
     "model/errors.py": "disk_full_error",
     "model/volume.py": "nearly_full_warning unsent_writes_warning",
     "node/api/alerts.py": "list_alert_warnings _describe_failure",
@@ -43,7 +46,7 @@ PRODUCERS = {
 `WARNING_KINDS` are found automatically."""
 
 COMMAND, INVITE, DISMISS = "Show the command for attic", "Invite another node", "Dismiss"
-GUARANTEE = "wiki: the guarantee that no acknowledged write is lost is not yet in force."
+GUARANTEE = "wiki: the guarantee that no acknowledged write is lost is not yet in force: min_replicas is 1."
 SWITCH = f"{GUARANTEE} Its volume becomes consistent automatically, but"
 CLOCK = "Correct the wrong clock, preferably with NTP: invite expiry and the order of changes depend on it."
 UNPERSISTED = "wiki: files written to /tmp are lost on every deploy or move. To persist them,"
@@ -202,6 +205,10 @@ EXAMPLES: dict[str, list[str]] = {
     "of directories are not replicated. Upgrade colla on cellar, and run `colla restart wiki`.": ["Restart"],
     "wiki: The latest snapshot of wiki could not be stored. The disk is full.": ["Take a snapshot"],
     "wiki: new writes are stored on only one disk, on attic": [INVITE],
+    f"{GUARANTEE} It rises to 2 once 3 nodes have stored the volume": [INVITE],
+    f"{GUARANTEE} It rises to 2 once a second node has caught up": ["Show nodes"],
+    "it has two voters and needs both for each write, so it stops if either fails. Add a volume replica, or "
+    "set min_replicas = 1 under [volume]": [INVITE],
     "diary: new writes are stored on only one disk, on attic": ["Use 2 volume replicas"],
     "Automatic failover needs three nodes that accept the service and are usually online, or consistency = "
     '"available" under [volume]': [INVITE],

@@ -40,7 +40,9 @@ from colla.model.volume import (
     nearly_full_warning,
 )
 
-GUARANTEE_NOT_IN_FORCE = "the guarantee that no acknowledged write is lost is not yet in force"
+GUARANTEE_NOT_IN_FORCE = (
+    "the guarantee that no acknowledged write is lost is not yet in force: min_replicas is 1."
+)
 
 
 def eligible_online_nodes(context: Context, service: ServiceId) -> list[NodeId]:
@@ -364,7 +366,7 @@ class VolumeStatusCollector:
         elif configuration is not None and min_replicas < service.desired_min_replicas:
             warning = _explain_low_min_replicas(service, configuration)
         if primary_response.is_single_disk and not problem:
-            single_disk = f"new writes are stored on only one disk, on {self._context.node_name(primary)}"
+            single_disk = _describe_single_disk(self._context, primary)
         return msgspec.structs.replace(
             status,
             consistency="available" if configuration and not in_force else writes,
@@ -430,14 +432,16 @@ def _find_min_replicas(configuration: VolumeConfiguration, statuses: Mapping[Nod
     return min(one.required_disks for one in (configuration, *known) if one is not None)
 
 
+def _describe_single_disk(context: Context, primary: NodeId) -> str:
+    return f"new writes are stored on only one disk, on {context.node_name(primary)}"
+
+
 def _explain_low_min_replicas(service: Service, configuration: VolumeConfiguration) -> str:
     """Return why a `consistent` volume may acknowledge writes from one disk against its owner's settings."""
     count = min(FULL_REPLICAS_MAX, service.volume_replicas)
     if len(configuration.full_replicas) < count:
-        until = f"{count} nodes have stored the volume"
-    else:
-        until = "a second node has caught up"
-    return f"{GUARANTEE_NOT_IN_FORCE}, because min_replicas is 1 until {until}"
+        return f"{GUARANTEE_NOT_IN_FORCE} It rises to 2 once {count} nodes have stored the volume"
+    return f"{GUARANTEE_NOT_IN_FORCE} It rises to 2 once a second node has caught up"
 
 
 def _explain_missing_guarantee(
@@ -464,7 +468,7 @@ def _explain_missing_guarantee(
         )
     else:
         return ""
-    return f"{GUARANTEE_NOT_IN_FORCE}, and min_replicas is 1. {then}"
+    return f"{GUARANTEE_NOT_IN_FORCE} {then}"
 
 
 def _claimed_primaries(answers: Mapping[NodeId, VolumeStatusReply]) -> list[NodeId]:

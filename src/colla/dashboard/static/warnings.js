@@ -182,13 +182,14 @@ const PHRASES = [
   }],
   [/^This node cannot install colla| was corrupt /,
     (_, { status, delegate }) => delegate(findNode(status), 'colla doctor')],
-  [/primary runs an older version|(majority|quorum) of its volume replicas/,
+  [/primary runs an older version|(majority|quorum) of its volume replicas|a second node has caught up/,
     () => link('#/settings/nodes', labels.nodes)],
   // Another node helps only if the service asks for a second volume replica.
   [/only one disk/, (_, context) => context.subject
     && fixCommand(`colla volume scale ${context.subject.name} 2`, context) || html`<${InviteButton} />`],
   [/needs three nodes|needs \d+ online nodes|three nodes that|no quorum|no other node/i,
     () => html`<${InviteButton} />`],
+  [/nodes have stored the volume|has two voters/, () => html`<${InviteButton} />`],
   [/^The installer for \S+ could not be fetched/, () => html`<${InviteButton} />`],
   [/Run `make bundle`/, (_, { status, delegate }) => delegate(findNode(status), 'make bundle')],
   [/cannot run on .* built for|are lost on every deploy|Deploy it with|List them in `exclude`/,
