@@ -34,15 +34,15 @@ from colla.core.objects.names import ObjectNameBody
 from colla.core.services.requests import RemoveService
 from colla.model.errors import CollaError
 from colla.model.service import AllowedNodes, EncryptedSecret, Service, SignedSpecification
-from colla.model.volume import NO_POSITION, VolumeReplicaStatus
+from colla.model.volume import NO_POSITION, VolumePosition, VolumeReplicaStatus
 from colla.node.object_store import ObjectStore
+from colla.node.retention import DAY_S, HOUR_S, WEEK_S
 from colla.node.volumes.snapshots import packs
 from colla.node.volumes.snapshots.retention import (
-    DAY_S,
-    HOUR_S,
-    WEEK_S,
     SnapshotMetadata,
     VolumeSnapshot,
+    list_snapshots,
+    next_sequence,
     select_expired,
 )
 from colla.node.volumes.snapshots.rpc import SnapshotChannel, SnapshotRequest, SnapshotResponse, TreeChunk
@@ -302,28 +302,75 @@ def make_snapshot(at_s: int, trigger="hourly") -> VolumeSnapshot:
     return VolumeSnapshot(named, b"", SnapshotMetadata(at_s, trigger, 1, NO_POSITION))
 
 
+def add_hourly_snapshots(snapshots: list[VolumeSnapshot], first_s: int, count: int) -> list[VolumeSnapshot]:
+    for at_s in range(first_s, first_s + count * HOUR_S, HOUR_S):
+        snapshots = [make_snapshot(at_s), *snapshots]
+        expired = select_expired(snapshots, 10**6)
+        snapshots = [one for one in snapshots if one not in expired]
+    return snapshots
+
+
 def test_retention_keeps_hourly_daily_and_weekly_snapshots():
-    snapshots = []
-    for now_s in range(30, 6 * WEEK_S, HOUR_S):
-        snapshots.insert(0, make_snapshot(now_s))
-        for one in select_expired(snapshots, now_s, 10**6):
-            snapshots.remove(one)
+    snapshots = add_hourly_snapshots([], 30, 6 * 7 * 24)
+    now_s = snapshots[0].metadata.at_s
     ages = [now_s - one.metadata.at_s for one in snapshots]
     for step, count in ((HOUR_S, 24), (DAY_S, 7), (WEEK_S, 4)):
         assert all(any(0 <= age - back * step <= step for age in ages) for back in range(count + 1))
     assert len(snapshots) < 40 and max(ages) <= 5 * WEEK_S + HOUR_S
 
 
-def test_retention_keeps_previous_and_pre_update_snapshots():
-    now_s = 50 * WEEK_S + 600
-    snapshots = [
-        make_snapshot(now_s),
-        make_snapshot(now_s - 60, "update"),
-        make_snapshot(WEEK_S),
-        make_snapshot(DAY_S, "update"),
-    ]
-    assert select_expired(snapshots, now_s, 130) == snapshots[3:]
-    assert select_expired(snapshots, now_s, 129) == select_expired(snapshots, now_s, 0) == snapshots[2:]
+def test_retention_keeps_pre_update_snapshots_for_some_weeks_and_obeys_the_size_limit():
+    update = make_snapshot(10, "update")
+    snapshots = add_hourly_snapshots([update], 30, 4 * 7 * 24)
+    assert update in snapshots
+    assert update not in add_hourly_snapshots(snapshots, 30 + 4 * WEEK_S, 3 * 7 * 24)
+    assert select_expired(snapshots, 130) == snapshots[3:]
+    assert select_expired(snapshots, 129) == select_expired(snapshots, 0) == snapshots[2:]
+
+
+@pytest.mark.parametrize("jump_s", [52 * WEEK_S, -52 * WEEK_S])
+def test_no_snapshot_expires_soon_after_a_clock_jump_and_few_do_later(jump_s):
+    before = add_hourly_snapshots([], 100 * WEEK_S, 6 * 7 * 24)
+    assert add_hourly_snapshots(before, 106 * WEEK_S + jump_s, 5)[5:] == before
+    later = add_hourly_snapshots(before, 106 * WEEK_S + jump_s, 6)
+    assert later[6:26] == before[:20] and len(before) - 3 <= len(later) < len(before) + 6
+
+
+def test_a_clock_that_keeps_jumping_does_not_postpone_pruning_forever():
+    snapshots = []
+    for hour in range(300):
+        snapshots = add_hourly_snapshots(snapshots, hour * HOUR_S + hour % 2 * 52 * WEEK_S, 1)
+    assert len(snapshots) <= 100
+
+
+def test_snapshots_are_ordered_by_sequence_across_clock_jumps_failovers_and_new_volumes():
+    taken, entries = [], []
+    # Each has a date, the number of its position, and how many earlier ones its primary knows.
+    for at_s, number, known in [(900, 10, 0), (500, 10, 1), (800, 20, 2), (100, 21, 0), (50, 1, 4)]:
+        snapshot, position = make_snapshot(at_s), VolumePosition(number=number)
+        sequence = next_sequence(taken[:known], position)
+        taken.append(replace(snapshot, metadata=SnapshotMetadata(at_s, "hourly", 1, position, b"", sequence)))
+        binding = replace(snapshot.binding, note=msgspec.msgpack.encode(taken[-1].metadata))
+        entries.append(Mock(current=Mock(binding=binding), conflicts=()))
+    listed = list_snapshots(Mock(entries=lambda _: entries), b"wiki")
+    assert [one.metadata.at_s for one in listed] == [50, 100, 800, 500, 900]
+
+
+@pytest.mark.parametrize("jump_s", [52 * WEEK_S, -52 * WEEK_S])
+async def test_after_a_clock_jump_maintenance_takes_a_snapshot_and_deletes_none(tmp_path, jump_s):
+    taken = [make_snapshot(100 * WEEK_S - hours * HOUR_S) for hours in range(20)]
+    bindings = [replace(one.binding, note=msgspec.msgpack.encode(one.metadata)) for one in taken]
+    service = Mock(id=b"wiki", trashed_ms=0, specification=Mock(volume=Mock(max_size_bytes=10**6)))
+    core = Mock(catalog=Mock(services=lambda: [service]), context=Mock(online_peers=list))
+    core.names.entries.return_value = [Mock(current=Mock(binding=one), conflicts=()) for one in bindings]
+    core.clocks.find_skewed.return_value = {}
+    data = Mock(services=lambda: [b"wiki"], get_volume_replica=lambda _: Mock(role="writes"))
+    objects, requests = AsyncMock(), AsyncMock()
+    snapshots = SnapshotService(tmp_path, lambda: core, data, None, objects, None, requests, print, print)
+    snapshots._take_snapshot, snapshots.start_reconciling = AsyncMock(), Mock()
+    await snapshots.run_maintenance(100 * WEEK_S + jump_s, 0)
+    snapshots._take_snapshot.assert_awaited_once()
+    objects.remove.assert_not_awaited()
 
 
 @pytest.mark.parametrize(

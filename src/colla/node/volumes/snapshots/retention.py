@@ -15,17 +15,17 @@ import msgspec
 from colla.core.objects.names import SERVICES_DIRECTORY, SNAPSHOTS_DIRECTORY, ObjectNameBody, ObjectNames
 from colla.model.errors import DECODE_ERRORS
 from colla.model.ids import NodeId, ServiceId
-from colla.model.volume import Count, VolumePosition
+from colla.model.volume import COUNT_MAX, Count, VolumePosition
+from colla.node.retention import DAY_S, HOUR_S, WEEK_S, has_recent_clock_jump, select_retained
 from colla.node.volumes.store import DIGEST_BYTES
 
-HOUR_S: Final = 3600
-DAY_S: Final = 24 * HOUR_S
-WEEK_S: Final = 7 * DAY_S
-RETENTION: Final = ((HOUR_S, 24), (DAY_S, 7), (WEEK_S, 4))
-"""Pairs of (period, count). The state at the start of each of the last `count` periods stays restorable."""
+RETENTION: Final = ((HOUR_S, 2 + 24), (DAY_S, 2 + 7), (WEEK_S, 2 + 4))
+"""Pairs of (period, count). With the two extra periods, the state at the start of the current period and of
+the 24, 7 or 4 before it stays restorable.
+"""
 RECENT_PER_TRIGGER: Final = 5
-RECENT_RETENTION_S: Final = 4 * WEEK_S
-"""In addition, the newest `RECENT_PER_TRIGGER` snapshots of each trigger are retained for this long."""
+POSTPONED_SNAPSHOTS_MAX: Final = 100
+"""More snapshots than this are pruned even after a clock jump, so that there is always room for a new one."""
 
 SnapshotTrigger = Literal["hourly", "update", "restore", "import", "manual"]
 """Why a snapshot was created: on schedule, before an operation, or on request. An import also restores
@@ -43,6 +43,7 @@ class SnapshotMetadata(msgspec.Struct, frozen=True, array_like=True):
         position: The last batch of writes that it contains, identified by the primary's term and a sequence
             number.
         digest: The digest of the version that the volume replicas retain, or empty if packs hold the files.
+        sequence: Its place in the order of the service's snapshots, which does not depend on any clock.
     """
 
     at_s: Annotated[float, msgspec.Meta(ge=0, le=2**36)]
@@ -50,6 +51,7 @@ class SnapshotMetadata(msgspec.Struct, frozen=True, array_like=True):
     version: Count
     position: VolumePosition
     digest: Annotated[bytes, msgspec.Meta(max_length=DIGEST_BYTES)] = b""
+    sequence: Count = 0
 
 
 class VolumeSnapshot(msgspec.Struct, frozen=True):
@@ -75,7 +77,7 @@ def _directory(service: ServiceId) -> str:
 
 
 def list_snapshots(names: ObjectNames, service: ServiceId) -> list[VolumeSnapshot]:
-    """Return the snapshots of a service's volume, newest first.
+    """Return the snapshots of a service's volume, newest first by sequence number.
 
     They are looked up in `names`, this node's copy of the group's directory of named objects. No data is
     read. Names in the snapshot directory that lack valid snapshot metadata are skipped.
@@ -91,7 +93,15 @@ def list_snapshots(names: ObjectNames, service: ServiceId) -> list[VolumeSnapsho
             )
         except DECODE_ERRORS:
             continue  # Someone stored a file here manually. It is not a snapshot.
-    return sorted(found, key=lambda snapshot: -snapshot.metadata.at_s)
+    return sorted(found, key=lambda one: (one.metadata.sequence, one.metadata.position), reverse=True)
+
+
+def next_sequence(snapshots: Iterable[VolumeSnapshot], position: VolumePosition) -> int:
+    """Return the sequence number for a snapshot of the state at `position`, which follows `snapshots`.
+
+    It is at least the position's number, because a new primary may not know the latest snapshots yet.
+    """
+    return min(max([position.number, *(one.metadata.sequence + 1 for one in snapshots)]), COUNT_MAX)
 
 
 def next_snapshot_path(names: ObjectNames, service: ServiceId, node: NodeId) -> str:
@@ -113,31 +123,22 @@ def stored_bytes(snapshots: Iterable[VolumeSnapshot]) -> int:
     )
 
 
-def select_expired(snapshots: Sequence[VolumeSnapshot], now_s: float, bytes_max: int) -> list[VolumeSnapshot]:
+def select_expired(snapshots: Sequence[VolumeSnapshot], bytes_max: int) -> list[VolumeSnapshot]:
     """Return which of a volume's `snapshots`, sorted newest first, the retention policy deletes.
 
-    These are kept: the snapshot that was the newest at the start of each of the last 24 hours, 7 days and 4
-    weeks, however old it is; the newest one; up to five from the last four weeks for each reason for taking
-    one (hourly, manual and so on); and any dated after `now_s`. While the kept ones use more than
-    `bytes_max`, the oldest are deleted too, until only two remain.
+    These are kept: the newest five; the last one of each recent hour, day and week that has a snapshot; and
+    within those weeks, the newest five for each reason for taking one (hourly, manual and so on). After a
+    clock jump, all are kept until five more have been taken. While the kept ones use more than `bytes_max`,
+    the oldest are deleted too, until only two remain.
     """
-    moments = [
-        now_s,
-        *((now_s // step - back) * step for step, count in RETENTION for back in range(count + 1)),
-    ]
-    wanted = [
-        next((snapshot for snapshot in snapshots if snapshot.metadata.at_s <= moment), None)
-        for moment in moments
-    ]
-    for trigger in dict.fromkeys(snapshot.metadata.trigger for snapshot in snapshots):
-        same_trigger = [snapshot for snapshot in snapshots if snapshot.metadata.trigger == trigger]
-        wanted += [
-            snapshot
-            for snapshot in same_trigger[:RECENT_PER_TRIGGER]
-            if now_s - snapshot.metadata.at_s < RECENT_RETENTION_S
-        ]
-    # A snapshot dated in the future is retained, because the local clock may be wrong.
-    retained = [snapshot for snapshot in snapshots if snapshot in wanted or snapshot.metadata.at_s > now_s]
+    times_s = [one.metadata.at_s for one in snapshots]
+    wanted = select_retained(times_s, RETENTION)
+    weeks = list(dict.fromkeys(at_s // WEEK_S for at_s in times_s))[: dict(RETENTION)[WEEK_S]]
+    for trigger in dict.fromkeys(one.metadata.trigger for one in snapshots):
+        same_trigger = [index for index, one in enumerate(snapshots) if one.metadata.trigger == trigger]
+        wanted.update(one for one in same_trigger[:RECENT_PER_TRIGGER] if times_s[one] // WEEK_S in weeks)
+    is_postponed = has_recent_clock_jump(times_s, HOUR_S) and len(snapshots) <= POSTPONED_SNAPSHOTS_MAX
+    retained = [one for index, one in enumerate(snapshots) if is_postponed or index in wanted]
     while len(retained) > 2 and stored_bytes(retained) > bytes_max:
         retained.pop()
     return [snapshot for snapshot in snapshots if snapshot not in retained]

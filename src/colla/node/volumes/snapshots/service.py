@@ -40,16 +40,16 @@ from colla.node.durable_files import remove_tree, translate_disk_errors
 from colla.node.links import LinkError, Links, LinkStream
 from colla.node.object_service import PLACE_TIMEOUT_S, ObjectService, no_capacity_error
 from colla.node.object_store import ObjectStore, StoredObject
+from colla.node.retention import DAY_S, HOUR_S
 from colla.node.runner import CoreClient, now
 from colla.node.volumes import ReadView, VolumeManager
 from colla.node.volumes.snapshots import packs, placement
 from colla.node.volumes.snapshots.retention import (
-    DAY_S,
-    HOUR_S,
     SnapshotMetadata,
     SnapshotTrigger,
     VolumeSnapshot,
     list_snapshots,
+    next_sequence,
     next_snapshot_path,
     select_expired,
 )
@@ -164,7 +164,7 @@ class SnapshotService:
                 )
                 if is_primary and not self._pending[service.id]:
                     try:
-                        await self._prune(service, wall_s)
+                        await self._prune(service)
                     except CollaError as error:
                         log.warning(
                             "pruning the snapshots of %s failed; retrying in a minute: %s",
@@ -201,14 +201,7 @@ class SnapshotService:
             del self._reconciling[service.id]
 
     async def _snapshot_if_due(self, service: Service, wall_s: float) -> None:
-        last = next(
-            (
-                snapshot.metadata
-                for snapshot in self.list_snapshots(service.id)
-                if snapshot.metadata.at_s <= wall_s
-            ),
-            None,
-        )
+        last = next((snapshot.metadata for snapshot in self.list_snapshots(service.id)), None)
         tried_s = (last.at_s if last else 0.0, self._failed.get(service.id, (0.0, ""))[0])
         if any(at_s // HOUR_S == wall_s // HOUR_S for at_s in tried_s):
             return
@@ -216,13 +209,11 @@ class SnapshotService:
         if status.confirmed.number and (last is None or last.position != status.confirmed):
             await self._take_snapshot(service, "hourly")
 
-    async def _prune(self, service: Service, wall_s: float) -> None:
+    async def _prune(self, service: Service) -> None:
         core, volume = self._core(), service.specification.volume
         if volume is not None and not self._is_clock_suspect():
             for snapshot in select_expired(
-                list_snapshots(core.names, service.id),
-                wall_s,
-                placement.SIZE_LIMIT_FACTOR * volume.max_size_bytes,
+                list_snapshots(core.names, service.id), placement.SIZE_LIMIT_FACTOR * volume.max_size_bytes
             ):
                 await self._object_service.remove(snapshot.binding.path, replace=True)
 
@@ -343,6 +334,8 @@ class SnapshotService:
             await asyncio.to_thread(lambda: scratch.write_bytes(packs.encode_index(index)))
             stored = await place(scratch, encrypted=True)
             me = self._core().identity.node
+            sequence = next_sequence(self.list_snapshots(service.id), view.position)
+            metadata = msgspec.structs.replace(metadata, sequence=sequence)
             binding = ObjectNameBody(
                 next_snapshot_path(self._core().names, service.id, me),
                 stored.object,
