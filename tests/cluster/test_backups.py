@@ -22,6 +22,7 @@ import aiohttp
 import pytest
 from earlier_version import install_earlier_version, prepare_earlier_node
 from real_nodes import RealNode, everything, sees_nodes
+from restic_repositories import install_dated_restic, list_packs
 from s3_server import CREDENTIALS, serve_s3
 from waiting import eventually
 
@@ -193,6 +194,35 @@ async def test_a_backup_under_write_load_is_restored_from_s3_into_a_new_group(
     assert read_rows(base / "plain" / "volume" / "data" / "wiki.db") == rows
     assert (base / "plain" / "program" / "app.py").read_bytes() == PROGRAM
     assert json.loads((base / "plain" / "service.json").read_text())["secrets"] == {"PASSWORD": SECRET}
+
+
+async def test_a_lost_pack_and_a_backup_dated_a_year_ahead_do_not_spoil_a_restore(
+    cluster: BackupCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    date_file, disk = install_dated_restic(cluster.base / "bin", monkeypatch), cluster.base / "disk"
+    desk = await cluster.found("desk", everything(("process",)))
+    await cluster.deploy(desk)
+    key = (await colla(desk, f"backup enable wiki --to {disk}")).split()[-1]
+    await wait_for_schedule(desk, lambda one: one.last_backup_s and not one.running_on)
+    max(list_packs(disk), key=lambda one: one.stat().st_size).unlink()
+    await eventually(lambda: cluster.write(desk))
+    date_file.write_text(time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(time.time() + 365 * 86400)))
+    assert "lost data of 1 of its 2 backups" in await colla(desk, "backup run wiki")
+    date_file.unlink()
+    await eventually(lambda: cluster.write(desk))
+    await colla(desk, "backup run wiki")
+    assert "problem" in await colla(desk, "backup ls")
+    rows = [
+        line.split("\t") for line in (await colla(desk, "backup ls wiki")).splitlines() if "\twiki\t" in line
+    ]
+    assert [row[2] for row in rows] == ["3", "2", "1"]
+    assert [row[4][:2] for row in rows[:2]] == ["20", "20"] and rows[2][4] == "damaged"
+    assert "was not restored" in await colla(
+        desk, f"backup restore wiki --id {rows[2][0]} --name bad", code=1
+    )
+    restore = f"backup restore --from {disk} --key-file - --name copy"
+    assert "a clock was wrong" in await colla(desk, restore, stdin=key)
+    assert set(cluster.acknowledged) <= set(await eventually(lambda: cluster.request(desk, None, "copy")))
 
 
 async def list_backup_names(node: RealNode) -> tuple[types.NamedObjectInfo, ...]:

@@ -937,10 +937,11 @@ class BackupScheduleInfo(msgspec.Struct, frozen=True):
         last_backup_s: When the latest successful backup started.
         last_node: The node that made it.
         due_s: When the next backup is or was due.
-        last_check_s: When the repository last passed `restic check`.
+        last_check_s: When a sample of the repository's data was last read back, which happens weekly.
         running_on: The node that is making a backup now, if any.
         error: What went wrong in the latest run, if anything.
         warning: What needs the owner's attention, such as two missed runs.
+        last_verified_s: When a check last found all parts of the latest backup in the repository.
     """
 
     service: str
@@ -953,6 +954,7 @@ class BackupScheduleInfo(msgspec.Struct, frozen=True):
     running_on: str = ""
     error: str = ""
     warning: str = ""
+    last_verified_s: float = 0.0
 
 
 class BackupEnableResponse(msgspec.Struct, frozen=True):
@@ -972,7 +974,7 @@ class BackupRunResponse(msgspec.Struct, frozen=True):
         id: The ID of restic's snapshot.
         files_read: How many of its `files` were new or changed.
         added_bytes: The size of the new data, before compression.
-        warning: What the backup lacks, or why the repository could not be checked or pruned.
+        warning: What the backup lacks, what damage the repository had, or why it could not be pruned.
     """
 
     service: str
@@ -996,19 +998,30 @@ class BackupListRequest(msgspec.Struct, frozen=True):
 
 
 class BackupInfo(msgspec.Struct, frozen=True):
-    """A backup. `id` is the ID of restic's snapshot, and `service` is the name that the service had then."""
+    """A backup in a repository.
+
+    Attributes:
+        id: The ID that restic's snapshot had when it was made.
+        service: The name that the service had then.
+        sequence: Its place in the order of the repository's backups, which does not depend on any clock.
+        is_damaged: Whether a check found that the repository has lost a part of it.
+        verified_s: When a check last found all of its parts, or 0 if this node does not know of one.
+    """
 
     id: str
     service: str
     service_id: str
     at_s: float
+    sequence: int = 0
+    is_damaged: bool = False
+    verified_s: float = 0.0
 
 
 class BackupRestoreRequest(msgspec.Struct, frozen=True):
     """A request to create a service from a backup.
 
     Attributes:
-        id: The start of the backup's ID. Defaults to the newest backup in `source`.
+        id: The start of the backup's ID. Defaults to the newest backup in `source` that is not damaged.
         name: The new service's name. Defaults to the name in the backup.
     """
 
@@ -1018,7 +1031,7 @@ class BackupRestoreRequest(msgspec.Struct, frozen=True):
 
 
 class BackupRestoreResponse(msgspec.Struct, frozen=True):
-    """A service that was created from `backup`. `warnings` names the settings that could not be restored."""
+    """A service that was created from `backup`. `warnings` says what differs from what one may expect."""
 
     service: str
     backup: BackupInfo

@@ -154,6 +154,9 @@ async def list_backups(
 ) -> None:
     """List your backup schedules, or the backups of a service or in a repository.
 
+    VERIFIED is when a check last found all parts of a backup, and DATA READ is when a sample of the data was
+    last read back. The newest backup is the one with the highest NUMBER, whatever its date.
+
     Examples:
         colla backup ls
         colla backup ls wiki
@@ -163,15 +166,21 @@ async def list_backups(
         source = _select_source(context, name, address, key_file)
         async with context.open_client() as client:
             for one in () if address else await client.list_backup_schedules():
-                if one.service == name and one.warning and not context.out.json:
-                    context.out.warn(f"{name}: {one.warning}")
+                if one.service == name and (one.warning or one.error) and not context.out.json:
+                    context.out.warn(f"{name}: {one.warning or one.error}")
             backups = await client.list_backups(source)
         if not backups:
             context.out.note("There are no backups yet.")
         context.out.print_rows(
             backups,
-            ("BACKUP", "SERVICE", "CREATED"),
-            lambda one: (one.id[:ID_CHARS], one.service, format_time(one.at_s)),
+            ("BACKUP", "SERVICE", "NUMBER", "CREATED", "VERIFIED"),
+            lambda one: (
+                one.id[:ID_CHARS],
+                one.service,
+                str(one.sequence),
+                format_time(one.at_s),
+                "damaged" if one.is_damaged else format_time(one.verified_s) if one.verified_s else "unknown",
+            ),
         )
         return
     async with context.open_client() as client:
@@ -182,12 +191,13 @@ async def list_backups(
         )
     context.out.print_rows(
         schedules,
-        ("SERVICE", "REPOSITORY", "EVERY", "LAST BACKUP", "LAST CHECK", "STATUS"),
+        ("SERVICE", "REPOSITORY", "EVERY", "LAST BACKUP", "VERIFIED", "DATA READ", "STATUS"),
         lambda one: (
             one.service,
             one.repository or "-",
             format_duration(one.interval_s) if one.interval_s else "-",
             f"{format_time(one.last_backup_s)} on {one.last_node}" if one.last_backup_s else "never",
+            format_time(one.last_verified_s) if one.last_verified_s else "never",
             format_time(one.last_check_s) if one.last_check_s else "never",
             _format_state(one),
         ),
@@ -203,7 +213,7 @@ async def restore_backup(
     address: FromOption = "",
     key_file: KeyFileOption = "",
     backup_id: Annotated[
-        str, typer.Option("--id", metavar="BACKUP", help="Default: the newest backup.")
+        str, typer.Option("--id", metavar="BACKUP", help="Default: the newest backup that is not damaged.")
     ] = "",
     new_name: Annotated[str, typer.Option("--name", help="The name of the restored service.")] = "",
 ) -> None:

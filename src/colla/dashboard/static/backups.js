@@ -30,6 +30,10 @@ const labels = {
   keySaved: 'I have saved it',
   last: 'Last backup',
   never: 'None yet',
+  verified: 'Last verified',
+  sampled: 'Data last read back',
+  condition: ({ is_damaged, verified_s }) =>
+    is_damaged ? 'damaged' : verified_s ? `verified ${formatDateTime(verified_s)}` : 'not verified',
   next: 'Next',
   running: node => `Running on ${node} now`,
   run: 'Back up now',
@@ -79,6 +83,8 @@ function Schedule({ service, schedule, setRecoveryKey, refresh }) {
       [labels.repository, schedule.repository],
       [labels.interval, listIntervals(schedule).find(([seconds]) => seconds === schedule.interval_s)[1]],
       [labels.last, schedule.last_backup_s ? formatDateTime(schedule.last_backup_s) : labels.never],
+      [labels.verified, schedule.last_verified_s ? formatDateTime(schedule.last_verified_s) : labels.never],
+      [labels.sampled, schedule.last_check_s ? formatDateTime(schedule.last_check_s) : labels.never],
       [labels.next,
         schedule.running_on ? labels.running(schedule.running_on) : formatDateTime(schedule.due_s)],
     ]} />
@@ -127,14 +133,15 @@ function BackupList({ service, schedule }) {
     request('POST', 'backups/list', { service: service.name }).catch(error => error)
       .then(response => stopped || setBackups(response))
     return () => { stopped = true }
-  }, [schedule.repository, schedule.last_backup_s])
+  }, [schedule.repository, schedule.last_backup_s, schedule.error])
   const restore = ({ name }) =>
     request('POST', 'backups/restore', { source: { service: service.name }, id: chosen, name })
   const describe = ({ service: name, warnings }) => html`<span>
     ${labels.restored} <a href=${serviceHref(name)}>${name}</a>. ${
       warnings.join(' ').replaceAll('`', '')}</span>`
-  const renderItem = ({ id, at_s }) => html`
-    <${Item} key=${id} title=${formatDateTime(at_s, true)} detail=${id.slice(0, 8)}>
+  const renderItem = ({ id, at_s, ...backup }) => html`
+    <${Item} key=${id} title=${formatDateTime(at_s, true)}
+      detail=${`${id.slice(0, 8)}, ${labels.condition(backup)}`}>
       <button type="button" aria-expanded=${chosen === id}
         onClick=${() => setChosen(chosen === id ? '' : id)}>${labels.restore}</button>
     <//>

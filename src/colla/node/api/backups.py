@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -66,27 +68,30 @@ async def _run_backup(call: ApiCall[None]) -> types.BackupRunResponse:
 
 async def _find_backups(
     call: ApiCall[Any], query: types.BackupListRequest
-) -> tuple[ResticRepository, list[types.BackupInfo]]:
+) -> tuple[ResticRepository, dict[types.BackupInfo, str]]:
+    """Return the repository and the selected backups, newest first, each with the ID of its snapshot."""
+    backups = call.node.backups
     if query.repository is not None:
-        repository = call.node.backups.open_repository(_make_target(query.repository))
-        return repository, [
-            one for one in await repository.list_backups() if query.service in ("", one.service)
-        ]
+        await (repository := backups.open_repository(_make_target(query.repository))).open()
+        found = await repository.list_snapshots()
+        return repository, {one.backup: one.id for one in found if query.service in ("", one.backup.service)}
     service = ApiCall(call.node, None, {"name": query.service}).resolve_service()
-    repository = call.node.backups.open_repository((await call.node.backups.load_plan(service)).target)
-    found = await repository.list_backups()
-    return repository, [
-        one for one in found if one.service_id == service.id.hex() or one.service == service.name
-    ]
+    await (repository := backups.open_repository((await backups.load_plan(service)).target)).open()
+    return repository, {
+        backups.add_verification(service.id, one.backup): one.id
+        for one in await repository.list_snapshots()
+        if one.backup.service_id == service.id.hex() or one.backup.service == service.name
+    }
 
 
 @routes.post("backups/list", "no_backup", *_RESTIC_ERRORS)
 async def _list_backups(call: ApiCall[types.BackupListRequest]) -> tuple[types.BackupInfo, ...]:
-    """List the backups in a repository, newest first."""
+    """List the backups in a repository, newest first by sequence number."""
     return tuple((await _find_backups(call, call.body))[1])
 
 
-def _select_backup(backups: list[types.BackupInfo], prefix: str) -> types.BackupInfo:
+def _select_backup(backups: list[types.BackupInfo], prefix: str) -> tuple[types.BackupInfo, list[str]]:
+    """Return the backup to restore, and a warning for each other backup that may have been expected."""
     found = [one for one in backups if one.id.startswith(prefix)]
     hint = "Run `colla backup ls` to list the backups."
     if not found:
@@ -96,7 +101,29 @@ def _select_backup(backups: list[types.BackupInfo], prefix: str) -> types.Backup
     if len(names := sorted({one.service for one in found})) > 1:
         text = f"The repository has backups of several services: {', '.join(names)}."
         raise CollaError("bad_option", text, "Name the service, or select a backup with `--id`.")
-    return found[0]
+    # A damaged backup is tried if there is no other, because its data may be back. restic fails otherwise.
+    backup, warnings = next((one for one in found if not one.is_damaged), found[0]), []
+    if backup != found[0]:
+        warnings.append(f"The newest backup, {found[0].id[:8]}, is damaged, so an older one was restored.")
+    if later := [one for one in found if one.sequence < backup.sequence and one.at_s > backup.at_s]:
+        warnings.append(f"Backup {later[0].id[:8]} has a later date but is older, so a clock was wrong.")
+    return backup, warnings
+
+
+@contextlib.contextmanager
+def _explain_unreadable(backup: types.BackupInfo) -> Iterator[None]:
+    try:
+        yield
+    except CollaError as error:
+        if error.code != "backup_failed":
+            raise
+        hint = (
+            "If it is damaged, choose another one from `colla backup ls` with `--id`. `restic check` "
+            "examines the repository, and `restic restore --include` gets intact files."
+        )
+        raise CollaError(
+            error.code, f"Backup {backup.id[:8]} was not restored. {error.message}", hint
+        ) from error
 
 
 def _adapt_specification(
@@ -147,19 +174,21 @@ def _adapt_specification(
 async def _restore_backup(call: ApiCall[types.BackupRestoreRequest]) -> types.BackupRestoreResponse:
     """Create and start a service from a backup, with its program, settings, secrets and volume."""
     repository, backups = await _find_backups(call, call.body.source)
-    backup = _select_backup(backups, call.body.id)
-    manifest = decode_manifest(await repository.read_file(backup.id, MANIFEST))
+    backup, notes = _select_backup(list(backups), call.body.id)
+    with _explain_unreadable(backup):
+        manifest = decode_manifest(await repository.read_file(backups[backup], MANIFEST))
     name = check_name("service", call.body.name or manifest.specification.name)
     if call.core.catalog.by_name(name) is not None:
         text = f"The group already has a service named {name}, possibly in the trash."
         raise CollaError("name_taken", text, "Choose another name for the restored service with `--name`.")
     async with call.node.backups.make_restore_directory() as files:
-        await call.operation.wait_unless_canceled(repository.restore(backup.id, files))
+        with _explain_unreadable(backup):
+            await call.operation.wait_unless_canceled(repository.restore(backups[backup], files))
         entries = await read_restored_entries(files)
         specification, warnings = _adapt_specification(call, manifest, name, sum(one.size for one in entries))
         service = await _create_service(call, specification, manifest, files, entries)
     written: ServiceWritten = await call.submit(SetActive(service, True))
-    return types.BackupRestoreResponse(name, backup, written.copies, tuple(warnings))
+    return types.BackupRestoreResponse(name, backup, written.copies, (*notes, *warnings))
 
 
 async def _create_service(

@@ -2,10 +2,11 @@
 
 | file | owns |
 | --- | --- |
-| `schedule.py` | the backup plan, the status of runs, which node runs when, and the warnings |
+| `schedule.py` | the backup plan, the status of runs, which node runs when, the warnings and retention |
 | `plan_store.py` | sharing plans and statuses among the owner's nodes, encrypted |
 | `committed_state.py` | reading a committed state of a volume as a difference, here or from the primary |
 | `backup_tree.py` | the plain files that restic reads and restores |
 | `restic.py` | running restic |
+| `verification.py` | checking and repairing a repository, and finding the damaged backups |
 | `service.py` | `BackupService`: enabling, scheduling and running backups |
 """

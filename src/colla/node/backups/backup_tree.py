@@ -168,6 +168,10 @@ class BackupTree:
         if self._canceled.is_set():
             raise InterruptedError
 
+    async def drop_stat_cache(self) -> None:
+        """Make the next update hash all files, which replaces content that the disk has corrupted."""
+        await self._run(lambda: self._cache_path.unlink(missing_ok=True))
+
     async def update_volume(
         self,
         read_changes: Callable[[VolumeInventory], AsyncIterable[Sequence[FileChange]]],
@@ -311,7 +315,7 @@ class BackupTree:
     async def remove_files(self) -> None:
         """Free the disk space of the files."""
         await self._run(lambda: remove_directory(self.files))
-        await self._run(lambda: self._cache_path.unlink(missing_ok=True))
+        await self.drop_stat_cache()
 
 
 def _set_metadata(tree: FileTree, entry: FileEntry, *, sync: bool) -> None:

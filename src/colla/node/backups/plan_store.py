@@ -37,7 +37,7 @@ log = logging.getLogger(__name__)
 BACKUP_NAMES: Final = ".backups/"
 PLAN_FILE: Final = "plan.json"
 PLAN_BYTES_MAX: Final = 64 << 10
-PROBLEM_BYTES_MAX: Final = NOTE_BYTES_MAX - 80
+PROBLEM_BYTES_MAX: Final = NOTE_BYTES_MAX - 100
 
 
 class BackupPlanStore:

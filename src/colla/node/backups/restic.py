@@ -10,12 +10,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import hashlib
 import os
 import re
 import secrets
 import shutil
 import signal
-from collections.abc import Sequence
+import tempfile
+from collections.abc import Iterator, Sequence
 from datetime import datetime
 from pathlib import Path
 from subprocess import DEVNULL, PIPE
@@ -29,13 +31,16 @@ from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.ids import ServiceId
 from colla.model.text import escape_controls
 from colla.node.backups.schedule import BackupTarget
+from colla.node.durable_files import translate_disk_errors
 from colla.platforms import require_linux
 from colla.tasks import spawn_awaited
 
-RETENTION: Final = ("--keep-within=24h", "--keep-daily=7", "--keep-weekly=4", "--keep-monthly=12")
-CHECK_SUBSETS: Final = 10
-"""Each check reads one of this many parts of the data."""
-HOST_PREFIX, NAME_TAG = "colla-", "service="
+HOST_PREFIX, NAME_TAG, SEQUENCE_TAG = "colla-", "service=", "sequence="
+DAMAGED_TAG, CORRUPT_PACK_TAG = "damaged", "corrupt-pack="
+REPAIR_VERSION: Final = (0, 17)
+"""The first version of restic that can remove a corrupt pack, with `restic repair packs`."""
+CORRUPT_PACKS_MAX: Final = 100
+"""The limit on the packs that are examined after one check."""
 INHERITED_VARIABLES: Final = (
     "PATH", "HOME", "USER", "TMPDIR", "TZ", "SSH_AUTH_SOCK", "SSL_CERT_FILE", "SSL_CERT_DIR",
     "HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY", "http_proxy", "https_proxy", "no_proxy",
@@ -58,13 +63,33 @@ class ResticSummary(msgspec.Struct, frozen=True):
     files_changed: int
     files_unmodified: int
     data_added: int
+    total_bytes_processed: int
 
 
-class _ResticSnapshot(msgspec.Struct, frozen=True):
+class ResticSnapshot(msgspec.Struct, frozen=True):
+    """An entry of `restic snapshots --json`. New tags change its `id`, and `original` is the first one."""
+
     id: str
     time: datetime
     hostname: str = ""
     tags: tuple[str, ...] | None = None
+    original: str = ""
+
+    def list_values(self, prefix: str) -> list[str]:
+        """Return the rest of each tag that starts with `prefix`."""
+        return [tag.removeprefix(prefix) for tag in self.tags or () if tag.startswith(prefix)]
+
+    @property
+    def backup(self) -> BackupInfo:
+        """The backup that this snapshot of colla's holds."""
+        return BackupInfo(
+            self.original or self.id,
+            self.list_values(NAME_TAG)[0],
+            self.hostname.removeprefix(HOST_PREFIX),
+            self.time.timestamp(),
+            max((int(one) for one in self.list_values(SEQUENCE_TAG) if one.isdecimal()), default=0),
+            DAMAGED_TAG in (self.tags or ()),
+        )
 
 
 def generate_recovery_key() -> str:
@@ -93,7 +118,7 @@ class ResticRepository:
     """
 
     def __init__(self, target: BackupTarget, cache: Path) -> None:
-        """`cache` is the directory for restic's encrypted copy of the repository's metadata."""
+        """`cache` is the directory for restic's temporary copies of the repository's metadata."""
         self._target, self._cache = target, cache
 
     async def open(self, *, create: bool = False) -> bool:
@@ -123,44 +148,105 @@ class ResticRepository:
         Args:
             lock: The descriptor of the lock on `directory`, which restic holds for as long as it runs.
         """
+        snapshots, host = await self.list_snapshots(), f"{HOST_PREFIX}{service.hex()}"
+        # All services share the numbers, because a restored service has a new id and continues the old name.
+        sequence = snapshots[0].backup.sequence + 1 if snapshots else 1
+        # restic would choose the parent by its date, and take over the unchanged files of a damaged one.
+        parents = [one.id for one in snapshots if one.hostname == host and not one.backup.is_damaged]
         # A commit to a database may change neither size nor mtime, so restic must keep comparing ctimes.
         # That rules out --ignore-inode and --ignore-ctime.
-        options = ("--json", "--quiet", f"--host={HOST_PREFIX}{service.hex()}", f"--tag={NAME_TAG}{name}")
-        output = await self._run("backup", *options, *members, directory=directory, inherited=(lock,))
+        options = ("--json", "--quiet", f"--host={host}", f"--parent={parents[0]}" if parents else "--force")
+        tags = (f"--tag={NAME_TAG}{name}", f"--tag={SEQUENCE_TAG}{sequence}")
+        output = await self._run("backup", *options, *tags, *members, directory=directory, inherited=(lock,))
         try:
             return msgspec.json.decode(output.strip().rpartition(b"\n")[2], type=ResticSummary)
         except DECODE_ERRORS:
             raise self._make_error("restic did not report a snapshot") from None
 
-    async def forget_expired(self, service: ServiceId) -> None:
-        """Remove the service's backups that the retention policy does not keep. `prune` frees their space."""
-        await self._run("forget", f"--host={HOST_PREFIX}{service.hex()}", "--group-by=host", *RETENTION)
+    async def forget(self, snapshots: Sequence[ResticSnapshot]) -> None:
+        """Remove backups. `prune` frees their space."""
+        if snapshots:
+            await self._run("forget", *(one.id for one in snapshots))
 
-    async def check(self, number: int) -> None:
-        """Verify the repository's structure and a part of its data. Consecutive numbers cover all data."""
-        await self._run("check", f"--read-data-subset={number % CHECK_SUBSETS + 1}/{CHECK_SUBSETS}")
+    async def check(self, subset: str) -> str:
+        """Check the repository's structure, and return what restic reports about a failure, or "".
+
+        Args:
+            subset: The part of the data to read back too, such as "3/10", or "" for none.
+        """
+        # Without a lock, the backups of other nodes continue. A repair takes the lock and checks again.
+        options = ("--no-lock", "--quiet", *([f"--read-data-subset={subset}"] if subset else ()))
+        code, output, errors = await self._execute(("check", *options), None, ())
+        return f"{errors}{output.decode(errors='replace')} (status {code})" if code else ""
+
+    async def find_corrupt_packs(self, text: str) -> list[str]:
+        """Return the packs whose IDs occur in `text`, and whose content does not have the ID as its hash."""
+        if not (ids := dict.fromkeys(re.findall(r"[0-9a-f]{64}", text))):
+            return []
+        packs = set((await self._run("list", "packs", "--no-lock")).decode(errors="replace").split())
+        return [
+            one
+            for one in [one for one in ids if one in packs][:CORRUPT_PACKS_MAX]
+            if hashlib.sha256(await self._run("cat", "pack", "--no-lock", one)).hexdigest() != one
+        ]
+
+    async def repair(self, corrupt_packs: Sequence[str]) -> None:
+        """Make the index list exactly what the repository has, so that the next backup stores the rest again.
+
+        Before version 0.17, restic cannot remove a corrupt pack. Such a pack is then moved to `corrupt/` if
+        the repository is a directory, and otherwise stays.
+
+        Source: https://restic.readthedocs.io/en/stable/077_troubleshooting.html
+        """
+        version = re.findall(rb"\d+", await self._run("version"))[:2]
+        if tuple(map(int, version)) >= REPAIR_VERSION:
+            await self._run("repair", "index")
+            if corrupt_packs:
+                with self._make_scratch() as directory:  # restic leaves a copy of each pack there.
+                    await self._run("repair", "packs", *corrupt_packs, directory=directory)
+            return
+        root = Path(self._target.repository)
+        for pack in corrupt_packs if root.is_absolute() else ():
+            with translate_disk_errors(root):
+                await asyncio.to_thread(os.renames, root / "data" / pack[:2] / pack, root / "corrupt" / pack)
+        await self._run("rebuild-index")
+
+    async def is_complete(self, snapshots: Sequence[ResticSnapshot]) -> bool:
+        """Return whether all directories of these backups can be read, and the index lists all their data."""
+        arguments = ("stats", "--no-lock", "--mode=raw-data", *(one.id for one in snapshots))
+        return not snapshots or not (await self._execute(arguments, None, ()))[0]
+
+    async def find_dependents(self, packs: Sequence[str]) -> set[str]:
+        """Return the IDs of the snapshots with a file that has data in one of these packs."""
+        output = await self._run("find", "--no-lock", "--json", "--pack", *packs) if packs else b""
+        return {one.decode() for one in re.findall(rb'"snapshot":"([0-9a-f]{64})"', output)}
+
+    async def mark(self, snapshots: Sequence[ResticSnapshot], tags: Sequence[str]) -> None:
+        """Replace the tags that describe the damage of these backups."""
+        changes: dict[tuple[str, ...], list[str]] = {}
+        for one in snapshots:
+            before = {tag for tag in one.tags or () if tag == DAMAGED_TAG or tag.startswith(CORRUPT_PACK_TAG)}
+            options = [f"--add={tag}" for tag in tags if tag not in before]
+            if options := options + [f"--remove={tag}" for tag in sorted(before.difference(tags))]:
+                changes.setdefault(tuple(options), []).append(one.id)
+        for change, ids in changes.items():
+            await self._run("tag", *change, *ids)
 
     async def prune(self) -> None:
         """Delete the data that no backup needs."""
         await self._run("prune")
 
-    async def list_backups(self) -> list[BackupInfo]:
-        """Return the backups that colla made, of all services, newest first."""
-        await self.open()
+    async def list_snapshots(self) -> list[ResticSnapshot]:
+        """Return the snapshots that colla made, of all services, newest first by sequence number."""
         try:
             output = await self._run("snapshots", "--json", "--no-lock")
-            snapshots = msgspec.json.decode(output, type=list[_ResticSnapshot] | None) or []
+            snapshots = msgspec.json.decode(output, type=list[ResticSnapshot] | None) or []
         except DECODE_ERRORS:
             raise self._make_error("restic did not list its snapshots") from None
         found = [
-            BackupInfo(
-                one.id, tag.removeprefix(NAME_TAG), one.hostname[len(HOST_PREFIX) :], one.time.timestamp()
-            )
-            for one in snapshots
-            for tag in one.tags or ()
-            if one.hostname.startswith(HOST_PREFIX) and tag.startswith(NAME_TAG)
+            one for one in snapshots if one.hostname.startswith(HOST_PREFIX) and one.list_values(NAME_TAG)
         ]
-        return sorted(found, key=lambda one: -one.at_s)
+        return sorted(found, key=lambda one: (one.backup.sequence, one.time), reverse=True)
 
     async def read_file(self, backup: str, name: str) -> bytes:
         """Return the content of one top-level file of a backup."""
@@ -199,10 +285,26 @@ class ResticRepository:
         text = f"The repository {self._target.repository} cannot be used ({reason})."
         return CollaError("backup_failed", text, "Check its address, credentials and free space.")
 
+    @contextlib.contextmanager
+    def _make_scratch(self) -> Iterator[Path]:
+        with translate_disk_errors(self._cache):
+            for directory in (self._cache.parent, self._cache):
+                directory.mkdir(mode=0o700, exist_ok=True)
+            scratch = tempfile.TemporaryDirectory(dir=self._cache, ignore_cleanup_errors=True)
+        with scratch as name:
+            yield Path(name)
+
     async def _execute(
         self, arguments: Sequence[str], directory: Path | None, inherited: Sequence[int]
     ) -> tuple[int, bytes, str]:
         require_linux("Backups work")
+        # A lasting cache would hide what the repository has lost, and could become corrupt itself.
+        with self._make_scratch() as cache:
+            return await self._execute_with_cache(arguments, directory, inherited, cache)
+
+    async def _execute_with_cache(
+        self, arguments: Sequence[str], directory: Path | None, inherited: Sequence[int], cache: Path
+    ) -> tuple[int, bytes, str]:
         if (program := shutil.which("restic")) is None:
             hint = "Install restic 0.14 or newer, as with `apt install restic`, in the node's PATH."
             raise CollaError("restic_missing", "Backups need restic, which this node cannot find.", hint)
@@ -210,7 +312,7 @@ class ResticRepository:
             **self._target.credentials,
             "RESTIC_REPOSITORY": self._target.repository,
             "RESTIC_PASSWORD": self._target.recovery_key,
-            "RESTIC_CACHE_DIR": str(self._cache),
+            "RESTIC_CACHE_DIR": str(cache),
         }
         try:
             # In a session of its own, ssh has no terminal on which to wait for a password.

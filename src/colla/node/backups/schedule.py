@@ -7,12 +7,15 @@ or asleep is made up for. The nodes need no agreement: if two of them run at onc
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from itertools import accumulate, pairwise
 from typing import Annotated, Final
 
 import msgspec
 
+from colla.api.types import BackupInfo
 from colla.model.encryption import CONTENT_KEY_BYTES
 from colla.model.ids import NodeId
+from colla.node.retention import DAY_S, WEEK_S, has_recent_clock_jump, select_retained
 
 PLAN_VERSION: Final = 1
 RETRY_S: Final = 900.0
@@ -24,6 +27,8 @@ CLOCK_SKEW_S: Final = 3600.0
 """A time that is further in the future came from a wrong clock, and must not put off the next run."""
 MISSED_RUNS_WARNED: Final = 2
 GRACE_S_MIN, GRACE_S_MAX = 300.0, 86400.0
+RETENTION: Final = ((DAY_S, 7), (WEEK_S, 4), (30 * DAY_S, 12))
+"""Pairs of (period, count). All backups of the last day are retained too."""
 
 
 class BackupTarget(msgspec.Struct, frozen=True):
@@ -68,9 +73,12 @@ class BackupRunStatus(msgspec.Struct, frozen=True, array_like=True):
     Attributes:
         succeeded_s: When its latest successful run started.
         failed_s: When its latest run failed, or 0 if it succeeded.
-        checked_s: When it last checked the repository successfully.
+        checked_s: When it last read a sample of the repository's data back.
         checks: How many checks all nodes had passed by then, which selects the data that the next one reads.
         problem: Why the latest run failed, or what was wrong after a successful one.
+        verified_s: When it last verified that the repository has all parts of a new backup.
+        verified_sequence: The sequence number of that backup. The older ones were examined with it.
+        number: The place of its latest run among the runs of all nodes.
     """
 
     is_running: bool = False
@@ -79,6 +87,9 @@ class BackupRunStatus(msgspec.Struct, frozen=True, array_like=True):
     checked_s: float = 0.0
     checks: int = 0
     problem: str = ""
+    verified_s: float = 0.0
+    verified_sequence: int = 0
+    number: int = 0
 
 
 RunStatuses = Mapping[NodeId, BackupRunStatus]
@@ -101,8 +112,13 @@ def find_due_s(plan: BackupPlan, runs: RunStatuses, now_s: float) -> float:
 
 
 def find_last_check_s(runs: RunStatuses, now_s: float) -> float:
-    """Return when a node last checked the repository successfully, or 0."""
+    """Return when a node last read a sample of the repository's data back, or 0."""
     return max((_if_past(one.checked_s, now_s) for one in runs.values()), default=0.0)
+
+
+def find_last_verification(runs: RunStatuses) -> tuple[int, float]:
+    """Return the sequence number of the newest verified backup and the time of that check, or zeros."""
+    return max(((one.verified_sequence, one.verified_s) for one in runs.values()), default=(0, 0.0))
 
 
 def rank_nodes(plan: BackupPlan, runs: RunStatuses, nodes: Sequence[NodeId], now_s: float) -> list[NodeId]:
@@ -143,8 +159,30 @@ def find_grace_s(plan: BackupPlan, *, has_stable_node: bool) -> float:
     return min(max(plan.interval_s, GRACE_S_MIN), GRACE_S_MAX) if has_stable_node else GRACE_S_MAX
 
 
-def find_problem(runs: RunStatuses, now_s: float) -> tuple[NodeId, BackupRunStatus] | None:
+def next_run_number(runs: RunStatuses) -> int:
+    """Return the number that places a run after all of `runs`."""
+    return 1 + max((one.number for one in runs.values()), default=0)
+
+
+def find_problem(runs: RunStatuses) -> tuple[NodeId, BackupRunStatus] | None:
     """Return the node and the status of the latest run, if that run had a problem."""
-    finished_s = {node: _if_past(one.failed_s or one.succeeded_s, now_s) for node, one in runs.items()}
-    node = max(finished_s, key=finished_s.__getitem__, default=None)
+    node = max(runs, key=lambda one: (runs[one].number, bool(runs[one].problem)), default=None)
     return (node, runs[node]) if node is not None and runs[node].problem else None
+
+
+def select_expired_backups(backups: Sequence[BackupInfo], interval_s: float) -> list[BackupInfo]:
+    """Return which of a service's `backups`, sorted newest first, the retention policy deletes.
+
+    After a clock jump, none expires until five more have been made. A damaged backup is kept for as long as
+    an intact one would be, because most of its files can be restored, but it never displaces an intact one.
+    """
+    if has_recent_clock_jump([one.at_s for one in backups], interval_s):
+        return []
+    retained: set[str] = set()
+    for history in (backups, [one for one in backups if not one.is_damaged]):
+        times_s = [one.at_s for one in history]
+        # A step counts as one interval at most, so that a jump or a pause does not end the day.
+        steps_s = (min(abs(newer_s - older_s), interval_s) for newer_s, older_s in pairwise(times_s))
+        recent = {index for index, age_s in enumerate(accumulate(steps_s), 1) if age_s < DAY_S}
+        retained.update(history[index].id for index in recent | select_retained(times_s, RETENTION))
+    return [one for one in backups if one.id not in retained]

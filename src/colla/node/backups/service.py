@@ -3,7 +3,8 @@
 Invariants:
 - A node backs up only services that its member owns, and only to a repository that this member chose.
 - Only `enable` creates a repository. A run on a disk that is not mounted fails.
-- A run counts as a backup only after restic has stored all of its files.
+- A run counts as a backup only after restic has stored all of its files, and has no problem only if a
+  check afterward found the whole repository intact.
 """
 
 from __future__ import annotations
@@ -44,6 +45,7 @@ from colla.node.backups.committed_state import CommittedStateReader
 from colla.node.backups.plan_store import BackupPlanStore
 from colla.node.backups.restic import ResticRepository, ResticSummary, check_target, generate_recovery_key
 from colla.node.backups.schedule import BackupPlan, BackupRunStatus, BackupTarget
+from colla.node.backups.verification import RepositoryHealth, select_subset, verify_repository
 from colla.node.durable_files import translate_disk_errors
 from colla.node.object_service import ObjectService
 from colla.node.object_store import ObjectStore
@@ -57,6 +59,8 @@ SETTLE_TICKS: Final = 4
 sleep, it thereby first learns what the others have done."""
 SHARING_RETRY_TICKS: Final = 12
 RESTORE_PREFIX: Final = "restore-"
+ATTEMPTS_MAX: Final = 2
+"""A backup that its check finds damaged is made again after the repair."""
 
 RunOutcome = types.BackupRunResponse | CollaError
 
@@ -90,7 +94,7 @@ class BackupService:
         self._ticks: Counter[ServiceId] = Counter()
         self._due_ticks: Counter[ServiceId] = Counter()
         self._sharing_errors: dict[ServiceId, str] = {}
-        self._abandoned = list(self._directory.glob(f"{RESTORE_PREFIX}*"))
+        self._abandoned = [*self._directory.glob(f"{RESTORE_PREFIX}*"), *self._directory.glob("cache/*/")]
 
     async def close(self) -> None:
         """Stop the running backups. They are due again after the next start."""
@@ -306,19 +310,20 @@ class BackupService:
 
     async def _run_and_record(self, service: Service, plan: BackupPlan) -> RunOutcome:
         record = partial(self._store.set_own_run, service.id, plan)
-        status = self._store.list_runs(service.id).get(self._core().identity.node, BackupRunStatus())
+        runs = self._store.list_runs(service.id)
+        status = runs.get(self._core().identity.node, BackupRunStatus())
         record(replace(status, is_running=True))
         status, outcome = replace(status, failed_s=time.time(), problem="The run was interrupted."), None
+        status = replace(status, number=schedule.next_run_number(runs))
         try:
             await self._synchronize(service.id)
             repository = self.open_repository(plan.target)
             # Retention and checks lock the whole repository, which several services may share.
             async with self._repository_locks[plan.target.repository]:
-                started_s = time.time()
-                summary, problem = await self._back_up(service, repository)
-                status = replace(status, succeeded_s=started_s, failed_s=0.0, problem=problem)
+                summary, health, status = await self._back_up_and_verify(service, repository, status)
                 record(replace(status, is_running=True))
-                status = await self._maintain(service.id, repository, status)
+                self._flag_other_services(plan.target.repository, health)
+                status = await self._prune(service.id, plan, repository, health, status)
         except CollaError as error:
             status, outcome = replace(status, failed_s=time.time(), problem=str(error)), error
         finally:
@@ -341,9 +346,39 @@ class BackupService:
             status.problem,
         )
 
-    async def _back_up(self, service: Service, repository: ResticRepository) -> tuple[ResticSummary, str]:
-        """Update the plain files and store them. Return restic's summary, and what the backup lacks."""
+    async def _back_up_and_verify(
+        self, service: Service, repository: ResticRepository, status: BackupRunStatus
+    ) -> tuple[ResticSummary, RepositoryHealth, BackupRunStatus]:
+        """Make a backup between two checks. Return restic's summary, the last check, and the new status."""
         await repository.open()  # A node that cannot use the repository must not copy the volume in vain.
+        runs, started_s = self._store.list_runs(service.id), time.time()
+        is_sample_due = started_s - schedule.find_last_check_s(runs, started_s) >= schedule.CHECK_INTERVAL_S
+        checks = max((one.checks for one in runs.values()), default=0)
+        # restic does not store what its index lists, so the index must be true before the backup.
+        health = await verify_repository(repository)
+        for _ in range(ATTEMPTS_MAX):
+            own = [one.backup for one in health.snapshots if one.backup.service_id == service.id.hex()]
+            is_damaged = bool(own) and own[0].is_damaged
+            if is_damaged and health.corrupt_packs:
+                break  # A new backup would refer to the same packs.
+            summary, problem = await self._back_up(service, repository, rehash=is_sample_due or is_damaged)
+            subset = select_subset(checks, summary.total_bytes_processed) if is_sample_due else ""
+            after = await verify_repository(repository, subset)
+            health = replace(after, had_errors=health.had_errors or after.had_errors)
+            for backup in (one.backup for one in health.snapshots):
+                if backup.id.startswith(summary.snapshot_id) and not backup.is_damaged:
+                    status = replace(status, succeeded_s=started_s, failed_s=0.0)
+                    status = replace(status, verified_s=time.time(), verified_sequence=backup.sequence)
+                    if is_sample_due:
+                        status = replace(status, checked_s=started_s, checks=checks + 1)
+                    return summary, health, replace(status, problem=f"{health.describe()} {problem}".strip())
+        hint = health.describe() or "The repository did not keep the new backup. Check its storage."
+        raise CollaError("backup_failed", "No backup that can be restored was made.", hint)
+
+    async def _back_up(
+        self, service: Service, repository: ResticRepository, *, rehash: bool
+    ) -> tuple[ResticSummary, str]:
+        """Update the plain files and store them. Return restic's summary, and what the backup lacks."""
         tree, status = (
             BackupTree(self._directory / service.id.hex()),
             await self.reader.wait_for_primary(service),
@@ -352,6 +387,8 @@ class BackupService:
         size_bytes = max((one.size_bytes for one in stored), default=0)
         volume = service.specification.volume
         with tree.locked() as lock:
+            if rehash:
+                await tree.drop_stat_cache()
             try:
                 await tree.update_volume(
                     partial(self.reader.read_changes, status),
@@ -380,26 +417,37 @@ class BackupService:
         )
         return summary, problem if missing else ""
 
-    async def _maintain(
-        self, service: ServiceId, repository: ResticRepository, status: BackupRunStatus
-    ) -> BackupRunStatus:
-        """Check the repository if that is due, and apply the retention policy. Return the new status.
+    def _flag_other_services(self, repository: str, health: RepositoryHealth) -> None:
+        """Record a problem for each idle service in the same repository whose newest backup is damaged."""
+        newest = {one.backup.service_id: one.backup for one in reversed(health.snapshots)}
+        for service, plan in self._store.plans.items():
+            backup = newest.get(service.hex()) if plan.target.repository == repository else None
+            if backup and backup.is_damaged and service not in self._running:
+                runs = self._store.list_runs(service)
+                status = runs.get(self._core().identity.node, BackupRunStatus())
+                problem = "The repository has lost data of its newest backup. Make another one now."
+                status = replace(status, failed_s=0.0, problem=problem, number=schedule.next_run_number(runs))
+                self._store.set_own_run(service, plan, status)
 
-        A failed check is repeated with the same data after each run, and nothing is deleted until it passes.
-        """
-        runs, now_s = self._store.list_runs(service), time.time()
-        is_check_due = now_s - schedule.find_last_check_s(runs, now_s) >= schedule.CHECK_INTERVAL_S
-        checks = max((one.checks for one in runs.values()), default=0)
+    async def _prune(
+        self,
+        service: ServiceId,
+        plan: BackupPlan,
+        repository: ResticRepository,
+        health: RepositoryHealth,
+        status: BackupRunStatus,
+    ) -> BackupRunStatus:
+        """Apply the retention policy, and free space after the weekly check. Return the new status."""
+        own = {one.backup: one for one in health.snapshots if one.backup.service_id == service.hex()}
+        expired = schedule.select_expired_backups(list(own), plan.interval_s)
+        has_read_sample = status.checked_s == status.succeeded_s
         try:
-            if is_check_due:
-                await repository.check(checks)
-            await repository.forget_expired(service)
-            if is_check_due:
+            await repository.forget([own[one] for one in expired])
+            if has_read_sample and not health.has_errors:
                 await repository.prune()
         except CollaError as error:
-            text = f"Checking and pruning failed. {error.message} Examine it with `restic check`."
-            return replace(status, problem=f"{status.problem} {text}".strip())
-        return replace(status, checked_s=now_s, checks=checks + 1) if is_check_due else status
+            return replace(status, problem=f"{status.problem} Pruning failed. {error}".strip())
+        return status
 
     # -- status ---------------------------------------------------------------------------------------------
 
@@ -425,7 +473,7 @@ class BackupService:
         runs = self._store.list_runs(service.id)
         succeeded_s, node = schedule.find_last_success(runs, now_s)
         running = [one for one, status in runs.items() if status.is_running and core.presence.is_present(one)]
-        missed, problem = schedule.count_missed_runs(plan, runs, now_s), schedule.find_problem(runs, now_s)
+        missed, problem = schedule.count_missed_runs(plan, runs, now_s), schedule.find_problem(runs)
         error = f"On {core.node_name(problem[0])}: {problem[1].problem}" if problem else ""
         if not (is_owned := self._is_owned(service)):
             warning = (
@@ -449,4 +497,10 @@ class BackupService:
             core.node_name(running[0]) if running else "",
             error,
             warning,
+            schedule.find_last_verification(runs)[1],
         )
+
+    def add_verification(self, service: ServiceId, backup: types.BackupInfo) -> types.BackupInfo:
+        """Return a backup in the service's repository with the time at which a run last verified it."""
+        sequence, at_s = schedule.find_last_verification(self._store.list_runs(service))
+        return backup if backup.is_damaged or backup.sequence > sequence else replace(backup, verified_s=at_s)

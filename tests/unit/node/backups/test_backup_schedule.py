@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import pytest
 from msgspec.structs import replace
 
+from colla.api.types import BackupInfo
 from colla.model.ids import NodeId
 from colla.node.backups import schedule
 from colla.node.backups.schedule import BackupPlan, BackupRunStatus, BackupTarget, RunStatuses
 
 HOUR_S, DAY_S, START_S = 3600.0, 86400.0, 1_800_000_000.0
+YEAR_S = 365 * DAY_S
 A, B, C = NODES = [NodeId(bytes([number]) * 32) for number in (1, 2, 3)]
 PLAN = BackupPlan(BackupTarget("/backups", "the key"), DAY_S, int(START_S * 1000), B, bytes(32))
 
@@ -74,10 +77,54 @@ def test_a_disabled_plan_never_runs() -> None:
     assert schedule.count_missed_runs(disabled, {}, START_S + 9 * DAY_S) == 0
 
 
-def test_a_later_success_clears_the_problem_of_another_node() -> None:
-    failed = BackupRunStatus(failed_s=START_S, problem="no space")
-    assert schedule.find_problem({A: failed}, START_S) == (A, failed)
-    assert schedule.find_problem({A: failed, B: BackupRunStatus(succeeded_s=START_S + 1)}, START_S) is None
+@pytest.mark.parametrize("error_s", [0, YEAR_S, -YEAR_S])
+def test_the_problem_of_the_latest_run_counts_whatever_its_date(error_s: float) -> None:
+    failed = BackupRunStatus(failed_s=START_S + error_s, problem="no space", number=2)
+    assert schedule.find_problem({A: failed, B: BackupRunStatus(succeeded_s=START_S, number=1)}) == (
+        A,
+        failed,
+    )
+    assert schedule.find_problem({A: failed, B: BackupRunStatus(succeeded_s=START_S, number=3)}) is None
+
+
+def add_backups(
+    history: list[BackupInfo], first_s: float, count: int, interval_s: float, *, is_damaged: bool = False
+) -> list[BackupInfo]:
+    """Return the backups that are left after `count` more runs, newest first."""
+    for index in range(count):
+        number = history[0].sequence + 1 if history else 1
+        new = BackupInfo(str(number), "wiki", "", first_s + index * interval_s, number, is_damaged)
+        expired = schedule.select_expired_backups([new, *history], interval_s)
+        history = [one for one in (new, *history) if one not in expired]
+    return history
+
+
+def test_retention_keeps_the_last_day_and_daily_weekly_and_monthly_backups() -> None:
+    history = add_backups([], START_S, 400 * 4, 6 * HOUR_S)
+    ages = [(history[0].at_s - one.at_s) / DAY_S for one in history]
+    assert ages[:5] == [0, 0.25, 0.5, 0.75, 1] and len(ages) <= 5 + 7 + 4 + 12
+    for step, count in ((1, 6), (7, 3), (30, 11)):
+        assert all(any(0 <= age - back * step <= step for age in ages) for back in range(count))
+    assert len(add_backups([], START_S, 24, HOUR_S)) == 24
+
+
+@pytest.mark.parametrize("jump_s", [YEAR_S, -YEAR_S, -2 * DAY_S])
+def test_no_backup_expires_soon_after_a_clock_jump_and_few_do_later(jump_s: float) -> None:
+    before = add_backups([], START_S, 40 * 24, HOUR_S)
+    assert add_backups(before, before[0].at_s + jump_s, 5, HOUR_S)[5:] == before
+    later = add_backups(before, before[0].at_s + jump_s, 6, HOUR_S)
+    assert later[6:23] == before[:17] and before[-1] in later and len(later) < len(before) + 6
+
+
+def test_backups_from_the_future_do_not_take_the_places_of_later_ones() -> None:
+    history = add_backups(add_backups([], START_S + YEAR_S, 30, DAY_S), START_S, 20, DAY_S)
+    assert [one.sequence for one in history[:7]] == list(range(50, 43, -1))
+
+
+def test_damaged_backups_do_not_displace_intact_ones() -> None:
+    intact = add_backups([], START_S, 10, DAY_S)
+    history = add_backups(intact, START_S + 10 * DAY_S, 60, DAY_S, is_damaged=True)
+    assert history[-len(intact) :] == intact and len(history) < 30
 
 
 def test_a_plan_does_not_show_its_key() -> None:

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
-import json
 import os
 import shutil
 import subprocess
@@ -32,6 +30,7 @@ from colla.node.backups import backup_tree
 from colla.node.backups.backup_tree import ENTRIES, VOLUME, BackupTree
 from colla.node.backups.restic import ResticRepository, ResticSummary, check_target
 from colla.node.backups.schedule import BackupTarget
+from colla.node.backups.verification import ALL_DATA, verify_repository
 from colla.node.volumes.store import VolumeStore, diff_inventories
 
 needs_restic = pytest.mark.skipif(not shutil.which("restic"), reason="restic is not installed")
@@ -264,7 +263,7 @@ async def test_a_second_backup_reads_one_photo_and_a_commit_that_keeps_size_and_
 @needs_restic
 @pytest.mark.skipif(not SFTP_SERVER.exists(), reason="openssh-sftp-server is not installed")
 @pytest.mark.nightly
-async def test_retention_and_checks_over_sftp(
+async def test_checks_and_repairs_over_sftp(
     volume: BackedUpVolume, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "ssh").write_text(f"#!/bin/sh\nexec {SFTP_SERVER}\n")
@@ -276,28 +275,13 @@ async def test_retention_and_checks_over_sftp(
     )
     await repository.open(create=True)
     volume.commit(*make_file(b"data/a", Random(3).randbytes(50_000)))
-    newest = await back_up(volume, repository)
-
-    def run_restic(*arguments: str) -> bytes:
-        environment = os.environ | {"RESTIC_PASSWORD": "key"}
-        return subprocess.check_output(["restic", "-r", stored, "--no-cache", *arguments], env=environment)
-
-    for host in (f"colla-{SERVICE.hex()}", "laptop"):
-        for hour in (10, 11):
-            options = (f"--host={host}", f"--time=2020-01-01 {hour}:00:00", str(tmp_path / "ssh"))
-            await asyncio.to_thread(run_restic, "backup", *options)
-    await repository.forget_expired(SERVICE)
-    left = json.loads(await asyncio.to_thread(run_restic, "snapshots", "--json"))
-    hours = sorted((one["hostname"][:5], one["time"][11:13]) for one in left if one["time"] < "2021")
-    # restic 0.17 and newer also keep the oldest snapshot while a rule is not used up.
-    assert hours[-3:] == [("colla", "11"), ("lapto", "10"), ("lapto", "11")]
-    assert len(hours) == 3 or b"restic 0.14" not in await asyncio.to_thread(run_restic, "version")
-    assert [one.id[:8] for one in await repository.list_backups()] == [newest.snapshot_id[:8]]
-    pack = max((path for path in list_below(stored / "data") if path.is_file()), key=os.path.getsize)
-    subset = int(pack.name[:2], 16)
-    await repository.check(subset)
-    pack.chmod(0o600)
-    with pack.open("r+b") as file:
-        file.write(bytes(16))
-    with pytest.raises(CollaError, match="restic check"):
-        await repository.check(subset)
+    first = await back_up(volume, repository)
+    assert not (await verify_repository(repository, ALL_DATA)).had_errors
+    max((path for path in list_below(stored / "data") if path.is_file()), key=os.path.getsize).unlink()
+    (damaged,) = (await verify_repository(repository)).snapshots
+    assert damaged.backup.is_damaged and damaged.backup.id.startswith(first.snapshot_id)
+    await back_up(volume, repository)
+    health = await verify_repository(repository, ALL_DATA)
+    assert not health.has_errors and not any(one.backup.is_damaged for one in health.snapshots)
+    await repository.forget(health.snapshots[1:])
+    assert await repository.list_snapshots() == health.snapshots[:1]

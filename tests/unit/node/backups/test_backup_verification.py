@@ -1,0 +1,263 @@
+"""Backup runs with real restic on repositories that lose or corrupt files, and with wrong clocks."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import json
+import os
+import re
+import shutil
+import tempfile
+from collections.abc import AsyncIterator, Callable
+from pathlib import Path
+from random import Random
+from unittest.mock import AsyncMock, MagicMock, Mock
+
+import pytest
+from restic_repositories import KEY, create_fast_repository, install_dated_restic, list_packs, run_restic
+
+from colla.api import types
+from colla.capture.file_tree import FileTree, make_stamp
+from colla.capture.protocol import FILE, FileChange, FileEntry, PageWrite, VolumeInventory
+from colla.model.errors import CollaError
+from colla.model.ids import NodeId, ObjectId, ServiceId
+from colla.model.service import Service, SignedSpecification, VolumeSpec
+from colla.node.api import backups as api
+from colla.node.backups import backup_tree, restic, schedule
+from colla.node.backups.schedule import BackupPlan, BackupTarget
+from colla.node.backups.service import BackupService
+from colla.node.backups.verification import select_subset
+
+pytestmark = [
+    pytest.mark.extended,
+    pytest.mark.skipif(not shutil.which("restic"), reason="restic is not installed"),
+]
+PHOTO = Random(1).randbytes(100_000)
+
+
+class BackupNode:
+    """A real `BackupService` without a group. `files` is the volume of each of its services."""
+
+    def __init__(self, base: Path, repository: Path) -> None:
+        self.base, self.repository, self.files = base, repository, {"photo": PHOTO, "note": b"first"}
+        self.target = BackupTarget(str(repository), KEY)
+        core = self.core = MagicMock(display_name=lambda service: service.name, node_name=lambda _: "desk")
+        core.identity.node, core.catalog.service.return_value = NodeId(b"desk"), None
+        core.membership.owner_of.return_value = b"anna"
+        reader = Mock(wait_for_primary=AsyncMock(return_value=Mock(replicas=())), read_changes=self._read)
+        objects = MagicMock(export=AsyncMock(side_effect=lambda _, path, replace: path.mkdir(exist_ok=True)))
+        self.backups = BackupService(
+            base / "backups", lambda: core, reader, objects, AsyncMock(), Mock(), Mock(), Mock()
+        )
+        self.backups._synchronize = AsyncMock()
+
+    async def _read(self, _: object, existing: VolumeInventory) -> AsyncIterator[list[FileChange]]:
+        for name, content in self.files.items():
+            path = name.encode()
+            if existing.hashes.get(path) != hash_content(self.base, content):
+                yield [FileEntry(path, FILE, 0o600, size=len(content)), PageWrite(path, 0, content)]
+
+    def enable(self, name: str = "wiki", id_byte: bytes = b"w") -> Service:
+        specification = SignedSpecification(
+            name=name,
+            environment="process",
+            owner=b"anna",
+            version=1,
+            object=ObjectId(bytes(32)),
+            object_bytes=0,
+            volume=VolumeSpec(("/data",)),
+        )
+        service = Service(ServiceId(id_byte * 16), specification, True, 1)
+        self.backups._store.plans[service.id] = BackupPlan(self.target, 86400, 1, NodeId(b"desk"), bytes(32))
+        return service
+
+    async def list_backups(self) -> list[types.BackupInfo]:
+        source = types.BackupRepository(self.target.repository, KEY, self.target.credentials)
+        return list((await api._find_backups(Mock(node=self), types.BackupListRequest("wiki", source)))[1])
+
+    def restore(self, backup: str) -> dict[str, bytes] | None:
+        """Return the volume's files as plain restic restores them, or None if it fails."""
+        snapshots = json.loads(run_restic(self.repository, "snapshots", "--json").stdout)
+        (found,) = [one["id"] for one in snapshots if one.get("original", one["id"]).startswith(backup)]
+        target = Path(tempfile.mkdtemp(dir=self.base))
+        if run_restic(self.repository, "restore", found, "--target", target).returncode:
+            return None
+        return {one.name: one.read_bytes() for one in (target / "volume").iterdir()}
+
+    def find_data_pack(self) -> Path:
+        return max(list_packs(self.repository), key=lambda one: one.stat().st_size)
+
+    def find_tree_pack(self) -> Path:
+        return min(list_packs(self.repository), key=lambda one: one.stat().st_size)
+
+    def find_index(self) -> Path:
+        return next((self.repository / "index").iterdir())
+
+
+def hash_content(directory: Path, content: bytes) -> bytes:
+    (directory / "hashed").write_bytes(content)
+    with contextlib.closing(FileTree(str(directory))) as tree:
+        return bytes(tree.hash_blocks(b"hashed", lambda: None))
+
+
+def truncate(path: Path) -> None:
+    path.chmod(0o600)
+    os.truncate(path, path.stat().st_size // 2)
+
+
+def flip_bit(path: Path) -> None:
+    content = bytearray(path.read_bytes())
+    content[len(content) // 3] ^= 1
+    path.chmod(0o600)
+    path.write_bytes(content)
+
+
+@pytest.fixture(scope="module")
+def empty_repository(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    create_fast_repository(path := tmp_path_factory.mktemp("restic"))
+    return path
+
+
+@pytest.fixture
+def node(tmp_path: Path, empty_repository: Path) -> BackupNode:
+    return BackupNode(tmp_path, shutil.copytree(empty_repository, tmp_path / "repository"))
+
+
+@pytest.mark.parametrize(
+    ("find", "damage"),
+    [
+        *itertools.product(
+            [BackupNode.find_data_pack, BackupNode.find_index], [Path.unlink, truncate, flip_bit]
+        ),
+        (BackupNode.find_tree_pack, flip_bit),
+        # restic 0.14 tries to read these for a minute.
+        *(
+            pytest.param(BackupNode.find_tree_pack, one, marks=pytest.mark.nightly)
+            for one in (Path.unlink, truncate)
+        ),
+    ],
+)
+async def test_the_backup_after_damage_can_be_restored_and_the_older_one_is_listed_truthfully(
+    node: BackupNode, find: Callable, damage: Callable, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    first = await node.backups.back_up_now(wiki := node.enable())
+    assert not first.warning
+    damage(find(node))
+    if (find, damage) == (BackupNode.find_data_pack, flip_bit):
+        monkeypatch.setattr(schedule, "CHECK_INTERVAL_S", 0)  # Only the weekly run reads data.
+    node.files["note"] = b"second"
+    second = await node.backups.back_up_now(wiki)
+    assert node.restore(second.id) == node.files
+    assert second.warning and node.backups.describe_schedule(wiki).warning
+    listed = await node.list_backups()
+    assert listed[-1].id.startswith(first.id) and listed[0].id.startswith(second.id)
+    assert [one.is_damaged for one in listed] == [node.restore(one.id) is None for one in listed]
+    assert not (find is BackupNode.find_index and listed[-1].is_damaged)
+
+
+async def test_a_damaged_backup_is_a_problem_until_its_pack_returns(node: BackupNode) -> None:
+    await node.backups.back_up_now(wiki := node.enable())
+    pack = node.find_data_pack()
+    pack.rename(node.base / "pack")
+    node.files["note"] = b"second"
+    for _ in range(2):
+        assert "lost data of 1 of" in (await node.backups.back_up_now(wiki)).warning
+    verified = [node.backups.add_verification(wiki.id, one).verified_s for one in await node.list_backups()]
+    assert verified == [node.backups.describe_schedule(wiki).last_verified_s] * 2 + [0] and verified[0]
+    (node.base / "pack").rename(pack)
+    await node.backups.back_up_now(wiki)
+    assert not (await node.backups.back_up_now(wiki)).warning
+    assert not any(one.is_damaged for one in await node.list_backups())
+
+
+async def test_a_corrupt_pack_that_restic_cannot_remove_fails_backups_until_it_is_deleted(
+    node: BackupNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(restic, "REPAIR_VERSION", (99, 0), raising=False)
+    # colla has no access to the files behind this address, as with SFTP and S3.
+    monkeypatch.setattr(restic, "ADDRESS_PATTERN", re.compile("local:.*"))
+    node.target = BackupTarget(f"local:{node.repository}", KEY)
+    await node.backups.back_up_now(wiki := node.enable())
+    flip_bit(pack := node.find_data_pack())
+    for interval_s in (0, 86400):
+        monkeypatch.setattr(schedule, "CHECK_INTERVAL_S", interval_s)
+        with pytest.raises(CollaError, match=pack.name):
+            await node.backups.back_up_now(wiki)
+        assert [one.is_damaged for one in await node.list_backups()] == [True, True]
+    pack.unlink()
+    assert node.restore((await node.backups.back_up_now(wiki)).id) == node.files
+    assert not any(one.is_damaged for one in await node.list_backups())
+
+
+async def test_a_corrupt_snapshot_file_is_reported_and_backups_continue(node: BackupNode) -> None:
+    await node.backups.back_up_now(wiki := node.enable())
+    flip_bit(next((node.repository / "snapshots").iterdir()))
+    second = await node.backups.back_up_now(wiki)
+    assert "cannot repair" in second.warning and node.restore(second.id) == node.files
+
+
+async def test_damage_that_one_service_finds_is_shown_for_the_others_in_the_repository(
+    node: BackupNode,
+) -> None:
+    await node.backups.back_up_now(wiki := node.enable())
+    node.find_data_pack().unlink()
+    node.files = {"note": b"of the blog"}
+    await node.backups.back_up_now(node.enable("blog", b"b"))
+    assert "newest backup" in node.backups.describe_schedule(wiki).warning
+
+
+async def test_a_plain_copy_that_the_disk_has_corrupted_is_not_stored_in_a_repair(
+    node: BackupNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    stamp = make_stamp(node.base.stat())
+    monkeypatch.setattr(backup_tree, "make_stamp", lambda _: stamp)  # Corruption changes no timestamp.
+    await node.backups.back_up_now(wiki := node.enable())
+    flip_bit(next(node.base.glob("backups/*/files/volume/photo")))
+    node.find_data_pack().unlink()
+    assert node.restore((await node.backups.back_up_now(wiki)).id) == node.files
+
+
+async def test_backups_that_colla_did_not_make_are_neither_listed_nor_changed(node: BackupNode) -> None:
+    (node.base / "own").write_bytes(Random(2).randbytes(10_000))
+    run_restic(node.repository, "backup", node.base / "own").check_returncode()
+    (own,) = (node.repository / "snapshots").iterdir()
+    node.find_data_pack().unlink()
+    assert "cannot repair" in (await node.backups.back_up_now(node.enable())).warning
+    assert own.exists() and [one.is_damaged for one in await node.list_backups()] == [False]
+
+
+@pytest.mark.parametrize("size_bytes", [0, 250_000_000, 10**12])
+def test_ten_weekly_samples_cover_all_data(size_bytes: int) -> None:
+    subsets = {select_subset(week, size_bytes) for week in range(7, 17)}
+    assert subsets == {f"{part + 1}/{len(subsets)}" for part in range(len(subsets))}
+
+
+@pytest.mark.parametrize("date", ["2099-01-01 00:00:00", "2001-01-01 00:00:00"])
+async def test_backups_stay_in_order_and_are_kept_after_a_wrong_date_and_a_restore(
+    node: BackupNode, date: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    date_file, wiki = install_dated_restic(node.base / "bin", monkeypatch), node.enable()
+    made = [await node.backups.back_up_now(wiki)]
+    date_file.write_text(date)
+    made += [await node.backups.back_up_now(wiki) for _ in range(2)]
+    date_file.unlink()
+    made += [await node.backups.back_up_now(one) for one in (wiki, node.enable("wiki", b"r"))]
+    listed = await node.list_backups()
+    assert [one.id[:8] for one in listed] == [one.id[:8] for one in reversed(made)]
+    assert api._select_backup(listed, "")[0] == listed[0]
+
+
+async def test_expired_backups_are_removed(node: BackupNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    date_file, wiki = install_dated_restic(node.base / "bin", monkeypatch), node.enable()
+    monkeypatch.setattr(schedule, "RETENTION", ())
+    for day in range(1, 7):
+        date_file.write_text(f"2020-01-0{day} 12:00:00")
+        assert not (await node.backups.back_up_now(wiki)).warning
+    assert [one.sequence for one in await node.list_backups()] == [6, 5, 4, 3, 2]
+
+
+def test_a_restore_passes_over_a_damaged_backup_with_a_warning() -> None:
+    damaged, intact = types.BackupInfo("b", "wiki", "", 2, 2, True), types.BackupInfo("a", "wiki", "", 1, 1)
+    chosen, (warning,) = api._select_backup([damaged, intact], "")
+    assert chosen == intact and "is damaged" in warning
