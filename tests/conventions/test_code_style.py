@@ -32,7 +32,7 @@ SHARED_MODULE_NAMES = frozenset({
     "local_node", "members", "messages", "mounts", "objects", "placement", "protocol", "replicas", "requests",
     "server", "service", "service_access", "services", "store", "tokens", "volumes", "workload_api",
     "fault_tolerance", "single_sign_on", "dashboard", "routes", "terminal",
-    "checks", "domains", "jobs", "monitoring", "processes", "deploy_keys", "variables",
+    "checks", "domains", "jobs", "monitoring", "processes", "deploy_keys", "variables", "retention",
 })  # fmt: skip
 DIRECTORIES = ("src", "sim", "demo", "lab", "tests", "benchmarks", "tools", "docs")
 
