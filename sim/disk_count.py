@@ -21,7 +21,7 @@ from collections.abc import Callable
 from functools import partial
 from math import inf
 
-from colla.core.contract.events import CoreEvent, LinkClosed, RequestReceived
+from colla.core.contract.events import CoreEvent, LinkClosed, RequestReceived, StopRequested
 from colla.core.services.requests import ModifyService
 from colla.core.volumes.requests import DescribeVolume, HandOverVolumes
 from colla.model.contribution import AgentKind
@@ -72,9 +72,12 @@ class DiskCountCheck(HostObserver):
     # -- the promise ----------------------------------------------------------------------------------------
 
     def before_step(self, host: SimHost, event: CoreEvent) -> None:
-        if type(event) is LinkClosed:
+        if type(event) is StopRequested:
+            self._stopping[host] = host.start_count
+        elif type(event) is LinkClosed:
             self._complete_s = {}
-        elif type(event) is RequestReceived and type(request := event.request) is not DescribeVolume:
+        elif type(event) is RequestReceived:
+            request = event.request
             if isinstance(request, HandOverVolumes):
                 self._stopping[host] = host.start_count
             elif isinstance(request, ModifyService) and request.service == self._service:

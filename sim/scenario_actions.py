@@ -296,7 +296,9 @@ class ScenarioContext:
         Returns:
             Whether no host is still shutting down or paused.
         """
-        none_paused = all(one.is_up or not one.is_running for one in self.group.hosts)
+        none_paused = all(
+            one.is_up or not one.is_running or one.name in self.departed for one in self.group.hosts
+        )
         return none_paused and all(
             not self.start(one) or one.start_count > start for one, start in self.stopping.items()
         )

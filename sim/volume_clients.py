@@ -111,8 +111,8 @@ class VolumeClients(HostObserver):
             self.strict
             and service is not None
             and min(service.volume_replicas, len(self.group.hosts)) >= 3
-            and service.origin.epoch == 0
-            and 0 in check.promised_s
+            and service.origin.epoch in check.promised_s
+            and all(ballot.epoch == service.origin.epoch for ballot in self.primary_ballots)
         )
         return len(lost) > is_protected
 
