@@ -83,6 +83,14 @@ def test_relative_links_resolve() -> None:
     assert not dead
 
 
+@pytest.mark.parametrize("page", ["README.md", "docs/explanation/guarantees.md"])
+def test_tests_that_support_a_guarantee_exist(page: str) -> None:
+    comments = " ".join(re.findall(r"<!--([^>]*)-->", (ROOT / page).read_text("utf-8")))
+    named = set(re.findall(r"\btest_\w+", comments))
+    code = "".join(path.read_text("utf-8") for path in (ROOT / "tests").rglob("test_*.py"))
+    assert named and not named - set(re.findall(r"def (test_\w+)", code))
+
+
 PAGE = """# A page
 ```sh
 cd "$(mktemp -d)"
