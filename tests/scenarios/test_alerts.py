@@ -234,6 +234,19 @@ def test_reported_problems_are_sent_once_and_resolved_from_any_node() -> None:
     )
 
 
+def test_unsent_writes_are_reported_to_the_services_owner_while_their_node_is_off() -> None:
+    group = start_group(3)
+    service = deploy_on(group, "wiki", group[0])
+    subscribe(group, group[0], is_own_only=True)
+    group[1].post(NodeInspected((("unsent", service.hex(), "Text that the owner must not get."),)))
+    group[1].stop()
+    expect(group, "Alert: The last writes of wiki on n1 were not sent")
+    group[1].start()
+    group.run(10.0)
+    group[1].post(NodeInspected(()))
+    expect(group, "Resolved: The unsent writes of wiki on n1 need no more attention")
+
+
 def test_only_allowed_nodes_can_read_and_use_the_url() -> None:
     group = start_group(4)
     group[2].contribute(DEFAULT_CONTRIBUTION)
@@ -310,6 +323,20 @@ def test_lost_quorum_is_reported_as_down() -> None:
     subscribe(group, group[0])
     group.crash(group[0], group[1])
     expect(group, DOWN.format("wiki"))
+
+
+@pytest.mark.extended
+def test_writes_on_one_disk_are_reported() -> None:
+    group = start_group(2)
+    service = group.deploy("wiki", 1, volume=VolumeSpec(consistency="consistent"))
+    group.run(20.0)
+    primary, standby = sorted(group.hosts, key=lambda host: not host.is_serving(service))
+    subscribe(group, primary)
+    expect_silence(group, 60.0)
+    standby.stop()
+    expect(group, "Alert: The writes of wiki are on only one disk")
+    standby.start()
+    expect(group, "Resolved: The writes of wiki are on two disks again")
 
 
 @pytest.mark.extended

@@ -15,9 +15,12 @@ PRODUCERS = {
     "core/presence/anomalies.py": "find_skewed warnings _text CLOCK_HINT DUPLICATE_KEY_HINT",
     "core/services/executor.py": "on_write_outside_volume",
     "core/volumes/mode_switch.py": "may_begin _find_node_blocker UNDER_WAY",
-    "core/volumes/status.py": "_advice _explain_missing_guarantee",
+    "core/volumes/status.py": (
+        "_advice _describe_single_disk _explain_low_min_replicas _explain_missing_guarantee "
+        "GUARANTEE_NOT_IN_FORCE"
+    ),
     "model/errors.py": "disk_full_error",
-    "model/volume.py": "nearly_full_warning",
+    "model/volume.py": "nearly_full_warning unsent_writes_warning",
     "node/api/alerts.py": "list_alert_warnings _describe_failure",
     "node/api/audit.py": "secret_rotation_warnings",
     "node/api/fault_tolerance.py": "_describe_unstable _describe_unsupported",
@@ -25,7 +28,7 @@ PRODUCERS = {
     "node/api/members.py": "_get_group_status _list_service_warnings",
     "node/api/upgrades.py": "list_upgrade_warnings describe_incompatibility describe_upgrade",
     "node/api/volume_size.py": "describe_fullness",
-    "node/api/volumes.py": "list_capture_warnings fetch_capture_report",
+    "node/api/volumes.py": "list_capture_warnings list_unsent_write_warnings fetch_capture_report",
     "node/backups/service.py": "list_schedules describe_schedule _synchronize",
     "node/diagnostics.py": (
         "diagnose_core check_administrators list_name_conflicts _list_unapproved_hosts DISK_FULL"
@@ -43,7 +46,7 @@ PRODUCERS = {
 `WARNING_KINDS` are found automatically."""
 
 COMMAND, INVITE, DISMISS = "Show the command for attic", "Invite another node", "Dismiss"
-GUARANTEE = "wiki: the guarantee that no acknowledged write is lost is not yet in force."
+GUARANTEE = "wiki: the guarantee that no acknowledged write is lost is not yet in force: min_replicas is 1."
 SWITCH = f"{GUARANTEE} Its volume becomes consistent automatically, but"
 CLOCK = "Correct the wrong clock, preferably with NTP: invite expiry and the order of changes depend on it."
 UNPERSISTED = "wiki: files written to /tmp are lost on every deploy or move. To persist them,"
@@ -193,12 +196,19 @@ EXAMPLES: dict[str, list[str]] = {
     # Volumes
     "wiki: the volume is 100% full and refuses uploads: delete some data, or run `colla volume resize wiki "
     "SIZE`.": ["Double its size"],
+    "The last writes of wiki were not sent, and are only on cellar. If the service continues without them, "
+    "they are kept there as a branch that does not expire. Run `colla volume inspect wiki` while that node "
+    "is online.": ["Open wiki"],
     OVER_LIMIT: ["Double its size", "Discard unsaved writes"],
     OVER_LIMIT.replace("wiki", "shop"): ["Ask ben"],
     "wiki: An older version of colla started the service, so extended attributes, hard links and the times "
     "of directories are not replicated. Upgrade colla on cellar, and run `colla restart wiki`.": ["Restart"],
     "wiki: The latest snapshot of wiki could not be stored. The disk is full.": ["Take a snapshot"],
     "wiki: new writes are stored on only one disk, on attic": [INVITE],
+    f"{GUARANTEE} It rises to 2 once 3 nodes have stored the volume": [INVITE],
+    f"{GUARANTEE} It rises to 2 once a second node has caught up": ["Show nodes"],
+    "it has two voters and needs both for each write, so it stops if either fails. Add a volume replica, or "
+    "set min_replicas = 1 under [volume]": [INVITE],
     "diary: new writes are stored on only one disk, on attic": ["Use 2 volume replicas"],
     "Automatic failover needs three nodes that accept the service and are usually online, or consistency = "
     '"available" under [volume]': [INVITE],

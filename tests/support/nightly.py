@@ -7,12 +7,13 @@ from collections.abc import Generator
 import pytest
 
 PARTS = {
-    "volume-faults": ("tests/cluster/test_volume_faults.py",),
+    "volume-faults": ("tests/cluster/test_volume_faults.py", "tests/cluster/test_two_disks.py"),
     "large-volumes": ("tests/cluster/test_large_uploads.py",),
     "volume-apps": (
         "tests/cluster/test_stateful_apps.py",
         "tests/cluster/test_self_hosted_apps.py",
         "tests/cluster/test_volume_moves.py",
+        "tests/cluster/test_last_writes.py",
         "tests/cluster/test_snapshots.py",
     ),
     # The tests that use tests/support/container_cluster.py share fixed user ids, so they must be in the same

@@ -82,6 +82,21 @@ class ConnectBackInfo(msgspec.Struct, frozen=True):
     code: str
 
 
+class LocalVolumeInfo(msgspec.Struct, frozen=True):
+    """What the local node stores of one service's volume, and what it is doing with it.
+
+    Attributes:
+        state: `running` or `stopping` if the service's program is on this node. After it has stopped,
+            `sending` while its last writes are on their way to other nodes, and `unsent` if they are not.
+            Otherwise `stored`.
+    """
+
+    service: str
+    disk_bytes: int
+    is_primary: bool
+    state: Literal["running", "stopping", "sending", "unsent", "stored"]
+
+
 class LocalNodeInfo(msgspec.Struct, frozen=True):
     """The identity, configuration and current load of the local node.
 
@@ -107,6 +122,7 @@ class LocalNodeInfo(msgspec.Struct, frozen=True):
         connect_back: Why this joining node cannot reach the group, and a code that lets the inviter dial it
             instead. None in all other cases.
         forwarded_bytes: How much the node has forwarded between other nodes since it started.
+        replicated_bytes: How much volume data the node has sent to other nodes since it started.
     """
 
     node: str
@@ -134,6 +150,8 @@ class LocalNodeInfo(msgspec.Struct, frozen=True):
     resources: NodeResources = NodeResources()
     connect_back: ConnectBackInfo | None = None
     forwarded_bytes: int = 0
+    replicated_bytes: int = 0
+    volumes: tuple[LocalVolumeInfo, ...] = ()
 
 
 class ContributeRequest(msgspec.Struct, frozen=True):
@@ -181,7 +199,8 @@ class LeaveRequest(msgspec.Struct, frozen=True):
 
     Attributes:
         skip_drain: Leave at once, without waiting for the replicas to move to other nodes.
-        force: Leave even if the group loses its last administrator or the last copy of some data.
+        force: Leave even if the group loses its last administrator or the last copy of some data, and do not
+            wait for the last writes of programs.
         archive_directory: After the node stops, move its group directory out of this machine's list of
             groups.
     """
@@ -192,9 +211,21 @@ class LeaveRequest(msgspec.Struct, frozen=True):
 
 
 class ShutdownRequest(msgspec.Struct, frozen=True):
-    """A request to stop the node. Its running services stop too, unless `keep_replicas` is true."""
+    """A request to stop the node.
+
+    Attributes:
+        keep_replicas: Leave its replicas running.
+        force: Stop within seconds, even if the last writes of its programs have not been sent by then.
+    """
 
     keep_replicas: bool = False
+    force: bool = False
+
+
+class AbsenceQuery(msgspec.Struct, frozen=True):
+    """A query for the effects of stopping the local node, or of pausing it if `stays_online` is true."""
+
+    stays_online: bool = False
 
 
 class NodeEventsQuery(msgspec.Struct, frozen=True):
@@ -409,8 +440,9 @@ class FailureForecastInfo(msgspec.Struct, frozen=True):
         remaining_nodes: The other nodes whose replicas would keep serving.
         candidate_nodes: The nodes on which a replacement replica could start.
         blocked_by: What would be missing: `capacity`, `platform`, `files`, `secrets`, `master` (a node to
-            schedule it), `data` (a copy of the volume), `quorum`, `links` or `gateway`. It is `unverified` if
-            no node has confirmed that it could take over, and empty if nothing is missing.
+            schedule it), `data` (a copy of the volume), `quorum`, `disks` (a second disk for writes), `links`
+            or `gateway`. It is `unverified` if no node has confirmed that it could take over, and empty if
+            nothing is missing.
         capacity_contended: Whether the candidates have capacity for this service, but perhaps not for all
             services that would move.
     """
@@ -899,10 +931,11 @@ class BackupScheduleInfo(msgspec.Struct, frozen=True):
         last_backup_s: When the latest successful backup started.
         last_node: The node that made it.
         due_s: When the next backup is or was due.
-        last_check_s: When the repository last passed `restic check`.
+        last_check_s: When a sample of the repository's data was last read back, which happens weekly.
         running_on: The node that is making a backup now, if any.
         error: What went wrong in the latest run, if anything.
         warning: What needs the owner's attention, such as two missed runs.
+        last_verified_s: When a check last found all parts of the latest backup in the repository.
     """
 
     service: str
@@ -915,6 +948,7 @@ class BackupScheduleInfo(msgspec.Struct, frozen=True):
     running_on: str = ""
     error: str = ""
     warning: str = ""
+    last_verified_s: float = 0.0
 
 
 class BackupEnableResponse(msgspec.Struct, frozen=True):
@@ -934,7 +968,7 @@ class BackupRunResponse(msgspec.Struct, frozen=True):
         id: The ID of restic's snapshot.
         files_read: How many of its `files` were new or changed.
         added_bytes: The size of the new data, before compression.
-        warning: What the backup lacks, or why the repository could not be checked or pruned.
+        warning: What the backup lacks, what damage the repository had, or why it could not be pruned.
     """
 
     service: str
@@ -958,19 +992,30 @@ class BackupListRequest(msgspec.Struct, frozen=True):
 
 
 class BackupInfo(msgspec.Struct, frozen=True):
-    """A backup. `id` is the ID of restic's snapshot, and `service` is the name that the service had then."""
+    """A backup in a repository.
+
+    Attributes:
+        id: The ID that restic's snapshot had when it was made.
+        service: The name that the service had then.
+        sequence: Its place in the order of the repository's backups, which does not depend on any clock.
+        is_damaged: Whether a check found that the repository has lost a part of it.
+        verified_s: When a check last found all of its parts, or 0 if this node does not know of one.
+    """
 
     id: str
     service: str
     service_id: str
     at_s: float
+    sequence: int = 0
+    is_damaged: bool = False
+    verified_s: float = 0.0
 
 
 class BackupRestoreRequest(msgspec.Struct, frozen=True):
     """A request to create a service from a backup.
 
     Attributes:
-        id: The start of the backup's ID. Defaults to the newest backup in `source`.
+        id: The start of the backup's ID. Defaults to the newest backup in `source` that is not damaged.
         name: The new service's name. Defaults to the name in the backup.
     """
 
@@ -980,7 +1025,7 @@ class BackupRestoreRequest(msgspec.Struct, frozen=True):
 
 
 class BackupRestoreResponse(msgspec.Struct, frozen=True):
-    """A service that was created from `backup`. `warnings` names the settings that could not be restored."""
+    """A service that was created from `backup`. `warnings` says what differs from what one may expect."""
 
     service: str
     backup: BackupInfo

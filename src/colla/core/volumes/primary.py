@@ -89,6 +89,11 @@ class PrimaryState:
         """The last segment that had been written when the current configuration was issued."""
         self._proposed_s = inf
         """Since when a voter change has waited for the new voters to respond; infinite if none waits."""
+        self._copied_segment = -1
+        """The last segment that any standby has ever stored."""
+        self._sent_before = (
+            self.last_segment if voter.state.sent_segment is None else voter.state.sent_segment
+        )
         self._peers: dict[NodeId, StandbyProgress] = {}
         self._standbys: tuple[NodeId, ...] = ()
         self._in_sync: list[NodeId] = []
@@ -168,6 +173,7 @@ class PrimaryState:
         elif node in self._standbys:
             self.needs_replan |= self._peers[node].stored_segment < 0
             self._peers[node].stored_segment = number
+            self._copied_segment = max(self._copied_segment, number)
             self.on_transfer_progressed(node, now)
         for peer in self._peers.values():
             if peer.stored_segment >= self.last_segment:
@@ -391,7 +397,7 @@ class PrimaryState:
             self._issue_configuration(replace(configuration, previous=None), now)
             return
         since_s = now.boot_s - self._config.lease_s
-        failing = any(
+        failing = self.lacks_second_disk or any(
             peer.last_contact_s < since_s
             or (node in new.voters and not peer.replicating)
             or self._is_stalled(node, now)
@@ -461,10 +467,15 @@ class PrimaryState:
         if plan.invited is not None:
             self.add_peer(plan.invited, now)
         self.settled = plan.complete
-        if plan.voter_set != configuration.voter_set:
-            self._propose_change(plan.voter_set, non_voters, now)
+        # Without a second disk no change of voters could finish, so the volume first needs a non-voter.
+        if plan.voter_set == configuration.voter_set or self.lacks_second_disk:
+            self._proposed_s = inf
+        elif self._propose_change(plan.voter_set, non_voters, now):
             return
-        self._proposed_s = inf
+        # A change of voters that has to wait does not delay the copy to a successor.
+        listed = (*plan.voter_set.voters, *non_voters)
+        non_voters = tuple(node for node in listed if node not in configuration.voter_set.voters)
+        non_voters = non_voters[:NON_VOTERS_MAX]
         if sorted(non_voters) != sorted(configuration.non_voters):
             self._issue_configuration(replace(configuration, non_voters=non_voters), now)
 
@@ -495,17 +506,20 @@ class PrimaryState:
             self._issue_configuration(replace(configuration, switch=phase), now)
         return phase != configuration.switch
 
-    def _propose_change(self, proposed: VoterSet, non_voters: tuple[NodeId, ...], now: Instant) -> None:
+    def _propose_change(self, proposed: VoterSet, non_voters: tuple[NodeId, ...], now: Instant) -> bool:
         """Begin a voter change once a quorum of the new voters has acknowledged a fresh lease renewal.
 
         The failure detector takes seconds to notice a dead node, so being listed as online is not enough.
+
+        Returns:
+            Whether the change has begun.
         """
         configuration = self.configuration
         # A reconfiguration cannot finish without a lease, and an unfinished one makes the next election need
         # more voters.
         if self._lease_start_s() + self._config.lease_s <= now.boot_s:
             self._proposed_s = inf
-            return
+            return False
         if self._proposed_s == inf:
             self._proposed_s = now.boot_s
             self.advance_now(now)
@@ -515,7 +529,7 @@ class PrimaryState:
         viable = quorum.viable_voter_set(proposed, [self._context.me, *responsive])
         if viable is None:
             self.settled = False
-            return
+            return False
         self._proposed_s = inf
         others = [
             node
@@ -531,6 +545,7 @@ class PrimaryState:
             ),
             now,
         )
+        return True
 
     def _candidates(
         self, service: Service, storage_refusal: Callable[[], str], leaving: bool, now: Instant
@@ -576,6 +591,24 @@ class PrimaryState:
         peer = self._peers[node]
         waited_s = now.boot_s - max(peer.behind_since_s, peer.progress_s)
         return node in self._standbys and waited_s >= self._config.stall_timeout_s
+
+    # The last writes before a handover.
+
+    @property
+    def sent_segment(self) -> int:
+        """The last segment that is confirmed and, if other nodes store the volume, on one of them."""
+        is_alone = self.configuration.data_nodes == (self._context.me,)
+        copied = self.last_segment if is_alone else min(self.confirmed, self._copied_segment)
+        return max(self._sent_before, copied)
+
+    def is_sending(self, now: Instant) -> bool:
+        """Return whether a successor could still miss writes that a standby is receiving without stalling."""
+        peers = {node: self._peers[node] for node in self._standbys}
+        lacking = [node for node, peer in peers.items() if peer.stored_segment < self.last_segment]
+        is_safe = self.confirmed >= self.last_segment and any(
+            node not in lacking and not peer.leaving for node, peer in peers.items()
+        )
+        return not is_safe and not all(self._is_stalled(node, now) for node in lacking)
 
     # The output gate.
 

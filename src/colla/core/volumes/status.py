@@ -40,7 +40,9 @@ from colla.model.volume import (
     nearly_full_warning,
 )
 
-GUARANTEE_NOT_IN_FORCE = "the guarantee that no acknowledged write is lost is not yet in force"
+GUARANTEE_NOT_IN_FORCE = (
+    "the guarantee that no acknowledged write is lost is not yet in force: min_replicas is 1."
+)
 
 
 def eligible_online_nodes(context: Context, service: ServiceId) -> list[NodeId]:
@@ -295,13 +297,14 @@ class VolumeStatusCollector:
         if one is None or one.service != answer.service or peer not in one.queried:
             return []
         one.answers[peer] = answer
-        silent = (node for node in one.queried if node not in one.answers)
+        silent = [node for node in one.queried if node not in one.answers]
         can_finish_early = one.request is None and answer.status.configuration is not None
-        return (
-            self._finish_round(answer.nonce, now)
-            if all(can_finish_early and is_draining(self._context, node) for node in silent)
-            else []
-        )
+        if not all(can_finish_early and is_draining(self._context, node) for node in silent):
+            return []
+        events = self._finish_round(answer.nonce, now)
+        if silent:
+            self._rounds[answer.nonce] = one  # A draining node may yet offer to resume the program.
+        return events
 
     @handles(StatusQueryTimeout)
     def on_timeout(self, timer: StatusQueryTimeout, late_s: float, now: Instant) -> list[InternalEvent]:
@@ -326,28 +329,13 @@ class VolumeStatusCollector:
             next(iter(_claimed_primaries(answers)), NodeId(b"")),
         )
         primary_response = answers.get(primary, VolumeStatusReply(service_id, 0))
-        lags = {lag.node: lag for lag in primary_response.lags}
         nodes_with_data = sorted(
             node
             for node, one in statuses.items()
             if one.contents.position != NO_POSITION or one.contents.branches
         )
-        volume_replicas, trusted = [], quorum.trusted_voters(statuses)
-        for node in dict.fromkeys((*(configuration.all_nodes if configuration else ()), *nodes_with_data)):
-            answer, lag = answers.get(node), lags.get(node, ReplicationLag(node, 0, 0))
-            contents, problem = (answer.status.contents, answer.trouble) if answer else (None, "")
-            volume_replicas.append(
-                VolumeReplicaStatus(
-                    node,
-                    _role(configuration, node),
-                    contents,
-                    lag.segments,
-                    lag.ms / 1000,
-                    problem,
-                    node in trusted,
-                    answer is not None and answer.is_storing,
-                )
-            )
+        nodes = dict.fromkeys((*(configuration.all_nodes if configuration else ()), *nodes_with_data))
+        volume_replicas = _describe_replicas(nodes, configuration, answers, primary_response.lags)
         writes = (
             configuration.voter_set.consistency
             if configuration
@@ -356,7 +344,7 @@ class VolumeStatusCollector:
             else "consistent"
         )
         status = VolumeStatus(
-            service_id, writes, primary, primary_response.confirmed or NO_POSITION, tuple(volume_replicas)
+            service_id, writes, primary, primary_response.confirmed or NO_POSITION, volume_replicas
         )
         if service is None or service.specification.volume is None:
             deleted_ms = max((one.deleted_ms for one in answers.values()), default=0)
@@ -378,7 +366,7 @@ class VolumeStatusCollector:
         elif configuration is not None and min_replicas < service.desired_min_replicas:
             warning = _explain_low_min_replicas(service, configuration)
         if primary_response.is_single_disk and not problem:
-            single_disk = f"new writes are stored on only one disk, on {self._context.node_name(primary)}"
+            single_disk = _describe_single_disk(self._context, primary)
         return msgspec.structs.replace(
             status,
             consistency="available" if configuration and not in_force else writes,
@@ -413,20 +401,47 @@ class VolumeStatusCollector:
         return found
 
 
+def _describe_replicas(
+    nodes: Iterable[NodeId],
+    configuration: VolumeConfiguration | None,
+    answers: Mapping[NodeId, VolumeStatusReply],
+    lags: Sequence[ReplicationLag],
+) -> tuple[VolumeReplicaStatus, ...]:
+    trusted, found = quorum.trusted_voters({node: one.status for node, one in answers.items()}), []
+    for node in nodes:
+        answer = answers.get(node)
+        lag = next((one for one in lags if one.node == node), ReplicationLag(node, 0, 0))
+        found.append(
+            VolumeReplicaStatus(
+                node,
+                _role(configuration, node),
+                answer.status.contents if answer else None,
+                lag.segments,
+                lag.ms / 1000,
+                answer.trouble if answer else "",
+                node in trusted,
+                answer is not None and answer.is_storing,
+            )
+        )
+    return tuple(found)
+
+
 def _find_min_replicas(configuration: VolumeConfiguration, statuses: Mapping[NodeId, VoterStatus]) -> int:
     """Return the lowest `min_replicas` that a responding voter knows, because any may become the primary."""
     known = (one.configuration for node, one in statuses.items() if node in configuration.voting)
     return min(one.required_disks for one in (configuration, *known) if one is not None)
 
 
+def _describe_single_disk(context: Context, primary: NodeId) -> str:
+    return f"new writes are stored on only one disk, on {context.node_name(primary)}"
+
+
 def _explain_low_min_replicas(service: Service, configuration: VolumeConfiguration) -> str:
     """Return why a `consistent` volume may acknowledge writes from one disk against its owner's settings."""
     count = min(FULL_REPLICAS_MAX, service.volume_replicas)
     if len(configuration.full_replicas) < count:
-        until = f"{count} nodes have stored the volume"
-    else:
-        until = "a second node has caught up"
-    return f"{GUARANTEE_NOT_IN_FORCE}, because min_replicas is 1 until {until}"
+        return f"{GUARANTEE_NOT_IN_FORCE} It rises to 2 once {count} nodes have stored the volume"
+    return f"{GUARANTEE_NOT_IN_FORCE} It rises to 2 once a second node has caught up"
 
 
 def _explain_missing_guarantee(
@@ -453,7 +468,7 @@ def _explain_missing_guarantee(
         )
     else:
         return ""
-    return f"{GUARANTEE_NOT_IN_FORCE}, and min_replicas is 1. {then}"
+    return f"{GUARANTEE_NOT_IN_FORCE} {then}"
 
 
 def _claimed_primaries(answers: Mapping[NodeId, VolumeStatusReply]) -> list[NodeId]:
