@@ -344,11 +344,19 @@ def failed_update_damaged_the_volume(user: AdviceUser) -> None:
 
 
 @covers("service scale", "service rollback")
-def failed_update_left_the_old_version_running(user: AdviceUser) -> None:
+def update_failed_after_it_had_served(user: AdviceUser) -> None:
     user.run("node contribute --agents all", node=user.peer)
     user.deploy({"app.py": SERVER})
     before = user.ask(lambda client: client.get_service(user.name))
-    user.follow(user.deploy({"app.py": "exit(1)"}, code=1), "rollback")
+    exits_after_serving = (
+        "import os, threading, wsgiref.simple_server\n"
+        "def answer(environ, begin):\n"
+        "    threading.Timer(5, os._exit, [1]).start()\n"
+        "    begin('200 OK', [])\n"
+        "    return []\n"
+        "wsgiref.simple_server.make_server('', int(os.environ['PORT']), answer).serve_forever()\n"
+    )
+    user.follow(user.deploy({"app.py": exits_after_serving}, "--watch 60", code=1), "rollback")
     assert user.ask(lambda client: client.get_service(user.name)).object == before.object
     user.follow(user.run(f"volume scale {user.name} 2", 1), "scale")
     assert len(user.ask(lambda client: client.get_service(user.name)).locations) == 2

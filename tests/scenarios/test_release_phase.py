@@ -258,7 +258,7 @@ async def test_release_never_begins_without_the_secrets_of_its_deploy():
 
     call = make_api_call(group, service, DeployRequest(wanted, "", 0), record)
     settings = replace(ServiceSettings.from_service(existing), specification=wanted)
-    await service_routes._update_service(call, existing, settings, {"DATABASE": "new"}, [], "run")
+    await service_routes._update_service(call, call.body, existing, settings, {"DATABASE": "new"}, [], "run")
     assert seen == [("pending", ["new"])]
     assert not core.catalog.service(service).origins.secrets, "no command has set it"
 
@@ -320,7 +320,7 @@ async def test_rollback_skips_a_version_that_never_replaced_the_one_before(repai
             call = make_api_call(group, service, DeployRequest(wanted, "", 0))
             settings = replace(ServiceSettings.from_service(existing), specification=wanted)
             release = "run" if how == "release" else "skip"
-            await service_routes._update_service(call, existing, settings, {}, [], release)
+            await service_routes._update_service(call, call.body, existing, settings, {}, [], release)
         serving = [(existing if launch_error else catalog.service(service)).specification.version] * 2
         group.run(5.0)
         group.run_until(lambda: list_versions(group, service) == serving, 120.0, f"step {step} is over")

@@ -603,7 +603,7 @@ class DeployRequest(msgspec.Struct, frozen=True):
     secrets: Annotated[dict[str, str], Meta(max_length=SECRETS_MAX)] = {}
     """The secrets to set, as name -> value, before a new service starts. Unchanged values have no effect."""
     guarded: bool = False
-    """Whether a service with a volume gets a release phase even without a release command.
+    """Whether a service with a volume gets a guarded release phase even without a release command.
 
     The new version then gets no request until it has passed its health check. If it fails that, the earlier
     version and data are in effect again. See `ServiceChangeResponse.release`.

@@ -16,7 +16,7 @@ import re
 import time
 from collections.abc import Awaitable, Callable, Iterable
 from pathlib import Path
-from typing import Annotated, Any, TypeVar, get_type_hints
+from typing import TYPE_CHECKING, Annotated, Any, TypeVar, get_type_hints
 
 import msgspec
 import typer
@@ -40,6 +40,9 @@ from colla.cli.output import CommandOutput, format_stored_on
 from colla.client.client import Client
 from colla.model.errors import CollaError
 from colla.process_identity import ProcessIdentity
+
+if TYPE_CHECKING:
+    from colla.client.deploy_plan import StagedDirectory
 
 WAIT_S = 60.0
 COMMANDS_WITH_ARGUMENTS = ("run", "exec")
@@ -295,6 +298,14 @@ TRANSIENT_REFUSALS = (
     "old_version",
     "already_here",
 )
+
+
+def print_remarks(out: CommandOutput, staged: StagedDirectory) -> None:
+    """Print the notes and warnings about a project whose files are ready to upload."""
+    for text in staged.notes:
+        out.note(text)
+    for text in staged.warnings:
+        out.warn(text)
 
 
 class RolloutMonitor:

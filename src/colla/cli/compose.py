@@ -1,16 +1,14 @@
-"""Prepares a Compose file for deployment: reads stored secrets, prompts for variables and fetches images."""
+"""Prepares a Compose file for deployment: reads stored secrets and prompts for variables."""
 
 from __future__ import annotations
 
 import getpass
 import sys
-from collections.abc import AsyncIterator
-from contextlib import ExitStack, asynccontextmanager
 from pathlib import Path
 
 from msgspec.structs import replace
 
-from colla.api.types import AppVariable, PlacementCheckRequest
+from colla.api.types import AppVariable
 from colla.cli.context import CommandContext
 from colla.cli.output import format_list, format_size
 from colla.client.client import Client
@@ -21,33 +19,22 @@ from colla.client.compose.project import (
     find_max_container_memory,
     read_compose,
     read_project_name,
-    stage_project,
 )
-from colla.client.deploy_plan import CONTAINER, DeployPlan
 from colla.client.grants import request_name, require_grants
 from colla.client.redeploy import recall_compose_inputs
-from colla.client.service_platforms import list_group_platforms
 from colla.model.errors import CollaError
 
 OPTIONAL_PROMPTS_MAX = 8
 """The user is prompted for optional variables only if there are at most this many."""
 
 
-@asynccontextmanager
-async def prepare_compose_plan(
-    context: CommandContext, client: Client, path: Path, inputs: ComposeInputs, *, check_capacity: bool
-) -> AsyncIterator[tuple[DeployPlan, dict[str, str]]]:
-    """Get the Compose file at `path` ready to deploy, and yield its plan and its new secrets (name -> value).
-
-    This prompts for missing variables on a terminal, prints a summary, and pulls or builds the images into a
-    temporary directory, which exists until the context exits. Nothing is deployed yet.
-
-    Args:
-        check_capacity: Whether to check that a node can run the app before images are fetched.
+async def prepare_compose_project(
+    context: CommandContext, client: Client, path: Path, inputs: ComposeInputs
+) -> ComposeProject:
+    """Read the Compose file at `path`, prompt for missing variables on a terminal, and print a summary.
 
     Raises:
-        CollaError: If the file or an option is invalid, a variable is missing, an image cannot be fetched, or
-            no node has capacity.
+        CollaError: If the file or an option is invalid, or a variable is missing.
     """
     if inputs.options.command or inputs.options.environment not in (None, "container"):
         text = "--command and --environment cannot be used with a Compose file, which defines both."
@@ -68,15 +55,7 @@ async def prepare_compose_plan(
         project = read_compose(path, inputs)
     project.check_required_variables()
     _print_project_summary(context, project)
-    if check_capacity:
-        await client.check_placement(PlacementCheckRequest(project.plan.specification))
-    group = list_group_platforms(await client.list_nodes(), CONTAINER)
-    with ExitStack() as staging:
-        with context.out.show_progress(f"{project.plan.specification.name}: fetching images") as progress:
-            plan = staging.enter_context(stage_project(project, progress.update, group))
-        for text in plan.warnings:
-            context.out.warn(text)
-        yield replace(plan, warnings=()), project.secrets
+    return project
 
 
 async def _add_group_state(client: Client, name: str, inputs: ComposeInputs) -> ComposeInputs:

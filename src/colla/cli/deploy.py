@@ -7,7 +7,6 @@ import os
 import time
 from collections.abc import Mapping
 from pathlib import Path
-from types import MappingProxyType
 from typing import TYPE_CHECKING, Annotated
 from urllib.parse import urlsplit
 
@@ -16,7 +15,6 @@ import typer
 
 from colla.api.types import (
     ObjectPutResponse,
-    PlacementCheckRequest,
     ServiceChangeResponse,
     ServiceInfo,
 )
@@ -27,6 +25,7 @@ from colla.cli.command import (
     TimeoutOption,
     WaitOption,
     parse_option,
+    print_remarks,
     wait_for_replicas,
 )
 from colla.cli.context import CommandContext, poll_until
@@ -52,12 +51,12 @@ from colla.model.single_sign_on import OIDC_CLIENT_ID, OIDC_CLIENT_SECRET, OIDC_
 
 if TYPE_CHECKING:
     from colla.client.compose.context import ComposeInputs
-    from colla.client.deploy_plan import DeployOptions, DeployPlan, StagedDirectory
+    from colla.client.compose.project import ComposeProject
+    from colla.client.deploy_plan import DeployOptions, DeployPlan
 
 WATCH_S = 1.0
 """How long a program must stay up by default. Many programs open their port and fail a moment later."""
 HOME_PAGE_TIMEOUT_S = 3.0
-NO_SECRETS: Mapping[str, str] = MappingProxyType({})
 ReplicasOption = Annotated[
     int | None,
     typer.Option(
@@ -380,48 +379,37 @@ async def _deploy_path(
     for text in plan.warnings:
         context.out.warn(text)
     async with context.open_client() as client:
-        await _deploy_plan(context, client, plan, wait_s, values, watch_s)
+        await _deploy_project(
+            context, client, msgspec.structs.replace(plan, warnings=()), wait_s, values, watch_s
+        )
 
 
-async def _deploy_plan(
+async def _deploy_project(
     context: CommandContext,
     client: Client,
-    plan: DeployPlan,
+    project: DeployPlan | ComposeProject,
     wait_s: float | None,
-    secrets: Mapping[str, str] = NO_SECRETS,
+    secrets: Mapping[str, str],
     watch_s: float = WATCH_S,
 ) -> None:
     from colla.cli.grant_prompt import remember_grants
-    from colla.client.deploy_plan import stage_plan
-    from colla.client.service_platforms import list_group_platforms
+    from colla.client.deploy_pipeline import MemberDestination, deploy_project
+    from colla.client.deploy_plan import DeployPlan
 
-    started_s = time.monotonic()
-    out = context.out
-    with out.show_progress(f"{plan.specification.name}: {plan.description}; uploading files") as progress:
+    started_s, out = time.monotonic(), context.out
+    plan = project if isinstance(project, DeployPlan) else project.plan
+    with out.show_progress(f"{plan.specification.name}: {plan.description}; preparing files") as progress:
         before = await _find_service(client, plan.specification.name)
         if plan.proposal and not (before and before.specification.volume):
             out.warn(plan.proposal)
         if before is not None:
             await warn_about_unpersisted_files(context, client, before)
-        if wait_s is not None:
-            await client.check_placement(PlacementCheckRequest(plan.specification))
-        group = list_group_platforms(await client.list_nodes(), plan.specification.environment)
-        # Staging blocks the event loop. That is harmless, because nothing else runs on it.
-
-        def show_progress(text: str) -> None:
-            progress.update(f"{plan.specification.name}: {text}")
-
-        with stage_plan(plan, show_progress, group=group) as ready:
-            _print_remarks(context, ready)
-            plan = plan.with_staged_files(ready)
-            if wait_s is not None:
-                await client.check_placement(
-                    PlacementCheckRequest(plan.specification, ready.measure_size_bytes())
-                )
-            stored = await client.put_object(ready.directory)
-        progress.update(f"{plan.specification.name}: publishing the new version")
-        request = plan.build_request(stored.object, stored.size_bytes)
-        change = await client.deploy(msgspec.structs.replace(request, secrets=dict(secrets)))
+        change, stored = await deploy_project(
+            project,
+            MemberDestination(client, secrets, needs_capacity=wait_s is not None),
+            lambda text: progress.update(f"{plan.specification.name}: {text}"),
+            lambda staged: print_remarks(out, staged),
+        )
         remember_grants(context, plan.options, change.service)
         _print_changes(context, change, plan.options, before)
         report = await client.get_service(change.name)
@@ -503,16 +491,11 @@ async def deploy_compose(
         wait_s: How long to wait for ready replicas, or None not to wait.
         watch_s: How long the replicas must stay up to count as started.
     """
-    from colla.cli.compose import prepare_compose_plan
+    from colla.cli.compose import prepare_compose_project
 
-    async with (
-        context.open_client() as client,
-        prepare_compose_plan(context, client, path, inputs, check_capacity=wait_s is not None) as (
-            plan,
-            secrets,
-        ),
-    ):
-        await _deploy_plan(context, client, plan, wait_s, secrets, watch_s)
+    async with context.open_client() as client:
+        project = await prepare_compose_project(context, client, path, inputs)
+        await _deploy_project(context, client, project, wait_s, project.secrets, watch_s)
 
 
 async def deploy_starter_app(
@@ -527,14 +510,7 @@ async def deploy_starter_app(
             before = None  # The deploy creates another service, which must not get this one's settings.
         plan = plan_starter_app(app, options, before)
         stored = [one.name for one in await client.list_secrets(before.name) if one.is_set] if before else []
-        await _deploy_plan(context, client, plan, wait_s, generate_secrets(plan, stored) | secrets)
-
-
-def _print_remarks(context: CommandContext, staged: StagedDirectory) -> None:
-    for text in staged.notes:
-        context.out.note(text)
-    for text in staged.warnings:
-        context.out.warn(text)
+        await _deploy_project(context, client, plan, wait_s, generate_secrets(plan, stored) | secrets)
 
 
 def _print_changes(

@@ -16,7 +16,7 @@ from colla.api.deploy_keys import (
     check_gateway_url,
     parse_credential,
 )
-from colla.cli.command import WAIT_S, ServiceArgument
+from colla.cli.command import WAIT_S, ServiceArgument, print_remarks
 from colla.cli.context import CommandContext, poll_until
 from colla.cli.output import format_replicas, format_size, format_stored_on, format_time
 from colla.client.deploy_keys import create_deploy_key, fetch_deploy_keys, revoke_deploy_key
@@ -147,7 +147,8 @@ async def deploy_with_key(
     """
     import aiohttp
 
-    from colla.client.key_deploy import DeployGatewayClient, stage_for_key
+    from colla.client.deploy_pipeline import deploy_project
+    from colla.client.key_deploy import DeployGatewayClient, KeyDestination
 
     credential, out = parse_credential(key), context.out
     if not (gateway or credential.gateway):
@@ -159,16 +160,15 @@ async def deploy_with_key(
         state = await client.fetch_state()
         name = state.specification.name
         out.note(f"Deploying {name} through {url} with the key in {KEY_VARIABLE}.")
-        with (
-            out.show_progress(f"{name}: preparing files") as progress,
-            stage_for_key(path, options, state, progress.update) as (program, staged),
-        ):
-            for text in staged.notes:
-                out.note(text)
-            for text in staged.warnings:
-                out.warn(text)
-            wanted, result = await client.deploy(state, program, staged.directory, progress.update)
-        for text in result.warnings if result else ():
+        destination = KeyDestination(client, state)
+        with out.show_progress(f"{name}: preparing files") as progress:
+            wanted, result = await deploy_project(
+                destination.plan_project(path, options),
+                destination,
+                progress.update,
+                lambda staged: print_remarks(out, staged),
+            )
+        for text in (*destination.warnings, *(result.warnings if result else ())):
             out.warn(text)
         if result is None:
             out.note(f"{name} is unchanged, so nothing was restarted.")

@@ -10,8 +10,7 @@ from __future__ import annotations
 import asyncio
 import re
 import time
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple, TypeVar
 
@@ -30,8 +29,8 @@ from colla.api.deploy_keys import (
 from colla.api.types import ApiError
 from colla.client.compose import find_compose
 from colla.client.compose.context import ComposeInputs
-from colla.client.compose.project import read_compose, stage_project
-from colla.client.deploy_plan import DeployOptions, DeployPlan, StagedDirectory, stage_plan
+from colla.client.compose.project import ComposeProject, read_compose
+from colla.client.deploy_plan import DeployOptions, DeployPlan, StagedDirectory
 from colla.client.grants import GrantRequiredError, is_local, request_linked_project, require_grants
 from colla.client.redeploy import plan_redeploy, recall_compose_inputs
 from colla.model.deploy_keys import Deployment, list_fixed_differences, sign_deployment, with_program_of
@@ -39,7 +38,7 @@ from colla.model.domains import list_valid_domains
 from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.keys import SecretKey
 from colla.model.manifest import BuiltObject, ChunkData, is_excluded
-from colla.model.node_platform import IMAGE_ARCHITECTURES
+from colla.model.node_platform import IMAGE_ARCHITECTURES, NodePlatform
 from colla.model.service import ContainerSpec, SettingOrigins, SignedSpecification, Specification
 from colla.model.service_settings import FILES, format_setting
 from colla.source_files import scan, split_into_chunks
@@ -200,53 +199,58 @@ def _split_directory(directory: Path, sink: Callable[[ChunkData], None]) -> Buil
     return split_into_chunks(*scan(directory, is_excluded), sink)
 
 
-@contextmanager
-def stage_for_key(
-    path: Path, options: DeployOptions, state: DeployState, report: Callable[[str], None]
-) -> Iterator[tuple[Specification, StagedDirectory]]:
-    """Plan and build the project at `path` for the service in `state`, and yield its program and its files.
+class KeyDestination:
+    """Deploys through a gateway to the service in `state`. This is a `DeployDestination`.
 
-    Raises:
-        CollaError: `not_allowed` if the project needs a setting that a deploy key cannot change,
-            `grant_required`, or any error of planning and staging.
+    Attributes:
+        warnings: What the project asks for in vain, because a deploy key cannot change it.
     """
-    containers = tuple(ContainerSpec(one.name) for one in state.specification.containers)
-    fixed = with_program_of(state.specification, state.flags, Specification("", "", containers=containers))
-    service, options = (
-        _FixedService(fixed, SettingOrigins(FILES, state.flags)),
-        replace(options, name=fixed.name),
-    )
-    group = [
-        one
-        for one in state.platforms
-        if one.name in IMAGE_ARCHITECTURES and re.fullmatch(r"3\.\d\d", one.python)
-    ]
-    require_grants("", request_linked_project(path, options.grants), options.grants)
-    with ExitStack() as stack:
-        warnings: list[str] = []
-        if containers and (file := find_compose(path)) is not None:
-            inputs = recall_compose_inputs(ComposeInputs(options), service, dict.fromkeys(fixed.secrets))
-            project = _plan_with_grants(
-                lambda grants: read_compose(
-                    file, replace(inputs, options=replace(inputs.options, grants=grants))
-                ),
-                options.grants,
-            )
-            _check_fixed_settings(project.plan, fixed)
-            if project.secrets:
-                names = ", ".join(sorted(project.secrets))
-                warnings.append(f"A deploy key cannot set secrets, so these keep their values: {names}.")
-            plan = stack.enter_context(stage_project(project, report, group))
-        else:
-            plan = _plan_with_grants(
+
+    def __init__(self, client: DeployGatewayClient, state: DeployState) -> None:
+        self._client, self._state = client, state
+        containers = tuple(ContainerSpec(one.name) for one in state.specification.containers)
+        fixed = with_program_of(
+            state.specification, state.flags, Specification("", "", containers=containers)
+        )
+        self._service = _FixedService(fixed, SettingOrigins(FILES, state.flags))
+        self.warnings: list[str] = []
+
+    def plan_project(self, path: Path, options: DeployOptions) -> DeployPlan | ComposeProject:
+        """Read the project at `path`. Raises `CollaError` (`grant_required`, or any error of planning)."""
+        service, fixed = self._service, self._service.specification
+        options = replace(options, name=fixed.name)
+        require_grants("", request_linked_project(path, options.grants), options.grants)
+        if not fixed.containers or (file := find_compose(path)) is None:
+            return _plan_with_grants(
                 lambda grants: plan_redeploy(path, replace(options, grants=grants), service), options.grants
             )
-            _check_fixed_settings(plan, fixed)
-        staged = stack.enter_context(stage_plan(plan, report, group=group))
-        plan = plan.with_staged_files(staged)
-        _check_fixed_settings(plan, fixed)
-        warnings += (*plan.warnings, *staged.warnings, *_warn_about_ignored_settings(plan, service))
-        yield plan.specification, replace(staged, warnings=tuple(warnings))
+        inputs = recall_compose_inputs(ComposeInputs(options), service, dict.fromkeys(fixed.secrets))
+        project = _plan_with_grants(
+            lambda grants: read_compose(
+                file, replace(inputs, options=replace(inputs.options, grants=grants))
+            ),
+            options.grants,
+        )
+        if project.secrets:
+            names = ", ".join(sorted(project.secrets))
+            self.warnings.append(f"A deploy key cannot set secrets, so these keep their values: {names}.")
+        return project
+
+    async def check(self, plan: DeployPlan, staged: StagedDirectory | None) -> None:
+        _check_fixed_settings(plan, self._service.specification)
+
+    async def list_platforms(self, environment: str) -> Sequence[NodePlatform]:
+        return [
+            one
+            for one in self._state.platforms
+            if one.name in IMAGE_ARCHITECTURES and re.fullmatch(r"3\.\d\d", one.python)
+        ]
+
+    async def publish(
+        self, plan: DeployPlan, directory: Path, report: Callable[[str], None]
+    ) -> tuple[SignedSpecification, DeploymentProgress | None]:
+        self.warnings += _warn_about_ignored_settings(plan, self._service)
+        return await self._client.deploy(self._state, plan.specification, directory, report)
 
 
 def _plan_with_grants(plan: Callable[[tuple[str, ...]], T], grants: tuple[str, ...]) -> T:

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -34,21 +34,20 @@ from colla.client.compose.project import (
     ComposeProject,
     find_max_container_memory,
     read_compose,
-    stage_project,
 )
-from colla.client.deploy_plan import DeployOptions, stage_plan, to_dns_label
+from colla.client.deploy_pipeline import MemberDestination, deploy_project
+from colla.client.deploy_plan import DeployOptions, DeployPlan, to_dns_label
 from colla.client.limited_call import call_with_limits
 from colla.client.redeploy import recall_compose_inputs
 from colla.client.service_platforms import list_group_platforms
 from colla.client.starter_apps import generate_secrets, plan_starter_app
 from colla.dashboard.app_icons import AppIconCache
 from colla.model.errors import CollaError
-from colla.model.manifest import is_excluded
 from colla.model.service import AppOrigin, Service
 from colla.node.api.members import list_nodes
-from colla.node.api.routes import ApiCall, NodeComponents
-from colla.node.api.services import check_placement, deploy, list_services
-from colla.node.object_service import PutOptions
+from colla.node.api.objects import put_object
+from colla.node.api.routes import ApiContext, NodeComponents
+from colla.node.api.services import check_placement, deploy_service, list_services
 
 CONCURRENT_INSTALLS_MAX: Final = 3
 """Each installation occupies one of the node's few threads while it downloads images."""
@@ -95,6 +94,44 @@ def deploy_options_from(body: types.DashboardDeployRequest) -> DeployOptions:
         memory_bytes=body.memory_bytes,
         grants=body.grants,
     )
+
+
+class LocalDeployApi:
+    """The `DeployApi` of the node that serves the dashboard."""
+
+    def __init__(self, node: NodeComponents) -> None:
+        self._context = ApiContext(node)
+
+    async def list_nodes(self) -> tuple[types.NodeSummary, ...]:
+        return list_nodes(self._context.node)
+
+    async def check_placement(self, request: types.PlacementCheckRequest) -> None:
+        await check_placement(self._context, request)
+
+    async def put_object(self, path: Path) -> types.ObjectPutResponse:
+        request = types.ObjectPutRequest(str(await asyncio.to_thread(path.absolute)))
+        return await put_object(self._context, request)
+
+    async def deploy(self, request: types.DeployRequest) -> types.ServiceChangeResponse:
+        return await deploy_service(self._context, request)
+
+
+async def deploy_from_dashboard(
+    node: NodeComponents,
+    project: DeployPlan | ComposeProject,
+    secrets: Mapping[str, str],
+    report: Callable[[str], None] = lambda text: None,
+) -> tuple[types.ServiceChangeResponse, tuple[str, ...]]:
+    """Deploy a project, and return the response and its warnings and notes. Raises like `deploy_project`."""
+    remarks: list[str] = []
+    published = await deploy_project(
+        project,
+        MemberDestination(LocalDeployApi(node), secrets),
+        report,
+        lambda staged: remarks.extend((*staged.warnings, *staged.notes)),
+        in_node=True,
+    )
+    return published.change, tuple(remarks)
 
 
 class AppInstaller:
@@ -175,28 +212,14 @@ class AppInstaller:
             existing = self._find_own_service(name, replacing)
             options = replace(options, name=name, app=await asyncio.to_thread(app.describe_origin))
             plan = await asyncio.to_thread(plan_starter_app, app.name, options, existing)
-            await check_placement(ApiCall(self._node, types.PlacementCheckRequest(plan.specification), {}))
-            nodes = await list_nodes(ApiCall(self._node, None, {}))
-            group = list_group_platforms(nodes, plan.specification.environment)
-            staging = contextlib.ExitStack()
-            try:
-                ready = await asyncio.to_thread(
-                    staging.enter_context,
-                    stage_plan(plan, partial(self._report, name), may_build=False, group=group),
-                )
-                self._report(name, "")
-                stored = (await self._node.files.put(PutOptions(ready.directory, exclude=is_excluded))).stored
-            finally:
-                await asyncio.to_thread(staging.close)
-            request = plan.with_staged_files(ready).build_request(stored.object.hex(), stored.content_bytes)
             secrets = generate_secrets(plan, [one.name for one in existing.secrets] if existing else ())
-            written = await deploy(ApiCall(self._node, replace(request, secrets=secrets), {}))
+            written, _ = await deploy_from_dashboard(self._node, plan, secrets, partial(self._report, name))
         # The secrets of a starter app are internal keys, which nobody needs to see.
         return self._describe_result(written, {}, (app.usage,))
 
     async def _find_installed(self, name: str) -> tuple[types.ServiceInfo, AppOrigin]:
-        call = ApiCall(self._node, None, {"name": name})
-        wanted = call.resolve_service().id.hex()
+        call = ApiContext(self._node)
+        wanted = call.require_service(name).id.hex()
         service = next((one for one in await list_services(call) if one.id == wanted), None)
         if service is None:
             raise CollaError("in_trash", f"{name} is in the trash.", "Restore it first.")
@@ -209,7 +232,7 @@ class AppInstaller:
                 app = await asyncio.to_thread(AppUpgradeFinder(self._app_catalog).fetch_app, origin)
             existing = self._find_own_service(name, replacing=True)
             secrets = self._read_secrets(existing) if existing else {}
-            group = list_group_platforms(await list_nodes(ApiCall(self._node, None, {})), "container")
+            group = list_group_platforms(list_nodes(self._node), "container")
             return await asyncio.to_thread(
                 compare_app, app, service, secrets, group, partial(self._report, name)
             )
@@ -242,14 +265,14 @@ class AppInstaller:
         """
         name = compose_context.options.name or ""
         with self._track(name):
-            compose_context = await self._add_group_context(name, compose_context, replacing)
+            compose_context = self._add_group_context(name, compose_context, replacing)
             project = await asyncio.to_thread(
                 call_with_limits, partial(read_compose, path, compose_context), path.name
             )
-            await check_placement(
-                ApiCall(self._node, types.PlacementCheckRequest(project.plan.specification), {})
-            )
-            return await self._deploy(name, project)
+            report = partial(self._report, name)
+            written, remarks = await deploy_from_dashboard(self._node, project, project.secrets, report)
+        generated = {key: project.secrets[key] for key in project.generated}
+        return self._describe_result(written, generated, (*remarks, *project.notes))
 
     @contextlib.contextmanager
     def _track(self, name: str) -> Iterator[None]:
@@ -286,11 +309,9 @@ class AppInstaller:
         values = {key: value.text for key, value in self._node.core.keyring.decrypt_all(service.id)}
         return {one.name: values.get(one.name) for one in service.secrets}
 
-    async def _add_group_context(
-        self, name: str, compose_context: ComposeInputs, replacing: bool
-    ) -> ComposeInputs:
+    def _add_group_context(self, name: str, compose_context: ComposeInputs, replacing: bool) -> ComposeInputs:
         node = self._node
-        capacity_bytes = find_max_container_memory(await list_nodes(ApiCall(node, None, {})))
+        capacity_bytes = find_max_container_memory(list_nodes(node))
         compose_context = replace(
             compose_context,
             gateway_port=int(node.gateway.address.rpartition(":")[2]),
@@ -301,26 +322,9 @@ class AppInstaller:
             return compose_context
         return recall_compose_inputs(compose_context, existing, self._read_secrets(existing))
 
-    async def _deploy(self, name: str, project: ComposeProject) -> AppInstallResult:
-        group = list_group_platforms(await list_nodes(ApiCall(self._node, None, {})), "container")
-        staging = contextlib.ExitStack()
-        try:
-            plan = await asyncio.to_thread(
-                staging.enter_context,
-                stage_project(project, partial(self._report, name), group),
-            )
-            self._progress[name] = ""
-            stored = (await self._node.files.put(PutOptions(plan.path, exclude=is_excluded))).stored
-        finally:
-            await asyncio.to_thread(staging.close)
-        request = plan.build_request(stored.object.hex(), stored.content_bytes)
-        written = await deploy(ApiCall(self._node, replace(request, secrets=project.secrets), {}))
-        generated = {key: project.secrets[key] for key in project.generated}
-        return self._describe_result(written, generated, (*plan.warnings, *project.notes))
-
     def _describe_result(
         self, written: types.ServiceChangeResponse, generated: dict[str, str], notes: tuple[str, ...]
     ) -> AppInstallResult:
-        version = ApiCall(self._node, None, {"name": written.name}).resolve_service().specification.version
+        version = ApiContext(self._node).require_service(written.name).specification.version
         notes = tuple(filter(None, (*notes, written.warning)))
         return AppInstallResult(written.name, generated, notes, version, written.release)

@@ -15,7 +15,7 @@ from aiohttp import WSMsgType, web
 
 from colla.environments.protocol import TerminalInput, TerminalSize
 from colla.model.errors import DECODE_ERRORS, CollaError
-from colla.node.api.routes import ApiCall, NodeComponents
+from colla.node.api.routes import ApiContext, NodeComponents
 from colla.node.terminals import TerminalFrame, TerminalOpening, open_terminal
 from colla.tasks import spawn_linked
 
@@ -56,9 +56,9 @@ async def serve_websocket(node: NodeComponents, request: web.BaseRequest) -> web
     try:
         with contextlib.suppress(ConnectionError):  # The browser has gone.
             try:
-                call = ApiCall(node, None, {"name": query.service})
+                call = ApiContext(node)
                 opening = TerminalOpening(
-                    call.resolve_service().id, query.rows, query.columns, query.container
+                    call.require_service(query.service).id, query.rows, query.columns, query.container
                 )
                 frames = open_terminal(node, call.resolve_node(query.node), opening, read_inputs())
                 async with contextlib.aclosing(frames):

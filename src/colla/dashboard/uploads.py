@@ -27,22 +27,22 @@ from colla.api.dashboard import DashboardFileRequest
 from colla.client.compose import find_compose
 from colla.client.compose.context import ComposeInputs
 from colla.client.deploy_plan import (
-    stage_plan,
     to_dns_label,
 )
 from colla.client.grants import GrantRequiredError, is_local, list_new_requests
 from colla.client.limited_call import call_with_limits
-from colla.client.service_platforms import list_group_platforms
-from colla.dashboard.app_installer import AppInstaller, AppInstallResult, deploy_options_from
+from colla.dashboard.app_installer import (
+    AppInstaller,
+    AppInstallResult,
+    deploy_from_dashboard,
+    deploy_options_from,
+)
 from colla.dashboard.upload_plan import DEFAULT_SERVICE_NAME, plan_upload
 from colla.model.errors import CollaError
-from colla.model.manifest import is_excluded
-from colla.node.api.members import list_nodes
 from colla.node.api.objects import put_object
-from colla.node.api.routes import ApiCall, NodeComponents
-from colla.node.api.services import deploy, list_services
+from colla.node.api.routes import ApiContext, NodeComponents
+from colla.node.api.services import list_services
 from colla.node.durable_files import translate_disk_errors
-from colla.node.object_service import PutOptions
 
 UPLOADS_DIRECTORY: Final = "dropped"
 FILES_MAX: Final = 20_000
@@ -163,7 +163,7 @@ class UploadManager:
             if len(entries) != 1 or not body.name:
                 raise CollaError("bad_request", "Upload one file or directory, and give it a name.")
             request = types.ObjectPutRequest(str(entries[0].absolute()), body.name, body.encrypted)
-            return await put_object(ApiCall(self._node, request, {}))
+            return await put_object(ApiContext(self._node), request)
 
     @contextlib.asynccontextmanager
     async def _take_upload(self, upload_id: str) -> AsyncIterator[Path]:
@@ -185,7 +185,7 @@ class UploadManager:
         """Deploy with the user's grants and with the privileges that the service already has."""
 
         async def find_service(name: str) -> types.ServiceInfo | None:
-            services = await list_services(ApiCall(self._node, None, {}))
+            services = await list_services(ApiContext(self._node))
             return next((one for one in services if one.name == name), None)
 
         replace = msgspec.structs.replace
@@ -250,23 +250,8 @@ class UploadManager:
         if existing is not None and not body.replace:
             text = f"A service named {plan.specification.name} already exists."
             raise CollaError("name_taken", text, "Choose another name, or replace the existing service.")
-        nodes = await list_nodes(ApiCall(self._node, None, {}))
-        group = list_group_platforms(nodes, plan.specification.environment)
-        # Downloading packages and unpacking images is slow, so it runs in a thread.
-        staging = contextlib.ExitStack()
-        try:
-            ready = await asyncio.to_thread(
-                staging.enter_context, stage_plan(plan, may_build=False, group=group)
-            )
-            done = await self._node.files.put(PutOptions(ready.directory, exclude=is_excluded))
-        finally:
-            await asyncio.to_thread(staging.close)
-        request = plan.with_staged_files(ready).build_request(
-            done.stored.object.hex(), done.stored.content_bytes
-        )
-        change = await deploy(ApiCall(self._node, request, {}))
-        remarks = filter(None, (change.warning, *plan.warnings, *ready.warnings, *ready.notes))
-        return msgspec.structs.replace(change, warning="\n".join(remarks))
+        change, remarks = await deploy_from_dashboard(self._node, plan, {})
+        return msgspec.structs.replace(change, warning="\n".join(filter(None, (change.warning, *remarks))))
 
 
 def _restore_executable_bit(path: Path) -> None:

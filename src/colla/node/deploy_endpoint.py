@@ -49,7 +49,7 @@ from colla.model.manifest import CHUNK_BYTES_MAX, ChunkData, ChunkId, FileManife
 from colla.model.record import encode_body
 from colla.model.service import AllowedNodes, Service, SignedSpecification, unset_secrets_message
 from colla.node.api.members import list_nodes
-from colla.node.api.routes import ApiCall, NodeComponents, respond_or_report_error
+from colla.node.api.routes import ApiContext, NodeComponents, respond_or_report_error
 from colla.node.api.volumes import snapshot_before_change
 from colla.node.object_service import PLACE_TIMEOUT_S
 from colla.node.runner import now
@@ -131,7 +131,7 @@ class DeployEndpoint:
             self._requests -= Counter([service])
 
     async def _describe(self, service: Service) -> DeployState:
-        catalog, nodes = self._node.core.catalog, await list_nodes(ApiCall(self._node, None, {}))
+        catalog, nodes = self._node.core.catalog, list_nodes(self._node)
         keyed, phase = catalog.keyed_specification(service.id), service.release
         assert keyed is not None, "nothing has run since the request was authenticated"
         blocker = "" if service.active else "it is not active"
@@ -256,9 +256,9 @@ class DeployEndpoint:
         warnings = []
         if placed.copies < placed.wanted:
             warnings.append(f"Only {placed.copies} of {placed.wanted} copies of the files are stored.")
-        if wanted.volume and not wanted.release_command:  # A release phase takes its own snapshot.
-            call = ApiCall(node, None, {"name": node.core.display_name(service)})
-            if (await snapshot_before_change(call, service, "update"))[1]:
+        if wanted.volume and not wanted.release_command:  # A guarded release takes its own snapshot.
+            _, failure = await snapshot_before_change(ApiContext(node), service, "update")
+            if failure:
                 warnings.append(
                     "The gateway could not take a snapshot of the volume before the update. Only the nodes "
                     "of the service's owner, its delegates and administrators may do that."

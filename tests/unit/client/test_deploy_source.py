@@ -9,6 +9,7 @@ import threading
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -16,11 +17,12 @@ from colla.api.deploy_keys import DeployCredential, DeployState, format_credenti
 from colla.client import engine
 from colla.client.compose.context import ComposeInputs
 from colla.client.compose.project import ComposeProject, read_compose, stage_project
+from colla.client.deploy_pipeline import deploy_project
 from colla.client.deploy_plan import DeployOptions, plan_deploy, stage_plan
 from colla.client.deploy_source import open_source, parse_git_address, parse_image_name
 from colla.client.grants import GrantRequiredError
 from colla.client.images import PINNED_REFERENCE_FILE
-from colla.client.key_deploy import DeployGatewayClient, stage_for_key
+from colla.client.key_deploy import DeployGatewayClient, KeyDestination
 from colla.model.errors import CollaError
 from colla.model.record import encode_body
 from colla.model.service import ContainerPort, ContainerSpec, SignedSpecification
@@ -250,17 +252,27 @@ def build_state(environment: str, flags: tuple[str, ...] = (), **settings: Any) 
     return DeployState(SignedSpecification("shop", environment, **signed, **settings), flags, key, ())
 
 
+async def deploy_with_key(path: Path, state: DeployState) -> tuple[Any, bool]:
+    """Return the program that a deploy key would sign, and whether it would upload a Dockerfile."""
+
+    def deploy(seen: DeployState, program: Any, directory: Path, report: Any) -> tuple[Any, bool]:
+        return program, (directory / "Dockerfile").exists()
+
+    destination = KeyDestination(AsyncMock(deploy=AsyncMock(side_effect=deploy)), state)
+    return await deploy_project(destination.plan_project(path, DeployOptions()), destination)
+
+
 @pytest.mark.usefixtures("contexts")
 @pytest.mark.parametrize(("name", "port"), [("web", 9090), ("front", 8080)])
-def test_deploy_key_refuses_a_pod_that_has_moved_its_port(tmp_path: Path, name: str, port: int) -> None:
+async def test_deploy_key_refuses_a_pod_that_has_moved_its_port(tmp_path: Path, name: str, port: int) -> None:
     """The key cannot change the ports, so the new version would never be reached."""
     state = build_state("container", containers=(ContainerSpec("web"),), ports=(ContainerPort("web", 8080),))
     read_pod(tmp_path, "image: a, expose: [8080]")
-    with stage_for_key(tmp_path, DeployOptions(), state, print) as (program, _):
-        assert program.image == PINNED
+    program, _ = await deploy_with_key(tmp_path, state)
+    assert program.image == PINNED
     (tmp_path / "compose.yaml").write_text(f"services: {{{name}: {{image: a, expose: [{port}]}}}}")
     with pytest.raises(CollaError, match=f"the port {port} of {name}"):
-        stage_for_key(tmp_path, DeployOptions(), state, print).__enter__()
+        await deploy_with_key(tmp_path, state)
 
 
 async def test_gateway_cannot_obtain_the_sources_of_an_image(tmp_path: Path) -> None:
@@ -271,8 +283,8 @@ async def test_gateway_cannot_obtain_the_sources_of_an_image(tmp_path: Path) -> 
     (tmp_path / "Dockerfile").write_text("FROM a")
     (tmp_path / "index.html").write_text("")
     lie = build_state("static", ("environment",))
-    with stage_for_key(tmp_path, DeployOptions(), lie, print) as (_, staged):
-        assert (staged.directory / "Dockerfile").exists(), "the job would upload its directory"
+    _, has_sources = await deploy_with_key(tmp_path, lie)
+    assert has_sources, "the job would upload its directory"
     credential = parse_credential(format_credential(DeployCredential(b"s" * 16, b"k" * 32, "", "container")))
     with pytest.raises(CollaError, match="created for container"):
         await LyingGateway(None, "https://example.org", credential).fetch_state()

@@ -20,8 +20,8 @@ const labels = {
   upgrade: 'Upgrade',
   waiting: 'Waiting for the new version to become healthy…',
   upgraded: 'The app was upgraded, and the new version is healthy.',
-  restored: (reason, withData) =>
-    `The upgrade failed, so the previous version ${withData ? 'and its data were' : 'was'} restored. ${reason}`,
+  restored: (reason, withData) => 'The upgrade failed, so the previous version '
+    + `${withData ? 'and its data were' : 'was'} restored. ${reason}`,
   failed: reason => `The new version does not start. ${reason}`,
   superseded: 'Another change to the service has replaced this upgrade.',
   rollBack: 'Roll back',

@@ -13,7 +13,7 @@ const labels = {
   state: 'State',
   node: 'Node',
   waiting: 'Waiting for a node',
-  states: { pending: 'Running', starting: 'Waiting for a replica to serve', passed: 'Passed', failed: 'Failed' },
+  states: { pending: 'Running', starting: 'Starting', passed: 'Passed', failed: 'Failed' },
   restored: version => `Version ${version} is in effect again.`,
   output: 'Output of the release',
   cancel: 'Cancel release',

@@ -29,7 +29,7 @@ from colla.model.errors import CollaError
 from colla.model.ids import MemberId, ServiceId
 from colla.model.volume import unsent_writes_warning
 from colla.node.api.fault_tolerance import describe_fault_tolerance, observe_group
-from colla.node.api.routes import ApiCall, NodeComponents
+from colla.node.api.routes import ApiContext, NodeComponents
 from colla.node.api.upgrades import describe_upgrade
 from colla.node.runner import now
 from colla.version import build_version
@@ -80,7 +80,7 @@ class AlertService:
             return AlertDeliveryEnded(effect.id, (await run_delivery(job)).error)
 
     async def _survey(self) -> tuple[ServiceRisk, ...]:
-        call = ApiCall(self._node, None, {})
+        call = ApiContext(self._node)
         observed = await observe_group(call)
         reports = {one.service: one for one in await describe_fault_tolerance(call, observed)}
         risks = []

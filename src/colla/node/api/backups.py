@@ -75,7 +75,7 @@ async def _find_backups(
         await (repository := backups.open_repository(_make_target(query.repository))).open()
         found = await repository.list_snapshots()
         return repository, {one.backup: one.id for one in found if query.service in ("", one.backup.service)}
-    service = ApiCall(call.node, None, {"name": query.service}).resolve_service()
+    service = call.require_service(query.service)
     await (repository := backups.open_repository((await backups.load_plan(service)).target)).open()
     return repository, {
         backups.add_verification(service.id, one.backup): one.id

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from typing import Any
 
 from msgspec.structs import replace
 
@@ -31,7 +30,7 @@ from colla.model.service_settings import (
     parse_unset,
     with_setting,
 )
-from colla.node.api.routes import ApiCall, NodeComponents
+from colla.node.api.routes import ApiContext, NodeComponents
 
 CONSISTENCY = "volume.consistency"
 ANY, MINE, MEMBER_PREFIX, NODE_PREFIX = "any", "mine", "member:", "node:"
@@ -110,7 +109,7 @@ def merge_request(
     return merged, kept
 
 
-def describe_changes(call: ApiCall[Any], before: Service) -> list[SettingChange]:
+def describe_changes(call: ApiContext, before: Service) -> list[SettingChange]:
     """Return how the settings of a service have changed since it was `before`."""
     after = call.core.catalog.service(before.id) or before
     changes = list_changes(ServiceSettings.from_service(before), ServiceSettings.from_service(after))
@@ -130,7 +129,7 @@ def format_runs_on(node: NodeComponents, service: Service) -> tuple[str, ...]:
     return (*names, *(NODE_PREFIX + core.node_name(NodeId(bytes.fromhex(one))) for one in runs_on.nodes))
 
 
-async def is_update_unstarted(call: ApiCall[Any], service: Service) -> bool:
+async def is_update_unstarted(call: ApiContext, service: Service) -> bool:
     """Return whether the replicas from before a stateless service's last update are the only ones that serve.
 
     The next update must then keep their version as the target of a rollback. This asks the master, because

@@ -33,7 +33,7 @@ from colla.model.ids import NodeId, ServiceId
 from colla.model.node_platform import NodePlatform, format_platforms
 from colla.model.service import Service
 from colla.model.volume import VolumeStatus
-from colla.node.api.routes import ApiCall, RouteTable
+from colla.node.api.routes import ApiCall, ApiContext, RouteTable
 from colla.node.api.volume_size import describe_fullness
 from colla.node.runner import now
 
@@ -79,7 +79,7 @@ async def assess_fault_tolerance(call: ApiCall[Any]) -> tuple[types.FaultToleran
 
 
 async def describe_fault_tolerance(
-    call: ApiCall[Any], observed: GroupObservation
+    call: ApiContext, observed: GroupObservation
 ) -> tuple[types.FaultToleranceInfo, ...]:
     """Return the fault tolerance of each service that is running in `observed`, sorted by name."""
     core = call.core
@@ -141,7 +141,7 @@ def describe_absence(
     return ""
 
 
-async def observe_group(call: ApiCall[Any]) -> GroupObservation:
+async def observe_group(call: ApiContext) -> GroupObservation:
     """Ask the online nodes for the facts from which fault tolerance is computed."""
     core = call.core
     active = [one for one in core.catalog.services() if one.active]
@@ -192,7 +192,7 @@ def _observe_domains(core: Core) -> dict[ServiceId, tuple[DomainAccess, ...]]:
 
 
 async def _describe_tolerance(
-    call: ApiCall[Any],
+    call: ApiContext,
     observed: GroupObservation,
     service: Service,
     forecasts: dict[NodeId, ServiceForecast],
@@ -257,7 +257,7 @@ def _describe_guarantee(name: str, volume: VolumeStatus) -> str:
     return " ".join(f"{name}: {text}." for text in texts if text)
 
 
-async def _describe_jobs(call: ApiCall[Any], service: Service) -> list[str]:
+async def _describe_jobs(call: ApiContext, service: Service) -> list[str]:
     if not service.specification.jobs:
         return []
     from colla.node.jobs.report import lacks_job_quorum, list_job_problems

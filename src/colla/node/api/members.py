@@ -112,7 +112,7 @@ async def _get_group_status(call: ApiCall[None]) -> types.GroupStatusResponse:
     recovery_warning = "".join(f"{line.text} {line.hint}" for line in check_administrators(core))
     return types.GroupStatusResponse(
         await get_local_node(call),
-        await list_nodes(call),
+        list_nodes(call.node),
         services,
         tuple(warnings),
         recovery_warning=recovery_warning,
@@ -156,9 +156,14 @@ async def _list_members(call: ApiCall[None]) -> tuple[types.MemberSummary, ...]:
 
 
 @routes.get("nodes")
-async def list_nodes(call: ApiCall[None]) -> tuple[types.NodeSummary, ...]:
+async def _list_nodes(call: ApiCall[None]) -> tuple[types.NodeSummary, ...]:
     """List all nodes of the group."""
-    reports = [_describe_node(call.node, info) for info in call.core.membership.nodes()]
+    return list_nodes(call.node)
+
+
+def list_nodes(node: NodeComponents) -> tuple[types.NodeSummary, ...]:
+    """Describe all nodes of the group, sorted by name."""
+    reports = [_describe_node(node, info) for info in node.core.membership.nodes()]
     return tuple(sorted(reports, key=lambda report: report.name))
 
 

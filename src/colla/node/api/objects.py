@@ -19,7 +19,7 @@ from colla.core.services.catalog import may_change
 from colla.model.errors import CollaError
 from colla.model.ids import ObjectId
 from colla.model.manifest import is_excluded
-from colla.node.api.routes import WRITE_ERRORS, ApiCall, RouteTable, parse_object_id
+from colla.node.api.routes import WRITE_ERRORS, ApiCall, ApiContext, RouteTable, parse_object_id
 from colla.node.backups.plan_store import BACKUP_NAMES
 from colla.node.object_service import GetOptions, ObjectTransfer, PutOptions
 
@@ -27,9 +27,13 @@ routes = RouteTable()
 
 
 @routes.post("objects", "not_found", "disk_full", "name_taken", "not_allowed", "canceled", *WRITE_ERRORS)
-async def put_object(call: ApiCall[types.ObjectPutRequest]) -> types.ObjectPutResponse:
+async def _put_object(call: ApiCall[types.ObjectPutRequest]) -> types.ObjectPutResponse:
     """Store a local file or directory as an object, with copies on repository agents."""
-    body = call.body
+    return await put_object(call, call.body)
+
+
+async def put_object(call: ApiContext, body: types.ObjectPutRequest) -> types.ObjectPutResponse:
+    """Store the file or directory that `body` names. Raises `CollaError` like `ObjectService.put`."""
     _check_may_modify_key(call, body.name)
     order = PutOptions(
         parse_absolute_path(body.path),
@@ -225,7 +229,7 @@ async def _stop_transfer(call: ApiCall[None]) -> dict[str, str]:
     return {}
 
 
-def _check_may_modify_key(call: ApiCall[Any], name: str) -> None:
+def _check_may_modify_key(call: ApiContext, name: str) -> None:
     """Raise `not_allowed` if `name` is a service's key and the caller may not modify that service."""
     core, service = call.core, service_of(name)
     known = core.catalog.service(service) if service is not None else None

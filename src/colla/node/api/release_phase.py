@@ -15,13 +15,13 @@ from colla.model.ids import ServiceId
 from colla.model.release_phase import RELEASE_PHASE_LABEL, RELEASE_PHASE_VALUE, ReleaseAction
 from colla.model.service import Service
 from colla.model.service_settings import ServiceSettings
-from colla.node.api.routes import WRITE_ERRORS, ApiCall, RouteTable
+from colla.node.api.routes import WRITE_ERRORS, ApiCall, ApiContext, RouteTable
 
 routes = RouteTable()
 
 
 def plan_release_phase(
-    call: ApiCall[DeployRequest], settings: ServiceSettings, existing: Service | None
+    call: ApiContext, body: DeployRequest, settings: ServiceSettings, existing: Service | None
 ) -> tuple[ServiceSettings, ReleaseAction]:
     """Decide whether a deploy has a release phase, and return its settings with the label that this needs.
 
@@ -32,7 +32,7 @@ def plan_release_phase(
         CollaError: `not_supported` if the service cannot run a release command or an online node is too old,
             or `busy` while an earlier phase is running.
     """
-    specification, body = settings.specification, call.body
+    specification = settings.specification
     is_unsupported = specification.containers or specification.environment in ("static", "wasm")
     if specification.release_command and is_unsupported:
         raise CollaError(
@@ -54,7 +54,7 @@ def plan_release_phase(
     return replace(settings, specification=labeled), "run"
 
 
-def _refuse_while_running(call: ApiCall[Any], service: Service) -> None:
+def _refuse_while_running(call: ApiContext, service: Service) -> None:
     phase = service.release
     if phase.state == "pending" and service.active and call.core.presence.is_present(phase.node):
         has_earlier = call.core.catalog.previous_specification(service.id) is not None
@@ -67,7 +67,7 @@ def _refuse_while_running(call: ApiCall[Any], service: Service) -> None:
         )
 
 
-def _refuse_older_nodes(call: ApiCall[Any], service: ServiceId) -> None:
+def _refuse_older_nodes(call: ApiContext, service: ServiceId) -> None:
     """Refuse if a node that could be the master or run a replica would not notice that a release failed."""
     context = call.core.context
     entries = map(

@@ -162,13 +162,11 @@ class NodeComponents(Protocol):
 
 
 @dataclass(frozen=True)
-class ApiCall(Generic[B]):
-    """One API request: the node that serves it, the decoded body or query, and the path parameters."""
+class ApiContext:
+    """What the functions behind the routes need, whether a request or a component of the node calls them."""
 
     node: NodeComponents
-    body: B
-    path: Mapping[str, str]
-    operation: ApiOperation = field(default_factory=ApiOperation)
+    operation: ApiOperation = field(default_factory=ApiOperation, kw_only=True)
 
     @property
     def core(self) -> Core:
@@ -185,13 +183,12 @@ class ApiCall(Generic[B]):
             self.operation.commit()
         return await self.node.core_client.submit(request)
 
-    def resolve_service(self) -> Service:
-        """Return the service named by the path parameter `{name}`.
+    def require_service(self, name: str) -> Service:
+        """Return the service with this name.
 
         Raises:
             CollaError: `not_found` if there is no such service.
         """
-        name = self.path["name"]
         service = self.core.catalog.by_name(name)
         if service is None:
             raise CollaError(
@@ -224,6 +221,18 @@ class ApiCall(Generic[B]):
         raise CollaError(
             "not_found", f"There is no node named {name!r}.", "Run `colla node ls` to list the nodes."
         )
+
+
+@dataclass(frozen=True)
+class ApiCall(ApiContext, Generic[B]):
+    """One API request: the node that serves it, the decoded body or query, and the path parameters."""
+
+    body: B
+    path: Mapping[str, str]
+
+    def resolve_service(self) -> Service:
+        """Return the service named by the path parameter `{name}`. Raises like `require_service`."""
+        return self.require_service(self.path["name"])
 
 
 def parse_object_id(text: str) -> ObjectId:
@@ -405,7 +414,7 @@ async def serve_route(
         operation.is_connected = functools.partial(_is_connected, request.protocol)
     else:
         operation.commit()
-    result = route.handler(ApiCall(node, body, path, operation))
+    result = route.handler(ApiCall(node, body, path, operation=operation))
     if isinstance(result, AsyncIterator):
         return await _stream_response(request, result)
     return _json_response(await result)

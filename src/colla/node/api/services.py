@@ -71,7 +71,14 @@ from colla.node.api.deploy_settings import (
 )
 from colla.node.api.fault_tolerance import assess_fault_tolerance
 from colla.node.api.release_phase import plan_release_phase
-from colla.node.api.routes import WRITE_ERRORS, ApiCall, NodeComponents, RouteTable, parse_object_id
+from colla.node.api.routes import (
+    WRITE_ERRORS,
+    ApiCall,
+    ApiContext,
+    NodeComponents,
+    RouteTable,
+    parse_object_id,
+)
 from colla.node.api.volume_size import list_contributed_disks
 from colla.node.api.volumes import fetch_capture_report, snapshot_before_change
 from colla.node.diagnostics import list_name_conflicts
@@ -92,7 +99,7 @@ _SERVICE_WRITE_ERRORS = ("not_found", "not_owner", "no_effect", *WRITE_ERRORS)
 _SECRET_WRITE_ERRORS = (*_SERVICE_WRITE_ERRORS, "guest")
 
 
-async def _refresh_locations(call: ApiCall[Any], service: Service) -> None:
+async def _refresh_locations(call: ApiContext, service: Service) -> None:
     """Look up where an active service runs. If the lookup fails, the cached locations remain."""
     if service.active:
         with contextlib.suppress(CollaError):
@@ -100,12 +107,17 @@ async def _refresh_locations(call: ApiCall[Any], service: Service) -> None:
 
 
 @routes.get("services")
-async def list_services(call: ApiCall[None]) -> tuple[types.ServiceInfo, ...]:
+async def _list_services(call: ApiCall[None]) -> tuple[types.ServiceInfo, ...]:
     """List all services, except those in the trash.
 
     The trash holds removed services that can still be restored. The result is sorted by name. For active
     services whose replica locations this node has not cached, the group is asked first.
     """
+    return await list_services(call)
+
+
+async def list_services(call: ApiContext) -> tuple[types.ServiceInfo, ...]:
+    """Describe all services outside the trash, sorted by name."""
     core = call.core
     for service in core.catalog.services():
         # Look up the locations of services that this node does not watch yet.
@@ -157,7 +169,7 @@ def _describe_service(node: NodeComponents, service: Service) -> types.ServiceIn
     )
 
 
-def _parse_runs_on(call: ApiCall[Any], selectors: tuple[str, ...]) -> AllowedNodes:
+def _parse_runs_on(call: ApiContext, selectors: tuple[str, ...]) -> AllowedNodes:
     """Resolve `runs_on` selectors to member and node ids, because names can be reassigned.
 
     Raises:
@@ -295,7 +307,7 @@ async def _collect_failures(
 
 
 @routes.post("placement-check", "no_capacity")
-async def check_placement(call: ApiCall[types.PlacementCheckRequest]) -> types.EmptyResponse:
+async def _check_placement(call: ApiCall[types.PlacementCheckRequest]) -> types.EmptyResponse:
     """Check whether any online node could run a service, before its files are uploaded.
 
     An empty response means that some node could, or that the check was skipped because more than 32 online
@@ -304,10 +316,16 @@ async def check_placement(call: ApiCall[types.PlacementCheckRequest]) -> types.E
     Raises:
         CollaError: `no_capacity`, with the reason why each node is unsuitable.
     """
+    await check_placement(call, call.body)
+    return types.EmptyResponse()
+
+
+async def check_placement(call: ApiContext, body: types.PlacementCheckRequest) -> None:
+    """Raise `CollaError` (`no_capacity`) if no online node could run a service."""
     core, context, me = call.core, call.core.context, call.core.context.require_member()
-    fields = msgspec.structs.asdict(call.body.specification)
+    fields = msgspec.structs.asdict(body.specification)
     wanted = SignedSpecification(
-        **fields, owner=me, version=1, object=ObjectId(b""), object_bytes=call.body.object_bytes
+        **fields, owner=me, version=1, object=ObjectId(b""), object_bytes=body.object_bytes
     )
     existing = core.catalog.by_name(wanted.name)
     service = existing.id if existing is not None and existing.owner == me else ServiceId(b"")
@@ -340,13 +358,12 @@ async def check_placement(call: ApiCall[types.PlacementCheckRequest]) -> types.E
     while not (nodes := context.executors()) and core.presence.absent() and now().boot_s < deadline_s:  # noqa: ASYNC110 - the core offers no event to wait for
         await asyncio.sleep(EXECUTOR_POLL_S)
     if len(nodes) > PLACEMENT_CHECK_NODES_MAX or (context.me in nodes and not await reason(context.me)):
-        return types.EmptyResponse()
+        return
     reasons = await asyncio.gather(*map(reason, nodes))
     if all(reasons):
         raise no_capacity_error(
             wanted, list(zip(map(core.node_name, nodes), reasons, strict=True)), core.node_name(context.me)
         )
-    return types.EmptyResponse()
 
 
 @routes.get("services/{name}/logs", "not_found")
@@ -430,7 +447,7 @@ async def _get_stats(call: ApiCall[None]) -> tuple[types.ReplicaStatsInfo, ...]:
     "canceled",
     *_SERVICE_WRITE_ERRORS,
 )
-async def deploy(call: ApiCall[types.DeployRequest]) -> types.ServiceChangeResponse:
+async def _deploy(call: ApiCall[types.DeployRequest]) -> types.ServiceChangeResponse:
     """Create a service, or update the caller's service of the same name.
 
     The service's files must already be uploaded. The request also sets the number of replicas, and may start
@@ -442,7 +459,11 @@ async def deploy(call: ApiCall[types.DeployRequest]) -> types.ServiceChangeRespo
         CollaError: For example `bad_replicas`, or `in_trash` if the service was removed and must be restored
             or deleted permanently first.
     """
-    body = call.body
+    return await deploy_service(call, call.body)
+
+
+async def deploy_service(call: ApiContext, body: types.DeployRequest) -> types.ServiceChangeResponse:
+    """Create a service, or update this member's service of the same name. Raises `CollaError`."""
     if body.replicas is not None and not 1 <= body.replicas <= REPLICAS_MAX:
         raise CollaError(
             "bad_replicas",
@@ -463,17 +484,17 @@ async def deploy(call: ApiCall[types.DeployRequest]) -> types.ServiceChangeRespo
     added = [one for one in specification.domains if one not in listed]
     core.domains.check_claims(added, existing.id if existing else None)
     specification = msgspec.structs.replace(
-        specification, volume=_merge_volume_spec(call, specification, existing)
+        specification, volume=_merge_volume_spec(call, body, specification, existing)
     )
     if body.secrets:
         _refuse_static_site(specification)
         check_secret_names(body.secrets)
     current = ServiceSettings.from_service(existing) if existing else None
     settings, kept = merge_request(body, specification, current)
-    settings, values = await _prepare_single_sign_on(call, settings, existing)
-    settings, release = plan_release_phase(call, settings, existing)
+    settings, values = await _prepare_single_sign_on(body, settings, existing)
+    settings, release = plan_release_phase(call, body, settings, existing)
     if existing is not None:
-        return await _update_service(call, existing, settings, values, kept, release)
+        return await _update_service(call, body, existing, settings, values, kept, release)
     activate = body.activate and not values
     written = await call.submit(
         CreateService(settings.specification, settings.replicas, activate, settings.origins, release)
@@ -487,7 +508,7 @@ async def deploy(call: ApiCall[types.DeployRequest]) -> types.ServiceChangeRespo
     return msgspec.structs.replace(response, warning=warning, release=_get_release_id(call, written, release))
 
 
-def _get_release_id(call: ApiCall[Any], written: ServiceWritten, release: ReleaseAction) -> int:
+def _get_release_id(call: ApiContext, written: ServiceWritten, release: ReleaseAction) -> int:
     """Return the ID of the release phase for which the caller of a deploy should wait, or 0."""
     service = call.core.catalog.service(written.service)
     if service is None or (release == "keep" and service.release.state in ("passed", "failed")):
@@ -496,19 +517,20 @@ def _get_release_id(call: ApiCall[Any], written: ServiceWritten, release: Releas
 
 
 async def _prepare_single_sign_on(
-    call: ApiCall[types.DeployRequest], settings: ServiceSettings, existing: Service | None
+    body: types.DeployRequest, settings: ServiceSettings, existing: Service | None
 ) -> tuple[ServiceSettings, dict[str, str]]:
     """Return the settings and the deploy's secrets, with the label and secrets of single sign-on."""
-    specification, values = with_required_label(settings.specification), call.body.secrets
+    specification, values = with_required_label(settings.specification), body.secrets
     if specification.oidc_redirects:
         stored = [one.name for one in existing.secrets] if existing else []
-        kept = [name for name in stored if SECRET_PREFIX + name not in call.body.unset]
+        kept = [name for name in stored if SECRET_PREFIX + name not in body.unset]
         values = values | await generate_oidc_secrets([*kept, *values])
     return msgspec.structs.replace(settings, specification=specification), values
 
 
 async def _update_service(
-    call: ApiCall[types.DeployRequest],
+    call: ApiContext,
+    body: types.DeployRequest,
     existing: Service,
     settings: ServiceSettings,
     secrets: dict[str, str],
@@ -516,7 +538,7 @@ async def _update_service(
     release: ReleaseAction,
 ) -> types.ServiceChangeResponse:
     """Write those settings and secrets of a deploy that differ from the service's, and report them."""
-    core, body, name, kept = call.core, call.body, existing.name, tuple(map(format_setting, kept_paths))
+    core, name, kept = call.core, existing.name, tuple(map(format_setting, kept_paths))
     if existing.trashed_ms:
         hint = (
             f"Restore it first with `colla trash restore {name}`, or delete it permanently with `colla rm "
@@ -562,7 +584,7 @@ async def _update_service(
 
 
 def _merge_volume_spec(
-    call: ApiCall[types.DeployRequest], specification: SignedSpecification, existing: Service | None
+    call: ApiContext, body: types.DeployRequest, specification: SignedSpecification, existing: Service | None
 ) -> VolumeSpec | None:
     """Merge the requested volume settings with the existing ones.
 
@@ -571,7 +593,7 @@ def _merge_volume_spec(
     requested, before = specification.volume, existing.specification.volume if existing else None
     if requested is None:
         return before
-    unspecified, source = call.body.volume_unspecified, requested.consistency_source or "owner"
+    unspecified, source = body.volume_unspecified, requested.consistency_source or "owner"
     if before is not None:
         added = [
             one for one in requested.paths if not any(f"{one}/".startswith(f"{old}/") for old in before.paths)
@@ -701,7 +723,7 @@ async def _close_forward(call: ApiCall[None]) -> types.EmptyResponse:
     )
 
 
-def _resolve_used_by(call: ApiCall[Any], name: str) -> str:
+def _resolve_used_by(call: ApiContext, name: str) -> str:
     """Resolve an entry of `used_by` to a service id.
 
     A name without `--MEMBER` matches only the caller's own services, because another member could take the
@@ -723,7 +745,7 @@ def _resolve_used_by(call: ApiCall[Any], name: str) -> str:
 
 
 def _build_change_response(
-    call: ApiCall[Any], written: ServiceWritten, *, created: bool = False
+    call: ApiContext, written: ServiceWritten, *, created: bool = False
 ) -> types.ServiceChangeResponse:
     core = call.core
     service = core.catalog.service(written.service)

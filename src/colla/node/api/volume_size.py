@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from typing import Any, Final
+from typing import Final
 
 from colla.api import types
 from colla.capture.protocol import OVER_LIMIT_ERROR
@@ -15,7 +15,7 @@ from colla.model.errors import CollaError
 from colla.model.ids import ServiceId
 from colla.model.service import BYTES_MAX, Service, SignedSpecification, VolumeSpec
 from colla.model.volume import NEARLY_FULL, VolumeStatus, add_reserve, nearly_full_warning
-from colla.node.api.routes import WRITE_ERRORS, ApiCall, RouteTable
+from colla.node.api.routes import WRITE_ERRORS, ApiCall, ApiContext, RouteTable
 from colla.node.api.volumes import fetch_capture_report
 
 CONFIRM_WAIT_S: Final = 10.0
@@ -24,7 +24,7 @@ CONFIRM_POLL_S: Final = 0.2
 routes = RouteTable()
 
 
-def list_contributed_disks(call: ApiCall[Any], specification: SignedSpecification) -> list[int]:
+def list_contributed_disks(call: ApiContext, specification: SignedSpecification) -> list[int]:
     """Return the contributed disk bytes of each online node that may store the volume of a new service."""
     core, found = call.core, []
     service = Service(ServiceId(b""), specification, False, 1)
@@ -36,7 +36,7 @@ def list_contributed_disks(call: ApiCall[Any], specification: SignedSpecificatio
     return found
 
 
-async def describe_fullness(call: ApiCall[Any], service: Service, status: VolumeStatus) -> str:
+async def describe_fullness(call: ApiContext, service: Service, status: VolumeStatus) -> str:
     """Return a sentence that says that the volume is over its limit or nearly full, or ""."""
     name, problem = (
         call.core.display_name(service),

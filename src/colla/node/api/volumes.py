@@ -49,7 +49,7 @@ from colla.model.volume import (
 )
 from colla.node.api.deploy_settings import describe_changes, is_update_unstarted
 from colla.node.api.objects import parse_absolute_path
-from colla.node.api.routes import WRITE_ERRORS, ApiCall, RouteTable
+from colla.node.api.routes import WRITE_ERRORS, ApiCall, ApiContext, RouteTable
 from colla.node.volumes.snapshots.placement import SnapshotHolders
 from colla.node.volumes.snapshots.retention import SnapshotTrigger, VolumeSnapshot, stored_bytes
 from colla.node.volumes.snapshots.rpc import SnapshotRequest, SnapshotResponse, authorize_request
@@ -99,7 +99,7 @@ def _resolve_owned_service(call: ApiCall[Any]) -> Service:
     return service
 
 
-async def _fetch_volume_status(call: ApiCall[Any], service: Service) -> VolumeStatus:
+async def _fetch_volume_status(call: ApiContext, service: Service) -> VolumeStatus:
     status: VolumeStatus = await call.submit(DescribeVolume(service.id))
     return status
 
@@ -196,7 +196,7 @@ async def _set_secrets(call: ApiCall[Any], service: Service, values: Mapping[str
 # -- status --------------------------------------------------------------------------------------------------
 
 
-async def fetch_capture_report(call: ApiCall[Any], service: Service, primary: NodeId) -> SnapshotResponse:
+async def fetch_capture_report(call: ApiContext, service: Service, primary: NodeId) -> SnapshotResponse:
     """Ask a volume's primary how it captures changes, and what it does not replicate.
 
     The result is empty if the primary does not answer in time. It answers only the service's owner.
@@ -347,7 +347,7 @@ async def _list_trash(call: ApiCall[None]) -> tuple[types.TrashEntryInfo, ...]:
 
 
 async def snapshot_before_change(
-    call: ApiCall[Any], service: Service, trigger: SnapshotTrigger
+    call: ApiContext, service: Service, trigger: SnapshotTrigger
 ) -> tuple[str, str]:
     """Try to take a snapshot of the service's volume, so that an update, restore or import can be undone.
 
