@@ -1336,8 +1336,9 @@ class ServiceCatalog:
         if phase.state in ("pending", "passed"):
             return body, phase
         previous = fallback or self._find_fallback(service, phase.id, authority)
-        if phase.state == "starting":
-            return body, replace(phase, has_fallback=previous is not None)
+        # Without a guard or a fallback, a failure would only keep the one version there is from starting.
+        if phase.state == "starting" or (previous is None and not body.is_guarded):
+            return body, replace(phase, state="starting", has_fallback=previous is not None)
         if previous is None:
             return body, phase
         # As in a rollback, a volume and its directories are never taken away.
