@@ -160,7 +160,9 @@ class MissingLinksCheck:
         configuration = max(filter(None, statuses), key=lambda one: one.version, default=None)
         nodes = [one.node for one in near]
         if configuration is None or configuration.ballot.epoch != service.origin.epoch:
-            return near == members
+            # Only the bootstrap node may begin an epoch, and after a restart it must hear from every node.
+            first = [one for one in members if one.node == service.origin.bootstrap_node]
+            return all(self._linked_to(one, members) == members for one in (host, *first))
         if configuration.consistent:
             return quorum.has_joint_quorum(configuration, nodes)
         return all(node in nodes for node in configuration.data_nodes)

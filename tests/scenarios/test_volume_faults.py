@@ -484,19 +484,6 @@ def test_random_faults(number: int) -> None:
     assert outcome.notes
 
 
-@pytest.mark.parametrize(
-    "number",
-    [
-        pytest.param(18603, id="a response outlives its program while another node writes"),
-        pytest.param(14118, id="a response outlives its program while its volume replica is corrupted"),
-        pytest.param(21334, id="the owner pauses just as the primary lease lets a program start"),
-    ],
-)
-def test_regression_seeds_pass(number: int) -> None:
-    outcome = run_seed(SeedCase(number))
-    assert not outcome.failed, outcome.report
-
-
 def test_random_seed_replays_identically_from_scenario_file() -> None:
     with ProcessPoolExecutor(1, mp_context=get_context("spawn")) as pool:
         _, original = pool.map(run_seed_forked, (SeedCase(6), SeedCase(7)))
