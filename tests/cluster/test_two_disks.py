@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import io
 import os
 import re
 import sys
+import tarfile
 import time
 from pathlib import Path
 from subprocess import PIPE, STDOUT
@@ -63,6 +65,27 @@ async def test_large_write_on_slow_uplinks_survives_a_reboot_and_the_loss_of_the
             await node.ask(lambda client: client.contribute(DEFAULT_CONTRIBUTION))
         await cluster.write_until_confirmed(other)
         assert len(await cluster.find_lost_notes(rebooting)) == 0
+
+
+async def test_restore_that_loses_its_second_disk_reports_an_unknown_outcome(tmp_path: Path) -> None:
+    async with wiki_cluster(tmp_path, 3) as cluster:
+        primary, archive = await deploy_on_three(cluster), tmp_path / "wiki.tar"
+        await primary.ask(lambda client: client.export_volume("wiki", archive, ""))
+        with tarfile.open(archive, "a") as tar:
+            database = next(one.name for one in tar.getmembers() if one.name.endswith("wiki.db"))
+            photo = tarfile.TarInfo(database.replace("wiki.db", "photo"))
+            photo.size = PHOTO_BYTES
+            tar.addfile(photo, io.BytesIO(os.urandom(PHOTO_BYTES)))
+        slow = replace(DEFAULT_CONTRIBUTION, upload_bytes_per_s=UPLINK_BYTES_S)
+        await primary.ask(lambda client: client.contribute(slow))
+        first, second = cluster.running_except(primary)
+        await first.stop()
+        restoring = asyncio.create_task(
+            run_colla(primary, "volume", "restore", "wiki", "--yes", "--from", str(archive))
+        )
+        await cluster.wait_for_volume(primary, lambda data: data.size_bytes >= PHOTO_BYTES)
+        await second.stop()
+        assert "may or may not take effect" in await restoring
 
 
 async def test_writes_survive_the_loss_of_the_primary_while_both_standbys_drain(tmp_path: Path) -> None:

@@ -27,7 +27,7 @@ from colla.model.contribution import PORT_25_LABEL, PORT_25_VALUE, AgentKind, Co
 from colla.model.ids import NodeId, ServiceId
 from colla.model.node_platform import UNKNOWN_PLATFORM, NodePlatform
 from colla.model.service import Service
-from colla.model.volume import NO_POSITION, VolumeStatus
+from colla.model.volume import NO_POSITION, VolumeReplicaStatus, VolumeStatus
 
 PORTABLE_ENVIRONMENTS = ("static", "wasm")
 """The environments whose services run on every processor architecture."""
@@ -201,6 +201,12 @@ def list_nodes_without_egress(context: Context, service: Service) -> list[NodeId
     return found
 
 
+def is_current_replica(volume: VolumeStatus, replica: VolumeReplicaStatus) -> bool:
+    """Return whether a volume replica could store new writes without first catching up."""
+    has_confirmed = replica.contents is not None and replica.contents.position >= volume.confirmed
+    return replica.is_storing and (has_confirmed or replica.behind_s <= NEGLIGIBLE_LAG_S)
+
+
 def _predict_data_loss(volume: VolumeStatus | None, failed: NodeId, keeps_primary: bool) -> DataLoss:
     if volume is None:
         return ""
@@ -340,10 +346,10 @@ class _SurvivingGroup:
         voter_sets = (VoterSet(voters, "consistent", witness) for voters, witness in volume.voter_sets)
         if not all(quorum.has_quorum(one, votes) for one in voter_sets):
             return "quorum"
-        standbys = [one.node for one in replicas if one.is_storing]
+        disks = sum(is_current_replica(volume, one) for one in replicas)
         if not self._strict:  # Any other node may still become a standby.
-            standbys = [node for node in self._nodes if not self._contribution(node).paused]
-        return "" if 1 + sum(node != host for node in standbys) >= volume.min_replicas else "disks"
+            disks = sum(not self._contribution(node).paused for node in self._nodes)
+        return "" if max(1, disks) >= volume.min_replicas else "disks"
 
     # Executors.
 

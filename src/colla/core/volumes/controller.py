@@ -520,7 +520,7 @@ class VolumeController:
             self.primary_state is not None
             and program is ProgramPhase.WAITING
             and now.boot_s >= self.suspended_until_s
-            and not self.primary_state.lacks_second_disk
+            and (self.primary_state.has_standby or self.primary_state.configuration.required_disks == 1)
         )
         self.taking_over_s = min(self.taking_over_s, now.boot_s) if taking_over else inf
         if now.boot_s - self.taking_over_s >= config.stall_timeout_s:
@@ -670,12 +670,6 @@ class VolumeController:
         if program is ProgramPhase.WAITING:
             if now.boot_s < self.suspended_until_s:
                 closed = "its volume is being replaced"
-            elif (
-                not primary_state.last_segment
-                and not primary_state.settled
-                and now.boot_s - primary_state.began_s < config.lease_s
-            ):
-                closed = "its volume replicas are being placed"
             self._programs.update_primary_wait(self.service, closed, now)
         self._advance_handover(primary_state, now)
 

@@ -283,6 +283,8 @@ class LeaseAck(PeerMessage, frozen=True, tag="pen="):
     """The nodes that the sender has seen in `available` configurations and that the current one does not
     list. An older version, which cannot take part in an automatic switch of the mode, sends None.
     """
+    has_data: bool = False
+    """Whether the sender has a complete copy of the volume, however old."""
 
 
 class Nack(PeerMessage, frozen=True, tag="pen-"):

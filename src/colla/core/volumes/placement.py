@@ -145,6 +145,16 @@ def may_vote(one: VolumeCandidate, willing: Sequence[VolumeCandidate]) -> bool:
     return one.stable or not any(other.stable for other in willing)
 
 
+def count_copies_for_two_disks(service: Service) -> int:
+    """Return how many nodes must have held a complete copy before `min_replicas` rises to 2.
+
+    By default that is three, so that a new group of two survives an absence. An owner who has set the value
+    to 2 gets it as soon as it is possible.
+    """
+    volume = service.specification.volume
+    return 2 if volume is not None and volume.min_replicas == 2 else FULL_REPLICAS_MAX
+
+
 def update_min_replicas(
     configuration: VolumeConfiguration, service: Service, stored: Mapping[NodeId, int], confirmed: int
 ) -> VolumeConfiguration:
@@ -162,7 +172,7 @@ def update_min_replicas(
     if len(full) < FULL_REPLICAS_MAX:
         listed = (node for node in dict.fromkeys((*full, *complete)) if node in configuration.data_nodes)
         full = tuple(listed)[:FULL_REPLICAS_MAX]
-    is_due = len(full) >= min(FULL_REPLICAS_MAX, service.volume_replicas) and len(current) > 1
+    is_due = len(full) >= count_copies_for_two_disks(service) and len(current) > 1
     min_replicas = service.desired_min_replicas if is_due or configuration.min_replicas > 1 else 1
     return replace(configuration, min_replicas=min_replicas, full_replicas=full)
 

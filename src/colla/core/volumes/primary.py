@@ -32,7 +32,7 @@ from colla.core.volumes.messages import (
     VolumeConfiguration,
     VoterSet,
 )
-from colla.core.volumes.status import no_quorum_message, no_second_disk_message
+from colla.core.volumes.status import no_quorum_message, too_few_disks_message
 from colla.core.volumes.voter import VolumeVoter
 from colla.model.ids import NodeId
 from colla.model.service import Service
@@ -52,6 +52,7 @@ class StandbyProgress(msgspec.Struct):
         stored_segment: The last segment (batch of writes) on its disk, or -1 for none.
         missing_segment: A segment that it has lacked since `behind_since_s`, for measuring its lag.
         progress_s: When the stream to it began, or last got further.
+        has_data: Whether it has a complete copy of the volume, however old.
     """
 
     last_contact_s: float
@@ -64,6 +65,7 @@ class StandbyProgress(msgspec.Struct):
     missing_segment: int = 0
     behind_since_s: float = inf
     progress_s: float = NEVER
+    has_data: bool = False
 
 
 class PrimaryState:
@@ -107,6 +109,8 @@ class PrimaryState:
         """The node that will become primary next, and therefore needs a volume replica."""
         self.settled = False
         """Whether the configuration matches the desired placement."""
+        self._is_being_placed = not self.last_segment
+        """Whether the volume is still empty, and its first write waits briefly for the standbys."""
         self.is_replaceable = False
         """Whether the service could continue with two disks on other voters."""
         self._next_renewal_s = now.boot_s
@@ -156,7 +160,7 @@ class PrimaryState:
         self.needs_replan |= reported != (peer.revision, peer.replicating, peer.trouble, peer.leaving)
         self.needs_replan |= self._proposed_s < inf
         peer.revision, peer.replicating, peer.trouble, peer.leaving = reported
-        peer.last_contact_s, peer.acked_s = now.boot_s, sent_s
+        peer.last_contact_s, peer.acked_s, peer.has_data = now.boot_s, sent_s, ack.has_data
         self.switch.on_lease_ack(node, ack)
 
     def on_segment_stored(self, node: NodeId, number: int, now: Instant) -> None:
@@ -397,7 +401,7 @@ class PrimaryState:
             self._issue_configuration(replace(configuration, previous=None), now)
             return
         since_s = now.boot_s - self._config.lease_s
-        failing = self.lacks_second_disk or any(
+        failing = self._lacks_second_disk or any(
             peer.last_contact_s < since_s
             or (node in new.voters and not peer.replicating)
             or self._is_stalled(node, now)
@@ -439,7 +443,7 @@ class PrimaryState:
             for node in configuration.data_nodes
             if node in self._peers and all(one.node != node for one in online)
         ]
-        awaited = sum(now.boot_s - self._peers[node].last_contact_s < config.replace_after_s for node in away)
+        awaited = sum(now.boot_s - self._last_useful_s(node, now) < config.replace_after_s for node in away)
         quick = self._voter.contents.size_bytes <= config.quick_copy_bytes
         writes = self._choose_mode(service, online)
         if writes == "consistent" and self._advance_switch(service, now):
@@ -468,7 +472,7 @@ class PrimaryState:
             self.add_peer(plan.invited, now)
         self.settled = plan.complete
         # Without a second disk no change of voters could finish, so the volume first needs a non-voter.
-        if plan.voter_set == configuration.voter_set or self.lacks_second_disk:
+        if plan.voter_set == configuration.voter_set or self._lacks_second_disk:
             self._proposed_s = inf
         elif self._propose_change(plan.voter_set, non_voters, now):
             return
@@ -478,6 +482,13 @@ class PrimaryState:
         non_voters = non_voters[:NON_VOTERS_MAX]
         if sorted(non_voters) != sorted(configuration.non_voters):
             self._issue_configuration(replace(configuration, non_voters=non_voters), now)
+
+    def _last_useful_s(self, node: NodeId, now: Instant) -> float:
+        """Return when a node last responded or, if it responds but is stalled, last made progress."""
+        peer = self._peers[node]
+        return (
+            max(peer.behind_since_s, peer.progress_s) if self._is_stalled(node, now) else peer.last_contact_s
+        )
 
     def _choose_mode(self, service: Service, online: list[placement.VolumeCandidate]) -> Consistency:
         configuration = self.configuration
@@ -623,7 +634,7 @@ class PrimaryState:
         expiry.
         """
         kept = self._stored_segments()
-        awaited = [kept[node] for node in self._standbys if self._is_awaited(node, now)]
+        awaited = [kept[node] for node in self._peers if self._is_awaited(node, now)]
         if quorum.has_joint_quorum(self.configuration, self._nodes_at_revision(0)):
             # Even if this node alone is a quorum, wait for a second disk as long as there is one.
             stored = min(
@@ -632,10 +643,12 @@ class PrimaryState:
                 max(awaited, default=self.last_segment),
             )
             self.confirmed = max(self.confirmed, stored)
+        is_new = now.boot_s < self.began_s + self._config.lease_s
+        self._is_being_placed &= is_new and not self.settled
         until_s, closed = max(0.0, self._lease_start_s() + self._config.lease_s), ""
         if now.boot_s < until_s:
             self.leased_s = now.boot_s
-        if now.boot_s >= max(until_s, self.began_s + self._config.lease_s):
+        if now.boot_s >= until_s and not is_new:
             since_s = now.boot_s - self._config.lease_s
             silent = [
                 node
@@ -643,39 +656,60 @@ class PrimaryState:
                 if node in self._peers and self._peers[node].acked_s <= since_s
             ]
             closed = no_quorum_message(self._context, service, silent)
-        elif self.lacks_second_disk and now.boot_s >= self.began_s + self._config.lease_s:
-            reasons = {
-                node: self._peers[node].trouble if self._is_online(node) else ""
-                for node in self.configuration.data_nodes
-                if node in self._peers
-            }
-            closed = no_second_disk_message(self._context, service, reasons, self._standbys)
+        elif not is_new and (shortage := self._explain_missing_disks(service, now)):
+            closed = shortage
+        elif self._is_being_placed:
+            closed = "its volume replicas are being placed"
         elif self.confirmed < 0:
             closed = "its volume is being replicated to a quorum"
         elif self._is_unverified_after_sleep(now):
             closed = "this node was suspended and is checking whether it is still primary"
         return GateState(self.ballot, self.confirmed, until_s, closed)
 
-    def _is_awaited(self, standby: NodeId, now: Instant) -> bool:
-        """Return whether responses wait for a standby even if no quorum needs it.
+    def _explain_missing_disks(self, service: Service, now: Instant) -> str:
+        """Return why too few nodes store new writes for `min_replicas` 2, or "" if enough do."""
+        active = [node for node in self._standbys if not self._is_stalled(node, now)]
+        storing = {node: 0 for node in active if self._peers[node].stored_segment >= 0} | {
+            self._context.me: 0
+        }
+        if self.configuration.required_disks == 1 or quorum.durable_segment(self.configuration, storing) == 0:
+            return ""
+        reasons = {}
+        for node in (node for node in self.configuration.data_nodes if node in self._peers):
+            if node in self._standbys and node not in storing:
+                reasons[node] = "it is still catching up" if node in active else "its copy makes no progress"
+            elif node not in storing:
+                reasons[node] = self._peers[node].trouble if self._is_online(node) else ""
+        return too_few_disks_message(self._context, service, reasons)
 
-        In `consistent` mode they do, however far it lags, until it is silent or stalled. The first copy to a
-        non-voter is exempt, because it can take hours.
+    def _is_awaited(self, node: NodeId, now: Instant) -> bool:
+        """Return whether responses wait for another node even if no quorum needs it.
+
+        In `consistent` mode they wait for a standby however far it lags, until it is silent or stalled. Its
+        first copy is exempt, because that can take hours.
         """
+        peer, lease_s = self._peers[node], self._config.lease_s
         if not self.configuration.consistent:
-            return self.is_caught_up(standby, now)
-        peer = self._peers[standby]
-        is_copying = peer.stored_segment < 0 and standby not in self.configuration.voter_set.voters
-        is_silent = now.boot_s - peer.last_contact_s > self._config.lease_s
-        return not (is_copying or is_silent or self._is_stalled(standby, now))
+            return node in self._standbys and self.is_caught_up(node, now)
+        if node not in self._standbys:
+            # A voter needs a moment to start replicating from a new primary.
+            is_due = now.boot_s - self.began_s < lease_s and node in self.configuration.voter_set.voters
+            return is_due and not peer.trouble and self._is_online(node)
+        is_silent = now.boot_s - peer.last_contact_s > lease_s
+        return (peer.has_data or peer.stored_segment >= 0) and not (is_silent or self._is_stalled(node, now))
 
     def is_single_disk(self, now: Instant) -> bool:
         """Return whether new writes are acknowledged without waiting for any standby."""
         is_enough = quorum.durable_segment(self.configuration, {self._context.me: 0}) == 0
-        return is_enough and not any(self._is_awaited(node, now) for node in self._standbys)
+        return is_enough and not any(self._is_awaited(node, now) for node in self._peers)
 
     @property
-    def lacks_second_disk(self) -> bool:
+    def has_standby(self) -> bool:
+        """Whether any node accepts this primary's writes."""
+        return bool(self._standbys)
+
+    @property
+    def _lacks_second_disk(self) -> bool:
         """Whether `min_replicas` needs a standby, but none has the volume and stores new writes."""
         storing = [node for node, number in self._stored_segments().items() if number >= 0]
         return not quorum.has_min_replicas(self.configuration, storing)

@@ -19,7 +19,6 @@ from colla.core.contract.events import InternalEvent, VolumeStatusReceived
 from colla.core.contract.time import NEVER, Instant
 from colla.core.volumes import mode_switch, placement, quorum
 from colla.core.volumes.messages import (
-    FULL_REPLICAS_MAX,
     ReplicationLag,
     VolumeConfiguration,
     VolumeStatusQuery,
@@ -89,26 +88,23 @@ def no_quorum_message(context: Context, service: Service, missing: Iterable[Node
     )[:REASON_CHARS_MAX]
 
 
-def no_second_disk_message(
-    context: Context, service: Service, reasons: Mapping[NodeId, str], copying: Sequence[NodeId]
-) -> str:
-    """Return the message for a primary that has a quorum, but no standby that stores its writes.
+def too_few_disks_message(context: Context, service: Service, reasons: Mapping[NodeId, str]) -> str:
+    """Return the message for a primary that has its lease, but too few standbys that store its writes.
 
     Args:
-        reasons: Why each other volume replica refuses writes, or "" if it is offline or gave no reason.
-        copying: The standbys that are still receiving the volume.
+        reasons: Why each other volume replica does not store them, or "" if it is offline.
     """
-    causes = [
+    causes = "; ".join(
         f"{context.node_name(node)}: {why}" if why else f"switch on {context.node_name(node)}"
         for node, why in reasons.items()
         if quorum.is_eligible_voter(context, service.id, node)
-    ]
-    if copying:
-        cause = f"it is still being copied to {format_node_names(context, copying)}"
-    else:
-        cause = f"no other node stores them ({'; '.join(causes) or 'add a node with `colla invite`'})"
+    )
+    text = (
+        "each write needs two disks and a quorum, but too few other nodes store its volume "
+        f"({causes or 'add a node with `colla invite`'})"
+    )
     hint = f". To continue on one disk, {_manual_failover_hint(service)}"
-    return f"its volume needs two disks for each write, but {cause}"[: REASON_CHARS_MAX - len(hint)] + hint
+    return text[: REASON_CHARS_MAX - len(hint)] + hint
 
 
 def election_blocker(
@@ -149,11 +145,11 @@ def election_blocker(
     if quorum.can_recover_corrupt_primary(configuration, statuses):
         return ""
     obstacles = {
-        "the disk is full on {}. Free some space, or": [node for node in online if context.disk_full(node)],
-        "the disk of {} has lost data. Start the other nodes, or": [
+        "the disk is full on {}. Free some space": [node for node in online if context.disk_full(node)],
+        "the disk of {} has lost data. Wait until all other volume replicas are online": [
             node for node in statuses if node not in trusted
         ],
-        "its volume is on {}, where it is no longer allowed to run. Allow it again, or": [
+        "its volume is on {}, where it is no longer allowed to run. Allow it again": [
             node for node in missing if context.presence.is_present(node)
         ],
     }
@@ -161,9 +157,16 @@ def election_blocker(
         configuration, [node for node in online if not any(node in some for some in obstacles.values())]
     ):
         return ""
+    offline = [
+        node
+        for node in missing
+        if not context.presence.is_present(node) and quorum.is_eligible_voter(context, service.id, node)
+    ]
+    switch_on = f", or switch on {format_node_names(context, offline)}" if offline else ""
     for text, nodes in obstacles.items():
         if voting := [node for node in nodes if node in configuration.voting]:
-            return f"{text.format(format_node_names(context, voting))}, {_manual_failover_hint(service)}"
+            cause = text.format(format_node_names(context, voting))
+            return f"{cause}{switch_on}. To continue without them, {_manual_failover_hint(service)}"
     return no_quorum_message(context, service, missing)
 
 
@@ -334,7 +337,13 @@ class VolumeStatusCollector:
             for node, one in statuses.items()
             if one.contents.position != NO_POSITION or one.contents.branches
         )
-        nodes = dict.fromkeys((*(configuration.all_nodes if configuration else ()), *nodes_with_data))
+        # A removed or disallowed node may still be in the configuration, but it no longer counts.
+        listed = (
+            node
+            for node in (configuration.all_nodes if configuration else ())
+            if service is None or quorum.is_eligible_voter(self._context, service_id, node)
+        )
+        nodes = dict.fromkeys((*listed, *nodes_with_data))
         volume_replicas = _describe_replicas(nodes, configuration, answers, primary_response.lags)
         writes = (
             configuration.voter_set.consistency
@@ -438,7 +447,7 @@ def _describe_single_disk(context: Context, primary: NodeId) -> str:
 
 def _explain_low_min_replicas(service: Service, configuration: VolumeConfiguration) -> str:
     """Return why a `consistent` volume may acknowledge writes from one disk against its owner's settings."""
-    count = min(FULL_REPLICAS_MAX, service.volume_replicas)
+    count = placement.count_copies_for_two_disks(service)
     if len(configuration.full_replicas) < count:
         return f"{GUARANTEE_NOT_IN_FORCE} It rises to 2 once {count} nodes have stored the volume"
     return f"{GUARANTEE_NOT_IN_FORCE} It rises to 2 once a second node has caught up"

@@ -475,6 +475,7 @@ class VolumeVoter:
             leaving,
             lacks_keys,
             tuple(node for node in self.state.former_replicas if node not in listed),
+            self.contents.position != NO_POSITION,
         )
         if ack != self._last_ack and self.durable.promised == ballot:
             self._last_ack = ack

@@ -20,6 +20,7 @@ from colla.core.services.fault_tolerance import (
     ServiceForecast,
     forecast_failure,
     forecast_without_unstable_nodes,
+    is_current_replica,
     list_nodes_without_egress,
     list_unstable_nodes,
     list_unsupported_nodes,
@@ -127,7 +128,9 @@ def describe_absence(
     """
     stored = {one.node: one for one in volume.replicas if one.role in ("voter", "copy")} if volume else {}
     needed = volume.min_replicas if volume and stored.pop(core.identity.node, None) else 0
-    online = sorted(core.node_name(node) for node, one in stored.items() if one.contents and one.is_storing)
+    online = sorted(
+        core.node_name(node) for node, one in stored.items() if volume and is_current_replica(volume, one)
+    )
     offline = sorted(name for name in map(core.node_name, stored) if name not in online)
     if needed > max(1, len(online)):
         until = f" until {' or '.join(offline)} is back" if offline else ""

@@ -66,7 +66,9 @@ NAME_STEM_MAX: Final = 55
 
 routes = RouteTable()
 _READ_ERRORS = ("not_found", "no_volume", "not_allowed", "unreachable", "bad_volume_data", "object_lost")
-_RESTORE_ERRORS = (*_READ_ERRORS, "no_primary", "canceled", *WRITE_ERRORS)
+_RESTORE_ERRORS = (*_READ_ERRORS, "no_primary", "restore_unconfirmed", "canceled", *WRITE_ERRORS)
+_UNCONFIRMED_ERRORS = ("no_primary", "volume_unavailable", "unreachable")
+"""After these, the primary may have stored the restored contents, and may still replicate them."""
 
 
 class VolumeSource(NamedTuple):
@@ -469,6 +471,16 @@ async def _commit_at_end(
         await then()
 
 
+def _make_unconfirmed_error(name: str, cause: CollaError) -> CollaError:
+    return CollaError(
+        "restore_unconfirmed",
+        f"The restore of {name} was interrupted before enough nodes had stored it, so it may or may not take "
+        f"effect: {cause.message.removesuffix('.')}.",
+        f"Run the command again when `colla volume inspect {name}` shows no problem. To go back instead, "
+        f"choose the state from before the restore in `colla snapshot ls {name}`.",
+    )
+
+
 async def _restore_from(
     call: ApiCall[Any], service: Service, source: VolumeSource | TreeStream, new_secrets: Mapping[str, str]
 ) -> types.VolumeRestoreResponse:
@@ -490,7 +502,9 @@ async def _restore_from(
         else:
             source = _commit_at_end(call, source, lambda: _set_secrets(call, service, changed))
         undo_branch = await _replace_contents(call, service, source)
-    except CollaError:
+    except CollaError as error:
+        if call.operation.committed and error.code in _UNCONFIRMED_ERRORS:
+            raise _make_unconfirmed_error(call.core.display_name(service), error) from error
         if call.operation.committed:
             await _set_secrets(call, service, {name: current[name] for name in changed if name in current})
         raise
@@ -584,7 +598,7 @@ async def _rollback(call: ApiCall[types.RollbackRequest]) -> types.RollbackRespo
     except CollaError as error:
         hint = f"To retry, run `colla snapshot restore {name} --at {snapshot.name}`."
         raise CollaError(
-            error.code, f"The version was rolled back, but the volume was not restored. {error}", hint
+            error.code, f"The version was rolled back, but the restore did not complete. {error}", hint
         ) from None
     return types.RollbackResponse(name, before.version, undo_branch, warning, changes)
 
@@ -634,7 +648,7 @@ async def _clone_volume(call: ApiCall[types.VolumeCloneRequest]) -> types.Servic
     )
     if found.snapshot and before and found.snapshot.metadata.version <= before.version:
         specification = with_program(specification, before)
-    clone_volume = VolumeSpec(volume.paths, "available", 1, volume.exclude, volume.max_size_bytes)
+    clone_volume = VolumeSpec(volume.paths, "available", 1, volume.exclude, volume.max_size_bytes, "owner")
     # Isolate the clone. Otherwise it could resend old mail or write to the services that the original uses.
     specification = replace(
         specification, name=name, volume=clone_volume, public=False, domains=(), uses=(), used_by=()
