@@ -122,7 +122,7 @@ class TrafficMonitor(HostObserver):
     def on_effect(self, host: SimHost, effect: Effect) -> None:
         if isinstance(effect, SendToPeer):
             self.sent[host.name] = self.sent.get(host.name, 0) + 1
-        elif isinstance(effect, Notify) and effect.notice.kind == "node_absent":
+        elif isinstance(effect, Notify) and effect.notice.kind == "node_offline":
             self.absences.append((self._group.world.now_s, host.name, effect.notice.node))
             self.false_absences += self._group.get_host(effect.notice.node).is_up
 

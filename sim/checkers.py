@@ -526,9 +526,9 @@ class ChurnMonitor(HostObserver):
             case LaunchReplica(replica=replica, specification=specification):
                 if replica not in host.environment.replicas:
                     self.launches.append(f"{specification.name} on {host.name} at {now_s:.1f}")
-            case Notify(notice=notice) if notice.kind == "took_over":
+            case Notify(notice=notice) if notice.kind == "master_elected":
                 self.takeovers.append(f"{host.name} at {now_s:.1f}")
-            case Notify(notice=notice) if notice.kind == "node_absent":
+            case Notify(notice=notice) if notice.kind == "node_offline":
                 absent = self.group.get_host(notice.node)
                 if absent.is_up and self.group.network.is_connected(absent, host):
                     self.false_absences.append(f"{host.name} of {absent.name} at {now_s:.1f}")

@@ -588,7 +588,7 @@ class AdmissionWriter:
     def admit(self, host: SimHost) -> None:
         """Append the records that invite the host's owner and admit the host."""
         founder, group = self._founder, self._group
-        join_token = SecretKey(group.world.random(f"ticket/{host.name}").randbytes(32))  # pinned
+        join_token = SecretKey(group.world.random(f"invite/{host.name}").randbytes(32))
         member = group.get_owner(host)
         expires_s = self._wall_s + JOIN_TOKEN_EXPIRY_S
         self._write(JoinTokenBody(join_token.public, group.get_owner(founder).id, expires_s, False))

@@ -1166,7 +1166,7 @@ STEP_BY_EFFECT: dict[type[Effect], FailoverStep] = {
     SaveBranch: "aside",
     LaunchReplica: "launch",
 }
-VOTER_STATE_PREFIX = "pen/"  # pinned
+VOTER_STATE_PREFIX = "voter/"
 
 
 class TriggeredFault(Action, frozen=True, kw_only=True):

@@ -220,7 +220,7 @@ class SimVolumeStore:
     def __init__(self, host: VolumeHost, find_host: Callable[[NodeId], VolumeHost | None]) -> None:
         self.host = host
         self.find_host = find_host
-        self.rng = host.world.random(f"seats/{host.name}")  # pinned
+        self.rng = host.world.random(f"volumes/{host.name}")
         self.disk: dict[ServiceId, SimVolumeState] = {}
         self.programs: dict[ServiceId, SimProgram] = {}
         self.workload = VolumeWorkload()

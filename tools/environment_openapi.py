@@ -22,7 +22,6 @@ from colla.environments.protocol import (
     ProtocolErrorResponse,
 )
 from colla.environments.workload_api import TOKEN_HEADER, WORKLOAD_API_CALLS
-from colla.model.public_json import public_schemas
 
 OUTPUT_PATH: Final = Path(protocol.__file__).with_name("openapi.json")
 QUERY_SCHEMAS: Final[dict[str, dict[str, Any]]] = {
@@ -44,7 +43,7 @@ def document() -> dict[str, Any]:
     calls = [*CALLS.values(), *WORKLOAD_API_CALLS.values()]
     for call in calls:
         types += [call.response] if call.body is None else [call.response, call.body]
-    schemas, components = public_schemas(types, _REFERENCE)
+    schemas, components = msgspec.json.schema_components(types, ref_template=_REFERENCE)
     schema_of = dict(zip(map(str, types), schemas, strict=True))
     paths: dict[str, dict[str, Any]] = {}
     for call in calls:

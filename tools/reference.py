@@ -39,9 +39,8 @@ from colla.client.volumes import VolumeSettings
 from colla.core.contract import config
 from colla.environments import protocol, workload_api
 from colla.gateway.load_control import PublicGatewaySettings
-from colla.model import legacy_names, service
+from colla.model import service
 from colla.model.contribution import Contribution
-from colla.model.public_json import public_name
 from colla.node.api import ROUTES
 from colla.node.settings import BootstrapPeer, CustomEnvironmentConfig, NodeSettings
 from sim.network import NetworkProfile
@@ -144,10 +143,7 @@ def fields(struct: type[msgspec.Struct]) -> list[tuple[str, str, str]]:
             }
         annotations |= {name: type_text(kind) for name, kind in declared.items()}
     infos = {field.name: field for field in msgspec.structs.fields(struct)}
-    return [
-        (public_name(struct, info.encode_name), annotations[name], default_text(info))
-        for name, info in infos.items()
-    ]
+    return [(name, annotations[name], default_text(info)) for name, info in infos.items()]
 
 
 def settings_table(struct: type[msgspec.Struct], descriptions: dict[str, str]) -> str:
@@ -407,7 +403,7 @@ def node_event_kinds() -> list[str]:
                 first = call.args[1] if name == "NodeEventInfo" and len(call.args) > 1 else call.args[0]
                 if name in ("notify", "_notify", "LocalEvent", "NodeEventInfo"):
                     kinds |= dict.fromkeys(texts_of(first))
-    return sorted(legacy_names.EVENT_KINDS[kind] for kind in kinds)
+    return sorted(kinds)
 
 
 def texts_of(node: ast.expr) -> list[str]:
@@ -417,7 +413,7 @@ def texts_of(node: ast.expr) -> list[str]:
         case ast.IfExp(body=body, orelse=orelse):
             return [*texts_of(body), *texts_of(orelse)]
         case ast.JoinedStr(values=[ast.Constant(value="node_"), *_]):
-            return [f"node_{phase}" for phase in ("present", "suspected", "absent", "left")]
+            return [f"node_{phase}" for phase in ("online", "suspected", "offline", "left")]
         case _:
             return []
 

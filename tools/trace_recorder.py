@@ -36,9 +36,9 @@ import msgspec
 # --------------
 # A definition is found in any module of `SIMULATOR_PACKAGES`. Write `module.name` if the name is ambiguous.
 
-GENERATE_CHAOS_SCENARIO = ("compose", "generate_chaos_scenario")
+GENERATE_CHAOS_SCENARIO = ("generate_chaos_scenario",)
 """The function `(seed) -> scenario` that generates random faults."""
-GENERATE_VOLUME_SCENARIO = ("scenario_of", "generate_volume_scenario")
+GENERATE_VOLUME_SCENARIO = ("generate_volume_scenario",)
 """The function `(seed) -> scenario` that generates random faults for a service with a volume."""
 LOAD_SCENARIO = ("load_scenario",)
 """The function `(path) -> scenario`. The scenario's only enumeration field selects the election."""
@@ -58,21 +58,7 @@ CORE_PACKAGE = "colla.core"
 SIMULATOR_PACKAGES = ("src/colla/sim", "sim", "lab")
 SCENARIO_FILES = "tests/scenarios/files"
 
-RENAMED_CODES = {
-    "no_pen": "no_primary",  # pinned
-    "no_cut": "no_snapshot",
-    "no_room": "no_capacity",
-    "no_way": "no_route",
-    "keeps_nothing": "no_volume",
-    "data_closed": "volume_unavailable",
-    "bad_pass": "bad_token",
-    "not_sealed": "not_encrypted",
-    "folder_empty": "directory_empty",
-    "ticket_mangled": "invite_malformed",  # pinned
-    "ticket_too_long": "invite_too_long",  # pinned
-    "ticket_truncated": "invite_truncated",  # pinned
-    "ticket_version": "invite_version",  # pinned
-}
+RENAMED_CODES: dict[str, str] = {}
 """Error codes, event kinds and verdicts, old -> new. Both spellings count as the same string.
 
 Without `--ignore-text`, this does not apply inside messages, whose bytes must not change.

@@ -134,8 +134,11 @@ def test_values_their_order_and_message_tags_count(hash_effects: HashEffects) ->
     assert len(set(hashes)) == len(hashes)
 
 
-def test_a_renamed_error_code_equals_only_its_old_spelling(hash_effects: HashEffects) -> None:
-    codes = importlib.import_module("trace_recorder").RENAMED_CODES
+def test_a_renamed_error_code_equals_only_its_old_spelling(
+    hash_effects: HashEffects, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    codes = {"no_room": "no_capacity", "no_way": "no_route"}
+    monkeypatch.setattr(importlib.import_module("trace_recorder"), "RENAMED_CODES", codes)
     assert all(hash_effects(old) == hash_effects(new) for old, new in codes.items())
     assert len({hash_effects(old) for old in codes}) == len(codes)
 

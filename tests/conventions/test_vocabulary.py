@@ -1,7 +1,4 @@
-"""The project uses the standard terms of docs/reference/glossary.md, and each class name means one thing.
-
-Old words survive only where they are data: in wire tags, stored names and the tables that translate old keys.
-"""
+"""The project uses the standard terms of docs/reference/glossary.md, and each class name means one thing."""
 
 from __future__ import annotations
 
@@ -21,22 +18,17 @@ COINED_WORDS = re.compile(
     r"|catalogue|neighbour|materialiser)s?"
     r"|shelf|shelves|seated|mended|mending|stirred|mastery|masteries|entrusted|oddity|oddities|hunt|hunted"
 )
-# These files explain or translate the old words, or hold bytes that an earlier version wrote.
+# These files explain the old words, or hold arbitrary bytes.
 EXEMPT_PATHS = (
     "CHANGELOG.md",
     "docs/decisions/",
     "docs/reference/glossary.md",
     "fuzz/corpus/",
-    "src/colla/model/legacy_names.py",
     "tests/conventions/test_vocabulary.py",
     "tests/golden/0",
 )
-PINNED_TAG = re.compile(r'(\btag=|\bfield\(\s*name=)"[^"]*"')
-PINNED_LINE = re.compile("(#|//) pinned")
-"""Marks a line of code whose string literals are stored or sent, or are an old key under test."""
-STRING_LITERAL = re.compile(r""""[^"]*"|'[^']*'""")
-STORED_PATHS = re.compile(r"`[^` ]*(seats/|seat\.db|\.shelf|pen/)[^` ]*`")
-"""The stored names that documentation may quote, in backticks."""
+THIRD_PARTY_NAMES = {("src/colla/client/frameworks.py", "parcel")}
+"""The files that name another project whose name is one of the words, each with that name."""
 DIRECTORIES = (
     *(".ci", ".github", "benchmarks", "demo", "docs", "examples"),
     *("fuzz", "lab", "sim", "src", "tests", "tools"),
@@ -52,12 +44,9 @@ def find_coined_words(text: str) -> list[str]:
 
 
 def find_violations(text: str) -> Iterator[tuple[int, str]]:
-    """Yield the line number and the word for each coined word in `text` that is not a pinned name."""
-    for pattern in (PINNED_TAG, STORED_PATHS):
-        text = pattern.sub(lambda match: "\n" * match[0].count("\n"), text)
+    """Yield the line number and the word for each coined word in `text`."""
     for number, line in enumerate(text.split("\n"), 1):
-        checked = STRING_LITERAL.sub("", line) if PINNED_LINE.search(line) else line
-        yield from ((number, word) for word in find_coined_words(checked))
+        yield from ((number, word) for word in find_coined_words(line))
 
 
 def list_project_files(root: Path) -> Iterator[Path]:
@@ -78,7 +67,11 @@ def test_no_file_uses_a_coined_word(root: Path) -> None:
         found += [f"{name}: {word} (in the path)" for word in find_coined_words(name)]
         if path.suffix not in BINARY_SUFFIXES:
             text = path.read_text("utf-8", errors="replace")
-            found += [f"{name}:{number}: {word}" for number, word in find_violations(text)]
+            found += [
+                f"{name}:{number}: {word}"
+                for number, word in find_violations(text)
+                if (name, word) not in THIRD_PARTY_NAMES
+            ]
     assert checked > 500
     assert not found, "Use the terms of docs/reference/glossary.md instead of:\n" + "\n".join(found)
 
@@ -90,14 +83,11 @@ def test_no_file_uses_a_coined_word(root: Path) -> None:
         ("SEATS_MAX = open_door()", ["seats", "door"]),
         ("The couriers mended it.", ["couriers", "mended"]),
         ('error("none has taken the pen")', ["pen"]),
-        ('seat = "seat.db"  # pinned', ["seat"]),
-        ('class Prepare(Message, tag="PenAsk"): ...', []),
-        ('replicas: int = msgspec.field(\n    name="seats"\n)', []),
-        ("The file is `seats/ID/seat.db`.", []),
+        ('class Prepare(Message, tag="PenAsk"): ...', ["pen"]),
         ("open, pending, amend, their", []),
     ],
 )
-def test_coined_words_are_found_except_in_pinned_names(text: str, expected: list[str]) -> None:
+def test_coined_words_are_found_in_names_and_strings(text: str, expected: list[str]) -> None:
     assert [word for _, word in find_violations(text)] == expected
 
 

@@ -138,9 +138,9 @@ async def test_a_node_reads_a_golden_data_directory(golden: GoldenDirectory, age
 
 
 async def test_a_node_leaves_a_newer_volume_replica_alone(golden: GoldenDirectory) -> None:
-    (path,) = golden.path.glob("seats/*/seat.db")  # pinned
+    (path,) = golden.path.glob("volumes/*/store.db")
     with contextlib.closing(sqlite3.connect(path)) as database:
-        database.executescript("PRAGMA user_version = 99; ALTER TABLE cover RENAME TO metadata")
+        database.executescript("PRAGMA user_version = 99; ALTER TABLE metadata RENAME TO other")
     before = path.read_bytes()
     async with golden.run_node() as (_, client):
         await client.activate("notes")

@@ -24,7 +24,7 @@ def test_clock_that_differs_from_majority_is_reported_until_fixed(new_scenario):
     group[2].clock.jump(7 * 86400.0)
     group.run(40.0)
     assert all(skewed_nodes(node) == [group[2].node] for node in group.hosts)
-    (text,) = event_texts(group[2], "clock_wrong")
+    (text,) = event_texts(group[2], "clock_skew")
     assert "This node's clock is 7 days ahead" in text
     group[2].clock.jump(-7 * 86400.0)
     group.run_until(lambda: not any(map(skewed_nodes, group.hosts)), 15.0, "all agree")
@@ -40,7 +40,7 @@ def test_restarts_from_old_disk_are_not_reported_as_duplicate_key(new_scenario):
         group[2].restore_disk(old, {})
         group[2].start()
         group.run(5.0)
-    assert not any(event_texts(node, "key_runs_twice") for node in group.hosts)
+    assert not any(event_texts(node, "duplicate_node_key") for node in group.hosts)
 
 
 def test_object_is_reported_lost_only_while_no_online_node_has_it(new_scenario):

@@ -59,4 +59,10 @@ def test_rotation_is_suggested_for_exposed_secrets_until_done() -> None:
     assert after(SetSecrets(anywhere, (("KEY", SecretText("two")),))) == []
     assert after(RemoveNode(laptop.node, "stolen")) == ["open", "pinned"]
     kinds = [kind for _, kind, _ in audit_entries(ada.core.membership.roster)]
-    assert sorted(kinds) == ["founded", *["joined"] * 4, "removed", "removed", "retired"]
+    assert sorted(kinds) == [
+        "group_created",
+        *["joined"] * 4,
+        "member_removed",
+        "member_removed",
+        "node_removed",
+    ]

@@ -198,4 +198,4 @@ def test_explanation_does_not_call_an_unready_replica_running() -> None:
     group.run(2.0)
     assert verdicts() == ["starting"]
     group.run(5.0)
-    assert verdicts() == ["runs"]
+    assert verdicts() == ["running"]

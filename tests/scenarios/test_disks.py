@@ -199,7 +199,7 @@ def test_slow_disk_does_not_trigger_failure_detection(new_scenario):
         group.run(4.0)
         assert group.count_serving(web) >= 3
     absences = [
-        notice.text for node in group.hosts for _, notice in node.notices if notice.kind == "node_absent"
+        notice.text for node in group.hosts for _, notice in node.notices if notice.kind == "node_offline"
     ]
     assert not absences
     scenario.settle(120.0)

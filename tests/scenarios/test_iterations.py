@@ -71,7 +71,7 @@ def test_unanswered_probe_is_evaluated_in_the_same_iteration() -> None:
     for one in group.get_up_hosts():
         entry = one.core.presence.entry(group[5].node)
         assert entry is not None
-        assert entry.phase is PresencePhase.ABSENT, one.name
+        assert entry.phase is PresencePhase.OFFLINE, one.name
 
 
 def test_live_nodes_are_not_suspected() -> None:

@@ -207,7 +207,7 @@ def test_flapping_dispatcher_does_not_regain_mastership(new_scenario):
         taken_over += group.get_masters(web) != [flapping]
     scenario.settle(60.0)
     assert taken_over == 4, "who comes and goes does not rule"
-    took_over = sum(notice.kind == "took_over" for node in group.hosts for _, notice in node.notices)
+    took_over = sum(notice.kind == "master_elected" for node in group.hosts for _, notice in node.notices)
     assert took_over <= 6, "handovers without end"
 
 
@@ -239,7 +239,7 @@ def test_stalled_master_steps_down(new_scenario):
     master = group.get_master(web)
     master.stall(3.0)
     group.run(4.5)
-    assert any(notice.kind == "stepped_down" for _, notice in master.notices)
+    assert any(notice.kind == "master_stepped_down" for _, notice in master.notices)
     scenario.settle(TRIMMED_S)
 
 

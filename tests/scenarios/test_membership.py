@@ -91,5 +91,5 @@ def test_join_token_is_revoked_when_inviter_becomes_guest(new_scenario):
     group.call(group[0], SetMemberRole(member_of(group, group[1]), Role.GUEST))
     joiner.start()
     refused = group.call(joiner, join)
-    assert isinstance(refused, RequestRefusal) and refused.code == "ticket_revoked"  # pinned
+    assert isinstance(refused, RequestRefusal) and refused.code == "invite_revoked"
     assert not belongs(group[0], joiner)

@@ -334,7 +334,7 @@ def test_each_group_event_is_recorded_once(new_scenario):
     assert kinds.count("joined") == 5 and kinds.count("created") == 1
     texts = [text for _, text, _ in events_seen["n0"]]
     assert "m4 joined with n4" in texts and "m0 added the node n5" in texts
-    assert "repaired" in kinds and "runs" in kinds
+    assert "repaired" in kinds and "replica_ready" in kinds
 
 
 def test_writes_after_a_members_removal_are_discarded(new_scenario):
@@ -361,7 +361,9 @@ def test_writes_after_a_members_removal_are_discarded(new_scenario):
         assert received(group, node) == [b'"before"']
     events_seen = group.call(group[3], ListEvents(topics=("group",)))
     assert isinstance(events_seen, EventPage)
-    assert [event.text for event in events_seen.events if event.kind == "removed"] == ["m0 removed m4: rude"]
+    assert [event.text for event in events_seen.events if event.kind == "member_removed"] == [
+        "m0 removed m4: rude"
+    ]
 
 
 def test_the_same_seed_gives_the_same_trace(new_scenario):

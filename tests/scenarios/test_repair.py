@@ -171,7 +171,7 @@ def test_short_stalls_do_not_trigger_failure_detection(new_scenario):
         group.run(rng.uniform(2.5, 4.0))
         assert group.count_serving(web) >= 3
     absences = [
-        notice.text for node in group.hosts for _, notice in node.notices if notice.kind == "node_absent"
+        notice.text for node in group.hosts for _, notice in node.notices if notice.kind == "node_offline"
     ]
     assert not absences
     scenario.settle(60.0)

@@ -128,7 +128,7 @@ def test_missing_replicas_are_reported_and_explained_per_node(new_scenario):
     assert (why.wanted, why.running, why.master) == (7, 5, group.get_master(web).node)
     assert "2 of 7 replicas are missing" in " ".join(why.history)
     verdicts = {group.get_host(line.node).name: line.verdict for line in why.lines}
-    assert verdicts == {**dict.fromkeys(("n0", "n1", "n2", "n3", "n4"), "runs"), "n5": "unfit"}
+    assert verdicts == {**dict.fromkeys(("n0", "n1", "n2", "n3", "n4"), "running"), "n5": "ineligible"}
 
 
 @pytest.mark.parametrize(("nodes", "replicas", "least"), [(5, 3, 3), (3, 3, 2), (1, 1, 0)])

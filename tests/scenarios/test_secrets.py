@@ -166,7 +166,7 @@ def test_each_shared_key_is_audited_once():
     )
     group.run(2.0)
     events = group.call(runners[1], ListEvents()).events
-    given = [one for one in events if one.kind == "keys_given" and one.author == owner.node]
+    given = [one for one in events if one.kind == "secret_keys_shared" and one.author == owner.node]
     assert sorted(one.about_node for one in given) == sorted(3 * [one.node for one in runners])
     assert all(one.service == service and "PASSWORD" in one.text for one in given)
 

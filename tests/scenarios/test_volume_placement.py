@@ -172,7 +172,7 @@ def test_writes_continue_when_both_non_voters_suspend() -> None:
     laptops[1].start()
     group.run(15.0)
     wiki = StatefulService(group, consistency="consistent", min_replicas=1)
-    assert (wiki.nodes_with_role("voter"), wiki.nodes_with_role("copy")) == ({always}, set(laptops))
+    assert (wiki.nodes_with_role("voter"), wiki.nodes_with_role("non_voter")) == ({always}, set(laptops))
     assert len(wiki.describe_disks()) == 3
     for laptop in laptops:
         laptop.suspend()

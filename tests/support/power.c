@@ -17,7 +17,7 @@ static pthread_mutex_t turn = PTHREAD_MUTEX_INITIALIZER;
 static int begin(int file) {
     char link[64], path[4200] = {0};
     sprintf(link, "/proc/self/fd/%d", file);
-    if (readlink(link, path, 4096) < 0 || !(strstr(path, "/seat.db") || strstr(path, "/group.db")) || strstr(path, "-shm")) return -1; // pinned
+    if (readlink(link, path, 4096) < 0 || !(strstr(path, "/store.db") || strstr(path, "/group.db")) || strstr(path, "-shm")) return -1;
     int notes = open(strcat(path, ".unsynced"), O_WRONLY | O_CREAT | O_APPEND | O_CLOEXEC, 0600);
     if (notes >= 0) pthread_mutex_lock(&turn);
     return notes;

@@ -27,9 +27,9 @@ STOPPING_LOG_PREFIX = "stopping: "
 """The prefix of the node's log messages that `colla down` and `colla group leave` show to the user."""
 ARCHIVE_DIRECTORY = "left"
 NODE_KEY_NAME = "node.key"
-VOLUMES_NAME = "seats"  # pinned
+VOLUMES_NAME = "volumes"
 CONTAINER_RUNTIME_NAME = "run/container"
-CATALOGS_NAME = ".shelf"  # pinned
+CATALOGS_NAME = ".catalogs"
 NEW_GROUP_PREFIX = ".new-"
 """The prefix of a group directory while it is being created."""
 NODE_MODULE_ARGUMENTS = ("-P", "-m", "colla.node")

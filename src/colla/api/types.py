@@ -13,9 +13,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta
 
-from colla.model import legacy_names
 from colla.model.contribution import Contribution
-from colla.model.public_json import public_names
 from colla.model.service import SECRETS_MAX, SettingOrigins
 from colla.model.service import Specification as Specification
 from colla.model.service_settings import SettingChange
@@ -514,7 +512,6 @@ class ServiceExecRequest(msgspec.Struct, frozen=True):
     """The container to run in, if the service has several. Defaults to the one that serves its main port."""
 
 
-@public_names(legacy_names.EXEC_OUTPUT_FIELDS)
 class ServiceExecOutput(msgspec.Struct, frozen=True, omit_defaults=True):
     """One chunk of the output of a command that runs in a replica's environment.
 
@@ -527,8 +524,8 @@ class ServiceExecOutput(msgspec.Struct, frozen=True, omit_defaults=True):
 
     node: str
     text: str = ""
-    exit_code: int | None = msgspec.field(name="code", default=None)
-    error: str = msgspec.field(name="problem", default="")
+    exit_code: int | None = None
+    error: str = ""
 
 
 class ServiceLogLine(msgspec.Struct, frozen=True):
@@ -550,7 +547,6 @@ class ServiceLogLine(msgspec.Struct, frozen=True):
     text: str
 
 
-@public_names(legacy_names.REPLICA_STATS_FIELDS)
 class ReplicaStatsInfo(msgspec.Struct, frozen=True):
     """A replica's current resource usage. A value is None if the replica's node cannot measure it.
 
@@ -564,7 +560,7 @@ class ReplicaStatsInfo(msgspec.Struct, frozen=True):
     cpu_s: float | None
     memory_bytes: int | None
     processes: int | None
-    unpersisted_files: tuple[str, ...] = msgspec.field(name="unkept", default=())
+    unpersisted_files: tuple[str, ...] = ()
     """A sample of the files that the replica wrote outside a volume. They are lost when the replica stops."""
 
 
@@ -647,7 +643,6 @@ class ServiceChangeResponse(msgspec.Struct, frozen=True):
     release: int = 0
 
 
-@public_names(legacy_names.APP_VARIABLE_FIELDS)
 class AppVariable(msgspec.Struct, frozen=True):
     """A variable of a Compose file that the user can set when deploying.
 
@@ -659,10 +654,10 @@ class AppVariable(msgspec.Struct, frozen=True):
 
     name: str
     required: bool
-    no_default: bool = msgspec.field(name="lacking")
+    no_default: bool
     default: str
-    description: str = msgspec.field(name="about")
-    secret: bool = msgspec.field(name="private")
+    description: str
+    secret: bool
 
 
 class DashboardDeployRequest(msgspec.Struct, frozen=True):

@@ -222,7 +222,7 @@ class CaptureEngine:
         anything.
 
         The mode is `sqlite` if commits are being read from at least one SQLite write-ahead log, and otherwise
-        `cuts`, in which the service is suspended briefly to read its files.
+        `freeze`, in which the service is suspended briefly to read its files.
         """
         others = [
             f"{format_path(path)} {why}"
@@ -246,7 +246,7 @@ class CaptureEngine:
                 "persist it, deploy with `--volume .`"
             )
         return CaptureStatus(
-            "sqlite" if self.databases else "cuts",
+            "sqlite" if self.databases else "freeze",
             ("; ".join(reasons) or "the service has not written to a SQLite database") + CAPTURED_REMARK,
             f"{trouble} {self._attributes.report}".strip(),
         )

@@ -75,7 +75,7 @@ LOCAL_PREFIX: Final = b".colla-"
 """Names in the root that begin with this belong to one node's copy, and are never replicated."""
 WARM_MARKER, STAT_CACHE = LOCAL_PREFIX + b"warm", LOCAL_PREFIX + b"stat-cache"
 APP, HOME = "app", "home"
-OVER_LIMIT_ERROR: Final = "The volume exceeds its limit"  # pinned
+OVER_LIMIT_ERROR: Final = "The volume exceeds its limit"
 """How a sidecar's error starts while the files exceed the size limit and its reserve."""
 SIZE_LIMIT_FILE: Final = "size-limit"
 """A file beside the volume's root, out of the workload's reach, with the current `SizeLimit` in decimal."""
@@ -251,14 +251,14 @@ class CaptureStatus:
     """A message that tells the node, for display to users, how a volume's file changes are being captured.
 
     Attributes:
-        mode: `sqlite` if commits are read from SQLite's write-ahead log, or `cuts` if the service's processes
-            are briefly suspended to read their files.
+        mode: `sqlite` if commits are read from SQLite's write-ahead log, or `freeze` if the service's
+            processes are briefly suspended to read their files.
         reason: Why this mode is used.
         error: What is wrong and what to do, or "" if capture works.
     """
 
     mode: str
-    """`sqlite` for capture commit by commit without freezing, or `cuts` for capture with short freezes."""
+    """`sqlite` for capture commit by commit without freezing, or `freeze` for capture with short freezes."""
     reason: str = ""
     error: str = ""
     """A message for the service's owner that says what is wrong and what to do, or "" if nothing is."""

@@ -240,7 +240,7 @@ class CaptureSidecar:
 
     def _report_failure(self, connection: SidecarConnection, message: str) -> None:
         """Report an error to the node and back off. The next connection compares all files again."""
-        connection.send(CaptureStatus("cuts", error=message))
+        connection.send(CaptureStatus("freeze", error=message))
         connection.flush()
         select.select([WORKLOAD_EXIT_FD], [], [], FAILURE_BACKOFF_S)
 

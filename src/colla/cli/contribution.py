@@ -32,7 +32,6 @@ from colla.cli.output import (
 from colla.client import bubblewrap
 from colla.client.client import Client
 from colla.client.engine_probe import has_engine, probe_engine
-from colla.model import legacy_names
 from colla.model.contribution import (
     ALL_AGENTS,
     HOST_ROOT_ISOLATION,
@@ -60,7 +59,6 @@ ROOT_CONTAINERS_WARNING = (
     "breaks out of its container would control the computer and all files on it. Podman, rootless Docker and "
     "`userns-remap` do not have this risk."
 )
-STORED_LAN_PREFIX, LAN_PREFIX = legacy_names.LAN_GATEWAY_PREFIXES
 
 
 class HostResources(msgspec.Struct, frozen=True):
@@ -580,7 +578,7 @@ def _parse_gateway(text: str | None) -> str | None:
         raise typer.BadParameter(
             f"{text!r} must have the form ADDRESS:PORT, such as 0.0.0.0:8080", param_hint="--gateway"
         )
-    return STORED_LAN_PREFIX + port if text == LAN_PREFIX + port else text
+    return text
 
 
 def _parse_https_ports(text: str | None) -> tuple[int, ...] | msgspec.UnsetType | None:
@@ -676,8 +674,6 @@ def describe_contribution(contribution: Contribution) -> list[tuple[str, str]]:
     """Return the resources and limits that a node offers to its group, as (label, value) pairs to print."""
     members_text = "only you" if contribution.own_only else format_list(contribution.allowed_members, "any")
     gateway = contribution.gateway
-    if gateway.startswith(STORED_LAN_PREFIX):
-        gateway = LAN_PREFIX + gateway.removeprefix(STORED_LAN_PREFIX)
     agents = [str(agent) for agent in contribution.agents]
     upload = contribution.upload_bytes_per_s
     return [
@@ -874,10 +870,10 @@ def _ask_about_containers(out: CommandOutput, chosen: Contribution, host: HostRe
         out.note(f"It cannot: {engine}")
         return chosen
     is_host_root = engine.isolation == HOST_ROOT_ISOLATION
-    name = f"rootless {engine.name}" if engine.is_rootless else engine.name
+    name = f"rootless {engine.engine_name}" if engine.engine_is_rootless else engine.engine_name
     whose = "your own" if is_host_root else "the group's"
     question = f"Run {whose} containers and Compose apps with {name}?"
-    if not out.ask_yes_no(question, default=engine.name == "Podman" and engine.is_rootless):
+    if not out.ask_yes_no(question, default=engine.engine_name == "Podman" and engine.engine_is_rootless):
         return chosen
     chosen = msgspec.structs.replace(chosen, environments=(*chosen.environments, "container"))
     if is_host_root:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Annotated
 
+import msgspec
 import typer
 
 from colla.api.types import InstallersResponse, InviteInfo, InviteRequest, InviteResponse
@@ -14,7 +15,6 @@ from colla.cli.context import CommandContext
 from colla.cli.output import format_count, format_list, format_qr_code, format_time, parse_duration
 from colla.client.bundle import MAKE_HINT, format_requirements, is_shell_script, write_invite_file
 from colla.model.bundle_header import BUNDLE_PLATFORMS, WINDOWS_X86_64
-from colla.model.public_json import to_public
 
 INSTALL_LINE = "# Install colla from its source code first; see its README."
 EXPIRY_S_MAX = 366 * 24 * 3600.0
@@ -100,7 +100,9 @@ async def create_invite(
         else None
     )
     if context.out.json:
-        context.out.print_json({**to_public(response), "file": str(invite_file)} if invite_file else response)
+        context.out.print_json(
+            {**msgspec.to_builtins(response), "file": str(invite_file)} if invite_file else response
+        )
         return
     _print_invite(context, request, response, bundles, invite_file)
     if qr:

@@ -28,7 +28,6 @@ from colla.api.types import ApiError
 from colla.cli.advice import add_global_options
 from colla.cli.wrapping import COLUMN_GAP, fit_columns, wrap_words
 from colla.model.errors import CollaError
-from colla.model.public_json import encode_public
 from colla.model.text import escape_controls, escape_json_controls
 from colla.platforms.processes import HANGUP_SIGNAL
 
@@ -155,7 +154,7 @@ class CommandOutput:
 
     def print_json(self, value: Any) -> None:
         """Print `value` on stdout as one line of JSON."""
-        sys.stdout.write(escape_json_controls(encode_public(value).decode()) + "\n")
+        sys.stdout.write(escape_json_controls(msgspec.json.encode(value).decode()) + "\n")
         sys.stdout.flush()
 
     def print_result(self, value: Any, text: str) -> None:

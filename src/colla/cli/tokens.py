@@ -11,7 +11,6 @@ from colla.api.types import AccessTokenInfo, TokenCreateRequest, TokenCreateResp
 from colla.cli.command import parse_option
 from colla.cli.completion import complete_services
 from colla.cli.context import CommandContext
-from colla.cli.contribution import STORED_LAN_PREFIX
 from colla.cli.output import (
     CommandOutput,
     format_qr_code,
@@ -21,6 +20,7 @@ from colla.cli.output import (
     shorten_id,
 )
 from colla.client.client import Client
+from colla.model.contribution import LAN_ADDRESS
 
 NETWORK_LABELS = {"internet": "from anywhere", "lan": "on the LAN", "vpn": "in the VPN"}
 
@@ -143,7 +143,7 @@ async def _enable_lan_gateway(context: CommandContext, client: Client) -> None:
     question = "Let devices on this LAN reach public services, and other services with an access token?"
     if not node.contribution.gateway and context.out.ask_yes_no(question, default=True):
         await client.contribute(
-            replace(node.contribution, gateway=f"{STORED_LAN_PREFIX}{node.gateway.rpartition(':')[2]}")
+            replace(node.contribution, gateway=f"{LAN_ADDRESS}:{node.gateway.rpartition(':')[2]}")
         )
         context.out.note(
             "This node is now a LAN gateway. Turn this off with `colla node contribute --gateway none`."

@@ -37,10 +37,8 @@ from colla.client.compose.project import read_compose
 from colla.client.deploy_plan import DEFAULT_OPTIONS, DeployOptions, to_dns_label
 from colla.client.limited_call import call_with_limits
 from colla.client.starter_apps import ICON_NAME, StarterRecipe, hash_recipe, plan_starter_app, read_recipes
-from colla.model import legacy_names
 from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.formats import FORMAT_VERSION_KEY, FormatHeader, check_format_version
-from colla.model.public_json import public_names
 from colla.model.service import SHORT_DIGEST_CHARACTERS, AppOrigin
 
 CATALOG_VERSION: Final = 1
@@ -81,7 +79,6 @@ class _CatalogEntry(msgspec.Struct):
     logo: object = None
 
 
-@public_names(legacy_names.APP_FIELDS)
 class CatalogApp(msgspec.Struct, frozen=True):
     """An app template from a catalog, with the resources and inputs that it needs.
 
@@ -108,10 +105,10 @@ class CatalogApp(msgspec.Struct, frozen=True):
     compose: str = ""
     images: tuple[str, ...] = ()
     memory_bytes: int = 0
-    volumes: tuple[str, ...] = msgspec.field(name="keeps", default=())
+    volumes: tuple[str, ...] = ()
     generated: tuple[str, ...] = ()
-    variables: tuple[AppVariable, ...] = msgspec.field(name="questions", default=())
-    unsupported: tuple[str, ...] = msgspec.field(name="refused", default=())
+    variables: tuple[AppVariable, ...] = ()
+    unsupported: tuple[str, ...] = ()
     category: str = OTHER_CATEGORY
     icon: str = ""
     starter: bool = False

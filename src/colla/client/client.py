@@ -29,7 +29,6 @@ from colla.api.release_phase import ReleasePhaseInfo
 from colla.http_head import HEAD_END, HttpResponseHead, encode_head, parse_response_head
 from colla.model.contribution import Contribution
 from colla.model.errors import CollaError
-from colla.model.public_json import decode_public, encode_public
 from colla.platforms.local_sockets import open_local_connection
 
 if TYPE_CHECKING:
@@ -137,7 +136,7 @@ class Client:
                 "timeout", "The local node did not respond in time.", "Check its log with `colla node logs`."
             ) from None
         change.answered = True
-        return decode_public(raw, kind)
+        return msgspec.json.decode(raw, type=kind)
 
     async def _stream_json_lines(
         self, method: str, path: str, kind: type[T], body: Any = None, *, query: dict[str, str] | None = None
@@ -149,7 +148,7 @@ class Client:
                 *lines, rest = (rest + chunk).split(b"\n")
                 for line in lines:
                     if line.strip():
-                        yield decode_public(line, kind)
+                        yield msgspec.json.decode(line, type=kind)
 
     async def _stream_response(
         self, method: str, path: str, body: Any, query: dict[str, str] | None, operation: str = ""
@@ -163,7 +162,7 @@ class Client:
             raise CollaError(
                 "closed", "The client is not open.", "Use `async with Client(directory) as client`."
             )
-        data = b"" if body is None else encode_public(body)
+        data = b"" if body is None else msgspec.json.encode(body)
         target = f"/{types.API_VERSION}/{path}" + (f"?{urlencode(query)}" if query else "")
         headers = {"Host": "colla", "Connection": "close", types.TOKEN_HEADER: self._token}
         headers |= {"Content-Type": "application/json", "Content-Length": str(len(data))}

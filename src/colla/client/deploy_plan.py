@@ -52,13 +52,11 @@ from colla.client.wheels import (
     bundle_wheels_for_group,
     find_package_requirements,
 )
-from colla.model import legacy_names
 from colla.model.errors import CollaError
 from colla.model.ids import check_name
 from colla.model.manifest import EMPTY_DIRECTORY_MARKER, EXCLUDED_NAMES
 from colla.model.node_platform import NodePlatform, format_platforms
 from colla.model.processes import check_processes, get_main_worker, split_command, with_processes_label
-from colla.model.public_json import from_public
 from colla.model.service import (
     EGRESS_USE,
     JOB_TIMEOUT_S,
@@ -916,9 +914,7 @@ def _check_uses(uses: tuple[str, ...]) -> tuple[str, ...]:
 def _read_settings(directory: Path) -> CollaTomlSettings:
     path = directory / SETTINGS_NAME
     try:
-        table = msgspec.toml.decode(path.read_bytes())
-        _reject_renamed_keys(path, table)
-        return from_public(table, CollaTomlSettings)
+        return msgspec.convert(msgspec.toml.decode(path.read_bytes()), CollaTomlSettings)
     except OSError as error:
         raise CollaError(
             "unreadable", f"{path} cannot be read: {error.strerror}.", "Check its permissions."
@@ -928,23 +924,6 @@ def _read_settings(directory: Path) -> CollaTomlSettings:
 
         hint = suggest_toml_fix(str(error), CollaTomlSettings)
         raise CollaError("bad_colla_toml", f"{path} is invalid: {error}.", hint) from None
-
-
-def _reject_renamed_keys(path: Path, table: dict[str, Any]) -> None:
-    """Raise `CollaError("bad_colla_toml")` with all keys of the file that an earlier version of
-    colla used.
-    """
-    renames = []
-    for key, value in table.items():
-        new_key = legacy_names.COLLA_TOML_KEYS.get(key, key)
-        if new_key != key:
-            renames.append(f"`{key}` to `{new_key}`")
-        if isinstance(value, dict):
-            inner = legacy_names.COLLA_TOML_SECTION_KEYS.get(new_key, {})
-            renames += [f"`{key}.{old}` to `{new_key}.{inner[old]}`" for old in value if old in inner]
-    if renames:
-        message = f"{path} uses keys that were renamed."
-        raise CollaError("bad_colla_toml", message, f"Change {', '.join(renames)}.")
 
 
 def _read_secret_names(settings: CollaTomlSettings, environment: str) -> tuple[str, ...]:

@@ -17,14 +17,14 @@ class WorkingEngine(msgspec.Struct, frozen=True):
     """A container engine on which a test container has run.
 
     Attributes:
-        name: `Podman` or `Docker`.
+        engine_name: `Podman` or `Docker`.
         isolation: The isolation level of its containers, one of `contribution.ISOLATIONS`.
-        is_rootless: Whether the engine runs as an ordinary user.
+        engine_is_rootless: Whether the engine runs as an ordinary user.
     """
 
-    name: str = msgspec.field(name="engine_name")
+    engine_name: str
     isolation: str
-    is_rootless: bool = msgspec.field(name="engine_is_rootless", default=False)
+    engine_is_rootless: bool = False
 
 
 def has_engine() -> bool:

@@ -14,7 +14,6 @@ from msgspec import inspect
 
 from colla.api.types import ReplicaFailureInfo
 from colla.client.diagnosis import NAME_PATTERN
-from colla.model.public_json import public_name
 
 HEAD_BYTES: Final = 256
 EXEC_FAILURE: Final = re.compile(
@@ -137,5 +136,5 @@ def _list_keys(kind: inspect.Type) -> list[str]:
         return [key for each in kind.types for key in _list_keys(each)]
     if not isinstance(kind, inspect.StructType):
         return []
-    fields = {public_name(kind.cls, one.encode_name): one.type for one in kind.fields}
+    fields = {one.name: one.type for one in kind.fields}
     return [*fields, *(f"{name}.{key}" for name, inner in fields.items() for key in _list_keys(inner))]

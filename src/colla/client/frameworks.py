@@ -342,7 +342,7 @@ TOOLS_BY_LOCK_FILE: Final = {
 }
 SITE_BUILD_TOOL: Final = re.compile(
     r"\b(vite|vitepress|react-scripts|vue-cli-service|ng|astro|webpack|gatsby|docusaurus|eleventy|hexo"
-    r"|parcel)(?![\w./])"  # pinned: the name of a bundler
+    r"|parcel)(?![\w./])"
 )
 """Matches static site build tools. A start script that uses one runs a development server."""
 

@@ -15,7 +15,6 @@ import msgspec
 
 from colla.client.sizes import parse_size
 from colla.model.errors import CollaError
-from colla.model.public_json import from_public
 from colla.model.service import Specification, VolumeSpec
 
 APP_DIRECTORY = "/app"
@@ -81,7 +80,7 @@ def suggest_volume(specification: Specification, directory: str) -> str:
     """
     try:
         resolved = _resolve_volume_path(directory, specification.environment)
-        from_public({"paths": [resolved]}, VolumeSpec)
+        msgspec.convert({"paths": [resolved]}, VolumeSpec)
     except (CollaError, msgspec.ValidationError):
         return f"{directory} cannot be a volume. {format_data_hint(specification)}"
     if is_in_volume(specification, resolved):
@@ -182,7 +181,7 @@ def build_volume_spec(settings: VolumeSettings, environment: str, deployed: Path
         "min_replicas": settings.min_replicas,
     }
     try:
-        return from_public(fields, VolumeSpec)
+        return msgspec.convert(fields, VolumeSpec)
     except msgspec.ValidationError as error:
         hint = "Specify 1 to 16 directories (using letters, digits and . _ - + @) and 1 to 7 volume replicas."
         raise CollaError("bad_volume", f"The volume settings are invalid: {error}.", hint) from None

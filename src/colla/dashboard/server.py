@@ -33,7 +33,6 @@ from colla.api import types
 from colla.api.dashboard import DashboardFileRequest, DashboardSession
 from colla.dashboard.routes import ALLOWED_ROUTES, READ_ONLY_ROUTES
 from colla.model.errors import CollaError
-from colla.model.public_json import encode_public
 from colla.node.api.routes import ApiRoute, NodeComponents, respond_or_report_error, serve_route
 from colla.tasks import spawn_awaited
 
@@ -78,7 +77,7 @@ TERMINAL_FRAME_HEADERS: Final = SECURITY_HEADERS | {
 
 
 def _json_response(value: object) -> web.Response:
-    return web.Response(body=encode_public(value), content_type="application/json")
+    return web.Response(body=msgspec.json.encode(value), content_type="application/json")
 
 
 def _check_sender(request: web.BaseRequest, session: DashboardSession, *, is_websocket: bool) -> None:

@@ -55,7 +55,6 @@ from colla.environments.protocol import (
 )
 from colla.environments.runtime import RuntimeDirectory, kill, wait_for_process_exit
 from colla.model.ids import ReplicaId
-from colla.model.public_json import encode_public
 from colla.platforms import IS_WINDOWS
 from colla.platforms.local_http import create_local_connector
 from colla.platforms.processes import START_TIME_FACTOR, start_detached
@@ -341,7 +340,7 @@ class EnvironmentClient:
     ) -> ResponseType:
         call = CALLS[name]
         session = self._open_session()
-        data = None if body is None else encode_public(body)
+        data = None if body is None else msgspec.json.encode(body)
         try:
             async with asyncio.timeout(timeout_s) as call_timeout:
                 self._call_timeouts[id(call_timeout)] = call_timeout
@@ -402,7 +401,7 @@ class EnvironmentClient:
     ) -> AsyncIterator[LineType]:
         call = CALLS[name]
         session = self._open_session()
-        data = None if body is None else encode_public(body)
+        data = None if body is None else msgspec.json.encode(body)
         timeout = aiohttp.ClientTimeout(sock_read=STREAM_IDLE_TIMEOUT_S)
         path = call.path.replace("{replica}", replica)
         try:

@@ -456,7 +456,7 @@ class ProcessReplicaHandle(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     outer: ProcessIdentity
-    shim: ProcessIdentity = msgspec.field(name="bridge")
+    shim: ProcessIdentity
 
 
 class ProcessReplica:

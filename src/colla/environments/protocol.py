@@ -31,10 +31,8 @@ from typing import Annotated, Any, Final, Literal
 
 import msgspec
 
-from colla.model import legacy_names
 from colla.model.errors import CollaError
 from colla.model.ids import RANDOM_ID_BYTES, ReplicaId, parse_hex
-from colla.model.public_json import public_names
 from colla.model.service import LimitName, Specification
 
 PROTOCOL_VERSION: Final = 3
@@ -166,7 +164,6 @@ class EnvironmentHandshake(ProtocolStruct, frozen=True, kw_only=True):
     pid: int
 
 
-@public_names(legacy_names.WORKLOAD_API_FIELDS)
 class WorkloadApiAccess(ProtocolStruct, frozen=True, kw_only=True):
     """The sockets and the secret token with which a replica's program calls its node.
 
@@ -181,7 +178,7 @@ class WorkloadApiAccess(ProtocolStruct, frozen=True, kw_only=True):
 
     socket: str
     token: str
-    egress_socket: str = msgspec.field(name="ways", default="")
+    egress_socket: str = ""
     """The Unix socket for connections to the destinations in the specification's `uses`.
 
     Each connection begins with one line: the token, a space, and the destination. `network:internet` leads to
@@ -189,7 +186,6 @@ class WorkloadApiAccess(ProtocolStruct, frozen=True, kw_only=True):
     """
 
 
-@public_names(legacy_names.REPLICA_SPEC_FIELDS)
 class ReplicaSpec(ReplicaScopedStruct, frozen=True, kw_only=True):
     """Everything that an execution environment needs to run one replica of a service.
 
@@ -220,16 +216,16 @@ class ReplicaSpec(ReplicaScopedStruct, frozen=True, kw_only=True):
     `auto` finds it on `PORT`, on `COLLA_SOCKET` or on a port of its own. Only `fds` passes it a listening
     socket.
     """
-    contributed_cpus: float = msgspec.field(name="cpus_given", default=0.0)
+    contributed_cpus: float = 0.0
     """The CPU cores that the node's owner contributes, which the replica must not exceed. 0 means no cap."""
-    workload_api: WorkloadApiAccess | None = msgspec.field(name="group", default=None)
+    workload_api: WorkloadApiAccess | None = None
     """Access to the workload API and to the destinations that the service `uses`.
 
     Each used service gets a loopback port, announced in `COLLA_USES_NAME`. A program with egress connects as
     on any computer. Where an environment cannot offer that, it announces the egress proxy in
     `HTTPS_PROXY` and `HTTP_PROXY`.
     """
-    volume_dir: str = msgspec.field(name="kept", default="")
+    volume_dir: str = ""
     """The absolute path of the directory that holds the service's volume, or "" (capability `capture`).
 
     All replicas of the service on this node use the same directory, and only one runs at a time. The caller

@@ -86,7 +86,6 @@ from colla.environments.runtime import (
 )
 from colla.http_head import probe
 from colla.http_server import RedactingAppRunner
-from colla.model.public_json import decode_public
 from colla.model.service import HealthCheck, LimitName
 from colla.platforms.files import lock_exclusively, open_descriptor
 from colla.platforms.local_http import LocalSocketSite
@@ -1096,7 +1095,7 @@ def _json(value: ProtocolStruct, status: int = 200) -> web.Response:
 
 async def _parse_body(request: web.Request, kind: type[BodyType]) -> BodyType:
     try:
-        return decode_public(await request.read() or b"{}", kind)
+        return msgspec.json.decode(await request.read() or b"{}", type=kind)
     except msgspec.DecodeError as error:
         raise make_error(
             "body_malformed",

@@ -69,11 +69,10 @@ from colla.gateway.sign_in_pages import (
 )
 from colla.gateway.token_sessions import SESSION_PREFIX, create_session, read_session
 from colla.gateway.visitors import UNKNOWN_ADDRESS, Visitor, find_visitor
+from colla.model.contribution import LAN_ADDRESS
 from colla.model.errors import CollaError
 from colla.model.ids import ServiceId
 
-LAN_ADDRESS = "home"
-"""The listener address that stands for all current LAN addresses of this machine."""
 LOCAL_NAME = "colla.local"
 SERVICE_PORTS_MAX = 128
 

@@ -13,11 +13,9 @@ from typing import Annotated, Final
 import msgspec
 from msgspec import Meta
 
-from colla.model import legacy_names
 from colla.model.errors import CollaError
 from colla.model.ids import KEY_BYTES, MemberId
 from colla.model.kubernetes import KUBERNETES
-from colla.model.public_json import public_names
 from colla.model.service import BYTES_MAX, CPUS_MAX, SignedSpecification
 
 PORT_25_LABEL, PORT_25_VALUE = "colla.port-25", "yes"
@@ -60,9 +58,10 @@ class AgentKind(enum.StrEnum):
 
 
 ALL_AGENTS: tuple[AgentKind, ...] = tuple(AgentKind)
+LAN_ADDRESS = "lan"
+"""The address of a contributed gateway that stands for all current LAN addresses of the node."""
 
 
-@public_names(legacy_names.CONTRIBUTION_FIELDS, {"gateway": legacy_names.LAN_GATEWAY_PREFIXES})
 class Contribution(msgspec.Struct, frozen=True):
     """The agents and resources that one node offers to the group. The default runs only the user agent.
 
@@ -107,7 +106,7 @@ class Contribution(msgspec.Struct, frozen=True):
     memory_bytes: Annotated[int, Meta(ge=0, le=BYTES_MAX)] = 0
     disk_bytes: Annotated[int, Meta(ge=0, le=BYTES_MAX)] = 0
     environments: tuple[str, ...] = ()
-    allowed_members: tuple[str, ...] = msgspec.field(name="members", default=())
+    allowed_members: tuple[str, ...] = ()
     own_only: bool = False
     unsandboxed: bool = False
     replicas_max: Annotated[int, Meta(ge=0, le=CONTRIBUTED_REPLICAS_MAX)] = 64
@@ -118,10 +117,10 @@ class Contribution(msgspec.Struct, frozen=True):
     draining: bool = False
     paused: bool = False
     denied_members: tuple[str, ...] = ()
-    allowed_labels: tuple[tuple[str, str], ...] = msgspec.field(name="only_labels", default=())
+    allowed_labels: tuple[tuple[str, str], ...] = ()
     denied_labels: tuple[tuple[str, str], ...] = ()
-    min_isolation: str = msgspec.field(name="strangers", default="")
-    egress: bool | msgspec.UnsetType = msgspec.field(name="outgoing", default=msgspec.UNSET)
+    min_isolation: str = ""
+    egress: bool | msgspec.UnsetType = msgspec.UNSET
     exec: bool | msgspec.UnsetType = msgspec.UNSET
     awaits_sandbox: bool | msgspec.UnsetType = msgspec.UNSET
     """Whether to add the `process` environment as soon as bubblewrap works on this node."""
@@ -345,7 +344,7 @@ def check_policy(
         wanted = " or ".join(map(format_label, contribution.allowed_labels))
         return PolicyRefusal("label_not_allowed", f"the owner runs only services that request {wanted}")
     if specification.needs_egress and not contribution.allows_egress:
-        return PolicyRefusal("outgoing", "the owner does not allow Internet access from this node")
+        return PolicyRefusal("no_egress", "the owner does not allow Internet access from this node")
     for label in specification.labels.items():
         if label in contribution.denied_labels:
             return PolicyRefusal(

@@ -137,7 +137,7 @@ class FileManifest(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
 
 
 class DirectoryManifest(
-    msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag="folder"
+    msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag="directory"
 ):
     """Describes a stored directory, or one part of a large one.
 

@@ -17,14 +17,14 @@ from colla.model.keys import SIGNATURE_BYTES, SecretKey, verify
 from colla.model.memoize import memoized
 
 TOPIC_MEMBERSHIP = "membership"
-TOPIC_CATALOG = "catalogue"  # pinned
+TOPIC_CATALOG = "catalog"
 TOPIC_MESSAGES = "messages"
 TOPIC_RECEIPTS = "receipts"
 TOPIC_EVENTS = "events"
-TOPIC_GROUP_EVENTS = "happenings"  # pinned
+TOPIC_GROUP_EVENTS = "group_events"
 TOPIC_OBJECTS = "objects"
 TOPIC_PROGRAMS = "programs"
-TOPIC_ACCESS_TOKENS = "passes"
+TOPIC_ACCESS_TOKENS = "access_tokens"
 TOPIC_RELEASES = "releases"
 TOPIC_DOMAINS = "domains"
 TOPIC_ALERTS = "alerts"

@@ -13,11 +13,9 @@ from typing import Annotated, Literal, TypeVar
 import msgspec
 from msgspec import Meta
 
-from colla.model import legacy_names
 from colla.model.errors import CollaError
 from colla.model.ids import KEY, MemberId, NodeId, ObjectId, ServiceId
 from colla.model.node_platform import PLATFORMS_MAX, PlatformName
-from colla.model.public_json import public_names
 from colla.model.release_phase import ReleasePhase
 
 KIND_PATTERN = re.compile(r"[a-z0-9]([a-z0-9-]{0,30}[a-z0-9])?")
@@ -59,7 +57,6 @@ APP_DIGESTS_MAX = 128
 _ShortDigest = Annotated[str, Meta(max_length=SHORT_DIGEST_CHARACTERS)]
 
 
-@public_names(legacy_names.HEALTHCHECK_FIELDS)
 class HealthCheck(msgspec.Struct, frozen=True):
     """How to check that a replica is serving: by HTTP, by TCP, or with a command.
 
@@ -77,7 +74,7 @@ class HealthCheck(msgspec.Struct, frozen=True):
     """Whether to check that the endpoint accepts a TCP connection and keeps it open."""
     command: tuple[str, ...] = ()
     """A command that runs in the same isolation as the program. Exit status 0 is healthy."""
-    retries: Annotated[int, Meta(ge=1, le=1000)] = msgspec.field(name="failures_max", default=3)
+    retries: Annotated[int, Meta(ge=1, le=1000)] = 3
     """How many consecutive failed checks make a replica unhealthy."""
 
 
@@ -104,24 +101,21 @@ class ResourceLimits(msgspec.Struct, frozen=True):
         )
 
 
-@public_names(legacy_names.VOLUME_FIELDS)
 class VolumeSpec(msgspec.Struct, frozen=True):
     """A service's volume: the directories that persist across replicas and are replicated to other nodes."""
 
-    paths: Annotated[tuple[_Directory, ...], Meta(min_length=1, max_length=16)] = msgspec.field(
-        name="folders", default=("/data",)
-    )
+    paths: Annotated[tuple[_Directory, ...], Meta(min_length=1, max_length=16)] = ("/data",)
     """The absolute paths at which the service's programs see the persistent directories."""
-    consistency: Literal["consistent", "available"] | None = msgspec.field(name="writes", default=None)
+    consistency: Literal["consistent", "available"] | None = None
     """The consistency mode. With `consistent`, a response waits until a quorum has stored the writes before
     it. With `available`, the service keeps running on both sides of a partition. If unset, it is
     `consistent` from the time when three nodes that are online most of the time store it.
     """
-    replicas: Annotated[int, Meta(ge=1, le=VOLUME_REPLICAS_MAX)] = msgspec.field(name="seats", default=3)
+    replicas: Annotated[int, Meta(ge=1, le=VOLUME_REPLICAS_MAX)] = 3
     """How many nodes store the volume."""
-    exclude: Annotated[tuple[str, ...], Meta(max_length=64)] = msgspec.field(name="ignore", default=())
+    exclude: Annotated[tuple[str, ...], Meta(max_length=64)] = ()
     """Paths below the volume's directories that are not replicated."""
-    max_size_bytes: _Bytes = msgspec.field(name="bytes_max", default=10 * 1024**3)
+    max_size_bytes: _Bytes = 10 * 1024**3
     consistency_source: Literal["default", "owner"] | None = None
     """Who chose `consistency`; the node sets this. With `default`, `consistency` is only the initial mode,
     and the volume becomes `consistent` automatically. It is unset if an older version wrote it.
@@ -186,7 +180,6 @@ _ContainerPort = Annotated[int, Meta(ge=1, le=65535)]
 Condition = Literal["started", "healthy", "completed"]
 
 
-@public_names(legacy_names.MOUNT_FIELDS)
 class ContainerMount(msgspec.Struct, frozen=True, omit_defaults=True):
     """A file system that is mounted in a container at the absolute path `target`."""
 
@@ -206,7 +199,7 @@ class ContainerMount(msgspec.Struct, frozen=True, omit_defaults=True):
     """A directory in the service's files that populates an empty volume instead of the image's content."""
     no_copy: bool = False
     """Whether an empty volume stays empty instead of being populated from the image."""
-    has_secrets: bool = msgspec.field(name="filled", default=False)
+    has_secrets: bool = False
     """Whether the content is a single file whose secret placeholders are substituted."""
     mode: Annotated[int, Meta(ge=0, le=0o1777)] | None = None
     """The permission bits of a tmpfs, or of content that is a single file."""
@@ -216,7 +209,6 @@ class ContainerMount(msgspec.Struct, frozen=True, omit_defaults=True):
     """The size of a tmpfs, in bytes. With 0, only the container's memory limit applies."""
 
 
-@public_names(legacy_names.CONTAINER_FIELDS)
 class ContainerSpec(msgspec.Struct, frozen=True, omit_defaults=True):
     """One container of a pod. Settings that are omitted come from its image.
 
@@ -226,7 +218,7 @@ class ContainerSpec(msgspec.Struct, frozen=True, omit_defaults=True):
 
     name: _Host
     """The host name by which the pod's other containers reach this one."""
-    image_dir: _Path = msgspec.field(name="folder", default="")
+    image_dir: _Path = ""
     """The directory in the service's files that holds the container's image."""
     command: tuple[str, ...] = ()
     env: dict[str, str] = {}
@@ -235,7 +227,7 @@ class ContainerSpec(msgspec.Struct, frozen=True, omit_defaults=True):
 
     Where a value is 0, only the limit of the whole service applies.
     """
-    healthcheck: HealthCheck | None = msgspec.field(name="health", default=None)
+    healthcheck: HealthCheck | None = None
     """The container's health check.
 
     As in Docker, only `command` is used, and a check without one disables the image's check.
@@ -266,9 +258,7 @@ class ContainerSpec(msgspec.Struct, frozen=True, omit_defaults=True):
     """The container whose address and loopback interface this container shares."""
     extra_hosts: Annotated[dict[_Host, str], Meta(max_length=64)] = {}
     """Additional host names, mapped to their addresses."""
-    depends_on: Annotated[dict[_Host, Condition], Meta(max_length=PROGRAMS_MAX)] = msgspec.field(
-        name="after", default={}
-    )
+    depends_on: Annotated[dict[_Host, Condition], Meta(max_length=PROGRAMS_MAX)] = {}
     """The containers that must reach a condition before this one starts. `completed` means exit status 0."""
     restart: Literal["always", "on-failure", "no"] = "on-failure"
     """The restart policy. A container that fails and is not restarted, or that fails repeatedly, ends the
@@ -294,11 +284,10 @@ class ContainerSpec(msgspec.Struct, frozen=True, omit_defaults=True):
     """Kernel parameters. Only those of the container's own network namespace (`net.*`) are allowed."""
 
 
-@public_names(legacy_names.PORT_FIELDS)
 class ContainerPort(msgspec.Struct, frozen=True, omit_defaults=True):
     """A port that a container of a pod exposes."""
 
-    container: _Host = msgspec.field(name="program")
+    container: _Host
     number: Annotated[int, Meta(ge=0, le=65535)] = 0
     """The port on which the container listens.
 
@@ -346,7 +335,6 @@ class JobSpec(msgspec.Struct, frozen=True, omit_defaults=True):
     """The container of a pod in which the command runs, or "" for the main one."""
 
 
-@public_names(legacy_names.SPECIFICATION_FIELDS)
 class Specification(msgspec.Struct, frozen=True):
     """The user's definition of a service. The API, the records and the execution environments all use it."""
 
@@ -364,26 +352,24 @@ class Specification(msgspec.Struct, frozen=True):
     secrets: Annotated[tuple[str, ...], Meta(max_length=SECRETS_MAX)] = ()
     """The names of the secrets that must be set before the service can start."""
     limits: ResourceLimits = ResourceLimits()
-    healthcheck: HealthCheck = msgspec.field(name="health", default=HealthCheck())
+    healthcheck: HealthCheck = HealthCheck()
     stop_grace_s: _Seconds = 5.0
     public: bool = False
     domains: tuple[str, ...] = ()
     labels: dict[str, str] = {}
     """The labels that a node must have to run the service."""
-    volume: VolumeSpec | None = msgspec.field(name="keeps", default=None)
+    volume: VolumeSpec | None = None
     runs_on: AllowedNodes = AllowedNodes()
-    containers: Annotated[tuple[ContainerSpec, ...], Meta(max_length=PROGRAMS_MAX)] = msgspec.field(
-        name="programs", default=()
-    )
+    containers: Annotated[tuple[ContainerSpec, ...], Meta(max_length=PROGRAMS_MAX)] = ()
     """The containers of a pod, which one replica runs together within `limits`.
 
     If it is set, `command` and `env` are ignored.
     """
-    raw_tcp: bool = msgspec.field(name="raw", default=False)
+    raw_tcp: bool = False
     """Whether the service accepts raw TCP instead of only HTTP. It then gets no identity headers, and must
     not trust any that it receives.
     """
-    socket_activation: bool = msgspec.field(name="inherits_listener", default=False)
+    socket_activation: bool = False
     """Whether the program receives a listening socket, as with systemd's socket activation (`LISTEN_FDS`),
     instead of opening a port.
     """
@@ -392,9 +378,7 @@ class Specification(msgspec.Struct, frozen=True):
 
     Names are replaced by hexadecimal ids at deploy.
     """
-    allowed_origins: Annotated[tuple[_Origin, ...], Meta(max_length=16)] = msgspec.field(
-        name="origins", default=()
-    )
+    allowed_origins: Annotated[tuple[_Origin, ...], Meta(max_length=16)] = ()
     """Other web origins whose pages may call the service from a member's browser, with that member's
     identity.
     """
@@ -403,7 +387,7 @@ class Specification(msgspec.Struct, frozen=True):
 
     The first one that is not UDP receives requests to the service's name, and the service's health check.
     """
-    base_url: _Origin | None = msgspec.field(name="home", default=None)
+    base_url: _Origin | None = None
     """The fixed base URL that the program believes it has.
 
     Gateways rewrite between it and the URL that the client requested.
@@ -791,10 +775,10 @@ class EncryptedSecret(msgspec.Struct, frozen=True):
     name: str
     id: bytes
     keys: tuple[WrappedKey, ...]
-    ciphertext: bytes = msgspec.field(name="sealed")
+    ciphertext: bytes
     set_ms: int
     author: NodeId
-    membership_heads: tuple[bytes, ...] = msgspec.field(name="past", default=())
+    membership_heads: tuple[bytes, ...] = ()
 
 
 def is_secret_name(name: str) -> bool:

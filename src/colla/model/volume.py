@@ -174,7 +174,7 @@ class VolumeReplicaStatus(msgspec.Struct, frozen=True):
     """The status of one node that stores a volume or votes on its primary.
 
     Attributes:
-        role: A `voter` stores data and votes, a `copy` only stores data, and a `witness` only votes. A
+        role: A `voter` stores data and votes, a `non_voter` only stores data, and a `witness` only votes. A
             `former` one no longer receives writes.
         contents: What the node stores, or None if it did not respond.
         behind_segments: Its replication lag, in batches of writes.
@@ -185,7 +185,7 @@ class VolumeReplicaStatus(msgspec.Struct, frozen=True):
     """
 
     node: NodeId
-    role: Literal["voter", "copy", "witness", "former"]
+    role: Literal["voter", "non_voter", "witness", "former"]
     contents: VolumeContents | None
     behind_segments: int = 0
     behind_s: float = 0.0

@@ -64,7 +64,7 @@ def has_other_copy(
     """
     return any(
         one.node in others
-        and (one.role == "voter" or (one.role == "copy" and not as_voter))
+        and (one.role == "voter" or (one.role == "non_voter" and not as_voter))
         and one.contents is not None
         and one.contents.position.number > 0
         and one.contents.position >= wanted

@@ -19,7 +19,6 @@ from typing import Any
 from colla.api.paths import LOG_NAME
 from colla.api.types import NodeEventInfo
 from colla.core.contract.effects import LocalEvent
-from colla.model import legacy_names
 from colla.model.text import escape_controls
 from colla.tasks import format_traceback
 
@@ -104,7 +103,7 @@ class NodeEventLog:
         self.add(
             NodeEventInfo(
                 time.time(),
-                legacy_names.EVENT_KINDS[notice.kind],
+                notice.kind,
                 notice.text,
                 notice.service.hex(),
                 node_name or notice.node.hex(),

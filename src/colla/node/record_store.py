@@ -62,7 +62,7 @@ IDLE_S = 2.0
 """The write-ahead log is checkpointed after this long without writes."""
 CORRUPT_COPIES_MAX = 3
 """How many corrupt databases are retained for inspection. The oldest are deleted first."""
-REPAIRED_SUFFIX = ".mended"  # pinned
+REPAIRED_SUFFIX = ".repaired"
 """The suffix of a completely salvaged database that is about to replace the corrupt one."""
 DISK_FULL_REASON = "the disk is full"
 """The reason in a `PersistFailed` event when the disk is full."""
@@ -74,7 +74,7 @@ CREATE TABLE IF NOT EXISTS records (
     topic TEXT NOT NULL, slot BLOB NOT NULL, payload BLOB NOT NULL, signature BLOB NOT NULL, hash BLOB NOT NULL,
     PRIMARY KEY (topic, slot)
 );
-CREATE TABLE IF NOT EXISTS cells (
+CREATE TABLE IF NOT EXISTS local_entries (
     name TEXT NOT NULL PRIMARY KEY, value BLOB NOT NULL, hash BLOB NOT NULL
 );
 """  # noqa: E501 (SQLite stores this text)
@@ -305,7 +305,7 @@ class RecordStore:
         for row in connection.execute(f"SELECT {_RECORD_COLUMNS} FROM records"):
             topic, slot, payload, signature = _verify_row(row)
             durable.records[topic.decode(), slot] = SignedRecord(payload, signature)
-        for row in connection.execute(f"SELECT {_LOCAL_ENTRY_COLUMNS} FROM cells"):
+        for row in connection.execute(f"SELECT {_LOCAL_ENTRY_COLUMNS} FROM local_entries"):
             name, value = _verify_row(row)
             durable.local_entries[name.decode()] = value
         return durable
@@ -423,9 +423,9 @@ def _execute(connection: sqlite3.Connection, write: DiskWrite) -> None:
             connection.execute("DELETE FROM records WHERE topic = ? AND slot = ?", (topic, slot))
         case StoreLocalEntry(name=name, value=value):
             entry_row = (name, value, _hash(name.encode(), value))
-            connection.execute("INSERT OR REPLACE INTO cells VALUES (?, ?, ?)", entry_row)
+            connection.execute("INSERT OR REPLACE INTO local_entries VALUES (?, ?, ?)", entry_row)
         case DropLocalEntry(name=name):
-            connection.execute("DELETE FROM cells WHERE name = ?", (name,))
+            connection.execute("DELETE FROM local_entries WHERE name = ?", (name,))
         case _:
             assert_never(write)
 
@@ -452,7 +452,7 @@ def _salvage_rows(source: Path, into: Path) -> int:
         _make_tables(connection)
         connection.execute("BEGIN")
         salvaged = 0
-        for table, fields in (("records", _RECORD_COLUMNS), ("cells", _LOCAL_ENTRY_COLUMNS)):
+        for table, fields in (("records", _RECORD_COLUMNS), ("local_entries", _LOCAL_ENTRY_COLUMNS)):
             placeholders = ", ".join("?" * len(fields.split(",")))
             for row in readable_rows(source, table, fields):
                 with contextlib.suppress(_CorruptDatabaseError):

@@ -51,8 +51,8 @@ CONCURRENT_REQUESTS_MAX: Final = {
     "stats": 16,
     "exec": 8,
     "job": 8,
-    "endings": 16,
-    "room": 16,
+    "failures": 16,
+    "capacity": 16,
     "readiness": 16,
     "release": 16,
 }
@@ -72,8 +72,8 @@ class ReplicaRpcRequest(msgspec.Struct, frozen=True, omit_defaults=True):
     """A request to one node about its replicas of a service.
 
     Attributes:
-        method: The operation. `endings` lists recent failures, and `room` reports free capacity. These names
-            are part of the wire format. `readiness` concerns all services, and ignores `service`.
+        method: The operation. `failures` lists recent failures, and `capacity` reports free capacity.
+            `readiness` concerns all services, and ignores `service`.
         lines: For `logs`, how many past lines to send per replica. For `release`, which returns the output of
             the latest release phase, the number of the last line that the caller has.
         follow: For `logs`, whether to stream new lines too.
@@ -83,9 +83,7 @@ class ReplicaRpcRequest(msgspec.Struct, frozen=True, omit_defaults=True):
     """
 
     service: ServiceId
-    method: Literal["logs", "stats", "exec", "endings", "room", "readiness", "release", "job"] = (
-        msgspec.field(name="what")
-    )
+    method: Literal["logs", "stats", "exec", "failures", "capacity", "readiness", "release", "job"]
     lines: int = 0
     follow: bool = False
     command: tuple[str, ...] = ()
@@ -112,9 +110,9 @@ class ReplicaRpcFrame(msgspec.Struct, frozen=True, omit_defaults=True):
     stats: ReplicaStatsInfo | None = None
     output: ServiceExecOutput | None = None
     live: bool = False
-    error: str = msgspec.field(name="problem", default="")
-    failure: ReplicaFailureRecord | None = msgspec.field(name="ending", default=None)
-    capacity: ExecutorCapacity | None = msgspec.field(name="room", default=None)
+    error: str = ""
+    failure: ReplicaFailureRecord | None = None
+    capacity: ExecutorCapacity | None = None
     readiness: ReadinessReport | None = None
     error_code: str = ""
     job_run: int | None = None
@@ -232,7 +230,7 @@ class ReplicaRpc:
         The list is empty for a node that refuses or does not respond within two seconds.
         """
         responses = await asyncio.gather(
-            *(self._quick_call(node, ReplicaRpcRequest(service, "endings")) for node in nodes)
+            *(self._quick_call(node, ReplicaRpcRequest(service, "failures")) for node in nodes)
         )
         return {
             node: [line.failure for line in lines if line.failure]
@@ -245,7 +243,8 @@ class ReplicaRpc:
         Returns None if the node refuses or does not respond within two seconds.
         """
         return next(
-            (line.capacity for line in await self._quick_call(node, ReplicaRpcRequest(service, "room"))), None
+            (line.capacity for line in await self._quick_call(node, ReplicaRpcRequest(service, "capacity"))),
+            None,
         )
 
     async def fetch_readiness(self, node: NodeId) -> ReadinessReport | None:
@@ -519,7 +518,7 @@ class ReplicaRpc:
             # A job's command is part of the specification, so starting it needs no consent to exec.
             is_delegate = service and member and may_change(core.membership, member, *service.delegates)
             return "" if owns or is_delegate else "Only those who may change the service may start its jobs."
-        if not owns and (rpc_request.method not in ("room", "readiness") or member is None):
+        if not owns and (rpc_request.method not in ("capacity", "readiness") or member is None):
             if is_exec:
                 return "Only the service's owner and administrators may run commands in its replicas."
             return "Only the service's owner and administrators may read its logs and stats from other nodes."
@@ -550,7 +549,7 @@ class ReplicaRpc:
         """Yield the response frames for this node's replicas. Raises `CollaError` on failure."""
         core = self._core()
         name = core.node_name(core.identity.node)
-        if rpc_request.method == "room":
+        if rpc_request.method == "capacity":
             yield ReplicaRpcFrame(capacity=core.executor.capacity_for_update(rpc_request.service))
             return
         if rpc_request.method == "readiness":
@@ -563,7 +562,7 @@ class ReplicaRpc:
                 if stored.number > rpc_request.lines:
                     yield ReplicaRpcFrame(log=stored)
             return
-        if rpc_request.method == "endings":
+        if rpc_request.method == "failures":
             for failure in self._replicas.list_failures(rpc_request.service):
                 yield ReplicaRpcFrame(failure=failure)
             return

@@ -16,12 +16,10 @@ from msgspec import Meta
 
 from colla.api.paths import NODE_KEY_NAME, SETTINGS_NAME
 from colla.gateway.load_control import PublicGatewaySettings
-from colla.model import legacy_names
 from colla.model.contribution import ISOLATIONS, NO_CONTRIBUTION, Contribution
 from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.formats import FORMAT_VERSION_KEY, FormatHeader, check_format_version
 from colla.model.keys import SecretKey
-from colla.model.public_json import from_public, public_name, to_public
 from colla.node.durable_files import replace_file
 from colla.platforms import VOTES_BY_DEFAULT
 
@@ -104,9 +102,8 @@ def read_settings(directory: Path) -> NodeSettings:
         table = msgspec.toml.decode(path.read_bytes())
         check_format_version(path, msgspec.convert(table, FormatHeader).format_version, SETTINGS_VERSION)
         table.pop(FORMAT_VERSION_KEY, None)
-        _migrate_keys(table)
         _check_known_names(path, table)
-        return from_public(table, NodeSettings)
+        return msgspec.convert(table, NodeSettings)
     except FileNotFoundError:
         raise CollaError(
             "no_group",
@@ -145,20 +142,6 @@ def write_directory_version(directory: Path) -> None:
     replace_file(directory / DIRECTORY_VERSION_NAME, f"{DIRECTORY_VERSION}\n".encode())
 
 
-def _migrate_keys(table: dict[str, Any]) -> None:
-    """Rename the keys of format version 1, in place. The next write stores the new names.
-
-    An old key stays if the new key is present too, so that the conflict is reported instead of being hidden.
-    """
-    for section, renames in (
-        (table, legacy_names.SETTINGS_KEYS),
-        (table.get("contribution"), legacy_names.CONTRIBUTION_FIELDS),
-    ):
-        for old, new in renames.items():
-            if isinstance(section, dict) and old in section and new not in section:
-                section[new] = section.pop(old)
-
-
 def _check_known_names(path: Path, table: dict[str, Any]) -> None:
     """Raise `bad_settings` for an unknown key or isolation level, so that typos are not ignored.
 
@@ -177,7 +160,7 @@ def _check_keys(path: Path, value: object, kind: object, table_name: str) -> Non
         for item in value:
             _check_keys(path, item, get_args(kind)[0] if get_args(kind) else None, table_name)
     elif isinstance(value, dict) and isinstance(kind, type) and issubclass(kind, msgspec.Struct):
-        kinds = {public_name(kind, field.encode_name): field.type for field in msgspec.structs.fields(kind)}
+        kinds = {field.name: field.type for field in msgspec.structs.fields(kind)}
         for key, inner in value.items():
             if key not in kinds:
                 raise _unknown_name_error(
@@ -203,10 +186,7 @@ def write_settings(directory: Path, settings: NodeSettings) -> None:
         CollaError: `disk_full`, `unreadable` or another disk error.
     """
     header = msgspec.toml.encode(FormatHeader(SETTINGS_VERSION))
-    table = to_public(settings)
-    if settings.public_gateway == PublicGatewaySettings():
-        del table["public_gateway"]  # Earlier versions reject the table, which would prevent a rollback.
-    replace_file(directory / SETTINGS_NAME, header + msgspec.toml.encode(table))
+    replace_file(directory / SETTINGS_NAME, header + msgspec.toml.encode(settings))
 
 
 def apply_platform_defaults(contribution: Contribution) -> Contribution:

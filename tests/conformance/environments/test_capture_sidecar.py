@@ -314,7 +314,7 @@ def test_capture_is_transparent_to_database_operations(followed):
     assert followed.notes() == 2
     followed.confirm("note(db)")
     followed.confirm("assert db.execute('pragma journal_mode=delete').fetchone() == ('delete',); note(db)")
-    assert (followed.notes(), followed.node.status.mode) == (4, "cuts")
+    assert (followed.notes(), followed.node.status.mode) == (4, "freeze")
     assert "/data/db uses a rollback journal" in followed.node.status.reason
     followed.stop()
     followed.start()

@@ -140,7 +140,7 @@ async def test_exit_during_environment_downtime_is_reported(program_kind, launch
         await made.client.detach()
         program_of(tmp_path / "runtime").kill()
         (tmp_path / "runtime" / "replicas" / spec.replica / "scratch" / "home" / "end").touch()
-        shim = handle["bridge"][0]
+        shim = handle["shim"][0]
         await eventually(lambda: gone(shim))
         client = await launcher(program_kind, tmp_path / "runtime")
         status = await client.wait(spec.replica_id, 10.0)
@@ -159,12 +159,12 @@ async def test_a_reused_process_id_is_not_taken_for_the_replica(program_kind, la
         handle = msgspec.json.decode((await made.status(spec)).handle)
         await made.client.detach()
         program_of(tmp_path / "runtime").kill()
-        psutil.Process(handle["bridge"][0]).kill()
+        psutil.Process(handle["shim"][0]).kill()
         # Simulate a reboot, after which another process has the same pid.
         record = tmp_path / "runtime" / "replicas" / spec.replica / "record.json"
         content = msgspec.json.decode(record.read_bytes())
         innocent = subprocess.Popen(["sleep", "600"])
-        handle["outer"][0] = handle["bridge"][0] = innocent.pid
+        handle["outer"][0] = handle["shim"][0] = innocent.pid
         record.write_bytes(msgspec.json.encode(content | {"handle": msgspec.json.encode(handle).decode()}))
         try:
             client = await launcher(program_kind, tmp_path / "runtime")
@@ -190,7 +190,7 @@ async def test_interrupted_launch_is_cleaned_up(program_kind, launcher, bench_of
         record.write_bytes(msgspec.json.encode(content))
         client = await launcher(program_kind, tmp_path / "runtime")
         assert await client.list() == ()
-        assert gone(handle["bridge"][0])
+        assert gone(handle["shim"][0])
         await client.detach()
 
 
@@ -198,7 +198,7 @@ async def test_killing_the_shim_kills_the_whole_replica(program_kind, launcher, 
     async with bench(bench_of, launcher, program_kind, tmp_path) as made:
         spec = made.make_spec()
         await made.start_until_ready(spec)
-        shim = psutil.Process(msgspec.json.decode((await made.status(spec)).handle)["bridge"][0])
+        shim = psutil.Process(msgspec.json.decode((await made.status(spec)).handle)["shim"][0])
         below = shim.children(recursive=True)
         assert below
         shim.kill()

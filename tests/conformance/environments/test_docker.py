@@ -79,7 +79,7 @@ async def test_probe_reports_the_isolation_level(host: ContainerNode) -> None:
     rootless = host.docker.mode == "rootless"
     assert await run_python(host, "-c", PROBE) == (
         0,
-        f"WorkingEngine(name='Docker', isolation='{level}', is_rootless={rootless})\n",
+        f"WorkingEngine(engine_name='Docker', isolation='{level}', engine_is_rootless={rootless})\n",
     )
     assert list_containers(host) == [] and host.docker.engine.call("GET", "/images/json") == []
 

@@ -128,7 +128,7 @@ async def home(bench: ContainerHarness) -> tuple[Any, ReplicaPaths]:
 async def test_containers_resolve_names_within_their_networks(home: tuple[Any, ReplicaPaths]) -> None:
     replica, place = home
     assert await page(place.endpoint) == "web"
-    asking = b'{"program":"%s","number":80,"protocol":"tcp"}\n'
+    asking = b'{"container":"%s","number":80,"protocol":"tcp"}\n'
     reached = [await page(place.ports, asking % name) for name in (b"db", b"proxy", b"web")]
     assert reached == ["db", "", ""], "neither what is no way in, nor past who says who asks"
     said = await run_in(replica, "web", "wget -qO- http://db http://proxy; nslookup -type=a DB | grep 172.29")

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 from aiohttp import web
 from api_samples import Samples
@@ -18,7 +19,6 @@ from typer.testing import CliRunner, Result
 
 from colla.api import types
 from colla.cli.app import build_cli
-from colla.model.public_json import encode_public
 
 app = build_cli()
 TOKEN = "the-token"
@@ -82,13 +82,13 @@ class FakeNode:
         if isinstance(response, types.ApiError):
             return _json(response, 400)
         if path == "node/events" or path.endswith(("/follow", "/logs")):
-            lines = b"".join(encode_public(each) + b"\n" for each in response)
+            lines = b"".join(msgspec.json.encode(each) + b"\n" for each in response)
             return web.Response(body=lines, content_type="application/x-ndjson")
         return _json(response)
 
 
 def _json(value: Any, status: int = 200) -> web.Response:
-    return web.Response(body=encode_public(value), status=status, content_type="application/json")
+    return web.Response(body=msgspec.json.encode(value), status=status, content_type="application/json")
 
 
 @pytest.fixture

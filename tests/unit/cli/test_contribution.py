@@ -81,7 +81,7 @@ def test_new_agents_get_default_resources() -> None:
         (ContributionOptions(allowed_members=["any"]), "allowed_members", ()),
         (ContributionOptions(replicas_max=2), "replicas_max", 2),
         (ContributionOptions(gateway="0.0.0.0:8080"), "gateway", "0.0.0.0:8080"),
-        (ContributionOptions(gateway="lan:8642"), "gateway", "home:8642"),
+        (ContributionOptions(gateway="lan:8642"), "gateway", "lan:8642"),
         (ContributionOptions(gateway="none"), "gateway", ""),
         (ContributionOptions(relay="http://203.0.113.7:3340"), "relay", "http://203.0.113.7:3340"),
         (ContributionOptions(relay="none"), "relay", ""),

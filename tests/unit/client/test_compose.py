@@ -507,10 +507,9 @@ def test_x_colla_has_the_volume_keys_of_colla_toml(read: Read) -> None:
 @pytest.mark.parametrize(
     ("own", "message"),
     [
-        ("seats: 2", "renamed to `volume.replicas`"),  # pinned
-        ("raw: true", "renamed to `protocol`"),
+        ("copies: 2", "the supported keys are"),
         ("protocol: udp", "`http` or `tcp`"),
-        ("volume: {seats: 2}", "volume.seats"),  # pinned
+        ("volume: {copies: 2}", "volume.copies"),
         ("volume: /data", "x-colla.volume"),
     ],
 )

@@ -18,10 +18,6 @@ from colla.model.service import EGRESS_USE, ContainerSpec, Specification, Volume
     ("text", "step"),
     [
         ("copies = 1", "replicas = 2"),
-        ("raw = true", "`raw` to `protocol`"),
-        ("[keeps]\nseats = 2", "`keeps` to `volume`, `keeps.seats` to `volume.replicas`"),  # pinned
-        ("[volume]\nbytes_max = 2", "`volume.bytes_max` to `volume.size`"),
-        ("healthcheck.failures_max = 2", "to `healthcheck.retries`"),
         ("healthcheck.retrys = 2", "`healthcheck.retries`"),
         ("protocol = 'udp'", 'protocol = "tcp"'),
         ("healthcheck = '/x'", "healthcheck.path ="),

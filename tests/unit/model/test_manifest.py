@@ -215,7 +215,7 @@ def test_unsafe_paths_are_rejected(path: str) -> None:
     with pytest.raises(CollaError):
         build_directory({path: (b"a", False)})
     try:
-        forged = msgspec.msgpack.encode(["folder", MANIFEST_VERSION, [[path, 1, False]], [[A.id, 1]]])
+        forged = msgspec.msgpack.encode(["directory", MANIFEST_VERSION, [[path, 1, False]], [[A.id, 1]]])
     except UnicodeEncodeError:
         return
     with pytest.raises(BadManifestError):
@@ -262,10 +262,10 @@ def test_paths_that_collide_on_some_file_systems_are_rejected(pair: tuple[str, s
         ["file", 1, [[b"short", 1]]],
         ["file", 1, [[A.id, 0]]],
         ["file", 1, [[A.id, CHUNK_BYTES_MAX + 1]]],
-        ["folder", 1, [], []],
-        ["folder", 1, [["a", 2, False]], [[A.id, 1]]],
-        ["folder", 1, [["a", -1, False]], []],
-        ["folder", 1, [["b", 1, False], ["a", 0, False]], [[A.id, 1]]],
+        ["directory", MANIFEST_VERSION, [], []],
+        ["directory", MANIFEST_VERSION, [["a", 2, False]], [[A.id, 1]]],
+        ["directory", MANIFEST_VERSION, [["a", -1, False]], []],
+        ["directory", MANIFEST_VERSION, [["b", 1, False], ["a", 0, False]], [[A.id, 1]]],
         ["parts", 1, [[[A.id, 1], 1, 1]]],
     ],
 )
@@ -291,7 +291,7 @@ def test_oversized_manifest_is_rejected_before_decoding() -> None:
 
 def test_newer_manifest_version_is_reported() -> None:
     with pytest.raises(BadManifestError) as caught:
-        decode_manifest(msgspec.msgpack.encode(["folder", MANIFEST_VERSION + 1, {"anything": 1}, 5]))
+        decode_manifest(msgspec.msgpack.encode(["directory", MANIFEST_VERSION + 1, {"anything": 1}, 5]))
     assert caught.value.code == "manifest_too_new"
 
 

@@ -48,21 +48,21 @@ def test_specification_reaches_environment_unchanged() -> None:
 @pytest.mark.parametrize(
     "wrong",
     [
-        {"keeps": {"folders": []}},
-        {"keeps": {"folders": ["data"]}},
-        {"keeps": {"folders": ["/data/../etc"]}},
-        {"keeps": {"folders": ["/"]}},
-        {"keeps": {"writes": "sometimes"}},
-        {"keeps": {"seats": 0}},  # pinned
+        {"volume": {"paths": []}},
+        {"volume": {"paths": ["data"]}},
+        {"volume": {"paths": ["/data/../etc"]}},
+        {"volume": {"paths": ["/"]}},
+        {"volume": {"consistency": "sometimes"}},
+        {"volume": {"replicas": 0}},
         {"runs_on": {"members": ["ana"]}},
-        {"programs": [{"name": "No Label"}]},
+        {"containers": [{"name": "No Label"}]},
         {"limits": {"processes": -1}},
-        {"health": {"failures_max": 0}},
+        {"healthcheck": {"retries": 0}},
     ],
 )
 def test_invalid_specification_is_rejected(wrong: dict[str, Any]) -> None:
     said = {"name": "wiki", "environment": "container"}
-    assert msgspec.convert(said | {"keeps": {}}, Specification).volume == VolumeSpec()
+    assert msgspec.convert(said | {"volume": {}}, Specification).volume == VolumeSpec()
     with pytest.raises(msgspec.ValidationError):
         msgspec.convert(said | wrong, Specification)
 

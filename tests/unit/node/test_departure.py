@@ -42,8 +42,8 @@ def at(term: int, number: int) -> VolumeContents:
     [
         ("voter", at(2, 7), [OTHER], True, True),
         ("voter", at(3, 9), [OTHER], True, True),
-        ("copy", at(2, 7), [OTHER], False, True),
-        ("copy", at(2, 7), [OTHER], True, False),
+        ("non_voter", at(2, 7), [OTHER], False, True),
+        ("non_voter", at(2, 7), [OTHER], True, False),
         ("voter", at(2, 6), [OTHER], False, False),
         ("voter", at(1, 9), [OTHER], False, False),
         ("voter", at(3, 0), [OTHER], False, False),

@@ -73,7 +73,7 @@ def test_newer_volume_replica_is_refused(tmp_path: Path) -> None:
     VolumeStore(tmp_path / "store.db").close()
     with contextlib.closing(sqlite3.connect(tmp_path / "store.db")) as database:
         assert database.execute("PRAGMA user_version").fetchone() == (2,)
-        database.executescript("PRAGMA user_version = 3; UPDATE cover SET value = 'new'")
+        database.executescript("PRAGMA user_version = 3; UPDATE metadata SET value = 'new'")
     with refused_as_too_new(tmp_path, 3):
         VolumeStore(tmp_path / "store.db")
 

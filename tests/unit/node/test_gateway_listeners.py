@@ -327,13 +327,13 @@ async def test_lookup_threads_end_with_the_connections_of_a_service(
 def test_node_without_egress_refuses_service_that_needs_it() -> None:
     wants = specification(EGRESS_USE)
     refused = check_policy(Contribution(), OWNER, wants, "ana", None)
-    assert refused is not None and refused.code == "outgoing"
+    assert refused is not None and refused.code == "no_egress"
     assert check_policy(Contribution(egress=True), OWNER, wants, "ana", None) is None
     assert check_policy(Contribution(), OWNER, specification("back"), "ana", None) is None
 
 
 def test_unset_egress_is_omitted_from_encoding() -> None:
-    assert b"outgoing" not in msgspec.msgpack.encode(Contribution())
+    assert "egress" not in msgspec.to_builtins(Contribution())
     assert not msgspec.msgpack.decode(msgspec.msgpack.encode(Contribution()), type=Contribution).allows_egress
     assert msgspec.toml.decode(
         msgspec.toml.encode(Contribution(egress=True)), type=Contribution

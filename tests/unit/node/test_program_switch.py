@@ -215,4 +215,4 @@ def test_a_program_under_test_starts_no_program_and_makes_no_promise(tmp_path: P
     assert (done.returncode, done.stdout) == (0, ""), done.stderr
     assert (directory / start_check.PASSED_NAME).read_text() == build_version()
     with contextlib.closing(sqlite3.connect(directory / "group.db")) as database:
-        assert not database.execute("SELECT * FROM cells WHERE name = 'start'").fetchall()
+        assert not database.execute("SELECT * FROM local_entries WHERE name = 'start'").fetchall()

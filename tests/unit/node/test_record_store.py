@@ -301,7 +301,7 @@ def empty(path: Path) -> None:
 
 def drop_table(path: Path) -> None:
     with sqlite3.connect(path) as connection:
-        connection.execute("DROP TABLE cells")
+        connection.execute("DROP TABLE local_entries")
     connection.close()
 
 

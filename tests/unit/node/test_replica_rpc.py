@@ -191,7 +191,7 @@ async def test_exec_needs_permission_of_service_and_node_owner(group: FakeCluste
 
 async def test_malformed_request_closes_stream(group: FakeCluster) -> None:
     group.add("a", ANNA)
-    for nonsense in (b"{}\n", b"x" * 70_000, b'{"service":"","what":"all"}\n'):
+    for nonsense in (b"{}\n", b"x" * 70_000, b'{"service":"","method":"all"}\n'):
         near, far = stream_pair()
         await near.write(nonsense)
         await group.asking["a"].serve(NodeId(b"b"), far)

@@ -6,7 +6,6 @@ import errno
 import os
 from pathlib import Path
 
-import msgspec
 import pytest
 
 from colla.core.contract.effects import DurableState
@@ -166,17 +165,3 @@ def test_corrupt_bootstrap_records_are_reported_or_restored(directory: Path, dam
         reconcile_founding_records(directory, GroupId(group), DurableState(), print)
     assert caught.value.code == "records_lost" and caught.value.hint
     assert not reconcile_founding_records(directory, own, durable, print) and path.read_bytes() == sound
-
-
-def test_keys_of_version_1_are_migrated(tmp_path: Path) -> None:
-    path = tmp_path / "settings.toml"
-    head = f'group = "{"ab" * 32}"\ngroup_name = "choir"\nnode_name = "attic"\n'
-    path.write_text(f'{head}router = false\n[contribution]\nstrangers = "container"\noutgoing = true\n')
-    write_settings(tmp_path, read_settings(tmp_path))
-    table = msgspec.toml.decode(path.read_bytes())
-    assert (table["format_version"], table["port_mapping"], "router" in table) == (2, False, False)
-    assert (table["contribution"]["min_isolation"], table["contribution"]["egress"]) == ("container", True)
-
-    path.write_text(f"{head}router = false\nport_mapping = true\n")
-    with pytest.raises(CollaError, match="'router'"):
-        read_settings(tmp_path)

@@ -60,7 +60,6 @@ from colla.client.image_variants import build_variants, list_image_platforms, pu
 from colla.client.images import read_exposed_ports, read_image_volumes, read_pinned_reference
 from colla.client.service_platforms import find_image_platforms
 from colla.client.volumes import VolumeSettings, build_volume_spec
-from colla.model import legacy_names
 from colla.model.contribution import UNTRUSTED_PROCESSES_MAX
 from colla.model.errors import CollaError
 from colla.model.ids import check_name
@@ -272,11 +271,7 @@ class _ProjectReader:
         if extension.get("protocol") not in (None, "http", "tcp"):
             self.compose_context.add_error(f"{EXTENSION_KEY}.protocol", "the value must be `http` or `tcp`")
         for key in extension:
-            if new_key := legacy_names.COMPOSE_KEYS.get(key):
-                self.compose_context.add_error(
-                    f"{EXTENSION_KEY}.{key}", f"this key was renamed to `{new_key}`"
-                )
-            elif key not in EXTENSION_KEYS:
+            if key not in EXTENSION_KEYS:
                 self.compose_context.add_error(
                     f"{EXTENSION_KEY}.{key}",
                     f"{UNKNOWN_KEY_MESSAGE}; the supported keys are {', '.join(EXTENSION_KEYS)}",

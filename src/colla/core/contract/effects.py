@@ -384,7 +384,7 @@ class LocalEvent(msgspec.Struct, frozen=True):
     """A notification about something that happened on this node, for its log and for `colla node events`.
 
     Attributes:
-        kind: A stable identifier, such as `replica_ready` or `took_over`.
+        kind: A stable identifier, such as `replica_ready` or `master_elected`.
         text: The description for users.
         service: The service that it concerns, or empty.
         node: The node that it concerns, or empty.

@@ -153,12 +153,12 @@ class NodeAnnouncement(msgspec.Struct, frozen=True, array_like=True):
 class PresencePhase(enum.StrEnum):
     """The liveness state of a node. A `SUSPECTED` node still counts as online.
 
-    `ABSENT` means that the node stopped responding, and `LEFT` that it announced a clean shutdown.
+    `OFFLINE` means that the node stopped responding, and `LEFT` that it announced a clean shutdown.
     """
 
-    PRESENT = "present"
+    ONLINE = "online"
     SUSPECTED = "suspected"
-    ABSENT = "absent"
+    OFFLINE = "offline"
     LEFT = "left"
 
 

@@ -36,7 +36,7 @@ from colla.model.ids import KEY_BYTES, GroupId, MemberId, NodeId, ServiceId, dig
 from colla.model.keys import SecretKey, verify
 from colla.model.record import TOPIC_ACCESS_TOKENS, Record, RecordKey, encode_body
 
-KIND_ISSUED, KIND_REVOKED = "given", "revoked"
+KIND_ISSUED, KIND_REVOKED = "issued", "revoked"
 NAME_CHARS_MAX = 64
 SERVICES_MAX = 32
 BODY_BYTES_MAX = 2048
@@ -154,12 +154,12 @@ def derive_token_key(group: GroupId, password: str) -> SecretKey:
     Case, hyphens and spaces are ignored. The digits 0 and 1 are read as "o" and "l".
     """
     characters = password.lower().translate(str.maketrans("01", "ol", "- "))
-    return SecretKey(digest(b"colla pass 1" + group + characters.encode(errors="replace")))
+    return SecretKey(digest(b"colla access token 1" + group + characters.encode(errors="replace")))
 
 
 def issuer_statement(issuer: NodeId) -> bytes:
     """Return the bytes that an access token's key signs to bind the token to the issuing node."""
-    return b"colla pass given 1" + issuer
+    return b"colla access token issued 1" + issuer
 
 
 def make_gateway_proof(key: SecretKey, gateway: NodeId, service: ServiceId) -> bytes:
@@ -173,7 +173,7 @@ def make_gateway_proof(key: SecretKey, gateway: NodeId, service: ServiceId) -> b
 
 
 def _gateway_statement(gateway: NodeId, service: ServiceId) -> bytes:
-    return b"colla pass shown 1" + gateway + service
+    return b"colla access token presented 1" + gateway + service
 
 
 _decode = msgspec.msgpack.Decoder(AccessTokenBody).decode

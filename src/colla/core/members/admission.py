@@ -75,10 +75,10 @@ PROOF_PAGE_RECORDS_MAX = 1024
 TEXT_CHARS_MAX = 1000
 
 # Reasons for rejecting a join request. The codes are stable; the texts are for users.
-JOIN_TOKEN_EXPIRED = "ticket_expired"  # pinned
-JOIN_TOKEN_USED = "ticket_used"  # pinned
-JOIN_TOKEN_UNKNOWN = "ticket_unknown"  # pinned
-NODE_REMOVED = "computer_out"
+JOIN_TOKEN_EXPIRED = "invite_expired"
+JOIN_TOKEN_USED = "invite_used"
+JOIN_TOKEN_UNKNOWN = "invite_unknown"
+NODE_REMOVED = "node_removed"
 BAD_SIGNATURE = "bad_signature"
 GROUP_FULL = "group_full"
 TOO_MANY_NODES = "too_many_computers"
@@ -632,7 +632,7 @@ class AdmissionController:
                 return self._reject_join(peer, NOT_READY, "This node has just started; try again.")
             self._membership.refresh()
             events.append(MembershipChanged())
-            self._outbox.notify("admitted", f"Node {short_id(peer)} joined the group.", node=peer)
+            self._outbox.notify("node_joined", f"Node {short_id(peer)} joined the group.", node=peer)
         chains = self._membership.membership_proof(self._identity.node, peer)
         for page, last in paginate_proof(chains, self._config):
             self._outbox.send(peer, JoinAcceptance(page, last))
@@ -666,7 +666,8 @@ class AdmissionController:
         if appointment is not None and self._write(appointment, now):
             self._membership.refresh()
             self._outbox.notify(
-                "inherited", "No administrator was left, so this node's member was promoted to administrator."
+                "administrator_promoted",
+                "No administrator was left, so this node's member was promoted to administrator.",
             )
 
     # The joining node's side.

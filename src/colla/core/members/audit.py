@@ -40,7 +40,7 @@ def audit_entries(roster: Roster) -> Iterator[tuple[MembershipFact, str, str]]:
     for (node, member), evidence in roster.roles.evidence_by_ownership.items():
         fact = evidence.facts[-1]
         if isinstance(fact.body, BootstrapBody):
-            yield fact, "founded", f"{name_of(member)} created the group on {name_of(node)}"
+            yield fact, "group_created", f"{name_of(member)} created the group on {name_of(node)}"
         elif isinstance(fact.body, AdmissionBody):
             claim = fact.body.claim
             how = f"as {evidence.role.value} with" if evidence.role else "with the additional node"
@@ -63,11 +63,11 @@ def audit_entries(roster: Roster) -> Iterator[tuple[MembershipFact, str, str]]:
         elif isinstance(body, MemberRemovalBody) and name_of(body.member) == who:
             yield fact, "left", f"{who} left{why}"
         elif isinstance(body, MemberRemovalBody):
-            yield fact, "removed", f"{who} removed {name_of(body.member)}{why}"
+            yield fact, "member_removed", f"{who} removed {name_of(body.member)}{why}"
         elif isinstance(body, NodeRemovalBody):
-            yield fact, "retired", f"{who} removed the node {name_of(body.node)}{why}"
+            yield fact, "node_removed", f"{who} removed the node {name_of(body.node)}{why}"
         elif isinstance(body, TokenRevocationBody):
-            yield fact, "revoked", f"{who} revoked the invite {short_id(body.join_token)}"
+            yield fact, "invite_revoked", f"{who} revoked the invite {short_id(body.join_token)}"
 
 
 def removed_nodes_with_secret(

@@ -68,7 +68,7 @@ class BootstrapBody(msgspec.Struct, frozen=True, array_like=True, tag="founding"
     certificate: Annotated[bytes, _SIGNATURE]
 
 
-class JoinTokenBody(msgspec.Struct, frozen=True, array_like=True, tag="ticket"):
+class JoinTokenBody(msgspec.Struct, frozen=True, array_like=True, tag="invite"):
     """The body of the record that announces a join token (an invite) to the nodes that may accept it.
 
     Attributes:
@@ -274,7 +274,7 @@ MembershipBody: TypeAlias = (
 )
 KINDS: tuple[str, ...] = (
     "founding",
-    "ticket",  # pinned
+    "invite",
     "admitted",
     "settled",
     "appointed",

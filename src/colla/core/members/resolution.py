@@ -69,9 +69,9 @@ from colla.model.ids import GroupId, MemberId, NodeId, short_id
 from colla.model.record import LogName, Record, SignedRecord, Stamp, verify_record
 
 SUFFIX_HEX = 4
-JOIN_TOKEN_VOID = "ticket_void"  # pinned
-JOIN_TOKEN_RACED = "ticket_raced"  # pinned
-JOIN_TOKEN_REVOKED = "ticket_revoked"  # pinned
+JOIN_TOKEN_VOID = "invite_void"
+JOIN_TOKEN_RACED = "invite_raced"
+JOIN_TOKEN_REVOKED = "invite_revoked"
 VOID_JOIN_TOKEN_TEXT = (
     "The member who invited or admitted it lacked the permission, or has lost it. Ask for a new invite."
 )

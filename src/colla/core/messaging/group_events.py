@@ -78,32 +78,32 @@ from colla.model.record import (
     encode_body,
 )
 
-KIND_PUBLISHED, KIND_GROUP_EVENT = "published", "happened"
+KIND_PUBLISHED, KIND_GROUP_EVENT = "published", "event"
 GROUP_TOPIC = "group"
 """The topic name under which subscribers receive the group's own events. Applications may not use it."""
 TOPIC_PATTERN = re.compile(r"[a-z0-9]([a-z0-9._-]*[a-z0-9])?")
 NAME_CHARS_MAX, TEXT_CHARS_MAX = 256, 4096
 """Limits for received events. This version writes shorter ones (`GroupEventsConfig`)."""
 GROUP_EVENT_KINDS = {
-    "admitted": "joined",
-    "inherited": "role_changed",
+    "node_joined": "joined",
+    "administrator_promoted": "role_changed",
     "repaired": "repaired",
-    "missing_replicas": "missing",
-    "missing_secrets": "missing",
-    "took_over": "took_over",
+    "missing_replicas": "service_degraded",
+    "missing_secrets": "service_degraded",
+    "master_elected": "master_elected",
     "reactivated": "reactivated",
-    "replica_ready": "runs",
-    "replica_stopped": "stopped",
-    "refused": "refused",
-    "unkept": "unkept",
-    "keys_given": "keys_given",
-    "branched": "branched",
+    "replica_ready": "replica_ready",
+    "replica_stopped": "replica_stopped",
+    "replica_refused": "replica_refused",
+    "unpersisted_write": "unpersisted_write",
+    "secret_keys_shared": "secret_keys_shared",
+    "volume_branched": "volume_branched",
     "unsent_writes": "unsent_writes",
     "volume_consistent": "volume_consistent",
     "release_failed": "release_failed",
 }
 """Maps the kinds of node events that concern the whole group to the kinds of the resulting group events."""
-AUDITED_KINDS = ("keys_given", "exec")
+AUDITED_KINDS = ("secret_keys_shared", "exec")
 """Event kinds that belong to the audit log and are never rate-limited."""
 WENT_OFFLINE, RETURNED = "node_went_offline", "node_returned"
 DEPARTURE_STAGGER_S = 2.0
@@ -543,9 +543,13 @@ class GroupEvents:
         """
         for position, record in self.journal.after(self._warnings_position):
             one = self._try_decode(position, record)
-            if one is not None and one.kind == "unkept" and self._context.catalog.service(one.service):
+            if (
+                one is not None
+                and one.kind == "unpersisted_write"
+                and self._context.catalog.service(one.service)
+            ):
                 self._unkept.setdefault(one.service, {})[one.author] = one.text
-            elif one is not None and one.kind in ("updated", "eliminated"):
+            elif one is not None and one.kind in ("updated", "service_removed"):
                 self._unkept.pop(one.service, None)
         self._warnings_position = self.journal.last_position
         return self._unkept
@@ -570,7 +574,7 @@ class GroupEvents:
         """Wait for this node's turn to report the nodes that went offline."""
         context = self._context
         for node, phase in ((one.node, one.phase) for one in changes if self._config.publish_group_events):
-            if phase not in (PresencePhase.ABSENT, PresencePhase.LEFT) or node == context.me:
+            if phase not in (PresencePhase.OFFLINE, PresencePhase.LEFT) or node == context.me:
                 continue
             is_reported = now.boot_s - self._departure_reported_s.get(node, NEVER) < DEPARTURE_FRESH_S
             if self._event_filter.admit(WENT_OFFLINE, node, now) and not is_reported:
@@ -782,7 +786,7 @@ class LocalAuditLog:
                 number = int(name.removeprefix(AUDIT_ENTRY_PREFIX), 16)
                 self._records[number] = msgspec.msgpack.decode(durable.local_entries[name], type=AuditRecord)
             except (ValueError, *DECODE_ERRORS):
-                outbox.notify("trace_damaged", "An entry of this node's audit log is corrupt.")
+                outbox.notify("audit_entry_corrupt", "An entry of this node's audit log is corrupt.")
                 outbox.persist(DropLocalEntry(name))
 
     def all(self) -> list[AuditRecord]:
@@ -896,7 +900,7 @@ def _service_change_event(context: Context, me: MemberId, request: Any) -> Group
             return GroupEvent("scaled", text, service, member=me)
         case RemoveService(service=service):
             return GroupEvent(
-                "eliminated",
+                "service_removed",
                 f"{who} removed the service {_service_name(context, service)}",
                 service,
                 member=me,
@@ -904,7 +908,7 @@ def _service_change_event(context: Context, me: MemberId, request: Any) -> Group
         case SetAllowedNodes(service=service, runs_on=runs_on):
             whom = "any member" if runs_on.allows_any else "only the listed nodes"
             return GroupEvent(
-                "entrusted",  # pinned
+                "runs_on_changed",
                 f"{who} allowed {whom} to run {_service_name(context, service)}",
                 service,
                 member=me,
@@ -913,7 +917,7 @@ def _service_change_event(context: Context, me: MemberId, request: Any) -> Group
             text = (
                 f"{who} forced a failover of {_service_name(context, service)} to {context.node_name(node)}"
             )
-            return GroupEvent("data_taken_over", text, service, node, me)
+            return GroupEvent("forced_failover", text, service, node, me)
         case SetJob(service=service, name=name, job=job):
             text = f"{who} {'set' if job else 'removed'} the job {name} of {_service_name(context, service)}"
             return GroupEvent("updated", text, service, member=me)
@@ -922,7 +926,7 @@ def _service_change_event(context: Context, me: MemberId, request: Any) -> Group
             return GroupEvent("updated", text, service, member=me)
         case TransferService(service=service, owner=owner):
             text = f"{_service_name(context, service)} now belongs to {_member_name(context, owner)}"
-            return GroupEvent("adopted", text, service, member=owner)
+            return GroupEvent("service_transferred", text, service, member=owner)
         case _:
             return None
 
@@ -935,9 +939,11 @@ def _membership_change_event(context: Context, me: MemberId, request: Any) -> Gr
             return GroupEvent("role_changed", text, member=member)
         case RemoveMember(member=member, reason=reason):
             why = f": {reason}" if reason else ""
-            return GroupEvent("removed", f"{who} removed {_member_name(context, member)}{why}", member=member)
+            return GroupEvent(
+                "member_removed", f"{who} removed {_member_name(context, member)}{why}", member=member
+            )
         case RemoveNode(node=node):
-            return GroupEvent("retired", f"{who} removed the node {context.node_name(node)}", node=node)
+            return GroupEvent("node_removed", f"{who} removed the node {context.node_name(node)}", node=node)
         case RenameMember(member=member, name=name):
             return GroupEvent(
                 "renamed", f"{_member_name(context, member)} was renamed to {name}", member=member
@@ -972,13 +978,13 @@ def event_for_node_event(context: Context, kind: str, node_event: LocalEvent) ->
                 f"{_member_name(context, owner or MemberId(b''))} was promoted to administrator because "
                 "none was left"
             )
-        case "runs":
+        case "replica_ready":
             text = f"{service} is running on {node}"
-        case "stopped":
+        case "replica_stopped":
             text = f"{node_event.text} (on {node})"
-        case "refused":
+        case "replica_refused":
             text = f"{node} refused {node_event.text}"
-        case "took_over":
+        case "master_elected":
             text = f"{node} is now the master of {service}"
         case _:
             text = f"{service}: {node_event.text}" if node_event.service else node_event.text

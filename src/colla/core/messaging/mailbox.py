@@ -43,7 +43,7 @@ from colla.model.record import TOPIC_MESSAGES, TOPIC_RECEIPTS, Record, RecordKey
 from colla.model.rendezvous import rank_nodes_by_hash
 from colla.model.service import WrappedKey
 
-KIND_ENVELOPE, KIND_DELIVERED, KIND_READ = "letter", "delivered", "read"
+KIND_ENVELOPE, KIND_DELIVERED, KIND_READ = "message", "delivered", "read"
 READ_PREFIX = "messages/read/"
 RECEIPTED_ENTRY = "messages/receipted"
 POSITION_BYTES = 8

@@ -41,7 +41,7 @@ ObjectHolders: TypeAlias = dict[ObjectId, tuple[NodeId, ...]]
 """Maps each object to the nodes that store it, including this node."""
 
 
-class StoreCopyRequest(PeerMessage, frozen=True, tag="keep?"):
+class StoreCopyRequest(PeerMessage, frozen=True, tag="copy?"):
     """Asks a node to fetch an object from the nodes in `holders` and store a copy of it for the group.
 
     A `StoreCopyResponse` with the same `nonce` follows when the copy is durable or rejected. `service` is the
@@ -55,7 +55,7 @@ class StoreCopyRequest(PeerMessage, frozen=True, tag="keep?"):
     service: ServiceId | None = None
 
 
-class StoreCopyResponse(PeerMessage, frozen=True, tag="keep!"):
+class StoreCopyResponse(PeerMessage, frozen=True, tag="copy!"):
     """Reports that the requested copy is durably `stored`, or gives the `reason` why it is not."""
 
     object: ObjectId
@@ -64,7 +64,7 @@ class StoreCopyResponse(PeerMessage, frozen=True, tag="keep!"):
     reason: str = ""
 
 
-class CopyProgress(PeerMessage, frozen=True, tag="keep.."):
+class CopyProgress(PeerMessage, frozen=True, tag="copy.."):
     """Reports that a requested copy is still being fetched, so that the requester does not time out."""
 
     object: ObjectId
@@ -885,7 +885,7 @@ class CopyRepair:
         sources = tuple(holders) or (self._me,)
         self._place(one, wanted, candidates, holders, sources, now)
         self._outbox.notify(
-            "copies_remade", f"object {short_id(one.object)} had {len(holders)} of {wanted} copies"
+            "object_repair_started", f"object {short_id(one.object)} had {len(holders)} of {wanted} copies"
         )
 
     def _place(

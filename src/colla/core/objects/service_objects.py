@@ -249,7 +249,7 @@ class ServiceObjects:
             if service not in self._warned:
                 self._warned[service] = None
                 text = f"The records of a service's objects cannot be written now. {error.message}"
-                self._context.outbox.notify("names_delayed", text, service=service)
+                self._context.outbox.notify("key_write_delayed", text, service=service)
 
     def _write_tombstone(self, service: ServiceId, now: Instant) -> None:
         self._writes.submit(TOPIC_PROGRAMS, [(RecordKey(KIND_ENDED, service), b"")], now)

@@ -110,7 +110,7 @@ class ClockSkewDetector:
         before, self._reported = self._reported, self.find_skewed(now)
         for node, text in self._reported.items():
             if node not in before:
-                context.outbox.notify("clock_wrong", f"{text} {CLOCK_HINT}", node=node)
+                context.outbox.notify("clock_skew", f"{text} {CLOCK_HINT}", node=node)
         for node in near:
             sampled_s = self._samples[node].boot_s if node in self._samples else NEVER
             if now.boot_s - sampled_s > self._config.clock_interval_s or self._ahead_s(node, now):
@@ -195,7 +195,9 @@ class DuplicateKeyDetector:
             recent = now.boot_s - runs.reappeared_s < self._config.duplicate_node_window_s
             runs.reappearances, runs.reappeared_s = runs.reappearances + 1 if recent else 1, now.boot_s
             if runs.reappearances == self._config.duplicate_node_flips:
-                self._outbox.notify("key_runs_twice", f"{self._text(node)} {DUPLICATE_KEY_HINT}", node=node)
+                self._outbox.notify(
+                    "duplicate_node_key", f"{self._text(node)} {DUPLICATE_KEY_HINT}", node=node
+                )
         earlier = [one for one in runs.started_ms if one != started_ms]
         runs.started_ms = [*earlier[-self._config.duplicate_node_flips :], started_ms]
 

@@ -1005,7 +1005,7 @@ class PeerLinks:
             node = bytes.fromhex(name.removeprefix(ADDRESSES_ENTRY_PREFIX))
             addresses = msgspec.msgpack.decode(value, type=tuple[str, ...])
         except (ValueError, *DECODE_ERRORS):
-            self._outbox.notify("addresses_damaged", "The cached addresses of a node are corrupt.")
+            self._outbox.notify("address_cache_corrupt", "The cached addresses of a node are corrupt.")
             self._outbox.persist(DropLocalEntry(name))
             return
         if len(node) == KEY_BYTES:

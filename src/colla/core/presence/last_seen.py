@@ -33,7 +33,7 @@ UPTIME_ENTRY = "presence/hours"
 GAPS_MAX = 256
 PHASE_TEXTS = {
     PresencePhase.SUSPECTED: "is suspected to be offline",
-    PresencePhase.ABSENT: "is offline",
+    PresencePhase.OFFLINE: "is offline",
     PresencePhase.LEFT: "shut down",
 }
 
@@ -108,16 +108,16 @@ class GroupAgent:
         For nodes that went offline or shut down, the current time is also persisted as when they were last
         seen.
         """
-        gone = (PresencePhase.ABSENT, PresencePhase.LEFT)
+        gone = (PresencePhase.OFFLINE, PresencePhase.LEFT)
         departed = [change.node for change in changes if change.phase in gone]
         if departed:
             self._persist(departed, now)
         for change in changes:
             if change.node == self._context.me:
                 continue
-            if change.phase is PresencePhase.PRESENT and not change.appeared:
+            if change.phase is PresencePhase.ONLINE and not change.appeared:
                 continue  # The node only updated its announcement.
-            text = "is online" if change.phase is PresencePhase.PRESENT else PHASE_TEXTS[change.phase]
+            text = "is online" if change.phase is PresencePhase.ONLINE else PHASE_TEXTS[change.phase]
             name = self._context.node_name(change.node)
             self._context.outbox.notify(f"node_{change.phase.value}", f"{name} {text}", node=change.node)
 

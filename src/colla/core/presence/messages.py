@@ -34,9 +34,9 @@ NodeIdField = Annotated[NodeId, KEY]
 CounterField = Annotated[int, Meta(ge=0, le=NUMBER_MAX)]
 
 PHASES_BY_RANK: tuple[PresencePhase, ...] = (
-    PresencePhase.PRESENT,
+    PresencePhase.ONLINE,
     PresencePhase.SUSPECTED,
-    PresencePhase.ABSENT,
+    PresencePhase.OFFLINE,
     PresencePhase.LEFT,
 )
 """A phase's index is its rank. Among claims about the same version of a node, the higher rank wins."""

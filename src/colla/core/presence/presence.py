@@ -426,7 +426,7 @@ class Presence:
         members = dict.fromkeys([node.id for node in self._membership.nodes()])
         members[self._identity.node] = None
         for node in self._table.retain(members):
-            self._changes.append(PresenceChange(node, PresencePhase.ABSENT))
+            self._changes.append(PresenceChange(node, PresencePhase.OFFLINE))
         for node in self._table.reapply_roles():
             row = self._table.row(node)
             if row is not None and row.is_online:
@@ -500,7 +500,7 @@ class Presence:
             signed = sign_announcement(self._identity, announcement)
         self._table.apply_announcement(announcement, signed, now.boot_s)
         self._gossip.publish(self._identity.node, None, signed, now)
-        self._changes.append(PresenceChange(self._identity.node, PresencePhase.PRESENT))
+        self._changes.append(PresenceChange(self._identity.node, PresencePhase.ONLINE))
 
     def _refute(self, version: tuple[int, int], now: Instant) -> None:
         """Announce a version above `version`, to refute a claim or an announcement from a run whose state was
@@ -579,14 +579,14 @@ class Presence:
         match claim.phase:
             case PresencePhase.SUSPECTED:
                 self._suspect(row, now, forward)
-            case PresencePhase.ABSENT if row.is_online:
+            case PresencePhase.OFFLINE if row.is_online:
                 self._apply_absence_claim(row, now, from_gossip, forward)
             case _:
                 self._mark_offline(row, claim.phase, now, forward)
 
     def _apply_absence_claim(self, row: PresenceRow, now: Instant, from_gossip: bool, forward: bool) -> None:
         timeout_s = self._config.confirm_s
-        if row.phase is PresencePhase.PRESENT:
+        if row.phase is PresencePhase.ONLINE:
             self._suspect(row, now, forward)
         elif from_gossip:
             # This node saw the suspicion, so it waits the same `refutation_s` as the watchers.
@@ -629,10 +629,10 @@ class Presence:
             # The suspicion restarted after the timer was set, because of a local stall or a new suspicion.
             self._wait_for_refutation(row, timeout_s, timer.stage, now)
         elif timer.stage == STAGE_LAPSE or self._detector.has_recent_contact(timer.node, now.boot_s):
-            self._table.set_phase(timer.node, PresencePhase.PRESENT, now.boot_s)
-            self._changes.append(PresenceChange(timer.node, PresencePhase.PRESENT))
+            self._table.set_phase(timer.node, PresencePhase.ONLINE, now.boot_s)
+            self._changes.append(PresenceChange(timer.node, PresencePhase.ONLINE))
         else:
-            self._mark_offline(row, PresencePhase.ABSENT, now, forward=True)
+            self._mark_offline(row, PresencePhase.OFFLINE, now, forward=True)
 
     def _send_own_claim_back(self, peer: NodeId, now: Instant) -> None:
         """Send an active peer that is marked offline the claim about it, or compare tables if it is
@@ -701,10 +701,10 @@ class Presence:
         # Without a link, the suspicion and its refutation each take several hops.
         linked = self.has_link(self._identity.node, subject)
         refutation_s = self._config.refutation_s if linked else self._config.confirm_s
-        if row.phase is PresencePhase.PRESENT:
+        if row.phase is PresencePhase.ONLINE:
             self._suspect(row, now, forward=False)
         elif now.boot_s - row.suspected_s >= refutation_s - TIMER_TOLERANCE_S:
-            self._mark_offline(row, PresencePhase.ABSENT, now, forward=False)
+            self._mark_offline(row, PresencePhase.OFFLINE, now, forward=False)
         else:
             return
         self._gossip.publish(subject, row.claim(), None, now)

@@ -28,7 +28,7 @@ from colla.core.presence.messages import (
 from colla.model.contribution import AgentKind, Contribution
 from colla.model.ids import NodeId, digest
 
-ONLINE_PHASES: tuple[PresencePhase, ...] = (PresencePhase.PRESENT, PresencePhase.SUSPECTED)
+ONLINE_PHASES: tuple[PresencePhase, ...] = (PresencePhase.ONLINE, PresencePhase.SUSPECTED)
 """The phases in which a node counts as online."""
 DIGEST_BYTES = 8
 LAST_ID = b"\xff" * 32
@@ -49,16 +49,16 @@ class PresenceTable:
 
     Transitions of one node's presence:
 
-        -          a valid announcement                              -> present    the node appeared
-        present    its watchers agree on its silence, or gossip      -> suspected  it is told and may refute
-        present    its goodbye                                       -> left
-        suspected  a newer announcement, or the suspicion expires    -> present    refuted
-        suspected  `refutation_s` passed without direct contact      -> absent
+        -          a valid announcement                              -> online     the node appeared
+        online     its watchers agree on its silence, or gossip      -> suspected  it is told and may refute
+        online     its goodbye                                       -> left
+        suspected  a newer announcement, or the suspicion expires    -> online     refuted
+        suspected  `refutation_s` passed without direct contact      -> offline
         suspected  its goodbye                                       -> left
-        absent     a newer announcement                              -> present    it is back
-        absent     its delayed goodbye                               -> left
-        left       a newer announcement                              -> present    it is back
-        present, suspected, absent, left  it is no longer a member   -> -
+        offline    a newer announcement                              -> online     it is back
+        offline    its delayed goodbye                               -> left
+        left       a newer announcement                              -> online     it is back
+        online, suspected, offline, left  it is no longer a member   -> -
     """
 
     def __init__(self, config: PresenceConfig, role_of: Callable[[NodeId], Role | None]) -> None:
@@ -144,7 +144,7 @@ class PresenceTable:
         row = self._rows.get(node)
         same = False
         if row is None:
-            entry = PresenceEntry(node, PresencePhase.PRESENT, now_s, announcement)
+            entry = PresenceEntry(node, PresencePhase.ONLINE, now_s, announcement)
             row = self._rows[node] = PresenceRow(signed, entry, offered)
         else:
             before = row.entry.announcement
@@ -154,7 +154,7 @@ class PresenceTable:
             stays = row.is_online and announcement.start == before.start
             since_s = row.entry.since_s if stays else now_s
             row.entry = replace(
-                row.entry, phase=PresencePhase.PRESENT, since_s=since_s, announcement=announcement
+                row.entry, phase=PresencePhase.ONLINE, since_s=since_s, announcement=announcement
             )
             row.signed, row.offered, row.goodbye = signed, offered, b""
         self._online[node] = None

@@ -174,7 +174,7 @@ class RecordSet:
             drops.append(self._own.to_write(topic))
         self._outbox.persist(*drops)
         text = f"Corrupt records of {topic} on this disk were dropped; other nodes may still have them."
-        self._outbox.notify("records_damaged", text, node=self.identity.node)
+        self._outbox.notify("records_corrupt", text, node=self.identity.node)
 
     def _restore_frontiers(self, topic: TopicRecords) -> None:
         for held in topic.logs():

@@ -172,7 +172,7 @@ class LocationServer:
             elif verdict.fit:
                 lines.append(PlacementReason(verdict.node, "candidate", verdict.reason, verdict.score))
             else:
-                lines.append(PlacementReason(verdict.node, "unfit", verdict.reason))
+                lines.append(PlacementReason(verdict.node, "ineligible", verdict.reason))
         return lines
 
     def _running_line(
@@ -182,11 +182,13 @@ class LocationServer:
         score = verdict.score if verdict is not None else 0.0
         if self._supervisor.last_contact.is_suspect(node, now):
             phase = "running" if reported.replica.phase in SERVING else reported.replica.phase.value
-            return PlacementReason(node, "late", f"{phase}, but its node has not responded recently", score)
+            return PlacementReason(
+                node, "unresponsive", f"{phase}, but its node has not responded recently", score
+            )
         parts = [reported.replica.phase.value, f"version {reported.replica.version}", reported.replica.detail]
         if reported.stop_ordered_s is not None:
             parts.append(f"stopping: {reported.why}")
-        verb = "runs" if reported.replica.phase in SERVING else reported.replica.phase.value
+        verb = "running" if reported.replica.phase in SERVING else reported.replica.phase.value
         verb = "spare" if reported.spare else verb
         return PlacementReason(node, verb, ", ".join(part for part in parts if part), score)
 

@@ -110,7 +110,7 @@ def is_settled(entry: PresenceEntry | None, config: ElectionConfig, now_s: float
     The required time is `settled_s`, doubled for each recent outage, so that a flapping laptop is not
     preferred.
     """
-    if entry is None or entry.phase is not PresencePhase.PRESENT:
+    if entry is None or entry.phase is not PresencePhase.ONLINE:
         return False
     recent = sum(1 for at_s in entry.absences if now_s - at_s < config.absences_within_s)
     needed_s = config.settled_s

@@ -100,7 +100,7 @@ EARLY = "early"
 """The refusal code for an order whose ballot belongs to an activation that this node does not know yet."""
 Order = StopOrder | SupervisionRequest
 
-TEMPORARY_REFUSALS = ("not_ready", "backing_off", "no_seat")  # pinned
+TEMPORARY_REFUSALS = ("not_ready", "backing_off", "no_volume_replica")
 """The refusal codes that say nothing about whether this node could run the service a little later."""
 
 
@@ -579,7 +579,7 @@ class OrderHandler:
             service = self._context.catalog.service(offer.service)
             name = service.name if service is not None else offer.service.hex()[:10]
             self._context.outbox.notify(
-                "refused", f"{name}: {why.reason}", service=offer.service, node=self._context.me
+                "replica_refused", f"{name}: {why.reason}", service=offer.service, node=self._context.me
             )
         self._send_offer_response(peer, offer, NO_REPLICA, why, now)
 
@@ -1086,7 +1086,7 @@ class Executor:
             else:
                 fix = "make it write to $COLLA_DATA and deploy it with --volume /data"
             text = f"files written to {directory} are lost on every deploy or move. To persist them, {fix}."
-            self._context.outbox.notify("unkept", text, service=local.service)
+            self._context.outbox.notify("unpersisted_write", text, service=local.service)
 
     @handles(ReplicaExited)
     def on_replica_exited(self, replica: ReplicaId, why: str, is_crash: bool, now: Instant) -> None:

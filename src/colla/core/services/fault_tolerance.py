@@ -22,8 +22,7 @@ from colla.core.services.placement import PlacementCandidate, unfit_reason
 from colla.core.services.readiness import ReadinessReport, ServiceReadiness
 from colla.core.volumes import quorum
 from colla.core.volumes.messages import VoterSet
-from colla.model import legacy_names
-from colla.model.contribution import PORT_25_LABEL, PORT_25_VALUE, AgentKind, Contribution
+from colla.model.contribution import LAN_ADDRESS, PORT_25_LABEL, PORT_25_VALUE, AgentKind, Contribution
 from colla.model.ids import NodeId, ServiceId
 from colla.model.node_platform import UNKNOWN_PLATFORM, NodePlatform
 from colla.model.service import Service
@@ -212,7 +211,9 @@ def _predict_data_loss(volume: VolumeStatus | None, failed: NodeId, keeps_primar
         return ""
     if keeps_primary or (volume.consistency == "consistent" and not volume.single_disk_warning):
         return "none"
-    lags = [one.behind_s for one in volume.replicas if one.node != failed and one.role in ("voter", "copy")]
+    lags = [
+        one.behind_s for one in volume.replicas if one.node != failed and one.role in ("voter", "non_voter")
+    ]
     return "replication_lag" if min(lags, default=0.0) > NEGLIGIBLE_LAG_S else "last_writes"
 
 
@@ -320,8 +321,7 @@ class _SurvivingGroup:
         gateways = [
             node
             for node in (presence.present() if service.specification.public else ())
-            if (address := self._contribution(node).gateway)
-            and not address.startswith(legacy_names.LAN_GATEWAY_PREFIXES)
+            if (address := self._contribution(node).gateway) and not address.startswith(f"{LAN_ADDRESS}:")
         ]
         return "gateway" if loses_any(gateways) and not any(node in users for node in gateways) else ""
 
@@ -336,7 +336,7 @@ class _SurvivingGroup:
             and self._is_linked(host, one.node)
             and not (self._strict and (not one.is_trusted or (one.trouble and not one.is_storing)))
         ]
-        roles = ("voter", "copy") if self._strict else ("voter", "copy", "former")
+        roles = ("voter", "non_voter") if self._strict else ("voter", "non_voter", "former")
         if not any(
             one.role in roles and (one.contents is None or one.contents.position != NO_POSITION)
             for one in replicas

@@ -499,7 +499,7 @@ class MastershipTable:
         del self.mine[service]
         self._all[service] = Mastership(service, now.boot_s, ballot=mastership.ballot, known_master=known)
         text = f"stepped down as master: {why}"
-        self._context.outbox.notify("stepped_down", text, service=service, node=self._context.me)
+        self._context.outbox.notify("master_stepped_down", text, service=service, node=self._context.me)
 
     def forget_masters(self, why: str, now: Instant, listen_s: float) -> None:
         """Stop scheduling all services and forget which other nodes schedule which, as after a sleep.

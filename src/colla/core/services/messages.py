@@ -524,8 +524,8 @@ class FailureForecast(msgspec.Struct, frozen=True):
 class PlacementReason(msgspec.Struct, frozen=True, array_like=True):
     """The scheduler's explanation of why one node does or does not run a replica, as shown by `colla why`.
 
-    `verdict` is the outcome in one word, such as `runs`, `chosen`, `candidate`, `refused` or `unfit`, and
-    `reason` gives the details. A higher `score` means a better candidate.
+    `verdict` is the outcome in one word, such as `running`, `chosen`, `candidate`, `refused` or
+    `ineligible`, and `reason` gives the details. A higher `score` means a better candidate.
     """
 
     node: NodeId

@@ -482,7 +482,7 @@ class ReplicaLifecycle:
     ) -> AdmissionRefusal | None:
         """Return why this node cannot start a replica of the service now, or None if it can."""
         if not self._context.is_allowed_node(service, self._context.me):
-            return AdmissionRefusal("not_entrusted", NODE_NOT_ALLOWED)  # pinned
+            return AdmissionRefusal("node_not_allowed", NODE_NOT_ALLOWED)
         if not self.surveyed:
             return AdmissionRefusal("not_ready", "this node is still recovering its replicas", SHORT_RETRY_S)
         unconfirmed = self.table.find_unconfirmed(service)
@@ -496,7 +496,7 @@ class ReplicaLifecycle:
             text = f"it failed here recently ({why}); retrying in {pause_s:.0f} s"
             return AdmissionRefusal("backing_off", text, pause_s)
         if specification.volume is not None and (why := self._volumes().placement_refusal(service, now)):
-            return AdmissionRefusal("no_seat", why, SHORT_RETRY_S)  # pinned
+            return AdmissionRefusal("no_volume_replica", why, SHORT_RETRY_S)
         name, holds = self._member_name(specification), self.holds(specification.object)
         owner = self._owner()
         if self._volumes().may_resume(service, now):

@@ -444,7 +444,7 @@ class KeyDistributor:
             f"{name(self._context.me)} sent the keys of {names} to {name(order.node)}, which "
             f"{name(master)} selected"
         )
-        self._context.outbox.notify("keys_given", text, service=service.id, node=order.node)
+        self._context.outbox.notify("secret_keys_shared", text, service=service.id, node=order.node)
 
     def _is_master(self, service: ServiceId, node: NodeId, now: Instant) -> bool:
         known = [master_of(service, now) for master_of in self._masters]

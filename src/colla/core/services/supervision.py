@@ -545,7 +545,7 @@ class ReplicaSupervisor:
         running = mastership.ready_count()
         self._add_history(mastership, f"became master with {running} running")
         text = f"elected master in term {mastership.ballot.term}, with {running} replicas running"
-        self._context.outbox.notify("took_over", text, service=mastership.service, node=self._context.me)
+        self._context.outbox.notify("master_elected", text, service=mastership.service, node=self._context.me)
         return True
 
     def _adopt(self, mastership: Mastership, node: NodeId, entry: InventoryEntry, now: Instant) -> None:
@@ -711,7 +711,9 @@ class ReplicaSupervisor:
             text = (
                 f"stopping a surplus replica on {self._context.node_name(node)} ({mastership.wanted} desired)"
             )
-            self._context.outbox.notify("trimmed", text, service=mastership.service, node=node)
+            self._context.outbox.notify(
+                "surplus_replica_stopped", text, service=mastership.service, node=node
+            )
 
     def _stop(self, mastership: Mastership, node: NodeId, why: str, now: Instant) -> None:
         """Order the replica on `node` to drain and stop."""

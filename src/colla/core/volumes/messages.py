@@ -197,7 +197,7 @@ class VoterStatus(msgspec.Struct, frozen=True, array_like=True):
     is_current: bool = False
 
 
-class Prepare(PeerMessage, frozen=True, tag="pen?"):
+class Prepare(PeerMessage, frozen=True, tag="vol?"):
     """A candidate's request for a vote to become a volume's primary (Paxos phase 1). Response: `Promise`.
 
     Attributes:
@@ -215,7 +215,7 @@ class Prepare(PeerMessage, frozen=True, tag="pen?"):
     """Whether the candidate keeps `consistent` mode after an automatic switch. An older version does not."""
 
 
-class Promise(PeerMessage, frozen=True, tag="pen!"):
+class Promise(PeerMessage, frozen=True, tag="vol!"):
     """A voter's response to a candidate's request (`Prepare`) to become a volume's primary.
 
     `attempt` is the id of that request, and `status` describes the voter's data. If `granted` is true, the
@@ -228,7 +228,7 @@ class Promise(PeerMessage, frozen=True, tag="pen!"):
     status: VoterStatus
 
 
-class LeaseRenew(PeerMessage, frozen=True, tag="pen*"):
+class LeaseRenew(PeerMessage, frozen=True, tag="vol*"):
     """The heartbeat of a volume's primary, which renews its lease when a quorum acknowledges it (`LeaseAck`).
 
     Attributes:
@@ -257,7 +257,7 @@ class LeaseRenew(PeerMessage, frozen=True, tag="pen*"):
     """
 
 
-class LeaseAck(PeerMessage, frozen=True, tag="pen="):
+class LeaseAck(PeerMessage, frozen=True, tag="vol="):
     """A node's acknowledgment of a heartbeat (`LeaseRenew`) from a volume's primary, which extends its lease.
 
     Attributes:
@@ -287,7 +287,7 @@ class LeaseAck(PeerMessage, frozen=True, tag="pen="):
     """Whether the sender has a complete copy of the volume, however old."""
 
 
-class Nack(PeerMessage, frozen=True, tag="pen-"):
+class Nack(PeerMessage, frozen=True, tag="vol-"):
     """A voter's rejection of a heartbeat from a volume's primary, because it has accepted a higher fencing
     token.
 
@@ -301,7 +301,7 @@ class Nack(PeerMessage, frozen=True, tag="pen-"):
     superseded: bool
 
 
-class StepDown(PeerMessage, frozen=True, tag="pen."):
+class StepDown(PeerMessage, frozen=True, tag="vol."):
     """A notice from a volume's primary that it has given up that role, which it held with the token `ballot`.
 
     The voters can then elect a successor without waiting for its lease to expire.
@@ -311,7 +311,7 @@ class StepDown(PeerMessage, frozen=True, tag="pen."):
     ballot: VolumeBallot
 
 
-class VolumeStatusQuery(PeerMessage, frozen=True, tag="dat?"):
+class VolumeStatusQuery(PeerMessage, frozen=True, tag="vst?"):
     """A request for the state of a node's copy of a volume. The `VolumeStatusReply` repeats the id `nonce`.
 
     If several nodes have said that they are the primary, `primaries` lists them, so that they contact each
@@ -335,7 +335,7 @@ class ReplicationLag(msgspec.Struct, frozen=True, array_like=True):
     ms: Count
 
 
-class VolumeStatusReply(PeerMessage, frozen=True, tag="dat!"):
+class VolumeStatusReply(PeerMessage, frozen=True, tag="vst!"):
     """The state of a node's copy of a volume, in response to the `VolumeStatusQuery` with the same `nonce`.
 
     Attributes:

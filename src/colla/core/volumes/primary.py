@@ -590,7 +590,7 @@ class PrimaryState:
         if entry is None or entry.phase is PresencePhase.LEFT:
             return True
         if (
-            entry.phase is PresencePhase.ABSENT
+            entry.phase is PresencePhase.OFFLINE
             and current_voters.witness is not None
             and node in current_voters.voters
         ):

@@ -488,9 +488,9 @@ def _claimed_primaries(answers: Mapping[NodeId, VolumeStatusReply]) -> list[Node
 
 def _role(
     configuration: VolumeConfiguration | None, node: NodeId
-) -> Literal["voter", "copy", "witness", "former"]:
+) -> Literal["voter", "non_voter", "witness", "former"]:
     if configuration is None or node not in configuration.all_nodes:
         return "former"
     if node in configuration.voter_set.voters:
         return "voter"
-    return "copy" if node in configuration.data_nodes else "witness"
+    return "non_voter" if node in configuration.data_nodes else "witness"

@@ -47,7 +47,7 @@ from colla.model.volume import (
     VolumePosition,
 )
 
-ENTRY_PREFIX = "pen/"  # pinned
+ENTRY_PREFIX = "voter/"
 
 
 class StoredVoterState(msgspec.Struct, frozen=True, array_like=True):
@@ -584,7 +584,7 @@ class VolumeVoter:
                     f"{service.name}: the data on {self._context.node_name(me)} was saved as a branch, "
                     f"because {loss.why}. Run `colla volume inspect {service.name}` to see it"
                 )
-                self._context.outbox.notify("branched", text, service=self.service, node=me)
+                self._context.outbox.notify("volume_branched", text, service=self.service, node=me)
 
         until_ms = 0 if loss.needs_attention else now.later(self._config.branch_retention_s).wall_ms
         self.run_operation(partial(SaveBranch, why=loss.why, answers=loss.answers, until_ms=until_ms), done)

@@ -22,7 +22,6 @@ import msgspec
 from colla.environments.conformance.checks import CheckOutcome, run_checks
 from colla.environments.conformance.subject import EnvironmentUnderTest, SampleService
 from colla.environments.protocol import EnvironmentCallError
-from colla.model.public_json import from_public, public_name
 from colla.model.service import Specification
 
 EX_USAGE = 64
@@ -77,19 +76,13 @@ def load_sample(directory: Path | None, config: str) -> SampleService | None:
         raise InvalidSampleError(f"--artifact: {directory} is not a directory")
     try:
         fields: dict[str, Any] = msgspec.json.decode(config or "{}", type=dict[str, Any])
-        attributes = {
-            public_name(Specification, field.encode_name): field.name
-            for field in msgspec.structs.fields(Specification)
-        }
         for name in fields:
-            if name not in attributes:
+            if name not in Specification.__struct_fields__:
                 raise InvalidSampleError(f"--config: {name!r} is not a field of a service specification")
-        specification = from_public({"name": "", "environment": ""} | fields, Specification)
+        specification = msgspec.convert({"name": "", "environment": ""} | fields, Specification)
     except msgspec.DecodeError as error:
         raise InvalidSampleError(f"--config is invalid: {error}") from None
-    return SampleService(
-        directory.resolve(), {attributes[name]: getattr(specification, attributes[name]) for name in fields}
-    )
+    return SampleService(directory.resolve(), {name: getattr(specification, name) for name in fields})
 
 
 def make_command_absolute(words: Sequence[str]) -> tuple[str, ...]:

@@ -53,7 +53,6 @@ from colla.environments.protocol import (
     ReplicaUnixEndpoint,
 )
 from colla.model.ids import ReplicaId
-from colla.model.public_json import to_public
 from colla.model.service import HealthCheck, ResourceLimits, VolumeSpec
 from colla.tasks import spawn_awaited
 
@@ -232,7 +231,7 @@ async def request_size_limit(subject: EnvironmentUnderTest) -> None:
 async def unknown_fields(subject: EnvironmentUnderTest) -> None:
     """Unknown fields, such as those from a newer agent, are ignored."""
     spec = subject.make_spec()
-    request = to_public({"spec": spec, "allow_unsandboxed": True})
+    request = msgspec.to_builtins({"spec": spec, "allow_unsandboxed": True})
     request["from_the_future"] = request["spec"]["from_the_future"] = {"a": 1}
     status, _, raw = await subject.send_request("POST", "/v3/replicas", msgspec.json.encode(request))
     expect(status, 200, f"the status ({raw.decode(errors='replace')})")

@@ -103,7 +103,7 @@ class EngineCapabilities(msgspec.Struct, frozen=True):
     has_init: bool
     limits: tuple[LimitName, ...]
     """The resource limits that the engine can enforce with this node's cgroups."""
-    seccomp_profile: str = msgspec.field(name="system_calls", default="")
+    seccomp_profile: str = ""
     """The path of Podman's seccomp profile."""
     versions: dict[str, str] = {}
     """The text in which the engine and its OCI runtime report their versions, by the program's name."""

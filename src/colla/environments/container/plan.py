@@ -62,9 +62,9 @@ WORKLOAD_API_DIR: Final = "/run/colla-group"
 WORKLOAD_API_SOCKET: Final = "group.sock"
 FIRST_OUTBOUND_PORT: Final = 42_001
 """The loopback port of the first outbound route in each container. Further routes count up from it."""
-WORKLOAD_API_DIR_NAME: Final = "door"  # pinned
+WORKLOAD_API_DIR_NAME: Final = "api"
 """The directory of the workload API socket, within the replica's directory."""
-REPORT_FILE: Final = "household.json"  # pinned
+REPORT_FILE: Final = "report.json"
 CONFIG_VARIABLE: Final = "COLLA_RUNNER"
 """The environment variable that holds the path of the runner's `PodPlan`."""
 
@@ -87,15 +87,15 @@ class PodPlan(msgspec.Struct, frozen=True, kw_only=True):
 
     spec: ReplicaSpec
     engine: str
-    capabilities: EngineCapabilities = msgspec.field(name="abilities")
+    capabilities: EngineCapabilities
     engine_variables: dict[str, str]
     """The environment variables with which the `podman` command finds the same storage as its API service."""
-    replica_dir: str = msgspec.field(name="place")
+    replica_dir: str
     endpoint: str
-    node_variables: dict[str, str] = msgspec.field(name="told")
+    node_variables: dict[str, str]
     """The variables that announce the workload API and the outbound routes to every container."""
     written_bytes_max: int
-    outbound_preambles: tuple[str, ...] = msgspec.field(name="way_lines")
+    outbound_preambles: tuple[str, ...]
     """The line that opens each outbound route's connections, in the order of the routes' ports."""
     helper_image: str = ""
     """On Docker, the ID of the image of colla's own containers."""
@@ -121,16 +121,16 @@ class PodReport(msgspec.Struct):
         containers_removed: Whether all containers have been removed from Podman or Docker.
     """
 
-    materialized: bool = msgspec.field(name="laid", default=False)
+    materialized: bool = False
     ready: bool = False
     problem: str = "its containers are being created"
     """What the pod is waiting for or which container is unhealthy, or "" if all is well."""
-    init_processes: dict[str, ProcessIdentity] = msgspec.field(name="firsts", default={})
+    init_processes: dict[str, ProcessIdentity] = {}
     """The init process of each running container, by container name."""
     freezers: list[str] = []
     """The cgroup freezer files that must be thawed if the runner is killed."""
     exit: ReplicaExit | None = None
-    containers_removed: bool = msgspec.field(name="cleared", default=False)
+    containers_removed: bool = False
     """Whether all containers have been removed from the engine."""
 
 

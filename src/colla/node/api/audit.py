@@ -6,7 +6,6 @@ from colla.api import types
 from colla.core.members.audit import audit_entries, removed_nodes_with_secret
 from colla.core.node import Core
 from colla.core.services.catalog import may_change
-from colla.model import legacy_names
 from colla.model.ids import NodeId
 from colla.node.api.routes import ApiCall, RouteTable
 from colla.node.api.tokens import token_audit_entries
@@ -29,9 +28,7 @@ async def _get_audit_log(call: ApiCall[None]) -> tuple[types.AuditEntry, ...]:
 
     def make_entry(at_ms: int, author: NodeId, kind: str, text: str) -> types.AuditEntry:
         node_name = roster.unique_names.get(author) or call.core.node_name(author)
-        return types.AuditEntry(
-            min(max(at_ms, 0), TIMESTAMP_MS_MAX) / 1000, legacy_names.EVENT_KINDS[kind], text, node_name
-        )
+        return types.AuditEntry(min(max(at_ms, 0), TIMESTAMP_MS_MAX) / 1000, kind, text, node_name)
 
     entries = [
         make_entry(fact.record.stamp.wall_ms, fact.author, *details)
@@ -57,7 +54,9 @@ def secret_rotation_warnings(core: Core) -> tuple[str, ...]:
     roster, me = core.membership.roster, core.membership.owner_of(core.identity.node)
     if me is None or not roster.former_nodes:
         return ()
-    key_shares = [one.event for one in core.group_events.audit_records() if one.event.kind == "keys_given"]
+    key_shares = [
+        one.event for one in core.group_events.audit_records() if one.event.kind == "secret_keys_shared"
+    ]
     warnings = []
     for service in core.catalog.services():
         recipients = [share.node for share in key_shares if share.service == service.id]

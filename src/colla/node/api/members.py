@@ -30,7 +30,6 @@ from colla.core.members.requests import (
 )
 from colla.core.members.resolution import JoinTokenStatus
 from colla.core.services.requests import ModifyService, ServiceWritten, SetDelegates, TransferService
-from colla.model import legacy_names
 from colla.model.contribution import Contribution
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId
@@ -174,13 +173,13 @@ def _describe_node(node: NodeComponents, info: NodeInfo) -> types.NodeSummary:
     contribution = entry.announcement.contribution if entry is not None else Contribution(agents=())
     path = node.links.path(info.id)
     me = info.id == core.identity.node
-    phase = entry.phase if entry is not None else PresencePhase.ABSENT
+    phase = entry.phase if entry is not None else PresencePhase.OFFLINE
     since_s = boot_to_unix_s(entry.since_s) if entry is not None else 0.0
     return types.NodeSummary(
         node=info.id.hex(),
         name=info.name,
         member=owner.name if owner is not None else "",
-        status=legacy_names.NODE_STATUSES[(PresencePhase.PRESENT if me else phase).value],
+        status=(PresencePhase.ONLINE if me else phase).value,
         me=me,
         since_s=since_s,
         agents=tuple(agent.value for agent in contribution.agents),

@@ -33,7 +33,6 @@ from colla.core.messaging.mailbox import (
     MessageSent,
     SendMessage,
 )
-from colla.model import legacy_names
 from colla.model.errors import CollaError
 from colla.model.ids import RANDOM_ID_BYTES, parse_hex
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, NodeComponents, RouteTable
@@ -193,7 +192,7 @@ def _describe_event(call: ApiCall[Any], found_event: ListedEvent) -> types.Group
         member=core.member_name(found_event.member),
         node=core.node_name(found_event.author),
         data=_decode_payload(found_event.data),
-        kind=legacy_names.EVENT_KINDS[found_event.kind],
+        kind=found_event.kind,
         text=found_event.text,
         service=core.display_name(service) if service is not None else found_event.service.hex(),
         about_node=core.node_name(found_event.about_node) if found_event.about_node else "",

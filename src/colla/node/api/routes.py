@@ -40,7 +40,6 @@ from colla.http_server import RedactingAppRunner
 from colla.model.contribution import Contribution
 from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.ids import KEY_BYTES, MemberId, NodeId, ObjectId, parse_hex
-from colla.model.public_json import decode_public, encode_public, public_schemas
 from colla.model.service import Service
 from colla.node.backups.service import BackupService
 from colla.node.custom_environments import CustomEnvironments
@@ -460,7 +459,7 @@ async def _parse_request(route: ApiRoute[Any, Any], request: web.BaseRequest) ->
                 hint = f"Valid parameters: {', '.join(known)}."
                 raise CollaError("bad_request", f"Unknown query parameter {name!r}.", hint)
         return msgspec.convert(dict(request.query), route.request_type, strict=False)
-    return decode_public(await request.read() or b"{}", route.request_type)
+    return msgspec.json.decode(await request.read() or b"{}", type=route.request_type)
 
 
 async def _stream_response(request: web.BaseRequest, values: AsyncIterator[Any]) -> web.StreamResponse:
@@ -494,12 +493,12 @@ async def _write_stream(
 ) -> None:
     async for value in values:
         await headers_sent.wait()
-        await response.write(encode_public(value) + b"\n")
+        await response.write(msgspec.json.encode(value) + b"\n")
 
 
 def _json_response(value: Any, status: int = 200, headers: Any = None) -> web.Response:
     allow = {"Allow": headers["Allow"]} if headers and "Allow" in headers else None
-    body = encode_public(value)
+    body = msgspec.json.encode(value)
     return web.Response(body=body, status=status, content_type="application/json", headers=allow)
 
 
@@ -510,7 +509,7 @@ def build_openapi_document(routes: Sequence[ApiRoute[Any, Any]]) -> dict[str, An
         kinds += (
             [route.response_type] if route.request_type is None else [route.response_type, route.request_type]
         )
-    schemas, components = public_schemas(kinds, "#/components/schemas/{name}")
+    schemas, components = msgspec.json.schema_components(kinds, ref_template="#/components/schemas/{name}")
     schema_of = {str(kind): schema for kind, schema in zip(kinds, schemas, strict=True)}
     paths: dict[str, dict[str, Any]] = {}
     for route in routes:

@@ -33,7 +33,6 @@ from colla.core.services.requests import (
 )
 from colla.core.volumes.requests import DescribeVolume
 from colla.gateway.local_auth import can_identify_peers
-from colla.model import legacy_names
 from colla.model.domains import canonicalize_domain, check_domains
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId, ObjectId, ServiceId
@@ -233,7 +232,7 @@ async def _explain_placement(call: ApiCall[types.WhyQuery]) -> types.WhyResponse
     lines = tuple(
         types.NodePlacementInfo(
             core.node_name(NodeId(line.node)),
-            legacy_names.PLACEMENT_STATUSES[line.verdict],
+            line.verdict,
             line.reason,
             line.score,
         )

@@ -32,7 +32,6 @@ from colla.core.services.requests import (
 )
 from colla.core.services.secrets import decrypt_value, unwrap_content_key
 from colla.core.volumes.requests import DescribeVolume, ForceFailover
-from colla.model import legacy_names
 from colla.model.encryption import DecryptionKey
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId
@@ -292,7 +291,7 @@ async def _get_volume(call: ApiCall[None]) -> types.VolumeStatusResponse:
             )
             for name, (nodes, one) in _collect_branches(volume_status).items()
         ),
-        capture_mode=legacy_names.CAPTURE_MODES[capture.name],
+        capture_mode=capture.name,
         capture_reason=capture.text,
         error=volume_status.trouble,
         advice=(*volume_status.advice, *filter(None, [volume_status.guarantee_warning, capture.problem])),
@@ -311,7 +310,7 @@ def _describe_volume_replica(
     contents = volume_replica.contents or VolumeContents()
     return types.VolumeReplicaInfo(
         node=call.core.node_name(volume_replica.node),
-        role=legacy_names.VOLUME_ROLES[volume_replica.role],
+        role=volume_replica.role,
         online=volume_replica.contents is not None,
         has_data=contents.position.number > 0,
         newest=volume_replica.node == next(iter(_replicas_with_data(status)), None),
@@ -366,7 +365,7 @@ async def snapshot_before_change(
             _replicas_with_data(status) or status.confirmed.number
         ):
             return "", ""
-        rpc = SnapshotRequest(service.id, "cut", trigger=trigger, version=service.specification.version)
+        rpc = SnapshotRequest(service.id, "snapshot", trigger=trigger, version=service.specification.version)
         return (await call.node.snapshot_service.call(_find_most_recent_node(service, status), rpc)).name, ""
     except CollaError as error:
         return "", f"Could not take a snapshot of the volume before the change. {error}"
@@ -377,7 +376,7 @@ async def _create_snapshot(call: ApiCall[None]) -> types.SnapshotCreatedResponse
     """Create a snapshot of the volume of a service."""
     service = _resolve_owned_service(call)
     node = _find_most_recent_node(service, await _fetch_volume_status(call, service))
-    request = SnapshotRequest(service.id, "cut", trigger="manual", version=service.specification.version)
+    request = SnapshotRequest(service.id, "snapshot", trigger="manual", version=service.specification.version)
     response = await call.node.snapshot_service.call(node, request)
     return types.SnapshotCreatedResponse(call.core.display_name(service), response.name)
 

@@ -161,7 +161,7 @@ class LanDiscovery:
             f"{instance}.{SERVICE_TYPE}",
             port=self._port,
             addresses=[ipaddress.ip_address(ip).packed for ip in self._ips],
-            properties={"sealed": encrypt_announcement(self._group, self._node_id, self._port, self._ips)},
+            properties={"encrypted": encrypt_announcement(self._group, self._node_id, self._port, self._ips)},
             server=f"colla-{instance}.local.",
         )
 
@@ -179,7 +179,7 @@ class LanDiscovery:
             logger.debug("an announcement could not be resolved: %s", error)
             return
         announced = (
-            decrypt_announcement(self._group, info.properties.get(b"sealed") or b"") if known else None
+            decrypt_announcement(self._group, info.properties.get(b"encrypted") or b"") if known else None
         )
         if announced is None:
             return

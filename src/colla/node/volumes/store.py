@@ -72,7 +72,7 @@ from colla.node.volumes.chunks import CHUNK_ROW_BYTES, ChunkTable, VolumeChunk
 from colla.platforms.files import open_descriptor, sync_directory, sync_file
 
 STORE_VERSION = 2
-"""The format version of `seat.db`, stored as SQLite's `user_version`. SQLite reports 0 if it is unset."""
+"""The format version of `store.db`, stored as SQLite's `user_version`. SQLite reports 0 if it is unset."""
 BATCH_ROWS = 2048
 """Long operations work in batches of this many rows, so that writes can run in between."""
 SORTED_MAX = 16384
@@ -100,7 +100,7 @@ BACKFILL_ORIGIN = -(1 << 40)
 """The number of the empty tree from which the versions of `BackfillStore` count upward."""
 
 _HEAD_RECORD, _BACKFILL_RECORD, _SNAPSHOTS_RECORD = range(3)
-"""The rows of the table `cover`. They are separate, so that a commit does not rewrite the snapshot list."""
+"""The rows of the table `metadata`. They are separate, so that a commit rewrites no snapshot list."""
 _PRAGMAS = """
 PRAGMA locking_mode = EXCLUSIVE; PRAGMA synchronous = NORMAL; PRAGMA secure_delete = OFF;
 PRAGMA cell_size_check = ON; PRAGMA journal_size_limit = 8388608; PRAGMA temp_store = MEMORY;
@@ -114,7 +114,7 @@ CREATE INDEX deaths ON items (died) WHERE died IS NOT NULL;
 CREATE INDEX beginnings ON items (value) WHERE NOT page;  -- With `page = 0` each query for a page is planned anew.
 CREATE TABLE contents (id INTEGER PRIMARY KEY, data BLOB);
 CREATE TRIGGER freeing AFTER DELETE ON items BEGIN DELETE FROM contents WHERE id = old.content; END;
-CREATE TABLE cover (id INTEGER PRIMARY KEY, value BLOB, hash BLOB);
+CREATE TABLE metadata (id INTEGER PRIMARY KEY, value BLOB, hash BLOB);
 PRAGMA user_version = 1;
 COMMIT;
 """  # noqa: E501 (SQLite stores this text)
@@ -303,7 +303,7 @@ class VolumeStore:
         self._open_scans = self._staged_since_count = 0
 
     def _load_record(self, record: int, default: RecordT) -> RecordT:
-        query = "SELECT CAST(value AS BLOB), hash FROM cover WHERE id = ?"
+        query = "SELECT CAST(value AS BLOB), hash FROM metadata WHERE id = ?"
         if (row := self._db.execute(query, (record,)).fetchone()) is None:
             return default
         if hashlib.sha256(row[0] or b"").digest() != row[1]:
@@ -313,7 +313,7 @@ class VolumeStore:
     def _save_record(self, record: int, content: StoreMetadata | SnapshotVersions) -> None:
         value = msgspec.msgpack.encode(content)
         self._db.execute(
-            "REPLACE INTO cover VALUES (?, ?, ?)", (record, value, hashlib.sha256(value).digest())
+            "REPLACE INTO metadata VALUES (?, ?, ?)", (record, value, hashlib.sha256(value).digest())
         )
 
     def close(self) -> None:

@@ -57,7 +57,7 @@ from colla.tasks import spawn_awaited
 
 log = logging.getLogger(__name__)
 
-STORE_FILE, CORRUPT_STORE_FILE = "seat.db", "damaged.db"  # pinned
+STORE_FILE, CORRUPT_STORE_FILE = "store.db", "corrupt.db"
 RECENT_MAX, RECENT_S = 64, 20.0
 """How many recent versions are retained, and for how long.
 

@@ -132,7 +132,7 @@ def test_create_group_join_and_add_second_node_of_same_member() -> None:
     assert sorted(one.role for one in eve.core.membership.members()) == ["administrator", "member", "member"]
     assert len({one.core.membership.fingerprint() for one in group.hosts}) == 1
     assert accepts(ada, bob) and accepts(bob, ada)
-    assert sum(notice.kind == "admitted" for _, notice in ada.notices) == 2
+    assert sum(notice.kind == "node_joined" for _, notice in ada.notices) == 2
 
 
 def test_known_members_accept_each_other_with_greetings_only() -> None:
@@ -277,8 +277,8 @@ def test_expired_used_and_unknown_join_tokens_are_rejected() -> None:
     unknown = encode_join_token(make_join_token(group[0], group, seed=bytes(32)))
     for join_token, code in (
         (expired, "clocks_differ"),
-        (used, "ticket_used"),  # pinned
-        (unknown, "ticket_unknown"),  # pinned
+        (used, "invite_used"),
+        (unknown, "invite_unknown"),
     ):
         joiner = group.prepare_join(join_token)
         joiner.start()
@@ -298,7 +298,7 @@ def test_join_succeeds_through_another_node_when_one_clock_is_wrong() -> None:
     joiner = group.prepare_join(encode_join_token(join_token))
     joiner.start()
     group.run_until(lambda: group.has_joined(joiner), 10.0)
-    assert set(join_refusal_codes(ears)) == {"ticket_expired"} and not final_join_errors(ears)  # pinned
+    assert set(join_refusal_codes(ears)) == {"invite_expired"} and not final_join_errors(ears)
 
 
 def test_join_claim_for_other_node_or_with_bad_signature_is_rejected() -> None:

@@ -394,7 +394,7 @@ def test_revoked_join_token_voids_concurrent_admissions() -> None:
     assert early.is_member and not late.is_member
     assert group.redeem(join_token, ben) is None
     former = ada.membership.former_node(late.id)
-    assert former is not None and former.code == "ticket_revoked"  # pinned
+    assert former is not None and former.code == "invite_revoked"
 
 
 def test_join_tokens_of_removed_member_admit_nobody() -> None:

@@ -93,11 +93,11 @@ def test_flapping_events_are_rate_limited() -> None:
     telling = GroupEventFilter(CONFIG)
     notice = LocalEvent("replica_ready", "a replica is ready", ServiceId(b"s" * 16))
     told = [telling.event_kind(notice, at(second / 10)) for second in range(100)]
-    assert told.count("runs") == CONFIG.publish_burst_max
+    assert told.count("replica_ready") == CONFIG.publish_burst_max
     other = LocalEvent("replica_ready", "a replica is ready", ServiceId(b"t" * 16))
-    assert telling.event_kind(other, at(10.0)) == "runs"
-    assert telling.event_kind(notice, at(9.9 + CONFIG.publish_interval_s)) == "runs"
-    assert telling.event_kind(LocalEvent("trimmed", "x"), at(10.0)) == ""
+    assert telling.event_kind(other, at(10.0)) == "replica_ready"
+    assert telling.event_kind(notice, at(9.9 + CONFIG.publish_interval_s)) == "replica_ready"
+    assert telling.event_kind(LocalEvent("surplus_replica_stopped", "x"), at(10.0)) == ""
 
 
 def test_group_events_can_be_disabled() -> None:

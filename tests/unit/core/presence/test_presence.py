@@ -30,7 +30,7 @@ from sim.network import MessageLossRule, NetworkProfile
 
 LOSSY = NetworkProfile(delay_s=0.01, jitter_s=0.04, loss=0.025)
 UDP_AND_QUIC_BYTES = 75
-SUSPECTED, ABSENT = PresencePhase.SUSPECTED, PresencePhase.ABSENT
+SUSPECTED, OFFLINE = PresencePhase.SUSPECTED, PresencePhase.OFFLINE
 
 
 def make_lossy_group(
@@ -70,9 +70,9 @@ def test_crashes_and_shutdowns_are_detected_by_all_nodes() -> None:
     assert views_agree(group)
     assert group[0].core.presence.entry(group[29].node).announcement.addresses == (group[29].address,)
     assert len(group[0].core.presence.nodes_with_agent(AgentKind.GROUP)) == 30
-    for number, phase, within_s in ((3, ABSENT, 6.0), (7, PresencePhase.LEFT, 2.0), (12, ABSENT, 6.0)):
+    for number, phase, within_s in ((3, OFFLINE, 6.0), (7, PresencePhase.LEFT, 2.0), (12, OFFLINE, 6.0)):
         gone, since_s = group[number], group.world.now_s
-        if phase is ABSENT:
+        if phase is OFFLINE:
             gone.power_off()
         else:
             gone.stop()
@@ -123,14 +123,14 @@ def test_partition_marks_other_side_absent_and_heals(size: int, cut_off: int) ->
     since_s = group.world.now_s
     group.run_until(lambda: all(map(sees_only_its_side, sides)), 30.0)
     names = [one.name for one in sides[0]]
-    assert all((who in names) != (about in names) for who, about in first_reports(group, ABSENT, since_s))
+    assert all((who in names) != (about in names) for who, about in first_reports(group, OFFLINE, since_s))
     group.run(20.0)
     group.heal()
     healed_s = group.world.now_s
     group.run_until(lambda: views_agree(group), 120.0)
     group.run(10.0)
     # Nodes that return believing everyone absent must not cause false absence reports.
-    assert views_agree(group) and not first_reports(group, ABSENT, healed_s)
+    assert views_agree(group) and not first_reports(group, OFFLINE, healed_s)
 
 
 @pytest.mark.parametrize("both_ways", [False, True])
@@ -145,7 +145,7 @@ def test_nodes_without_direct_path_stay_online_through_others(both_ways: bool) -
     # The other watchers still receive its heartbeats, so no node is even suspected.
     assert (
         views_agree(group)
-        and not first_reports(group, ABSENT, since_s)
+        and not first_reports(group, OFFLINE, since_s)
         and not first_reports(group, SUSPECTED, since_s)
     )
 
@@ -160,7 +160,7 @@ def test_node_rejoins_after_sleep_without_false_absences() -> None:
     sleeper.resume()
     group.run_until(lambda: views_agree(group), 5.0)
     group.run(20.0)
-    assert views_agree(group) and not first_reports(group, ABSENT, woke_s)
+    assert views_agree(group) and not first_reports(group, OFFLINE, woke_s)
 
 
 def test_restart_is_reported_even_if_crash_went_undetected() -> None:
@@ -171,7 +171,7 @@ def test_restart_is_reported_even_if_crash_went_undetected() -> None:
     group.run(1.0)
     node.start()
     group.run(5.0)
-    present = first_reports(group, PresencePhase.PRESENT, since_s)
+    present = first_reports(group, PresencePhase.ONLINE, since_s)
     assert [who for who, about in present if about == node.name and who != node.name] == [
         "n1",
         "n2",
@@ -179,7 +179,7 @@ def test_restart_is_reported_even_if_crash_went_undetected() -> None:
         "n4",
     ]
     assert group[1].core.presence.entry(node.node).announcement.start == before + 1
-    assert views_agree(group) and not first_reports(group, ABSENT, since_s)
+    assert views_agree(group) and not first_reports(group, OFFLINE, since_s)
 
 
 def test_node_restored_from_old_disk_rejoins() -> None:
@@ -335,7 +335,7 @@ def test_false_claim_is_refuted_before_absence_is_reported() -> None:
     )
     assert node.core.presence.entry(victim.node).phase is SUSPECTED
     group.run(10.0)
-    assert views_agree(group) and not first_reports(group, ABSENT, since_s)
+    assert views_agree(group) and not first_reports(group, OFFLINE, since_s)
     assert node.core.presence.entry(victim.node).announcement.revision == announced.revision + 1
 
 

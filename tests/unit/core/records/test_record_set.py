@@ -445,7 +445,7 @@ def test_disk_corruption_is_reported_and_resets_frontiers(lab: ModuleType, damag
     }[damage]
     again = lab.make_book(0, durable)
     effects = again._outbox.drain()
-    assert [effect.notice.kind for effect in effects if isinstance(effect, Notify)] == ["records_damaged"]
+    assert [effect.notice.kind for effect in effects if isinstance(effect, Notify)] == ["records_corrupt"]
     for effect in effects:
         if isinstance(effect, Persist):
             durable.apply(effect.writes)

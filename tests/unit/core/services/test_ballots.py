@@ -113,7 +113,7 @@ def test_alarm_fires_once_at_earliest_time() -> None:
 def test_settling_time_doubles_per_absence_in_last_hour(
     absences: tuple[float, ...], present_s: float, settled: bool
 ) -> None:
-    entry = PresenceEntry(PEER, PresencePhase.PRESENT, 1e4 - present_s, None, absences)  # type: ignore[arg-type]
+    entry = PresenceEntry(PEER, PresencePhase.ONLINE, 1e4 - present_s, None, absences)  # type: ignore[arg-type]
     assert is_settled(entry, ElectionConfig(), 1e4) is settled
 
 

@@ -187,7 +187,7 @@ def test_locations_are_kept_and_requeried_when_master_fails() -> None:
     world.deliver(node(1), located(1, 2), NOW)
     world.effects()
     del world.here[node(1)]
-    world.agent.on_presence_changed([PresenceChange(node(1), PresencePhase.ABSENT)], NOW)
+    world.agent.on_presence_changed([PresenceChange(node(1), PresencePhase.OFFLINE)], NOW)
     assert set(world.asked()) <= {node(2), node(3)}
     assert [place.node for place in world.agent.locations(SERVICE)] == [node(2)]
 

@@ -19,7 +19,7 @@ from object_bytes import put_bytes
 
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, digest
-from colla.model.manifest import BadManifestError, ChunkData, ChunkId
+from colla.model.manifest import MANIFEST_VERSION, BadManifestError, ChunkData, ChunkId
 from colla.node.links import LinkError
 from colla.node.links.framing import FrameReader, encode_frame
 from colla.node.object_store import (
@@ -376,7 +376,10 @@ async def test_fetch_reports_full_disk_and_can_be_retried(
 async def test_invalid_object_is_rejected_and_discarded(stores: Any, net: Any, here: Any) -> None:
     store = net.stores[A] = await stores.open("a")
     chunks = []
-    for data in (b"x", msgspec.msgpack.encode(["folder", 1, [["../evil", 1, False]], [[digest(b"x"), 1]]])):
+    for data in (
+        b"x",
+        msgspec.msgpack.encode(["directory", MANIFEST_VERSION, [["../evil", 1, False]], [[digest(b"x"), 1]]]),
+    ):
         chunks.append(digest(data))
         await put_bytes(store, data)  # The object's only chunk is the forged manifest.
     with pytest.raises(BadManifestError):

@@ -233,7 +233,7 @@ async def test_chunk_that_is_corrupt_on_the_primary_is_repaired_for_a_new_standb
     await a.wait_replicated_to(b, c)
     await c.do(DropVolumeReplica, True)
     await a.data.close()
-    path = a.volume_replica.directory / "seat.db"  # pinned
+    path = a.volume_replica.directory / "store.db"
     flip_bit(path, path.read_bytes().index(FILM[2_000_000:2_000_016]))
     a.start()
     await a.become_primary(b, c)

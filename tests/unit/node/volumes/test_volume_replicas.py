@@ -346,7 +346,7 @@ async def test_waiting_for_replication_fails_when_commit_is_impossible(
         for one in (GateState(lost=True), gate):
             a.data.perform(SetOutputGate(SERVICE, one))
     elif how == "its disk fails":
-        await program.send(protocol.CaptureStatus("cuts", error="no space"))
+        await program.send(protocol.CaptureStatus("freeze", error="no space"))
         monkeypatch.setattr(ingest, "GATE_CLOSED_S_MAX", 0.05)
         program.die()
     else:

@@ -60,7 +60,7 @@ class SnapshotHolders:
 
 
 def _list_current_nodes(status: VolumeStatus) -> list[NodeId]:
-    return [one.node for one in status.replicas if one.role in ("voter", "copy")]
+    return [one.node for one in status.replicas if one.role in ("voter", "non_voter")]
 
 
 async def find_holders(local: RetainedSnapshots, status: VolumeStatus) -> SnapshotHolders:

@@ -25,7 +25,6 @@ from colla.capture import protocol
 from colla.capture.protocol import FileChange, FileEntry, PageWrite
 from colla.core.node import Core
 from colla.core.services.catalog import may_change
-from colla.model import legacy_names
 from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.ids import NodeId, ServiceId
 from colla.model.service import Service
@@ -44,13 +43,13 @@ IDLE_TIMEOUT_S: Final = 300.0
 """How long a transfer of volume contents may make no progress."""
 
 
-class SnapshotRequest(msgspec.Struct, frozen=True, tag="Errand"):
+class SnapshotRequest(msgspec.Struct, frozen=True, tag="request"):
     """Asks a node to perform an operation on a service's volume.
 
     Attributes:
-        operation: `capture` reports how file changes are being captured, `cut` takes a snapshot, `read`
+        operation: `capture` reports how file changes are being captured, `snapshot` takes one, `read`
             streams contents, `replace` restores contents, and `drop` deletes a branch (a saved, diverged
-            state). These names are part of the wire format.
+            state).
         snapshot: A snapshot, or a branch on the receiving node. Empty means the current contents or, for
             `replace`, the contents that follow on the stream.
         trigger: When taking a snapshot, the reason to record.
@@ -58,13 +57,13 @@ class SnapshotRequest(msgspec.Struct, frozen=True, tag="Errand"):
     """
 
     service: ServiceId
-    operation: Literal["capture", "cut", "read", "replace", "drop"] = msgspec.field(name="what")
-    snapshot: Annotated[str, msgspec.Meta(max_length=64)] = msgspec.field(name="state", default="")
-    trigger: SnapshotTrigger = msgspec.field(name="occasion", default="restore")
+    operation: Literal["capture", "snapshot", "read", "replace", "drop"]
+    snapshot: Annotated[str, msgspec.Meta(max_length=64)] = ""
+    trigger: SnapshotTrigger = "restore"
     version: Count = 0
 
 
-class SnapshotResponse(msgspec.Struct, frozen=True, tag="Reply"):
+class SnapshotResponse(msgspec.Struct, frozen=True, tag="response"):
     """The result of a snapshot operation on another node.
 
     Attributes:
@@ -77,13 +76,13 @@ class SnapshotResponse(msgspec.Struct, frozen=True, tag="Reply"):
 
     name: str = ""
     text: str = ""
-    problem: str = msgspec.field(name="trouble", default="")
+    problem: str = ""
     error: ApiError | None = None
     bytes_max: int = 0
     """For `capture`, the limit with its reserve that the running replica enforces, or 0 if it is unknown."""
 
 
-class TreeChunk(msgspec.Struct, frozen=True, tag="Part"):
+class TreeChunk(msgspec.Struct, frozen=True, tag="chunk"):
     """One message in the transfer of a volume's full contents between nodes, for an export or a restore.
 
     `frames` holds encoded file metadata and file data. It is empty in the message that marks the end.
@@ -148,11 +147,7 @@ class SnapshotChannel:
                 _DECODER, FRAME_BYTES_MAX if kind is TreeChunk else CONTROL_BYTES_MAX
             )
             if isinstance(message, SnapshotResponse) and message.error is not None:
-                raise CollaError(
-                    legacy_names.RPC_ERROR_CODES[message.error.code],
-                    message.error.message,
-                    message.error.hint,
-                )
+                raise CollaError(message.error.code, message.error.message, message.error.hint)
             if not isinstance(message, kind):
                 raise ValueError("it sent an unexpected message")
             return message

@@ -30,7 +30,6 @@ from colla.core.objects.requests import NameObject, ObjectPlaced, PlaceObject
 from colla.core.services.catalog import may_change
 from colla.core.services.requests import RemoveService
 from colla.core.volumes.requests import DescribeVolume
-from colla.model import legacy_names
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ObjectId, ServiceId
 from colla.model.service import SecretText, Service
@@ -504,9 +503,7 @@ class SnapshotService:
                 )
             await channel.send_tree(self._read_tree(service.id, request.snapshot))
         except CollaError as error:
-            return SnapshotResponse(
-                error=ApiError(legacy_names.RPC_ERROR_CODES.reversed()[error.code], error.message, error.hint)
-            )
+            return SnapshotResponse(error=ApiError(error.code, error.message, error.hint))
         return SnapshotResponse()
 
     async def _authorize(self, requester: NodeId, request: SnapshotRequest) -> Service:
@@ -517,7 +514,7 @@ class SnapshotService:
                     self._core(),
                     service,
                     requester,
-                    accesses_data=request.operation not in ("capture", "cut"),
+                    accesses_data=request.operation not in ("capture", "snapshot"),
                 )
                 return service
             await asyncio.sleep(VERSION_POLL_S)
@@ -530,7 +527,7 @@ class SnapshotService:
     async def _execute(
         self, service: Service, request: SnapshotRequest, tree: TreeStream | None
     ) -> SnapshotResponse:
-        if request.operation == "cut":
+        if request.operation == "snapshot":
             return SnapshotResponse(await self._take_snapshot(service, request.trigger))
         if request.operation == "replace":
             reason = "before a restore"
