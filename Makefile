@@ -9,7 +9,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .PHONY: help demo test test-extended test-nightly test-compose bundle bundle-test image check format lock clean
-.PHONY: docs docs-site screenshots a11y-setup trace-diff bench fuzz paper scale soak
+.PHONY: golden docs docs-site screenshots a11y-setup trace-diff bench fuzz paper scale soak
 .PHONY: chaos chaos-volumes chaos-membership chaos-byzantine
 
 help: $(INSTALLED) ## install everything into .venv and list the targets
@@ -55,6 +55,9 @@ trace-diff: $(INSTALLED) ## compare simulation traces with those of another comm
 format: $(INSTALLED) ## format the code and apply automatic lint fixes
 	@$(BIN)/ruff format .
 	@$(BIN)/ruff check --fix .
+
+golden: $(INSTALLED) ## regenerate the files in tests/golden after a change to a format (needs bubblewrap)
+	@PYTHONPATH=tests/support COLLA_PORT_MAPPING=off COLLA_AUTOSTART=off $(BIN)/python tests/golden/generate.py
 
 docs: $(INSTALLED) ## regenerate the generated pages in docs/reference
 	@PYTHONPATH=. $(BIN)/python tools/reference.py

@@ -91,7 +91,7 @@ class Meter:
         counted = hasattr(network, "delivered")
 
         def delivered() -> int:
-            # Older versions count only sent messages, nearly all of which arrive.
+            # Older commits count only sent messages, nearly all of which arrive.
             return network.delivered if counted else network.frames + network.datagrams
 
         before, happened, began_s = delivered(), world.events_processed, world.now_s

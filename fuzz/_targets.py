@@ -138,7 +138,7 @@ def make_join_token() -> Feed:
 def seeds_of_join_tokens() -> Iterator[bytes]:
     group = SimGroup(3)
     yield group.invite(group[0]).encode()
-    yield b"colla1"
+    yield b"colla2"
 
 
 def make_hello() -> Feed:

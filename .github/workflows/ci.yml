@@ -39,8 +39,6 @@ jobs:
         part: [volume-faults, large-volumes, volume-apps, compose-apps, docker, machine, upgrades, platforms, conformance, deploy, internet, dns, sign-in, monitoring, processes, sources, app-upgrades, dashboard, kubernetes, cluster, rest, chaos, coverage]
     steps:
       - uses: actions/checkout@v4
-        with:
-          fetch-depth: 0 # One test runs nodes of an earlier commit.
       - run: apt-get update -qq && apt-get install -y -qq python3-venv
       - run: .ci/nightly ${{ matrix.part }}
       - if: matrix.part == 'coverage'

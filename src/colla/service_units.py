@@ -1,8 +1,7 @@
 """The systemd user units, launchd agents and Windows login commands that start nodes (decision 0078).
 
 A node has at most one unit. The unit is found by the group directory in its `ExecStart=`, not by its name, so
-groups of the same name in different data directories do not collide, and the units of earlier versions are
-recognized. All functions block.
+groups of the same name in different data directories do not collide. All functions block.
 
 Invariants:
 - A file that does not start a colla node is never changed or deleted.
@@ -76,11 +75,6 @@ class SystemdUnit:
         self.directory = directory
         self.link = path.parent / WANTS_DIRECTORY / path.name
         """The link that `systemctl --user enable` would create."""
-
-    @property
-    def is_outdated(self) -> bool:
-        """Whether an earlier version wrote the unit, which then starts that version's program."""
-        return SERVICE_VARIABLE not in self.path.read_text("utf-8", "surrogateescape")
 
     def read_main_pid(self) -> int:
         """Return the pid of the unit's process, or 0. Raises like `run_systemctl`."""

@@ -20,7 +20,6 @@ from subprocess import PIPE, STDOUT
 
 import aiohttp
 import pytest
-from earlier_version import install_earlier_version, prepare_earlier_node
 from real_nodes import RealNode, everything, sees_nodes
 from restic_repositories import install_dated_restic, list_packs
 from s3_server import CREDENTIALS, serve_s3
@@ -291,12 +290,13 @@ async def test_both_owners_learn_that_a_transfer_has_stopped_the_backups(cluster
     await wait_for_schedule(desk, lambda one: one.interval_s and not one.warning)
 
 
-async def test_a_stopped_service_is_backed_up_from_a_primary_of_an_earlier_version(
+async def test_a_stopped_service_is_backed_up_from_its_remote_primary(
     cluster: BackupCluster,
 ) -> None:
-    prepare_earlier_node(old := cluster.add("old"), install_earlier_version(cluster.base / "earlier"))
-    await old.up()
-    laptop = await cluster.join("laptop", old, NO_CONTRIBUTION)
+    primary = cluster.add("primary")
+    primary.create_group("circle", "hashing", everything(("static", "process")))
+    await primary.up()
+    laptop = await cluster.join("laptop", primary, NO_CONTRIBUTION)
     await eventually(lambda: sees_nodes(laptop, 2))
     await cluster.deploy(laptop)
     key = (await colla(laptop, f"backup enable wiki --to {cluster.base}/disk")).split()[-1]

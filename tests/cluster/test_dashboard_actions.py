@@ -885,7 +885,7 @@ async def test_every_warning_has_a_button(club: DashboardGroup) -> None:
         find_example("cellar runs an older version"): "Ask ben",
         find_example("The disk of cellar"): "Ask ben",
         find_example("cellar runs a newer version"): "Show the command for attic",
-        find_example("An older version of colla started", wiki="books"): "Restart",
+        "Run `colla restart books`.": "Restart",
         # Only the checks of a domain, or another version of colla, write such text.
         "A clock is wrong. Run `colla doctor` on kitchen-pi.": "Ask cleo",
         "Run `colla node contribute --https` on attic.": "Allow HTTPS",

@@ -15,7 +15,6 @@ import msgspec
 import oci
 import pytest
 from dashboard_browser import needs_browser, open_dashboard
-from earlier_version import install_earlier_version, prepare_earlier_node
 from internet import DOMAIN, GATEWAY, SmallInternet, needs_internet
 from real_nodes import RealNode, deploy, everything, fetch_front_page, sees_nodes
 from registry import registry
@@ -258,16 +257,16 @@ async def _has_replicas(node: RealNode, count: int) -> bool:
 
 
 @needs_browser
-async def test_key_from_the_dashboard_updates_an_older_node_and_uploads_are_checked(
+async def test_key_from_the_dashboard_updates_another_node_and_uploads_are_checked(
     tmp_path: Path, nodes: list[RealNode]
 ) -> None:
-    attic, older = nodes
+    attic, barn = nodes
     attic.create_group("club", "hashing", everything())
     await attic.up()
     invite = await attic.ask(lambda client: client.create_invite(types.InviteRequest()))
-    prepare_earlier_node(older, install_earlier_version(tmp_path / "earlier"), invite.join_token)
-    older.start()
-    await eventually(lambda: sees_nodes(attic, 2), "the older node has joined")
+    barn.prepare_to_join(invite.join_token, everything(), "anna")
+    await barn.up()
+    await eventually(lambda: sees_nodes(attic, 2), "barn has joined")
     (site := tmp_path / "site").mkdir()
     (site / "index.html").write_text("one")
     await deploy(attic, site, "blog", 2)
@@ -300,9 +299,9 @@ async def test_key_from_the_dashboard_updates_an_older_node_and_uploads_are_chec
         await browser.confirm("Revoke github")
         await browser.wait_for_text("revoked")
     assert await send("GET", "state", key) == "bad_deploy_key"
-    await eventually(lambda: _runs_on(attic, "barn"), "the older node runs the new version")
+    await eventually(lambda: _runs_on(attic, "barn"), "barn runs the new version")
     await attic.stop()
-    await expect_page(older, "blog", "two")
+    await expect_page(barn, "blog", "two")
 
 
 async def _runs_on(node: RealNode, name: str) -> bool:

@@ -152,7 +152,7 @@ async def test_reachable_node_serves_installer_for_offline_inviter(tmp_path: Pat
 def test_addresses_cannot_inject_shell_commands() -> None:
     addresses = ["a;reboot:1", "$(reboot):1", "a:1\nreboot", "a.example:7"]
     line = build_install_command(
-        "colla1abc", addresses, [types.InstallerInfo("", "", "", "0", 1)], lambda _: "0"
+        "colla2abc", addresses, [types.InstallerInfo("", "", "", "0", 1)], lambda _: "0"
     )
     assert "for a in a.example:7;" in line
 
@@ -160,7 +160,7 @@ def test_addresses_cannot_inject_shell_commands() -> None:
 async def test_invite_file_is_private_and_overwrites_nothing(tmp_path: Path, bundle: Path) -> None:
     files = {
         join_token: write_invite_file(tmp_path, "club", join_token, [read_installer(bundle, "")])
-        for join_token in ("colla1a", "colla1c")
+        for join_token in ("colla2a", "colla2c")
     }
     for join_token, file in files.items():
         assert file.stat().st_mode & 0o077 == 0 and await run_in_shell(f"sh {file}") == join_token

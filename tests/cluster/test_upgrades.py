@@ -128,7 +128,7 @@ async def test_a_group_upgrades_under_writes_as_each_owner_chooses(tmp_path: Pat
 
         # The declining node keeps its program and its formats, although the newer program now starts it.
         await declining.stop()
-        assert read_formats(declining) == ("format_version = 2", 2)
+        assert read_formats(declining) == ("format_version = 3", 3)
         assert (await declining.up()).version == first
         listed = json.loads(await run_cli(declining, "node", "ls", "--json"))
         assert next(node["version"] for node in listed if node["me"]) == first

@@ -1,4 +1,4 @@
-"""Extended attributes survive in a group with an earlier version, and the commands report what does not."""
+"""Extended attributes survive a failover, and the commands report what does not."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from earlier_version import install_earlier_version
 from real_nodes import RealNode, everything
 from waiting import eventually
 from wiki_cluster import wiki_cluster
@@ -46,18 +45,17 @@ async def wait_for_warning(node: RealNode, text: str) -> None:
         assert text in " ".join((done.stdout + done.stderr).split())
 
 
-async def test_attributes_outlast_a_primary_of_an_earlier_version(tmp_path: Path) -> None:
-    earlier = install_earlier_version(tmp_path / "earlier")
+async def test_attributes_outlast_a_failover(tmp_path: Path) -> None:
     (program := tmp_path / "program.py").write_text(PROGRAM)
     async with wiki_cluster(tmp_path, 0, track_unsynced=False) as cluster:
-        await (new := await cluster.add(everything(("process",)))).up()
+        await (first := await cluster.add(everything(("process",)))).up()
         await cluster.deploy_wiki(VolumeSpec(), program=str(program))
         for _ in range(2):
-            await (await cluster.add(everything(("process",)), python=earlier)).up()
+            await (await cluster.add(everything(("process",)))).up()
         await cluster.wait_until_connected()
-        assert await cluster.wait_for_primary(3) is new
-        await cluster.write_until_confirmed(new)
-        await wait_for_warning(new, "/data/photo.pipe is a socket, pipe or device")
+        assert await cluster.wait_for_primary(3) is first
+        await cluster.write_until_confirmed(first)
+        await wait_for_warning(first, "/data/photo.pipe is a socket, pipe or device")
 
         async def wait_for_id(at: RealNode, text: str) -> None:
             async def has_id() -> bool:
@@ -65,18 +63,5 @@ async def test_attributes_outlast_a_primary_of_an_earlier_version(tmp_path: Path
 
             await eventually(has_id, f"the attribute is {text}")
 
-        await asyncio.to_thread(new.cut_power)
-        await wait_for_id(cluster.running_nodes[0], "none")
-        await new.up()
-        await cluster.wait_until_connected()
-        old = await cluster.wait_for_primary(3)
-        await wait_for_warning(new, "An older version of colla started the service")
-
-        other = cluster.running_except(new, old)[0]
-        for node in (other, old):
-            await node.stop()
-            node.python = new.python
-            await node.up()
-            await cluster.wait_until_connected()
-        await wait_for_id(new, "42")
-        await wait_for_warning(new, "/data/photo may have outdated extended attributes")
+        await asyncio.to_thread(first.cut_power)
+        await wait_for_id(cluster.running_nodes[0], "42")

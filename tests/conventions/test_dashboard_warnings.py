@@ -60,7 +60,7 @@ INSERTED_VALUES = {
 """Functions and constants that yield a name, a number or a cause inside a warning, not a kind of warning."""
 OTHER_NAMES = {
     *("close", "encode", "replace", "_start", "host_names", "with_default_port"),
-    *("CAPTURED_REMARK", "list_warnings"),
+    "list_warnings",
 }
 """These are no text of a warning. `list_warnings` returns the events of `WARNING_KINDS`."""
 OTHER_SENTENCES = (

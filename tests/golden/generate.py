@@ -1,8 +1,7 @@
-"""Adds a set of golden files, written by the code in this checkout. See README.md in this directory."""
+"""Replaces the golden files with ones that the code in this checkout writes. See README.md."""
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import json
 import tarfile
@@ -17,8 +16,6 @@ from golden_files import (
     GOLDEN,
     SAMPLES_NAME,
     codec_for,
-    load_samples,
-    reencode,
     serialized_types,
 )
 from golden_values import SampleBuilder
@@ -65,16 +62,16 @@ CONTRIBUTION = Contribution(
     share_percent=70,
     upload_bytes_per_s=50_000_000,
 )
+SET_NAME = "0001"
 TRANSIENT = ("run", "node.log", "node.pid", "api.sock", "api.token", "group.db.lock", "start.err")
 
 
 def write_samples(target: Path) -> None:
-    """Write samples of the types that are new, or whose encoding differs from their newest samples."""
-    known, samples = load_samples(), {}
-    for label, kind in sorted(serialized_types().items()):
-        if label not in known or any(reencode(label, kind, one) != one for one in known[label][-1]):
-            values = SampleBuilder().build_samples(kind)
-            samples[label] = [codec_for(label).encode(value).hex() for value in values]
+    """Write samples of every serialized type."""
+    samples = {
+        label: [codec_for(label).encode(value).hex() for value in SampleBuilder().build_samples(kind)]
+        for label, kind in sorted(serialized_types().items())
+    }
     (target / SAMPLES_NAME).write_text(json.dumps(samples, indent=1) + "\n")
 
 
@@ -225,21 +222,13 @@ async def write_data_directory(target: Path) -> None:
 
 
 def main() -> None:
-    """Write a new set. An existing set is never overwritten."""
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("name", help="the directory of the new set, such as 0003-lease-expiry")
-    parser.add_argument(
-        "--files", action="store_true", help="also write a data directory and the other files"
-    )
-    arguments = parser.parse_args()
-    target = GOLDEN / arguments.name
-    if target.exists():
-        parser.error(f"{target} exists, and golden files are never regenerated. Choose the next number.")
-    target.mkdir()
+    """Write the set over the existing one."""
+    target = GOLDEN / SET_NAME
+    target.mkdir(exist_ok=True)
     write_samples(target)
-    if arguments.files:
-        write_small_files(target)
-        asyncio.run(write_data_directory(target))
+    write_small_files(target)
+    (target / "export.tar").unlink(missing_ok=True)
+    asyncio.run(write_data_directory(target))
 
 
 if __name__ == "__main__":

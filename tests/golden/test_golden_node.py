@@ -11,7 +11,6 @@ import time
 from collections.abc import AsyncIterator
 from pathlib import Path
 
-import msgspec
 import pytest
 from golden_files import DATA_DIRECTORY_NAME, EXPECTED_NAME, GOLDEN
 from real_nodes import RealNode, fetch_front_page
@@ -90,10 +89,7 @@ def check_specifications(node: NodeDaemon) -> None:
     site, notes, pod = (node.core.catalog.by_name(name) for name in ("site", "notes", "pod"))
     assert (site.specification.public, site.specification.domains) == (True, ("site.example.org",))
     stateful = notes.specification
-    # Only newer sets record who chose the consistency mode.
-    assert msgspec.structs.replace(stateful.volume, consistency_source=None) == VolumeSpec(
-        ("/data",), "consistent", 1, ("*.tmp",), 5 << 20
-    )
+    assert stateful.volume == VolumeSpec(("/data",), "consistent", 1, ("*.tmp",), 5 << 20, "owner")
     assert stateful.limits == ResourceLimits(0.5, 200 << 20, 33)
     assert stateful.healthcheck == HealthCheck("/", 3.0, 4.0, 60.0, False, (), 5)
     assert (stateful.env, stateful.version) == ({"NOTE": "in the volume"}, 2)

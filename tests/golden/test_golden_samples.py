@@ -37,9 +37,7 @@ def leaf_values(value: Any) -> Iterator[Any]:
 
 
 def test_every_type_has_samples_and_no_wire_tag_has_disappeared() -> None:
-    assert sorted(TYPES) == sorted(SAMPLES), (
-        "Pin the tag of a renamed class. For a new type, add a golden set."
-    )
+    assert sorted(TYPES) == sorted(SAMPLES), "See tests/golden/README.md."
 
 
 @pytest.mark.parametrize("label", SAMPLES)
@@ -54,7 +52,7 @@ def test_samples_of_every_set_keep_their_values(label: str) -> None:
 @pytest.mark.parametrize("label", SAMPLES)
 def test_newest_samples_are_encoded_to_the_same_bytes(label: str) -> None:
     for sample in SAMPLES[label][-1]:
-        assert reencode(label, TYPES[label], sample) == sample, "If you added a field, add a golden set."
+        assert reencode(label, TYPES[label], sample) == sample, "See tests/golden/README.md."
 
 
 def test_a_renamed_field_with_a_default_is_detected() -> None:

@@ -41,7 +41,6 @@ from colla.core.services.requests import CreateService, TransferService
 from colla.model.domains import DomainSettings, GroupDomain
 from colla.model.errors import CollaError
 from colla.model.ids import ServiceId
-from colla.model.processes import PROCESSES_LABEL, PROCESSES_VALUE
 from colla.model.record import TOPIC_ALERTS, RecordKey, encode_body
 from colla.model.service import AllowedNodes, JobSpec, SecretText, VolumeSpec
 from colla.node.api.alerts import describe_subscription
@@ -54,7 +53,6 @@ WITH_EGRESS = replace(
     DEFAULT_CONTRIBUTION,
     egress=True,
     environments=("process", "static"),
-    labels=((PROCESSES_LABEL, PROCESSES_VALUE),),
 )
 BOUND_S = 120.0
 DOWN, UP = "Alert: {} is down", "Resolved: {} is up again"

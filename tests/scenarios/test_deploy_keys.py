@@ -36,7 +36,6 @@ from colla.model.deploy_keys import (
 from colla.model.ids import ObjectId, ServiceId, digest
 from colla.model.keys import SecretKey
 from colla.model.record import TOPIC_CATALOG, RecordKey, encode_body
-from colla.model.release_phase import RELEASE_PHASE_LABEL, RELEASE_PHASE_VALUE
 from colla.model.service import AllowedNodes, ResourceLimits, SettingOrigins, Specification, VolumeSpec
 from sim.group import DEFAULT_CONTRIBUTION, OBJECT_BYTES
 from sim.host import SimHost
@@ -56,8 +55,7 @@ class KeyedService:
     """A group of an administrator, the owner of a service with a deploy key, a gateway and a bystander."""
 
     def __init__(self, *, active: bool = False, volume: VolumeSpec | None = None) -> None:
-        labels = ((RELEASE_PHASE_LABEL, RELEASE_PHASE_VALUE),)
-        contribution = replace(DEFAULT_CONTRIBUTION, environments=("process",), labels=labels)
+        contribution = replace(DEFAULT_CONTRIBUTION, environments=("process",))
         self.group = group = start_sim_group(4, contribution=contribution, settle_s=3.0)
         self.admin, self.owner, self.gateway, self.other = group.hosts
         program = replace(
@@ -143,7 +141,7 @@ def test_deployment_runs_while_the_owner_is_offline_and_is_confirmed_later() -> 
     shop.group.run(10.0)
     assert shop.get_object() == name_object("two")
     catalog = shop.other.core.catalog
-    # An older node reads only the stored specification.
+    # The deployment has been confirmed as an ordinary specification.
     assert catalog.keyed_specification(shop.id).target.specification.object == name_object("two")
     assert (catalog.service(shop.id).specification.version, catalog.service(shop.id).conflicts) == (3, ())
     assert catalog.rollback_settings(shop.id).specification.object == shop.first
@@ -228,7 +226,6 @@ def test_key_and_gateway_together_change_no_fixed_setting() -> None:
     # A gateway that invents a flag makes the CI job sign its value, but then no node accepts the result.
     shop.forge(shop.sign("good", command=("evil",), flags=("command", "env.GONE", "env.MODE")))
     shop.forge(shop.sign("good", version=2**53))
-    shop.forge(shop.sign("good", release=("true",), labels={}))
     shop.forge(shop.sign("good", env={"MODE": "live", "BIG": "x" * 46_500}))
     assert shop.get_object() == shop.first
     shop.submit(shop.sign("good", command=("serve",), env={"MODE": "live", "NEW": "1"}))
@@ -285,22 +282,6 @@ def test_concurrent_confirmations_keep_the_later_deployment(shop: KeyedService) 
         shop.group.run(10.0)
         assert shop.get_object() == name_object(late.name)
         assert shop.other.core.catalog.keyed_specification(shop.id).pending is None
-
-
-def test_gateway_refuses_what_an_older_node_would_miss(shop: KeyedService) -> None:
-    shop.group.crash(shop.admin)
-    # A node that never states its support looks like one with an older version.
-    older = shop.group.join(inviter=shop.owner)
-    shop.group.crash(older)
-    supporting = [
-        one.log.node
-        for one in shop.gateway.core.record_set.versions(TOPIC_CATALOG, RecordKey("deploy_key_support"))
-    ]
-    assert older.node not in supporting
-    assert isinstance(shop.submit(shop.sign("confirmed")), ServiceWritten)
-    shop.group.crash(shop.owner)
-    shop.group.run(10.0)
-    assert shop.submit(shop.sign("unconfirmed")) == "upgrade_required"
 
 
 def test_only_the_owner_creates_keys_and_delegates_revoke_none(shop: KeyedService) -> None:
@@ -415,7 +396,7 @@ def test_gateway_cannot_undo_a_rollback_even_after_all_nodes_restart(shop: Keyed
 
 @pytest.mark.extended
 def test_service_with_unrecorded_options_gets_no_key(shop: KeyedService) -> None:
-    """An older version did not record which variables came from options, so a key would drop them."""
+    """It is unknown which variables came from options, so a key would drop them."""
     blog = shop.group.deploy("blog", 1, shop.owner, active=False)
     assert shop.owner.core.catalog.service(blog).origins.source == ""
     assert shop.call(shop.owner, CreateDeployKey(blog, KEY.public, "ci")) == "not_allowed"

@@ -28,16 +28,13 @@ from colla.core.services.requests import (
 )
 from colla.model.ids import ServiceId
 from colla.model.job_ledger import RUN_LEASE_S, RUN_RENEW_S, RUN_TAKEOVER_S, JobLedger, JobRun
-from colla.model.processes import PROCESSES_LABEL, PROCESSES_VALUE
 from colla.model.service import AllowedNodes, JobSpec
 from colla.model.volume import VolumeBallot
 from sim.group import DEFAULT_CONTRIBUTION, SimGroup
 from sim.host import HostObserver, SimHost, SimRequest
 from sim.network import BROADBAND
 
-CAPABLE = replace(
-    DEFAULT_CONTRIBUTION, environments=("process",), labels=((PROCESSES_LABEL, PROCESSES_VALUE),)
-)
+CAPABLE = replace(DEFAULT_CONTRIBUTION, environments=("process",))
 JOB, PERIOD_S, STEP_S = "tick", 5, 0.25
 TOKENS = count(1)
 

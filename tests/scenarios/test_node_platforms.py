@@ -30,7 +30,7 @@ def add_node(group: SimGroup, platform: NodePlatform) -> SimHost:
 def deploy_then_add(
     platforms: tuple[str, ...], replicas: int, newcomer: NodePlatform
 ) -> tuple[SimGroup, Service, SimHost]:
-    """Deploy on a node that announces no platform, as earlier versions do, and then let `newcomer` join."""
+    """Deploy on a node that announces no platform, and then let `newcomer` join."""
     group = SimGroup(1, ElectionKind.HASHING)
     wanted = replace(group.make_specification("app", group[0]), platforms=platforms)
     group[0].put_object(wanted.object, wanted.object_bytes)

@@ -162,6 +162,6 @@ def test_an_incompatible_peer_is_remembered_until_it_is_compatible() -> None:
     group = start_sim_group(2, settle_s=3.0)
     ada, bob = group.hosts
     proof = compute_group_proof(group.group, bob.node, ada.node)
-    inject_message(ada, bob.node, HandshakeHello(proof, ProtocolVersionRange(2, 3), 1, b""))
+    inject_message(ada, bob.node, HandshakeHello(proof, ProtocolVersionRange(98, 99), 1, b""))
     group.run_until(lambda: ada.core.admission.incompatible == {bob.node: True}, 1.0, "bob is incompatible")
     group.run_until(lambda: not ada.core.admission.incompatible, 60.0, "bob has connected again")

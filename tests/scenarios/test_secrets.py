@@ -130,7 +130,8 @@ def test_node_that_was_not_chosen_cannot_get_keys():
     group.run(5.0)
     assert not curious.core.keyring.decrypt_all(service), "a member's that was removed"
 
-    refused = set_secrets(group, service, at=group[1], PASSWORD="mine")
+    other = next(one for one in group.hosts if one not in (owner, curious))
+    refused = set_secrets(group, service, at=other, PASSWORD="mine")
     assert isinstance(refused, RequestRefusal) and refused.code == "not_owner"
 
 

@@ -7,13 +7,11 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from colla.core.contract.codec import PeerMessage
 from colla.core.contract.views import ElectionKind
 from colla.core.messaging.group_events import ListEvents
 from colla.core.services.requests import ModifyService, ServiceWritten
-from colla.core.volumes.messages import LeaseAck, Prepare, VolumeConfiguration
+from colla.core.volumes.messages import VolumeConfiguration
 from colla.core.volumes.requests import DescribeVolume, ForceFailover
-from colla.model.ids import NodeId
 from colla.model.service import VolumeSpec
 from colla.model.volume import VolumeStatus
 from sim.checkers import SafetyChecker
@@ -56,21 +54,6 @@ class GrowingGroup:
         assert (self.status().consistency, self.status().guarantee_warning) == ("consistent", "")
 
 
-def act_as_older_version(host: SimHost, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Make the host omit the fields about the switch from its messages."""
-    outbox = host.core.context.outbox
-    send = outbox.send
-
-    def send_without_new_fields(node: NodeId, message: PeerMessage, **options: Any) -> None:
-        if isinstance(message, LeaseAck):
-            message = replace(message, former_replicas=None)
-        elif isinstance(message, Prepare):
-            message = replace(message, keeps_mode=False)
-        send(node, message, **options)
-
-    monkeypatch.setattr(outbox, "send", send_without_new_fields)
-
-
 def test_volume_becomes_consistent_when_third_node_joins() -> None:
     wiki = GrowingGroup()
     assert wiki.status().consistency == "available"
@@ -82,14 +65,14 @@ def test_volume_becomes_consistent_when_third_node_joins() -> None:
     assert kinds.count("volume_consistent") == 1
 
 
-@pytest.mark.parametrize(("source", "warning"), [("owner", ""), (None, "--consistency consistent")])
-def test_mode_that_the_owner_may_have_chosen_stays(source: str | None, warning: str) -> None:
+@pytest.mark.parametrize("source", ["owner", None])
+def test_mode_that_the_owner_has_chosen_stays(source: str | None) -> None:
     wiki = GrowingGroup(consistency="available", consistency_source=source)
     wiki.group.join()
     wiki.group.run(8.0)
     status = wiki.status()
     assert status.consistency == "available"
-    assert warning in status.guarantee_warning and bool(warning) == bool(status.guarantee_warning)
+    assert not status.guarantee_warning
 
 
 def test_only_the_owner_reverses_the_switch() -> None:
@@ -98,8 +81,6 @@ def test_only_the_owner_reverses_the_switch() -> None:
     group.join()
     wiki.await_switch()
     wiki.redeploy()
-    assert wiki.status().consistency == "consistent"
-    wiki.redeploy(consistency="available")  # An older version drops `consistency_source`.
     assert wiki.status().consistency == "consistent"
     wiki.redeploy(consistency="available", consistency_source="default", replicas=2)  # As a rollback does.
     assert wiki.status().consistency == "consistent"
@@ -131,29 +112,6 @@ def test_isolated_former_volume_replica_blocks_the_switch() -> None:
     group.heal()
     wiki.await_switch()
     assert wiki.configuration(group[1]).consistent
-
-
-def test_older_volume_replica_blocks_the_switch_until_upgraded(monkeypatch: pytest.MonkeyPatch) -> None:
-    wiki = GrowingGroup()
-    act_as_older_version(wiki.group[1], monkeypatch)
-    wiki.group.join()
-    wiki.group.run(8.0)
-    assert not wiki.configuration(wiki.group[0]).consistent
-    assert f"Upgrade colla on {wiki.group[1].name}" in wiki.status().guarantee_warning
-    monkeypatch.undo()
-    wiki.await_switch()
-
-
-@pytest.mark.extended
-@pytest.mark.parametrize("older", [1, 2])
-def test_older_node_is_not_elected_after_the_switch(older: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    wiki = GrowingGroup()
-    wiki.group.join()
-    wiki.await_switch()
-    act_as_older_version(wiki.group[older], monkeypatch)
-    wiki.group[0].power_off()
-    wiki.clients.settle()
-    assert wiki.clients.get_open_hosts() == [wiki.group[3 - older]]
 
 
 STEPS = {

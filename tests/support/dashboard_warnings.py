@@ -94,8 +94,7 @@ EXAMPLES: dict[str, list[str]] = {
     f"This node's clock is 9 minutes behind the other nodes' clocks. {CLOCK}": [COMMAND],
     f"The clock of cellar is 9 minutes ahead of this node's clock. {CLOCK}": ["Ask ben"],
     "There is no link between cellar and shed (and 2 more pairs). A node that reaches both can forward the "
-    "traffic: run `colla node contribute --forwarding` on that node. All three nodes need a version of colla "
-    "that has this option.": ["Allow forwarding"],
+    "traffic: run `colla node contribute --forwarding` on that node.": ["Allow forwarding"],
     "cellar runs an older version of colla that is incompatible with this node's, so the two cannot connect. "
     "Install the group's release by hand on cellar.": ["Ask ben"],
     "cellar runs a newer version of colla that is incompatible with this node's, so the two cannot connect. "
@@ -201,8 +200,6 @@ EXAMPLES: dict[str, list[str]] = {
     "is online.": ["Open wiki"],
     OVER_LIMIT: ["Double its size", "Discard unsaved writes"],
     OVER_LIMIT.replace("wiki", "shop"): ["Ask ben"],
-    "wiki: An older version of colla started the service, so extended attributes, hard links and the times "
-    "of directories are not replicated. Upgrade colla on cellar, and run `colla restart wiki`.": ["Restart"],
     "wiki: The latest snapshot of wiki could not be stored. The disk is full.": ["Take a snapshot"],
     "wiki: new writes are stored on only one disk, on attic": [INVITE],
     f"{GUARANTEE} It rises to 2 once 3 nodes have stored the volume": [INVITE],
@@ -215,18 +212,10 @@ EXAMPLES: dict[str, list[str]] = {
     "The consistency mode changes to available once a quorum of its volume replicas is online": [
         "Show nodes"
     ],
-    f"{GUARANTEE} The volume is in available mode, and the older version of colla that deployed it "
-    "did not record whether its owner chose that. Deploy it with `--consistency consistent`, which "
-    "needs three nodes to fail over automatically, or with `--consistency available` to confirm the "
-    "mode.": [INVITE, "Deploy it again"],
     f"{SWITCH} it needs 3 volume replicas. Run `colla volume scale wiki 3`.": ["Use 3 volume replicas"],
     f"{SWITCH} it needs 3 online nodes that may store it and are rarely switched off, and has 2.": [INVITE],
     f"{SWITCH} every node that has stored it must acknowledge the change (offline: shed). Start each of "
     "them, or remove a lost one with `colla node rm NODE`.": ["Show nodes"],
-    f"{SWITCH} an older version of colla cannot acknowledge the change. Upgrade colla on cellar.": [
-        "Ask ben"
-    ],
-    f"{SWITCH} its primary runs an older version of colla, which must be upgraded.": ["Show nodes"],
     f"{SWITCH} a majority of its volume replicas must be online and up to date.": ["Show nodes"],
     f"{SWITCH} it has no primary.": ["Find out why"],
     # Invites and access tokens

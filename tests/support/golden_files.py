@@ -1,7 +1,7 @@
 """The catalog of serialized types, and access to the golden files in `tests/golden/`.
 
 Golden files identify a type by a label or by its wire tag, never by a Python name, so that renaming a class
-does not touch them. A label must never change.
+does not touch them.
 """
 
 from __future__ import annotations

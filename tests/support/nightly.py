@@ -27,7 +27,6 @@ PARTS = {
     "upgrades": (
         "tests/cluster/test_upgrades.py",
         "tests/cluster/test_upgrades_in_machine.py",
-        "tests/cluster/test_mixed_versions.py",
     ),
     "platforms": (
         "tests/cluster/test_windows.py",

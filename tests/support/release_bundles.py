@@ -20,9 +20,14 @@ CRASHES_ON_IMPORT = (
 )
 HANGS = (("node/daemon.py", "    raise_open_file_limit()\n", "    time.sleep(10**6)\n"),)
 CONVERTS_FORMATS = (
-    ("node/volumes/store.py", "\nSTORE_VERSION = 2", "\nSTORE_VERSION = 99"),
-    ("node/volumes/store.py", "executescript(_UPGRADE_TO_VERSION_2)", 'execute("PRAGMA user_version = 99")'),
-    ("node/settings.py", "\nSETTINGS_VERSION = 2", "\nSETTINGS_VERSION = 99"),
+    ("model/formats.py", "if found < supported:", "if False:"),
+    ("node/volumes/store.py", "\nSTORE_VERSION = 3", "\nSTORE_VERSION = 99"),
+    (
+        "node/volumes/store.py",
+        "executescript(_PRAGMAS)",
+        'executescript(_PRAGMAS + "PRAGMA user_version = 99")',
+    ),
+    ("node/settings.py", "\nSETTINGS_VERSION = 3", "\nSETTINGS_VERSION = 99"),
     (
         "node/settings.py",
         "= read_settings(directory)\n",

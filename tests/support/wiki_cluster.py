@@ -19,7 +19,6 @@ from typing import Any, NamedTuple
 import aiohttp
 import power
 import psutil
-from earlier_version import prepare_earlier_node
 from namespaces import Network
 from real_nodes import RealNode, deploy, everything, sees_nodes
 from waiting import eventually
@@ -81,22 +80,17 @@ class WikiCluster:
         """Connect a new node to the network, and return the prefix of its commands."""
         return self.network.add(name) + self._track_unsynced
 
-    async def add(self, contribution: Contribution = DEFAULT_CONTRIBUTION, *, python: str = "") -> RealNode:
-        """Add another node of the founding member, without starting it.
-
-        With `python`, the node runs the earlier version of colla that is installed for that interpreter.
-        """
+    async def add(self, contribution: Contribution = DEFAULT_CONTRIBUTION) -> RealNode:
+        """Add another node of the founding member, without starting it."""
         name, join_token = f"home{len(self.nodes) + 1}", ""
         node = RealNode(self.base, name, self.connect(name))
         self.stack.callback(node.cut_power)
         if self.nodes:
-            invited = await self.running_nodes[-1 if python else 0].ask(
+            invited = await self.running_nodes[0].ask(
                 lambda client: client.create_invite(types.InviteRequest(own_node=True))
             )
             join_token = invited.join_token
-        if python:
-            prepare_earlier_node(node, python, join_token)
-        elif join_token:
+        if join_token:
             node.prepare_to_join(join_token, contribution, "anna")
         else:
             node.create_group("circle", "hashing", contribution)

@@ -336,6 +336,8 @@ class ServiceInfo(msgspec.Struct, frozen=True):
     """The URL at which a browser signs in to use it, or "" if it has no name in the group's domains."""
     https_urls: tuple[str, ...] = ()
     """Its URLs in the group's domains. They work once the gateways have certificates and DNS lists them."""
+    has_guarded_release: bool = False
+    """Whether the latest deploy had to pass a release command, or a trial with the volume."""
     release_notice: str = ""
     """A sentence about the latest deploy if its release phase is pending or has failed, and otherwise ""."""
 
@@ -1386,7 +1388,7 @@ class InstallerInfo(msgspec.Struct, frozen=True):
     """A bundle that an invite can install.
 
     Attributes:
-        platform: Its platform, or "" for a bundle of an earlier version, which has no header.
+        platform: Its platform, or "" for a shell script that has no header.
         version: The version of colla in it, or "" likewise.
         requirements: The systems on which it runs, in words.
         sha256: The file's hash in hexadecimal.

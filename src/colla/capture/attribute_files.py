@@ -31,20 +31,15 @@ from .protocol import (
     PageWrite,
 )
 
-ATTRIBUTES_VERSION: Final = 1
+ATTRIBUTES_VERSION: Final = 2
 FILES_MAX: Final = 1024
 PREFIX: Final = METADATA_DIR + b"/attributes-"
-CURRENT_MARKER: Final = METADATA_DIR + b"/journalled-attributes"
-"""An empty file that says that the attribute files describe the rest of the volume.
-
-A sidecar that does not maintain them takes it for the journal marker of a missing database, and deletes it.
-"""
+CURRENT_MARKER: Final = PREFIX + b"marker"
+"""An empty file that says that the attribute files describe the rest of the volume."""
 USER_PREFIX: Final = b"user."
 HOST_LABELS: Final = (b"security.selinux", b"security.SMACK64", b"security.ima", b"security.evm")
 """Attributes that the host's kernel gives to every file. They belong to the node, not to the program."""
 MTIME_NS_MIN, MTIME_NS_MAX = -(2**63), 2**63 - 1
-CAPTURED_REMARK: Final = "; extended attributes and hard links are replicated"
-"""A part of `CaptureStatus.reason`. Its absence shows that the sidecar is of an older version."""
 _ENCODING: Final = ("utf-8", "surrogateescape")
 _NAME: Final = re.compile(re.escape(PREFIX) + rb"[0-9a-f]{3}")
 
@@ -58,7 +53,6 @@ NOTES: Final = {
     "link": "has a hard link that is not replicated",
     "time": "has a modification time that cannot be kept",
     "unrestored": "has extended attributes that this node's file system cannot store",
-    "outdated": "may have outdated extended attributes, because an older version of colla ran the service",
 }
 """What each note says about a path, as text for users."""
 
@@ -85,7 +79,7 @@ NO_ATTRIBUTES: Final = PathAttributes()
 
 def is_attribute_file(path: bytes) -> bool:
     """Return whether `path` is an attribute file or their marker, which are not captured from the disk."""
-    return path == CURRENT_MARKER or path.startswith(PREFIX)
+    return path.startswith(PREFIX)
 
 
 def is_metadata(path: bytes) -> bool:
@@ -118,12 +112,12 @@ def decode_records(content: bytes) -> dict[bytes, PathAttributes]:
     """Return the records of an attribute file by path, or none if it is invalid.
 
     Raises:
-        OSError: A newer version of colla wrote the file.
+        OSError: Another version of colla wrote the file.
     """
     try:
         document = json.loads(content)
-        if document["format_version"] > ATTRIBUTES_VERSION:
-            raise OSError("its attribute files were written by a newer colla. Upgrade colla on this node")
+        if document["format_version"] != ATTRIBUTES_VERSION:
+            raise OSError("its attribute files were written by another version of colla")
         return {path.encode(*_ENCODING): _decode_record(one) for path, one in document["paths"].items()}
     except (ValueError, TypeError, KeyError, AttributeError, RecursionError):
         return {}

@@ -64,7 +64,7 @@ class AttributeRestorer:
         self._tree, self._ledger, self._prepare = tree, ledger, prepare
         self._records = {path: one for path, one in read_records(tree).items() if not is_metadata(path)}
         self._is_current = CURRENT_MARKER in ledger.entries
-        """If not, an older version has run the service since, and what is on disk may be newer."""
+        """If not, the volume is new or its program has deleted the marker, and the disk may be newer."""
         self._changed_files: set[bytes] = set()
 
     def restore_files(self, groups: Iterable[Sequence[bytes]]) -> None:
@@ -127,7 +127,6 @@ class AttributeRestorer:
             return
         existing = {name: value for name, value in found.items() if name.startswith(USER_PREFIX)}
         wanted = dict(record.xattrs) if self._is_current else dict(record.xattrs) | existing
-        self._set_note(entry.path, "outdated", applies=bool(record.xattrs) and not self._is_current)
         self._set_note(entry.path, "unrestored", applies=False)
         if wanted == existing:
             return

@@ -277,7 +277,7 @@ class AttributeTracker:
                 for note in self._get(path).notes:
                     paths.setdefault(note, []).append(path)
             sentences = [_describe(paths[note], text) for note, text in NOTES.items() if note in paths]
-            self._report = " ".join([*sentences, ADVICE] if paths.keys() - {"outdated"} else sentences)
+            self._report = " ".join([*sentences, ADVICE] if paths else [])
         return self._report
 
 

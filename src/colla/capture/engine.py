@@ -26,7 +26,7 @@ from collections.abc import Callable, Collection, Iterator
 from functools import cached_property, partial
 from typing import Final
 
-from .attribute_files import CAPTURED_REMARK, is_attribute_file
+from .attribute_files import is_attribute_file
 from .attribute_tracker import AttributeTracker
 from .background_files import BackgroundFiles
 from .block_comparison import DataRange, compare_blocks, is_extent_unchanged, split_into_extents
@@ -247,7 +247,7 @@ class CaptureEngine:
             )
         return CaptureStatus(
             "sqlite" if self.databases else "freeze",
-            ("; ".join(reasons) or "the service has not written to a SQLite database") + CAPTURED_REMARK,
+            "; ".join(reasons) or "the service has not written to a SQLite database",
             f"{trouble} {self._attributes.report}".strip(),
         )
 

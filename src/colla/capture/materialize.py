@@ -74,7 +74,7 @@ from .stat_cache import StatCache
 DEPLOY_MANIFEST: Final = METADATA_DIR + b"/deployed"
 JOURNAL_MARKER_PREFIX: Final = METADATA_DIR + b"/journalled-"
 """The prefix of empty marker files, one for each database that the program wrote through SQLite."""
-DEPLOY_MANIFEST_VERSION: Final = 1
+DEPLOY_MANIFEST_VERSION: Final = 2
 DEPLOY_MANIFEST_BYTES_MAX: Final = 64 << 20
 RACY_WAIT_BYTES_MIN: Final = 64 << 20
 APP_PREFIX: Final = APP.encode() + b"/"
@@ -288,7 +288,7 @@ class VolumeMaterializer:
             {
                 path
                 for path in self.ledger.children.get(METADATA_DIR, ())
-                if path.startswith(JOURNAL_MARKER_PREFIX) and not is_attribute_file(path)
+                if path.startswith(JOURNAL_MARKER_PREFIX)
             },
             [],
         )
@@ -401,10 +401,10 @@ class VolumeMaterializer:
             manifest = json.loads(os.read(file, min(os.fstat(file).st_size, DEPLOY_MANIFEST_BYTES_MAX)))
             version = manifest.get("format_version", 1)
             # This package runs without the rest of colla, so it cannot call `check_format_version`.
-            if isinstance(version, int) and version > DEPLOY_MANIFEST_VERSION:
+            if isinstance(version, int) and version != DEPLOY_MANIFEST_VERSION:
                 raise OSError(
-                    f"{DEPLOY_MANIFEST.decode()} was written by a newer colla (format version {version}). "
-                    "Upgrade colla on this node"
+                    f"{DEPLOY_MANIFEST.decode()} was written by another version of colla (format version "
+                    f"{version}). Run the same version on all nodes"
                 )
             found = {os.fsencode(path): str(fingerprint) for path, fingerprint in manifest.items()}
             return {

@@ -293,7 +293,7 @@ class SizeLimit:
     """The limit on the total size of the replicated files, including the volume's reserve.
 
     The sidecar reports its limit when it starts to capture and after each change. The node sends a new limit
-    only after such a report, because older sidecars do not know this message.
+    only after such a report.
     """
 
     bytes_max: int

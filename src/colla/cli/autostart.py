@@ -117,7 +117,7 @@ def check_autostart(directory: Path, pid: int | None) -> DoctorCheck:
     unit = service_units.find_unit(directory)
     if unit is None or not unit.link.exists():
         return warn(off)
-    if unit.is_outdated or not Path(service_units.read_unit_command(unit.path)[0]).exists():
+    if not Path(service_units.read_unit_command(unit.path)[0]).exists():
         return warn(f"{unit.path.name} starts another installation of colla.")
     if not service_units.is_lingering():
         text = "The node stops when you log out and does not start at boot, because lingering is off."

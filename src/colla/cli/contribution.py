@@ -605,7 +605,7 @@ def _parse_trusted_proxies(
 def _parse_addresses(
     texts: list[str] | None, check: Callable[[str], str], option: str
 ) -> tuple[str, ...] | msgspec.UnsetType | None:
-    """Return the checked addresses. `none` unsets the setting, so that older versions can read the file."""
+    """Return the checked addresses. `none` unsets the setting."""
     if texts is None or NONE in texts:
         return None if texts is None else msgspec.UNSET
     try:

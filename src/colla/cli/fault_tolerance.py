@@ -12,16 +12,6 @@ SETTLE_S, SETTLE_POLL_S = 5.0, 0.25
 TRANSIENT_BLOCKERS = ("unverified", "data", "quorum", "disks", "files", "secrets")
 
 
-async def fetch_fault_tolerance(client: Client) -> tuple[FaultToleranceInfo, ...]:
-    """Return the fault tolerance of the running services, or nothing if the node is too old to report it."""
-    try:
-        return await client.get_fault_tolerance()
-    except CollaError as error:
-        if error.code != "not_found":
-            raise
-        return ()
-
-
 async def note_fault_tolerance(context: CommandContext, client: Client, service: str, *, wait: bool) -> None:
     """Print whether a service that was just deployed would survive the failure of a node, if it is running.
 
@@ -30,7 +20,7 @@ async def note_fault_tolerance(context: CommandContext, client: Client, service:
     """
 
     async def assess() -> tuple[FaultToleranceInfo | None, bool]:
-        report = next((one for one in await fetch_fault_tolerance(client) if one.service == service), None)
+        report = next((one for one in await client.get_fault_tolerance() if one.service == service), None)
         return report, report is not None and await _may_improve(client, report)
 
     if context.out.json:

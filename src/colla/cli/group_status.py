@@ -8,7 +8,6 @@ import msgspec
 
 from colla.api.types import GroupStatusResponse, NodeSummary, ServiceInfo
 from colla.cli.context import CommandContext
-from colla.cli.fault_tolerance import fetch_fault_tolerance
 from colla.cli.output import format_count, format_duration, format_list, format_size
 from colla.client.client import Client
 from colla.model.contribution import AgentKind
@@ -28,7 +27,7 @@ async def status(context: CommandContext) -> None:
     async with context.open_client() as client:
         report = await client.get_status()
         failures, tolerance = await asyncio.gather(
-            _find_recent_failures(client, report), fetch_fault_tolerance(client)
+            _find_recent_failures(client, report), client.get_fault_tolerance()
         )
     pending = filter(
         None, (text for one in tolerance for text in (one.volume_warning, one.guarantee_warning))

@@ -177,4 +177,4 @@ async def _cancel(client: Client, change: ChangeRequest) -> bool | None:
         async with asyncio.timeout(CANCEL_TIMEOUT_S), Client(client.directory) as fresh:
             return (await fresh.cancel_operation(change.operation)).canceled
     except (CollaError, TimeoutError):
-        return None  # The node has stopped, hangs, or runs an earlier version.
+        return None  # The node has stopped or hangs.

@@ -7,7 +7,7 @@ import os
 import signal
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from math import inf
 from pathlib import Path
 from typing import Annotated
@@ -15,7 +15,7 @@ from typing import Annotated
 import msgspec
 import typer
 
-from colla.api.paths import LOG_NAME, PID_NAME, STOPPING_LOG_PREFIX
+from colla.api.paths import LOG_NAME, STOPPING_LOG_PREFIX
 from colla.api.types import ContributeResponse, LocalNodeInfo
 from colla.cli.command import TimeoutOption, identify_node, read_node_identity, wait_for_exit
 from colla.cli.context import POLL_INTERVAL_S, CommandContext, poll_until
@@ -186,16 +186,8 @@ def _has_busy_volume(node: LocalNodeInfo) -> bool:
 
 def _find_unresponsive_node(directory: Path) -> ProcessIdentity:
     """Return the process of an unresponsive node, from the files that it writes before it listens."""
-    import psutil
-
     if (recorded := read_node_identity(directory)) is not None and recorded.is_alive():
         return recorded
-    # An earlier version of colla recorded only its pid, so the command line must confirm it.
-    with suppress(OSError, ValueError, psutil.Error):
-        if (found := ProcessIdentity.of(int((directory / PID_NAME).read_text()))) is not None:
-            words = psutil.Process(found.pid).cmdline()
-            if "colla.node" in words and directory.resolve() in (Path(word).resolve() for word in words):
-                return found
     hint = "Find it with `pgrep -af colla.node` and kill it."
     raise CollaError("timeout", "The node does not respond, and its process ID is unknown.", hint)
 

@@ -132,12 +132,7 @@ async def _check_departure(context: CommandContext) -> None:
             async with context.open_client() as client:
                 await client.check_leave()
     except CollaError as error:
-        if error.code != "not_found":
-            raise CollaError(
-                error.code, f"This node cannot leave {name}. {error.message}", error.hint
-            ) from None
-        text = f"The node for {name} runs an earlier version of colla, which cannot verify the handover."
-        raise CollaError("old_node", text, "Run `colla down`, and then this command again.") from None
+        raise CollaError(error.code, f"This node cannot leave {name}. {error.message}", error.hint) from None
 
 
 async def _depart(context: CommandContext, now: bool, force: bool) -> None:

@@ -237,7 +237,7 @@ async def join(
 
     Examples:
         colla join
-        echo colla1… | colla join --contribute all --node-name nas
+        echo colla2… | colla join --contribute all --node-name nas
         colla join --contribute nothing < invite.txt
     """
     if words:
@@ -525,8 +525,7 @@ async def up(
 
 def _pause_service(context: CommandContext, directory: Path) -> None:
     """Keep the node's unit from replacing a node that is about to run in the foreground."""
-    # The unit of an earlier version runs this very command without saying so.
-    if (unit := _find_service(directory)) is not None and not unit.is_outdated:
+    if _find_service(directory) is not None:
         stop_service(directory)
         context.out.note("The node stops when this command ends. `colla up -d` runs it as a service.")
 
@@ -612,9 +611,6 @@ async def _start_service(directory: Path, errors: Path, timeout_s: float) -> Loc
     if (unit := _find_service(directory)) is None:
         return None
     try:
-        if unit.is_outdated:
-            service_units.write_unit(directory)
-            service_units.run_systemctl("daemon-reload")
         process = ProcessIdentity.of(pid) if (pid := unit.start()) else None
     except CollaError:
         return None  # The caller starts the node by hand, which `colla doctor` reports.

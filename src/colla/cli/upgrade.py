@@ -105,11 +105,6 @@ async def _fetch_status(context: CommandContext) -> UpgradeStatus:
                 f"This node has stopped to check that colla {read_program_state(directory).pending} starts."
             )
             raise CollaError("not_running", text, "It is back within about two minutes.") from None
-        if error.code == "bad_request":
-            text = "The running node has an earlier version of colla, which knows no releases."
-            raise CollaError(
-                "not_supported", text, "Restart it with `colla down` and `colla up -d`."
-            ) from None
         raise
 
 

@@ -41,7 +41,7 @@ from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.formats import FORMAT_VERSION_KEY, FormatHeader, check_format_version
 from colla.model.service import SHORT_DIGEST_CHARACTERS, AppOrigin
 
-CATALOG_VERSION: Final = 1
+CATALOG_VERSION: Final = 2
 CATALOGS_DIRECTORY: Final = CATALOGS_NAME
 CATALOG_BYTES_MAX: Final = 32 << 20
 APPS_MAX: Final = 5000
@@ -347,12 +347,7 @@ class AppCatalogStore:
         """Return the starter apps, and then the apps of all added catalogs, sorted by name."""
         starters = list_starter_apps()
         reserved = {app.name for app in starters}
-        added = [
-            replace(app, source=one.source)  # An earlier version did not store it with each app.
-            for one in self.list_catalogs()
-            for app in one.apps
-            if app.name not in reserved
-        ]
+        added = [app for one in self.list_catalogs() for app in one.apps if app.name not in reserved]
         return starters + sorted(added, key=lambda app: app.name)
 
     def add(self, source: str) -> AppCatalog:

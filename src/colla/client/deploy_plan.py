@@ -56,7 +56,7 @@ from colla.model.errors import CollaError
 from colla.model.ids import check_name
 from colla.model.manifest import EMPTY_DIRECTORY_MARKER, EXCLUDED_NAMES
 from colla.model.node_platform import NodePlatform, format_platforms
-from colla.model.processes import check_processes, get_main_worker, split_command, with_processes_label
+from colla.model.processes import check_processes, get_main_worker, split_command
 from colla.model.service import (
     EGRESS_USE,
     JOB_TIMEOUT_S,
@@ -714,7 +714,7 @@ def _add_workers_and_jobs(
         for name, one in settings.jobs.items()
     }
     workers = {name: read(line) for name, line in lines.items() if line}
-    specification = with_processes_label(msgspec.structs.replace(specification, workers=workers, jobs=jobs))
+    specification = msgspec.structs.replace(specification, workers=workers, jobs=jobs)
     if is_program and not (specification.command or workers):
         message = f"{path} has no web process, and {SETTINGS_NAME} disables all of its workers."
         raise CollaError("not_recognized", message, "Keep a worker, or pass --command.")

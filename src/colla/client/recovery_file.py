@@ -13,7 +13,7 @@ import msgspec
 from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.formats import FormatHeader, check_format_version
 
-FORMAT_VERSION: Final = 1
+FORMAT_VERSION: Final = 2
 FILE_BYTES_MAX: Final = 64 << 10
 NOTE: Final = (
     "Anyone who has this file can act as this member. To use it, run `colla group recovery restore FILE`."

@@ -45,8 +45,8 @@ from colla.platforms.local_sockets import fits_socket_address, has_listener, lis
 from colla.platforms.processes import KILL_SIGNAL
 from colla.process_identity import ProcessIdentity
 
-SHIM_MODULES = ("shim.main", "bridge.main")
-"""What identifies a shim by its command line. Shims that earlier versions started have the second name."""
+SHIM_MODULE = "shim.main"
+"""What identifies a shim by its command line."""
 LOG_SEGMENT_BYTES_MAX: Final = 512 << 10
 """The maximum size of each of the two segments of a replica's log."""
 SOCKET_NAME_HEX: Final = 16
@@ -417,9 +417,7 @@ def kill_shims(replicas: Sequence[str]) -> None:
 
     A process that only mentions such an ID, for example an editor or `grep`, is left alone.
     """
-    _kill_by_command_line(
-        lambda words: words[-1] in replicas and any(name in word for word in words for name in SHIM_MODULES)
-    )
+    _kill_by_command_line(lambda words: words[-1] in replicas and any(SHIM_MODULE in word for word in words))
 
 
 def _kill_by_command_line(matches: Callable[[list[str]], bool]) -> None:

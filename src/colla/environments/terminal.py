@@ -74,8 +74,7 @@ async def _connect(control: socket.socket, path: Path, request: dict[str, object
             return
     raise make_error(
         "exec_failed",
-        "The replica did not open a terminal. It may be running too many commands, or an older version "
-        "of colla may have started it.",
+        "The replica did not open a terminal. It may be running too many commands.",
         "Close other terminals, or restart the service.",
     )
 

@@ -29,7 +29,6 @@ from random import Random
 from aiohttp import web
 
 from colla.gateway.browser_state import OriginHistory
-from colla.gateway.http1 import Headers
 from colla.gateway.interface import (
     PORT_TRIES_MAX,
     SERVICE_PORTS,
@@ -67,7 +66,7 @@ from colla.gateway.sign_in_pages import (
     make_token_form,
     render_service_list,
 )
-from colla.gateway.token_sessions import SESSION_PREFIX, create_session, read_session
+from colla.gateway.token_sessions import create_session, read_session
 from colla.gateway.visitors import UNKNOWN_ADDRESS, Visitor, find_visitor
 from colla.model.contribution import LAN_ADDRESS
 from colla.model.errors import CollaError
@@ -230,12 +229,7 @@ class LanGateway(SignInGateway):
         if target == TOKEN_PATH:
             return await self._handle_token_login(request, visitor)
         cookie = request.cookies.get(self._cookie, "")
-        extra: Headers = []
-        if cookie.startswith(SESSION_PREFIX):
-            cookie = read_session(self._tokens.session_key, cookie).decode()
-        elif (holder := self._authenticate(cookie)) is not None:
-            # Earlier versions stored the password itself in the cookie.
-            extra.append(self._build_session_header(visitor, cookie, holder))
+        cookie = read_session(self._tokens.session_key, cookie).decode()
         passwords = self._list_passwords(request)
         passwords.append((cookie, "cookie"))
         for password, source in passwords:
@@ -245,13 +239,11 @@ class LanGateway(SignInGateway):
                 listed = render_service_list(
                     holder.name, holder.expires_s, self.list_service_urls(holder, ip)
                 )
-                page = make_page(200, holder.group, listed, LAN_PAGE_HEADERS)
-                page.headers.extend(extra)
-                return page
+                return make_page(200, holder.group, listed, LAN_PAGE_HEADERS)
             service = self._service_by_address.get((ip, port))
             if service is not None and holder.may_use(service):
                 credential = self._make_credential(password, source, service)
-                return await self._serve(request, target, host, service, credential, visitor, extra)
+                return await self._serve(request, target, host, service, credential, visitor)
         return self._require_token(request)
 
     async def _serve(
@@ -262,15 +254,13 @@ class LanGateway(SignInGateway):
         service: ServiceId,
         credential: TokenCredential,
         visitor: Visitor,
-        extra: Headers,
     ) -> web.StreamResponse:
         """Proxy an authenticated request to `service`, after checking that it is not cross-site."""
         located = self._resolver.locate(self._names[service])
         if located is None or located.service != service:
             return self._require_token(request)
         check_token_request(request, host, located, credential, visitor)
-        extra = ISOLATION_HEADERS + extra
-        return await self._serve_token(request, target, host, located, credential, visitor, extra)
+        return await self._serve_token(request, target, host, located, credential, visitor, ISOLATION_HEADERS)
 
     async def _handle_token_login(self, request: web.BaseRequest, visitor: Visitor) -> web.Response:
         if request.method != "POST":

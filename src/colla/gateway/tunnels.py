@@ -245,7 +245,7 @@ CONNECT_TIMEOUT_S = 2.0
 
 CONNECTED = b"\x00"
 CONNECTED_WITH_REPORTS = b"\x80"
-"""The reply of a node that grants `TunnelHeader.delivery_reports`. An older node replies `CONNECTED`."""
+"""The reply of a node that grants `TunnelHeader.delivery_reports`."""
 _CODE_OF_BYTE: dict[bytes, TunnelErrorCode] = {
     b"\x01": "no_such_replica",
     b"\x02": "endpoint_refused",

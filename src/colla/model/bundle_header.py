@@ -62,10 +62,7 @@ def name_bundle_file(platform: str) -> str:
 
 
 def format_bundle_header(header: BundleHeader) -> str:
-    """Return the header as comment lines, without a final line break.
-
-    `needs` comes first, because earlier versions of colla look for it in the first 256 bytes.
-    """
+    """Return the header as comment lines, without a final line break."""
     fields = {
         "needs": header.requirements,
         "colla-version": header.version,

@@ -23,9 +23,7 @@ from msgspec.structs import replace
 from colla.model.errors import DECODE_ERRORS
 from colla.model.ids import KEY, RANDOM_ID_BYTES, ServiceId
 from colla.model.keys import SecretKey, verify
-from colla.model.processes import PROCESSES_LABEL, with_processes_label
 from colla.model.record import encode_body
-from colla.model.release_phase import RELEASE_PHASE_LABEL, RELEASE_PHASE_VALUE
 from colla.model.service import SignedSpecification, Specification
 from colla.model.service_settings import keep_settings, list_settings
 from colla.model.service_variables import list_variables, parse_variable_path
@@ -124,8 +122,6 @@ def list_fixed_settings(specification: Specification, flags: Collection[str]) ->
     for path in flags:
         if (key := parse_variable_path(specification, path)) is not None:
             found[path] = variables.get(key)
-    for label in (PROCESSES_LABEL, RELEASE_PHASE_LABEL):  # `with_program_of` derives these.
-        found.pop(f"labels.{label}", None)
     is_pod = bool(specification.containers)
     return found | {"name": specification.name, "runs_on": specification.runs_on, "pod": is_pod}
 
@@ -141,6 +137,4 @@ def with_program_of(
 ) -> SignedSpecification:
     """Return `current` with those settings of `program` that a deploy key may change."""
     changed = replace(current, **{name: getattr(program, name) for name in PROGRAM_FIELDS})
-    if changed.release_command:
-        changed = replace(changed, labels=changed.labels | {RELEASE_PHASE_LABEL: RELEASE_PHASE_VALUE})
-    return with_processes_label(keep_settings(current, changed, flags))
+    return keep_settings(current, changed, flags)

@@ -34,7 +34,7 @@ ChunkId = NewType("ChunkId", bytes)
 A manifest is stored and sent as a chunk whose id is the object id.
 """
 
-MANIFEST_VERSION = 1
+MANIFEST_VERSION = 2
 CHUNK_BYTES_MAX = 1024 * 1024
 """The largest chunk or encoded manifest, in bytes, so that one buffer fits anything that arrives."""
 SMALL_FILE_BYTES_MAX = 64 * 1024
@@ -59,10 +59,7 @@ LINKS_NAME = ".colla-links"
 It maps each link to its target, both relative to the top.
 """
 EMPTY_DIRECTORY_MARKER = ".colla-empty"
-"""An empty file of this name stands for its directory, and is not written out.
-
-Older versions of colla write it out as an ordinary file, so the directory exists on their nodes too.
-"""
+"""An empty file of this name stands for its directory, and is not written out."""
 CACHE_NAMES = ("__pycache__", ".DS_Store")
 """The excluded names that are re-created when they are needed, so that users need not be told about them."""
 EXCLUDED_NAMES = (".git", ".hg", ".svn", ".venv", *CACHE_NAMES)
@@ -122,7 +119,7 @@ class ManifestPart(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
     size: Annotated[int, Meta(ge=0, le=FILE_BYTES_MAX)]
 
 
-_Version = Annotated[int, Meta(ge=1, le=MANIFEST_VERSION)]
+_Version = Annotated[int, Meta(ge=MANIFEST_VERSION, le=MANIFEST_VERSION)]
 _Chunks = Annotated[tuple[Chunk, ...], Meta(max_length=CHUNKS_PER_MANIFEST_MAX)]
 
 

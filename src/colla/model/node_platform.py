@@ -6,7 +6,7 @@ A deploy lists in `Specification.platforms` where the files that it uploads can 
 - a Python version on a platform, such as `python3.11-linux-aarch64`, for compiled wheels; or
 - `any`, for files that contain no machine code.
 
-Invariant: missing information excludes no node. Earlier versions of colla announce no platform and list none.
+Invariant: missing information excludes no node.
 """
 
 from __future__ import annotations
@@ -25,10 +25,7 @@ PLATFORMS_MAX: Final = 32
 IMAGE_ARCHITECTURES: Final = {LINUX_X86_64: "amd64", LINUX_AARCH64: "arm64"}
 """The platforms that run programs, with the names that container images use for their processors."""
 IMAGE_VARIANTS: Final = "platforms/linux"
-"""The directory in an image's directory that holds the image for each further architecture.
-
-It is too deep for earlier versions of colla to find, because they would try to load every image.
-"""
+"""The directory in an image's directory that holds the image for each further architecture."""
 _PYTHON_ENTRY: Final = re.compile(r"python(\d{1,2}\.\d{1,3})-(.+)")
 
 PlatformName = Annotated[str, Meta(pattern=r"^[a-z0-9_.-]{0,64}$(?!\n)")]

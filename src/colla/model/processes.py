@@ -1,8 +1,4 @@
-"""The rules for a service's workers and scheduled jobs, which run beside its web process (decision 0096).
-
-Invariant: a service with workers or jobs requires a label that only nodes which implement them announce. An
-older node would run the web process alone, and nobody would notice.
-"""
+"""The rules for a service's workers and scheduled jobs, which run beside its web process (decision 0096)."""
 
 from __future__ import annotations
 
@@ -16,12 +12,9 @@ from colla.model.service import (
     PROCESS_NAME_PATTERN,
     WORKERS_MAX,
     Specification,
-    SpecificationT,
-    with_label,
 )
 from colla.model.service_ports import SINGLE_CONTAINER_NAME
 
-PROCESSES_LABEL, PROCESSES_VALUE = "colla.workers-and-jobs", "yes"
 WEB: Final = "web"
 RUN_LOG_LABEL: Final = "run"
 """The label of the log lines of `colla run`."""
@@ -49,12 +42,6 @@ def split_command(line: str) -> tuple[str, ...]:
         raise CollaError(
             "bad_command", f"The command {line!r} is invalid: {error}.", "Close the quotes."
         ) from None
-
-
-def with_processes_label(specification: SpecificationT) -> SpecificationT:
-    """Return `specification` with `PROCESSES_LABEL` if it has workers or jobs, and otherwise without."""
-    value = PROCESSES_VALUE if specification.workers or specification.jobs else None
-    return with_label(specification, PROCESSES_LABEL, value)
 
 
 def get_main_worker(specification: Specification) -> str:

@@ -3,9 +3,6 @@
 The phase consists of the release command and, for a service with a volume, the first passed health check
 (decision 0095). The name is Heroku's. Such a phase *guards* the deploy. In any other deploy, and after the
 command of a stateless service, the version is `starting` until a replica has served (decision 0110).
-
-Invariant: a version with a release phase requires a label that only nodes which implement it announce. An
-older node would start the version without running the command.
 """
 
 from __future__ import annotations
@@ -16,7 +13,6 @@ import msgspec
 
 from colla.model.ids import NodeId
 
-RELEASE_PHASE_LABEL, RELEASE_PHASE_VALUE = "colla.release-phase", "yes"
 RELEASE_ID_MAX: Final = 2**53
 
 CRASHES_MAX: Final = 3

@@ -118,7 +118,7 @@ class VolumeSpec(msgspec.Struct, frozen=True):
     max_size_bytes: _Bytes = 10 * 1024**3
     consistency_source: Literal["default", "owner"] | None = None
     """Who chose `consistency`; the node sets this. With `default`, `consistency` is only the initial mode,
-    and the volume becomes `consistent` automatically. It is unset if an older version wrote it.
+    and the volume becomes `consistent` automatically. Unset counts as `owner`.
     """
     reads: Literal["relaxed", "strict"] = "relaxed"
     """With `relaxed`, downloads and prompt responses to GET and HEAD do not wait for replication while the
@@ -448,12 +448,6 @@ class Specification(msgspec.Struct, frozen=True):
 SpecificationT = TypeVar("SpecificationT", bound=Specification)
 
 
-def with_label(specification: SpecificationT, key: str, value: str | None) -> SpecificationT:
-    """Return `specification` with a label that its nodes must have, or without it if `value` is None."""
-    others = {name: text for name, text in specification.labels.items() if name != key}
-    return msgspec.structs.replace(specification, labels=others if value is None else others | {key: value})
-
-
 class SignedSpecification(Specification, frozen=True, kw_only=True):
     """One version of a service's definition, as it is stored in the group's signed, replicated state.
 
@@ -501,7 +495,7 @@ class SettingOrigins(msgspec.Struct, frozen=True, omit_defaults=True):
 
     source: str = ""
     """What supplied the specification: `files` for a project that colla read, `api` for a program that built
-    it, or "" if an older version of colla wrote it.
+    it, or "" if that is unknown.
     """
     flags: tuple[str, ...] = ()
     """The settings that stay until they are unset, as paths such as `domains` or `env.MODE`."""

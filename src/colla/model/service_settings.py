@@ -19,8 +19,6 @@ import msgspec
 from msgspec.structs import asdict, replace
 
 from colla.model.errors import CollaError
-from colla.model.processes import PROCESSES_LABEL, with_processes_label
-from colla.model.release_phase import RELEASE_PHASE_LABEL
 from colla.model.service import (
     EGRESS_USE,
     AllowedNodes,
@@ -38,7 +36,6 @@ from colla.model.service_variables import (
     parse_variable_path,
     with_variable,
 )
-from colla.model.single_sign_on import SINGLE_SIGN_ON_LABEL
 
 FLAG: Final = "flag"
 FILES: Final = "files"
@@ -277,7 +274,7 @@ def revert_update(
     earlier_jobs, earlier_flags = before.specification.jobs, before.origins.flags
     jobs = {name: job for name, job in earlier_jobs.items() if JOB_PREFIX + name not in earlier_flags}
     jobs |= {name: job for name, job in now.jobs.items() if JOB_PREFIX + name in flags}
-    restored = with_processes_label(replace(before.specification, jobs=jobs))
+    restored = replace(before.specification, jobs=jobs)
     return ServiceSettings(
         replace(restored, name=now.name, version=now.version, runs_on=runs_on, volume=volume),
         1 if volume else replicas,
@@ -295,9 +292,6 @@ def list_changes(before: ServiceSettings, after: ServiceSettings) -> list[Settin
         specification = settings.specification
         found = {"files": specification.object, "replicas": settings.replicas} | list_settings(specification)
         del found["containers"]
-        found.pop(f"labels.{SINGLE_SIGN_ON_LABEL}", None)
-        found.pop(f"labels.{RELEASE_PHASE_LABEL}", None)
-        found.pop(f"labels.{PROCESSES_LABEL}", None)
         for container in specification.containers:
             prefix = f"containers.{container.name}"
             found |= {f"{prefix}.{name}": value for name, value in asdict(container).items() if name != "env"}

@@ -5,8 +5,6 @@ Invariants:
 - Only the holders of one member's tokens can have user names that end in `.MEMBER`, because the name of a
   member contains no dot.
 - A new token with the same name, from the same member, is the same user, so accounts outlive a token.
-- A service with single sign-on requires a label that only nodes which implement it announce. An older node
-  would pass a forged header to the program.
 """
 
 from __future__ import annotations
@@ -16,12 +14,11 @@ from typing import Final, NamedTuple
 
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, digest
-from colla.model.service import SignedSpecification, Specification, with_label
+from colla.model.service import Specification
 
 TOKEN_GROUP: Final = "token"
 """Takes the place of a member's role for the holder of a token that is not personal."""
 LABEL_CHARACTERS_MAX: Final = 20
-SINGLE_SIGN_ON_LABEL, SINGLE_SIGN_ON_VALUE = "colla.single-sign-on", "yes"
 
 OIDC_PATH: Final = "/.colla/oidc"
 """The path of a service's OpenID Connect provider on the service's own origin."""
@@ -93,12 +90,6 @@ def list_related_headers(name: str) -> list[str]:
 def uses_single_sign_on(specification: Specification) -> bool:
     """Return whether a service has a trusted header or an OpenID Connect provider."""
     return bool(specification.user_header or specification.oidc_redirects)
-
-
-def with_required_label(specification: SignedSpecification) -> SignedSpecification:
-    """Return `specification` with `SINGLE_SIGN_ON_LABEL` if it uses single sign-on, and otherwise without."""
-    value = SINGLE_SIGN_ON_VALUE if uses_single_sign_on(specification) else None
-    return with_label(specification, SINGLE_SIGN_ON_LABEL, value)
 
 
 def find_single_sign_on_fault(specification: Specification) -> CollaError | None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 
 VERSION_PATTERN = re.compile(r"([0-9]{1,14}(?:\.[0-9]{1,14}){0,3})(?:[+-][0-9a-z]{1,16})?")
-"""A match is safe as a file name. Earlier versions of colla named their directories `0.1.0-HASH`."""
+"""A match is safe as a file name."""
 
 
 def is_version(text: str) -> bool:

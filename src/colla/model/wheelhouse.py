@@ -3,7 +3,7 @@
 A service's directory may contain `wheelhouse/`, with wheels and one lock file per target, such as
 `python3.12-linux-x86_64.txt`. The lock file lists each package with its version and the SHA-256 hash of the
 wheel for that target. A lock file such as `python3.12.4-linux-x86_64.txt` replaces it from that patch release
-on; older versions of colla ignore it. This module only handles names and text, and does no I/O.
+on. This module only handles names and text, and does no I/O.
 """
 
 from __future__ import annotations

@@ -345,7 +345,7 @@ class NodeDaemon:
         def core() -> Core:
             return self.core
 
-        reader = CommittedStateReader(core, self.volumes, self.snapshot_service, self.links, self.core_client)
+        reader = CommittedStateReader(core, self.volumes, self.links, self.core_client)
         self.backups = BackupService(
             self.directory / "backups",
             core,

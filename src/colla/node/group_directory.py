@@ -228,7 +228,7 @@ def extract_join_token(lines: Iterable[str]) -> str:
         else:
             break
     if not text:
-        raise CollaError("bad_usage", "No join token was given.", "Example: echo colla1… | colla join")
+        raise CollaError("bad_usage", "No join token was given.", "Example: echo colla2… | colla join")
     decode_join_token(text)
     return text
 

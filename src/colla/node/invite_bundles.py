@@ -101,7 +101,7 @@ class InviteBundles:
                     installer = read_installer(file, hashlib.file_digest(content, "sha256").hexdigest())
             hashed[key] = installer
         self._hashed = hashed
-        # A platform that the last build skipped may have left a bundle of an earlier version.
+        # A platform that the last build skipped may have left the bundle of a previous build.
         found = list(hashed.values())
         return [one for one in found if not any(is_newer(other.version, one.version) for other in found)]
 

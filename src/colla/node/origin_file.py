@@ -20,7 +20,7 @@ from colla.node.durable_files import replace_file
 log = logging.getLogger(__name__)
 
 ORIGINS_NAME = "origins.json"
-ORIGINS_VERSION = 1
+ORIGINS_VERSION = 2
 
 
 class StoredOrigins(msgspec.Struct, frozen=True):

@@ -1,7 +1,7 @@
 """Requests between nodes, outside the core. Each uses its own stream, with one JSON value in each direction.
 
 A module registers a handler for its request type with `PeerRpc.register`. The handler checks what the
-calling node may do. A node of an older version aborts the stream, which the caller sees as `unreachable`.
+calling node may do.
 """
 
 from __future__ import annotations
@@ -105,7 +105,7 @@ class PeerRpc:
 
     async def _dispatch(self, caller: NodeId, frame: PeerRpcFrame) -> PeerRpcFrame:
         if frame.kind not in self._handlers:
-            return _make_frame("not_supported", "The node runs an older version of colla.")
+            return _make_frame("not_supported", "The node does not know this kind of request.")
         kind, handle = self._handlers[frame.kind]
         try:
             return _make_frame("ok", await handle(caller, msgspec.json.decode(frame.body, type=kind)))

@@ -98,7 +98,7 @@ def list_prunable_programs(installation: Installation) -> list[Path]:
 
     Raises like `Installation.list_unused_programs`.
     """
-    # Replicas outlive an upgrade of their node, and the unit of an earlier version names that version.
+    # Replicas outlive an upgrade of their node, and a unit may name one version.
     used = [process.info["exe"] or "" for process in psutil.process_iter(["exe"])]
     used += [service_units.read_unit_command(unit.path)[0] for unit in service_units.list_units()]
     programs = [

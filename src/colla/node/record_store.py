@@ -51,7 +51,7 @@ from colla.platforms.files import lock_exclusively, sync_directory
 from colla.tasks import describe_failure, start_thread
 
 DATABASE = "group.db"
-SCHEMA_VERSION = 1
+SCHEMA_VERSION = 2
 PERSISTS_WAITING_MAX = 4096
 """The core never queues this many writes while the disk works. Beyond this, the disk is treated as failed."""
 PERSISTS_PER_COMMIT_MAX = 512
@@ -139,7 +139,8 @@ class RecordStore:
         Call this again to recover after a `PersistFailed`. Writes that are still queued then fail.
 
         Raises:
-            CollaError: `disk_full`, `unreadable`, `disk_failed`, `format_too_new` or `already_running`.
+            CollaError: `disk_full`, `unreadable`, `disk_failed`, `already_running`, or an error of
+                `check_format_version`.
         """
         self._generation += 1
         with self._connection_lock, _sqlite_errors(self._path):
@@ -280,6 +281,10 @@ class RecordStore:
 
     # -- the database ----------------------------------------------------------------------------------------
 
+    def _check_version(self, found: int) -> None:
+        if found:  # SQLite reports 0 for a database that has no tables yet.
+            check_format_version(self._path, found, SCHEMA_VERSION)
+
     def _read(self) -> DurableState:
         self._disconnect()
         self._install_repaired()
@@ -288,17 +293,17 @@ class RecordStore:
                 raise _CorruptDatabaseError("the file is empty")
             with translate_disk_errors(self._path):
                 if WriteAheadLog(self._path).has_lost_writes():
-                    # A repair would rewrite a newer database in the old format.
-                    check_format_version(self._path, _read_header_version(self._path), SCHEMA_VERSION)
+                    # A repair would rewrite a database of another format.
+                    self._check_version(_read_header_version(self._path))
                     raise _CorruptDatabaseError("its write-ahead log is corrupt")
         connection = self._connection = _connect(self._path)
         found = connection.execute("PRAGMA user_version").fetchone()[0]
-        check_format_version(self._path, found, SCHEMA_VERSION)
+        self._check_version(found)
         # `quick_check` does not compare indexes with their tables, and a corrupt index causes duplicate rows.
         faults = connection.execute("PRAGMA integrity_check(1)").fetchone()[0]
         if faults != b"ok":
             raise _CorruptDatabaseError(faults.decode(errors="replace"))
-        if found < SCHEMA_VERSION:
+        if not found:
             # Write only when necessary, so that an existing database can be read on a full disk.
             _make_tables(connection)
         durable = DurableState()

@@ -27,7 +27,7 @@ LINES_MAX, LINE_CHARS_MAX = 1000, 1000
 """Only the last lines are kept, and each is cut to this length."""
 PROGRAM_LINES_MAX: Final = 100
 COMMAND_PREFIX, PROGRAM_PREFIX, WARNING_PREFIX = "[release] ", "[new version] ", "[warning] "
-OUTPUT_FORMAT_VERSION: Final = 1
+OUTPUT_FORMAT_VERSION: Final = 2
 
 
 class StoredReleaseOutput(msgspec.Struct, frozen=True):

@@ -102,7 +102,7 @@ class ReplicaRpcFrame(msgspec.Struct, frozen=True, omit_defaults=True):
         failure: A recent failure of a replica.
         capacity: The node's free resources for a new version of the service.
         readiness: Which services the node could take over.
-        error_code: The `CollaError.code` of `error`. Older nodes omit it.
+        error_code: The `CollaError.code` of `error`.
         job_run: The token of the run that `job` has started.
     """
 
@@ -250,7 +250,7 @@ class ReplicaRpc:
     async def fetch_readiness(self, node: NodeId) -> ReadinessReport | None:
         """Ask `node` which services it could take over.
 
-        Returns None if the node runs an older version or does not respond within two seconds.
+        Returns None if the node does not respond within two seconds.
         """
         lines = await self._quick_call(node, ReplicaRpcRequest(ServiceId(b""), "readiness"))
         return next((line.readiness for line in lines), None)

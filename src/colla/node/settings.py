@@ -26,12 +26,16 @@ from colla.platforms import VOTES_BY_DEFAULT
 NODE_KEY = NODE_KEY_NAME
 MEMBER_KEY = "member.key"
 DEFAULT_GATEWAY_PORT = 8642
-SETTINGS_VERSION = 2
-DIRECTORY_VERSION = 1
+SETTINGS_VERSION = 3
+DIRECTORY_VERSION = 2
 """The version of a group's data directory: its layout, and all files in it that have no version
 of their own.
 """
 DIRECTORY_VERSION_NAME = "format-version"
+OLD_DIRECTORY_HINT = (
+    "Copy out its files with the version that wrote it. Then move the directory away, and create or join a "
+    "group again."
+)
 
 
 _Hash = Annotated[str, Meta(pattern=r"^[0-9a-f]{64}$")]
@@ -94,14 +98,16 @@ def read_settings(directory: Path) -> NodeSettings:
 
     Raises:
         CollaError: `no_group` if the file is missing, `bad_settings` with the offending line or key, or
-            `format_too_new` if a newer colla wrote it.
+            an error of `check_format_version`.
     """
     path = directory / SETTINGS_NAME
     _check_directory_version(directory)
     try:
         table = msgspec.toml.decode(path.read_bytes())
-        check_format_version(path, msgspec.convert(table, FormatHeader).format_version, SETTINGS_VERSION)
-        table.pop(FORMAT_VERSION_KEY, None)
+        # The owner may have deleted the key. Only the first format had no version in either file.
+        default = SETTINGS_VERSION if (directory / DIRECTORY_VERSION_NAME).exists() else 1
+        found = msgspec.convert(table.pop(FORMAT_VERSION_KEY, default), int)
+        check_format_version(path, found, SETTINGS_VERSION, OLD_DIRECTORY_HINT)
         _check_known_names(path, table)
         return msgspec.convert(table, NodeSettings)
     except FileNotFoundError:
@@ -121,7 +127,7 @@ def read_settings(directory: Path) -> NodeSettings:
 
 
 def _check_directory_version(directory: Path) -> None:
-    """Refuse a newer data directory. The settings are read first, so this check protects all other files."""
+    """Refuse another format. The settings are read first, so this check protects all other files."""
     path = directory / DIRECTORY_VERSION_NAME
     try:
         found = int(path.read_bytes())
@@ -131,10 +137,9 @@ def _check_directory_version(directory: Path) -> None:
         raise CollaError(
             "bad_settings",
             f"The format version in {path} cannot be read: {error}.",
-            f"Restore the file from a backup. If no newer colla has used {directory}, delete the "
-            "file instead.",
+            "Restore the file from a backup.",
         ) from None
-    check_format_version(f"The data directory {directory}", found, DIRECTORY_VERSION)
+    check_format_version(f"The data directory {directory}", found, DIRECTORY_VERSION, OLD_DIRECTORY_HINT)
 
 
 def write_directory_version(directory: Path) -> None:

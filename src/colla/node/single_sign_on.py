@@ -31,7 +31,6 @@ from colla.model.single_sign_on import (
     OIDC_CLIENT_SECRET,
     OIDC_PATH,
     OIDC_SIGNING_KEY,
-    SINGLE_SIGN_ON_LABEL,
     SignedInUser,
     find_single_sign_on_fault,
     list_related_headers,
@@ -79,14 +78,13 @@ def apply_trusted_header(core: Core, service: Service, head: bytes, identity: st
         head: The sanitized head without its final line break.
         identity: The result of `build_identity_headers`.
     Raises:
-        RequestRejectedError: The service's single sign-on settings are lost or invalid, or another
+        RequestRejectedError: The service's single sign-on settings are invalid, or another
             header's value hides the trusted one.
     """
     specification = service.specification
-    if SINGLE_SIGN_ON_LABEL not in specification.labels and not specification.user_header:
+    if not uses_single_sign_on(specification):
         return head
-    # An older version drops the settings when it changes the service, but the program trusts the header.
-    if not uses_single_sign_on(specification) or find_single_sign_on_fault(specification):
+    if find_single_sign_on_fault(specification):
         text = "The single sign-on settings of this service are not valid. Its owner must deploy it again."
         raise RequestRejectedError(503, "single_sign_on_invalid", text)
     if not specification.user_header:

@@ -114,7 +114,7 @@ async def _call(
         await stream.abort()
 
     sender = spawn_awaited(send())
-    error = f"{name} did not open a terminal. It may run an older version of colla, which must be upgraded."
+    error = f"{name} did not open a terminal. {opening.retry_hint}"
     try:
         with contextlib.suppress(LinkError, ValueError, *DECODE_ERRORS):  # The last frame reports it.
             async for line in read_lines(stream, LINE_BYTES_MAX):

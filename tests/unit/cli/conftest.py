@@ -19,6 +19,7 @@ from typer.testing import CliRunner, Result
 
 from colla.api import types
 from colla.cli.app import build_cli
+from colla.node.settings import write_directory_version
 
 app = build_cli()
 TOKEN = "the-token"
@@ -34,6 +35,7 @@ class FakeNode:
         self._responses: dict[tuple[str, str], list[Any]] = {
             ("GET", "environments"): [()],
             ("GET", "node/absence"): [()],
+            ("GET", "fault-tolerance"): [()],
             ("POST", "placement-check"): [types.EmptyResponse()],
         }
         self._started = threading.Event()
@@ -108,6 +110,7 @@ def home() -> Iterator[Path]:
 def make_group(home: Path, name: str) -> Path:
     directory = home / name
     directory.mkdir(parents=True)
+    write_directory_version(directory)
     (directory / "settings.toml").write_text(
         f'group = "{"bb" * 32}"\ngroup_name = "{name}"\nnode_name = "nas"\n'
     )

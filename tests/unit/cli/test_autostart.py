@@ -19,11 +19,6 @@ from colla.cli.output import CommandOutput
 from colla.model.errors import CollaError
 
 RunColla = Callable[..., Result]
-OLD_UNIT = """[Unit]
-Description=colla node for the group club
-[Service]
-ExecStart=/old/bin/python -m colla up --home {home} --group club
-"""
 
 
 class FakeSystemd:
@@ -146,17 +141,14 @@ def test_each_group_directory_has_its_own_unit(colla: RunColla, home: Path, syst
     assert "/bin/true" in (systemd.units / "colla-choir.service").read_text() and systemd.linger.exists()
 
 
-def test_up_rewrites_an_old_unit_and_reports_why_it_failed(
-    colla: RunColla, home: Path, systemd: FakeSystemd
-) -> None:
-    systemd.units.mkdir(parents=True)
-    (systemd.units / "colla-club.service").write_text(OLD_UNIT.format(home=home))
+def test_up_reports_why_the_unit_failed(colla: RunColla, home: Path, systemd: FakeSystemd) -> None:
+    colla("node", "autostart")
+    systemd.calls.clear()
     (home / "club/start.err").write_text(json.dumps({"code": "port_in_use", "message": "Taken.", "hint": ""}))
     systemd.properties["ActiveState"] = "activating"
     result = colla("up", "-d")
     assert result.exit_code == 1 and "Taken." in result.stderr
-    assert "/old/" not in (systemd.units / "colla-club.service").read_text()
-    assert [call for call in systemd.calls if call != "show"] == ["daemon-reload", "restart", "stop"]
+    assert [call for call in systemd.calls if call != "show"] == ["restart", "stop"]
 
 
 def test_down_cancels_a_pending_restart(colla: RunColla, systemd: FakeSystemd) -> None:

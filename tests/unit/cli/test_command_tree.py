@@ -140,7 +140,7 @@ def test_tables_warnings_and_errors_wrap(
 
 
 def test_text_to_copy_is_not_wrapped(colla: RunColla, node: Any) -> None:
-    token, secret = "colla1" + "a" * 60, "correct horse battery staple and more"
+    token, secret = "colla2" + "a" * 60, "correct horse battery staple and more"
     node.respond("POST invites", types.InviteResponse(token, "club", 2e9, 1))
     node.respond("POST services/shop/secret-values", types.SecretValuesResponse({"KEY": secret}))
     node.respond("GET services/shop/secrets", ())

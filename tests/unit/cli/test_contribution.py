@@ -177,7 +177,7 @@ def test_root_containers_need_confirmation_on_a_terminal() -> None:
     assert len(warnings) == 1 and "root of this computer" in warnings[0]
 
 
-def test_earlier_contribution_forwards_only_when_its_owner_turns_it_on() -> None:
+def test_contribution_without_the_setting_forwards_only_when_its_owner_turns_it_on() -> None:
     earlier = msgspec.structs.replace(build_default_contribution(BIG), forwarding=msgspec.UNSET)
     for options in (ContributionOptions(cpus=1.0), ContributionOptions(agents="all")):
         assert not apply_contribution_options(options, earlier, BIG).is_forwarding

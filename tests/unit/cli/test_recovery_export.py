@@ -12,7 +12,7 @@ from colla.api import types
 
 
 def prepare_invite(node: Any, durable_nodes: int) -> None:
-    node.respond("POST invites", types.InviteResponse("colla1qq", "club", 0.0, durable_nodes, id="abcdef"))
+    node.respond("POST invites", types.InviteResponse("colla2qq", "club", 0.0, durable_nodes, id="abcdef"))
     node.respond("DELETE invites/abcdef", types.GroupChangeResponse(1))
 
 
@@ -21,7 +21,7 @@ def test_export_writes_a_private_versioned_file(colla: Any, node: Any, tmp_path:
     result = colla("group", "recovery", "export", file := tmp_path / "file")
     assert result.exit_code == 0 and "colla invite revoke abcdef" in result.stderr
     assert file.stat().st_mode & 0o777 == 0o600
-    assert json.loads(file.read_text())["format_version"] == 1
+    assert json.loads(file.read_text())["format_version"] == 2
 
 
 def test_token_that_no_other_node_has_is_revoked(colla: Any, node: Any, tmp_path: Path) -> None:
@@ -38,7 +38,7 @@ def test_token_is_recorded_only_after_its_file_is_written(
     monkeypatch.setattr("os.fsync", lambda _: requests_at_sync.append(len(node.bodies("POST invites"))))
     assert colla("group", "recovery", "export", tmp_path / "file").exit_code == 0
     assert set(requests_at_sync) == {1}
-    assert [one.get("saved_token", "") for one in node.bodies("POST invites")] == ["", "colla1qq"]
+    assert [one.get("saved_token", "") for one in node.bodies("POST invites")] == ["", "colla2qq"]
 
 
 def test_export_does_not_follow_a_link(colla: Any, node: Any, tmp_path: Path) -> None:
@@ -51,8 +51,12 @@ def test_export_does_not_follow_a_link(colla: Any, node: Any, tmp_path: Path) ->
     ("content", "message"),
     [
         ("", "not a recovery file"),
-        ('{"format_version": 2}', "newer colla"),
-        ('{"group": "a", "member": "b", "id": "c", "join_token": "colla1qq"}', "is damaged"),
+        ('{"format_version": 99}', "newer colla"),
+        ('{"format_version": 1}', "development version"),
+        (
+            '{"format_version": 2, "group": "a", "member": "b", "id": "c", "join_token": "colla2qq"}',
+            "is damaged",
+        ),
     ],
 )
 def test_restore_refuses_a_bad_file(colla: Any, tmp_path: Path, content: str, message: str) -> None:

@@ -86,7 +86,7 @@ def test_leave_can_skip_the_drain_and_force_the_deletion(colla: RunColla, leavin
 @pytest.mark.parametrize("command", [("group", "leave"), ("uninstall",)])
 @pytest.mark.parametrize(
     ("route", "code"),
-    [("GET leave-check", "last_copy"), ("GET leave-check", "not_found"), ("POST leave", "last_copy")],
+    [("GET leave-check", "last_copy"), ("GET leave-check", "internal"), ("POST leave", "last_copy")],
 )
 def test_nothing_is_deleted_unless_the_node_has_verified_the_handover(
     colla: RunColla, leaving: Any, home: Path, command: tuple[str, ...], route: str, code: str

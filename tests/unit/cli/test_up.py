@@ -162,7 +162,7 @@ async def test_a_node_that_never_responds_is_stopped(home: Path, spawned: list[P
 @pytest.mark.parametrize(
     ("text", "code"),
     [
-        ("colla1zzz", "invite_truncated"),
+        ("colla2zzz", "invite_truncated"),
         ("hello", "invite_malformed"),
         (join_token(time.time() - 1), "invite_expired"),
         (join_token(time.time() + 99)[:-3], "invite_truncated"),

@@ -197,10 +197,10 @@ def test_removal_is_confirmed(
 
 
 def test_an_invite_prints_two_lines(colla: RunColla, node: Any) -> None:
-    node.respond("POST invites", types.InviteResponse("colla1abc", "club", 2e9, 1))
+    node.respond("POST invites", types.InviteResponse("colla2abc", "club", 2e9, 1))
     result = colla("invite", "--expires", "12h", "--my-node")
     install, join = result.stdout.splitlines()
-    assert "source code" in install and join == "echo colla1abc | colla join"
+    assert "source code" in install and join == "echo colla2abc | colla join"
     (asked,) = node.bodies("POST invites")
     assert (asked["own_node"], asked["expiry_s"], asked["role"], asked["uses"]) == (
         True,

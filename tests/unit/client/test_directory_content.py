@@ -53,7 +53,7 @@ async def test_empty_directories_are_materialized_and_verified(tmp_path: Path) -
     await store.close()
 
 
-def test_an_empty_directory_is_stored_as_a_file_that_older_nodes_understand(tmp_path: Path) -> None:
+def test_an_empty_directory_is_stored_as_a_marker_file(tmp_path: Path) -> None:
     _, files = scan(write(tmp_path, {"data/cache/": ""}))
     assert [(file.path, file.size) for file in files] == [(f"data/cache/{EMPTY_DIRECTORY_MARKER}", 0)]
 

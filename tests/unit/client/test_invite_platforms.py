@@ -61,14 +61,14 @@ def run_on(system: tuple[str, int, str], line: str, directory: Path) -> subproce
 
 
 def list_invites(installers: list[InstallerInfo], directory: Path) -> tuple[str, str]:
-    line = build_install_command("colla1a", ["a.example:7"], installers, lambda one: one.platform)
-    return line, f"sh {write_invite_file(directory, 'club', 'colla1a', installers)}"
+    line = build_install_command("colla2a", ["a.example:7"], installers, lambda one: one.platform)
+    return line, f"sh {write_invite_file(directory, 'club', 'colla2a', installers)}"
 
 
 @pytest.mark.parametrize("platform", SUPPORTED)
 def test_invite_picks_the_bundle(tmp_path: Path, installers: list[InstallerInfo], platform: str) -> None:
     for line in list_invites(installers, tmp_path):
-        assert run_on(SUPPORTED[platform], f"{line} -x", tmp_path).stdout == f"{platform} join -x colla1a\n"
+        assert run_on(SUPPORTED[platform], f"{line} -x", tmp_path).stdout == f"{platform} join -x colla2a\n"
 
 
 @pytest.mark.parametrize("system", UNSUPPORTED)
@@ -90,7 +90,7 @@ def test_invite_without_the_platform_downloads_nothing(
 
 
 def test_truncated_invite_file_runs_nothing(tmp_path: Path, installers: list[InstallerInfo]) -> None:
-    file = write_invite_file(tmp_path, "club", "colla1a", installers)
+    file = write_invite_file(tmp_path, "club", "colla2a", installers)
     file.write_bytes(file.read_bytes()[:-1])
     done = run_on(SUPPORTED["linux-aarch64"], f"sh {file}", tmp_path)
     assert (done.returncode, done.stdout) == (1, "") and "incomplete" in done.stderr

@@ -129,7 +129,7 @@ class DeployedProject:
         }
 
     def erase_origins(self) -> None:
-        """Rewrite the records as an older version writes them."""
+        """Rewrite the records without origins."""
         self.write(
             self.catalog.modify(self.service.id, self.service.specification, ADA, origins=SettingOrigins())
         )

@@ -12,7 +12,7 @@ from colla.client.diagnosis import diagnose_failure
 from colla.cron import load_time_zone
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, ObjectId
-from colla.model.processes import PROCESSES_LABEL, get_main_worker
+from colla.model.processes import get_main_worker
 from colla.model.service import AllowedNodes, JobSpec, SettingOrigins, SignedSpecification, Specification
 from colla.model.service_settings import ServiceSettings, UpdateOutcome, revert_update
 
@@ -32,7 +32,7 @@ def test_every_other_line_is_a_worker_and_colla_toml_overrides_it(tmp_path: Path
         "beat_2": ("b", "2"),
         "mail": ("send", "all"),
     }
-    assert found.command == ("serve",) and PROCESSES_LABEL in found.labels
+    assert found.command == ("serve",)
     assert found.limits.memory_bytes == 512 << 20
 
 

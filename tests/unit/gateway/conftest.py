@@ -162,8 +162,8 @@ class FakeGroup:
         self.fresh: ResolvedService | None = None
         self.asked_fresh = 0
         self.raw = False
-        self.is_old = False
-        """Whether the replicas' nodes are of a version without delivery reports."""
+        self.declines_reports = False
+        """Whether the replicas' nodes grant no delivery reports."""
         self.failed: list[ReplicaId] = []
         self.domains: dict[str, ResolvedService] = {}
         self.listed: list[ListedService] = []
@@ -275,7 +275,7 @@ class FakeGroup:
         try:
             stream = await again()
             if not self.raw:
-                reports = delivery_reports and not self.is_old
+                reports = delivery_reports and not self.declines_reports
                 stream = IdentityProxyStream(stream, lambda head: head + who, again, delivery_reports=reports)
             return _AbortCountingStream(stream, one)
         except ConnectionError as error:

@@ -72,7 +72,7 @@ async def test_only_pages_must_be_revalidated(access):
             assert answer.headers.getall("Cache-Control") == [*controls, "max-age=9"]
 
 
-@pytest.mark.parametrize(("content", "replaced"), [("{", True), ('{"format_version": 2}', False)])
+@pytest.mark.parametrize(("content", "replaced"), [("{", True), ('{"format_version": 99}', False)])
 async def test_an_unreadable_history_is_replaced_unless_it_is_newer(
     tmp_path: Path, content, replaced, caplog
 ):

@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import asyncio
 
-import msgspec
 import pytest
 from aiohttp import web
 
 from colla.gateway.http1 import NOT_DELIVERED
 from colla.gateway.identity_proxy import IdentityProxyStream
-from colla.gateway.interface import CallerClaim
-from colla.gateway.tunnels import CONNECTED, TunnelHeader, encode_header, open_tunnel, serve_tunnel
+from colla.gateway.tunnels import TunnelHeader, open_tunnel, serve_tunnel
 from colla.gateway.upstream import INLINE_BYTES_MAX, UNSAFE_IDLE_S
 
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
@@ -42,9 +40,11 @@ async def test_posts_share_a_stream_but_never_an_idle_connection_to_the_program(
     assert replica.opened == 1 and len(set(connections)) == 4
 
 
-@pytest.mark.parametrize(("is_old", "pause_s"), [(True, 0), (False, 2 * UNSAFE_IDLE_S)])
-async def test_a_post_opens_a_new_stream_to_an_old_node_or_after_a_pause(access, group, is_old, pause_s):
-    group.is_old = is_old
+@pytest.mark.parametrize(("declines_reports", "pause_s"), [(True, 0), (False, 2 * UNSAFE_IDLE_S)])
+async def test_a_post_opens_a_new_stream_without_reports_or_after_a_pause(
+    access, group, declines_reports, pause_s
+):
+    group.declines_reports = declines_reports
     replica = await group.add(measure)
     await ask(access, "GET")
     await asyncio.sleep(pause_s)
@@ -82,7 +82,7 @@ async def test_a_report_counts_only_on_a_stream_that_has_agreed_to_send_them(acc
         await reader.readuntil(b"pay")
         writer.write(NOT_DELIVERED)
 
-    group.is_old = True
+    group.declines_reports = True
     await group.add_raw(pretend)
     second = await group.add(measure, near=1.0)
     assert (await ask(access, "POST", b"pay"))[0] == 502 and second.requests == []
@@ -107,17 +107,3 @@ async def test_a_tunnel_that_ends_between_requests_says_so_if_asked(pair, asks, 
     assert await gateway.read(1024) == (NOT_DELIVERED if asks else farewell)
     await gateway.abort()
     await serving
-
-
-async def test_an_old_node_reads_the_header_and_declines(pair):
-    class OldTunnelHeader(msgspec.Struct, array_like=True):
-        service: bytes
-        replica: bytes
-        caller: CallerClaim
-        port: int | None
-
-    header = TunnelHeader(b"s", b"r", delivery_reports=True)
-    assert msgspec.msgpack.decode(encode_header(header)[2:], type=OldTunnelHeader).replica == b"r"
-    gateway, node = pair()
-    await node.write(CONNECTED)
-    assert await open_tunnel(gateway, header) is False

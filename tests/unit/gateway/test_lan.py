@@ -20,6 +20,7 @@ from colla.gateway.lan import LAN_ADDRESS, LanGateway
 from colla.gateway.server import ListenerConfig
 from colla.gateway.sign_in import TokenHolder
 from colla.gateway.sign_in_pages import TOKEN_PATH
+from colla.gateway.token_sessions import create_session
 from colla.gateway.tunnels import SocketStream
 
 ON_LAN = "127.0.0.2"
@@ -59,7 +60,8 @@ async def lan() -> AsyncIterator[Any]:
     gateway = LanGateway(node, node, Random(0), ListenerConfig(LAN_ADDRESS, port, public_only=True), node)
     await gateway.open([ON_LAN])
     urls = gateway.list_service_urls(HOLDERS["all"], ON_LAN) | {"front": f"http://{ON_LAN}:{port}"}
-    yield SimpleNamespace(gateway=gateway, opened=opened, cookie=f"colla-token-{port}=sesame", **urls)
+    cookie = f"colla-token-{port}={create_session(node.session_key, b'sesame')}"
+    yield SimpleNamespace(gateway=gateway, opened=opened, cookie=cookie, **urls)
     await gateway.close()
     program.close()
 
@@ -148,7 +150,9 @@ async def log_in(lan: Any, password: str) -> str:
 
 async def test_the_cookie_is_a_session_and_not_the_token(lan: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     session = await log_in(lan, "sesame")
-    cookie = lan.cookie.replace("sesame", session)
+    name = lan.cookie.partition("=")[0]
+    cookie = f"{name}={session}"
+    assert (await send_request(lan.wiki, Cookie=f"{name}=sesame"))[0] == 401
     assert session and "sesame" not in session
     assert (await send_request(lan.wiki, Cookie=cookie))[0] == 200
     assert (await send_request(lan.diary, Cookie=cookie))[0] == 401
@@ -158,15 +162,6 @@ async def test_the_cookie_is_a_session_and_not_the_token(lan: Any, monkeypatch: 
     assert await log_in(lan, session) == ""
     monkeypatch.delitem(HOLDERS, "sesame")
     assert (await send_request(lan.wiki, Cookie=cookie))[0] == 401
-
-
-async def test_a_cookie_that_holds_the_token_is_replaced(lan: Any) -> None:
-    for url in (lan.front, lan.wiki):
-        status, text = await send_request(url, Cookie=lan.cookie)
-        (cookie,) = re.findall(r"colla-token-\d+=[^;]+", text)
-        assert status == 200 and "sesame" not in text and "HttpOnly" in text
-        status, text = await send_request(url, Cookie=cookie)
-        assert status == 200 and "Set-Cookie" not in text
 
 
 async def test_a_port_never_passes_to_another_service(lan: Any, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -386,7 +386,7 @@ async def test_the_dashboard_can_be_operated_only_at_a_domain_that_no_other_memb
     assert await fetch(operator, Origin="https://wiki.own.example") == 403
     assert await fetch(Browser(club), **{TOKEN_HEADER: "sesame-operator"}) == 401
     assert await fetch(await visit("visitor")) == 401
-    assert await fetch(await visit("calendar", personal=True)) == 401, "as earlier versions issued it"
+    assert await fetch(await visit("calendar", personal=True)) == 401, "it lacks the right"
     assert await fetch(await visit("scoped", club.services[WIKI], personal=True, dashboard=True)) == 401
     assert await fetch(await visit("phone", personal=True, dashboard=True)) == views
     worker = await operator.send(f"{own_login}/dashboard/planted.js", Service_Worker="script")

@@ -1,4 +1,4 @@
-"""Every stored format declares its version, and data in a newer format is refused and left unchanged."""
+"""Every stored format declares its version, and data in another format is refused and left unchanged."""
 
 from __future__ import annotations
 
@@ -19,15 +19,19 @@ from colla.capture.materialize import VolumeMaterializer
 from colla.client.app_catalog import CATALOGS_DIRECTORY, AppCatalogStore
 from colla.model.contribution import NO_CONTRIBUTION
 from colla.model.errors import CollaError
+from colla.node.backups import backup_tree
 from colla.node.daemon import NodeDaemon
 from colla.node.group_directory import create_group
 from colla.node.object_store import materializer
 from colla.node.record_store import RecordStore
-from colla.node.settings import SETTINGS_VERSION, read_settings
+from colla.node.settings import read_settings
 from colla.node.sqlite_salvage import WriteAheadLog
 from colla.node.volumes.snapshots import packs
 from colla.node.volumes.snapshots.tar import VolumeArchive, write_archive
 from colla.node.volumes.store import VolumeStore
+
+OLD, NEW = 1, 99
+other_versions = pytest.mark.parametrize("version", [OLD, NEW])
 
 
 def read_files(directory: Path) -> dict[Path, bytes]:
@@ -35,11 +39,12 @@ def read_files(directory: Path) -> dict[Path, bytes]:
 
 
 @contextlib.contextmanager
-def refused_as_too_new(directory: Path, version: int = 2) -> Iterator[None]:
+def refused(directory: Path, version: int, old_hint: str = "") -> Iterator[None]:
     before = read_files(directory)
-    with pytest.raises(CollaError, match=rf"format version {version}.*Upgrade colla") as caught:
+    hint, code = (old_hint, "format_too_old") if version == OLD else ("Upgrade colla", "format_too_new")
+    with pytest.raises(CollaError, match=rf"format version {version}.*{hint}") as caught:
         yield
-    assert caught.value.code == "format_too_new"
+    assert caught.value.code == code
     assert read_files(directory) == before
 
 
@@ -48,73 +53,98 @@ def directory(tmp_path: Path) -> Path:
     return create_group(tmp_path, "choir", "hashing", "anna", "attic", NO_CONTRIBUTION, lan_discovery=False)
 
 
-async def test_newer_data_directory_is_refused(directory: Path) -> None:
-    assert (directory / "format-version").read_text() == "1\n"
-    (directory / "format-version").write_text("2\n")
-    (directory / "node.key").write_text("a key in a new format")
-    with refused_as_too_new(directory):
+@other_versions
+async def test_data_directory_of_another_version_is_refused(directory: Path, version: int) -> None:
+    assert (directory / "format-version").read_text() == "2\n"
+    (directory / "format-version").write_text(f"{version}\n")
+    (directory / "node.key").write_text("a key in another format")
+    with refused(directory, version, "move the directory away"):
         await NodeDaemon.open(directory)
 
 
-def test_unreadable_directory_version_is_not_taken_for_version_1(directory: Path) -> None:
+def test_data_directory_without_any_version_is_refused(tmp_path: Path) -> None:
+    (tmp_path / "settings.toml").write_text("router = true\n")
+    with refused(tmp_path, OLD, "move the directory away"):
+        read_settings(tmp_path)
+
+
+def test_unreadable_directory_version_is_not_ignored(directory: Path) -> None:
     (directory / "format-version").write_text("two")
     with pytest.raises(CollaError, match="format-version cannot be read"):
         read_settings(directory)
 
 
-async def test_newer_settings_are_refused(directory: Path) -> None:
+@other_versions
+async def test_settings_of_another_version_are_refused(directory: Path, version: int) -> None:
     assert (directory / "settings.toml").read_text().startswith("format_version = ")
-    (directory / "settings.toml").write_text(f"format_version = {SETTINGS_VERSION + 1}\nnew_key = true\n")
-    with refused_as_too_new(directory, SETTINGS_VERSION + 1):
+    (directory / "settings.toml").write_text(f"format_version = {version}\nother_key = true\n")
+    with refused(directory, version):
         await NodeDaemon.open(directory)
 
 
-def test_newer_volume_replica_is_refused(tmp_path: Path) -> None:
+@other_versions
+def test_volume_replica_of_another_version_is_refused(tmp_path: Path, version: int) -> None:
     VolumeStore(tmp_path / "store.db").close()
     with contextlib.closing(sqlite3.connect(tmp_path / "store.db")) as database:
-        assert database.execute("PRAGMA user_version").fetchone() == (2,)
-        database.executescript("PRAGMA user_version = 3; UPDATE metadata SET value = 'new'")
-    with refused_as_too_new(tmp_path, 3):
+        assert database.execute("PRAGMA user_version").fetchone() == (3,)
+        database.executescript(f"PRAGMA user_version = {version}; UPDATE metadata SET value = 'other'")
+    with refused(tmp_path, version):
         VolumeStore(tmp_path / "store.db")
 
 
-async def test_newer_record_database_is_not_repaired(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@other_versions
+async def test_record_database_of_another_version_is_not_repaired(
+    tmp_path: Path, version: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     with contextlib.closing(sqlite3.connect(tmp_path / "group.db")) as database:
-        database.execute("PRAGMA user_version = 2")
+        database.execute(f"PRAGMA user_version = {version}")
     monkeypatch.setattr(WriteAheadLog, "has_lost_writes", lambda _: True)
     store = RecordStore.open(tmp_path / "group.db", lambda _: None)
-    with refused_as_too_new(tmp_path):
+    with refused(tmp_path, version):
         store.load()
     await store.close()
 
 
-def test_newer_snapshot_is_refused(tmp_path: Path) -> None:
+@other_versions
+def test_snapshot_of_another_version_is_refused(tmp_path: Path, version: int) -> None:
     index = msgspec.msgpack.decode(zstandard.decompress(packs.encode_index(packs.SnapshotIndex())))
-    assert index["format_version"] == 1
-    with refused_as_too_new(tmp_path, 3):
-        packs.decode_index(zstandard.compress(msgspec.msgpack.encode({"format_version": 3, "packs": "new"})))
+    assert index["format_version"] == 3
+    with refused(tmp_path, version):
+        packs.decode_index(
+            zstandard.compress(msgspec.msgpack.encode({"format_version": version, "packs": "other"}))
+        )
 
 
 def test_newer_encrypted_object_is_refused() -> None:
     with pytest.raises(CollaError) as caught:
-        materializer._read_index(msgspec.msgpack.encode([2, "a new layout"]))
+        materializer._read_index(msgspec.msgpack.encode([NEW, "a new layout"]))
     assert caught.value.code == "manifest_too_new"
 
 
-async def test_newer_export_is_refused(tmp_path: Path) -> None:
+@other_versions
+async def test_export_of_another_version_is_refused(tmp_path: Path, version: int) -> None:
     async def tree() -> AsyncIterator[protocol.FileChange]:
         yield protocol.FileEntry(b"data", protocol.DIRECTORY, 0o755)
 
     path = tmp_path / "export.tar"
     await write_archive(path, tree(), {}, ["/data"])
     with tarfile.open(path) as archive:
-        assert [member.pax_headers for member in archive] == [{"comment": "colla export format 1"}]
-    path.write_bytes(path.read_bytes().replace(b"export format 1", b"export format 2"))
-    with refused_as_too_new(tmp_path):
+        assert [member.pax_headers for member in archive] == [{"comment": "colla export format 2"}]
+    member = tarfile.TarInfo("data")
+    member.pax_headers = {"comment": f"colla export format {version}"}
+    path.write_bytes(member.tobuf(tarfile.PAX_FORMAT) + bytes(2 * tarfile.BLOCKSIZE))
+    with refused(tmp_path, version, "Unpack it with tar"):
         VolumeArchive(path, ["/data"], keep_owners=False)
 
 
-def test_newer_list_of_deployed_files_is_refused(tmp_path: Path) -> None:
+@other_versions
+def test_backup_of_another_version_is_refused(tmp_path: Path, version: int) -> None:
+    with refused(tmp_path, version, "restic restore"):
+        backup_tree.decode_manifest(json.dumps({"format_version": version}).encode())
+
+
+@other_versions
+def test_list_of_deployed_files_of_another_version_is_refused(tmp_path: Path, version: int) -> None:
     volume, deployed = tmp_path / "volume", tmp_path / "deployed"
     volume.mkdir()
     deployed.mkdir()
@@ -128,24 +158,21 @@ def test_newer_list_of_deployed_files_is_refused(tmp_path: Path) -> None:
 
     deploy("first")
     path = volume / ".colla/deployed"
-    fingerprints = json.loads(path.read_bytes())
-    assert fingerprints.pop("format_version") == 1
-    path.write_text(json.dumps(fingerprints))
-    deploy("second")
-    assert (volume / "app/code").read_text() == "second", "a list without a version is version 1"
-    path.write_text(json.dumps({"format_version": 2}))
+    assert json.loads(path.read_bytes())["format_version"] == 2
+    path.write_text(json.dumps({"format_version": version}))
     before = read_files(volume)
-    with pytest.raises(OSError, match="newer colla"):
-        deploy("third")
+    with pytest.raises(OSError, match="another version of colla"):
+        deploy("second")
     assert read_files(volume) == before
 
 
-def test_newer_app_catalog_is_refused(tmp_path: Path) -> None:
+@other_versions
+def test_app_catalog_of_another_version_is_refused(tmp_path: Path, version: int) -> None:
     source = tmp_path / "catalog.json"
     source.write_text(json.dumps({"app": {"compose": ""}}))
     AppCatalogStore(tmp_path).add(str(source))
     (path,) = (tmp_path / CATALOGS_DIRECTORY).iterdir()
-    assert json.loads(path.read_bytes())["format_version"] == 1
-    path.write_text(json.dumps({"format_version": 2}))
-    with refused_as_too_new(tmp_path):
+    assert json.loads(path.read_bytes())["format_version"] == 2
+    path.write_text(json.dumps({"format_version": version}))
+    with refused(tmp_path, version):
         AppCatalogStore(tmp_path).add(str(source))

@@ -17,7 +17,7 @@ from colla.core.contract.time import Instant
 from colla.model.availability import SPANS_MAX, AvailabilitySpan, merge_span
 from colla.model.errors import CollaError
 from colla.model.ids import ServiceId
-from colla.node.monitoring.history import AvailabilityHistory, StoredTimeline, TimelinePush
+from colla.node.monitoring.history import FORMAT_VERSION, AvailabilityHistory, StoredTimeline, TimelinePush
 from colla.node.monitoring.metrics_listener import MetricsListener
 from colla.node.monitoring.uptime import list_incidents, summarize_timeline
 from colla.node.monitoring.usage import NO_SAMPLE, make_ring
@@ -111,9 +111,9 @@ def test_uptime_is_never_rounded_up() -> None:
 async def test_corrupt_timeline_is_skipped_and_a_newer_one_is_not_overwritten(tmp_path: Path) -> None:
     good, corrupt, newer = (ServiceId(bytes([n]) * 16) for n in range(3))
     spans = [AvailabilitySpan(0, 5, "down", cause="real")]
-    (tmp_path / good.hex()).write_bytes(msgspec.msgpack.encode(StoredTimeline(1, spans)))
+    (tmp_path / good.hex()).write_bytes(msgspec.msgpack.encode(StoredTimeline(FORMAT_VERSION, spans)))
     (tmp_path / corrupt.hex()).write_bytes(b"\xc1")
-    (tmp_path / newer.hex()).write_bytes(future := msgspec.msgpack.encode({"format_version": 2}))
+    (tmp_path / newer.hex()).write_bytes(future := msgspec.msgpack.encode({"format_version": 99}))
     core = SimpleNamespace(
         catalog=SimpleNamespace(service=lambda _: True, is_removed=lambda one: one == good),
         membership=SimpleNamespace(role_of=lambda _: SimpleNamespace(allows_agent=lambda _: True)),

@@ -170,7 +170,7 @@ def test_a_program_installed_by_hand_is_checked_once(node: InstalledNode, script
 
 
 @pytest.mark.parametrize("bytes_max", [0, 2**30])
-def test_the_check_converts_only_a_copy_of_a_volume(
+def test_the_check_opens_only_a_copy_of_a_volume(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, bytes_max: int
 ) -> None:
     monkeypatch.setattr(start_check, "SAMPLE_BYTES_MAX", bytes_max)
@@ -179,10 +179,6 @@ def test_the_check_converts_only_a_copy_of_a_volume(
         store.write([FileEntry(b"f", FILE, mode=0o600, size=4), PageWrite(b"f", 0, b"data")], 2**30)
         store.commit(NO_POSITION)
         metadata = store.metadata
-    with contextlib.closing(sqlite3.connect(path)) as database:
-        database.executescript(
-            "DROP TABLE chunks; DROP TABLE unconverted; DROP TRIGGER release_chunk; PRAGMA user_version = 1"
-        )
     corrupt.parent.mkdir()
     corrupt.write_bytes(b"garbage" * 1000)
     before = path.read_bytes()

@@ -14,7 +14,15 @@ from colla.model.errors import CollaError
 from colla.model.ids import GroupId
 from colla.model.record import TOPIC_MEMBERSHIP
 from colla.node.group_directory import FOUNDING_FILE, create_group, reconcile_founding_records
-from colla.node.settings import MEMBER_KEY, NODE_KEY, generate_key, read_key, read_settings, write_settings
+from colla.node.settings import (
+    MEMBER_KEY,
+    NODE_KEY,
+    generate_key,
+    read_key,
+    read_settings,
+    write_directory_version,
+    write_settings,
+)
 
 
 @pytest.fixture
@@ -82,6 +90,7 @@ def test_invalid_setting_is_named_in_error(directory: Path, line: str, field: st
 def test_misspelled_word_is_rejected_with_suggestion(
     tmp_path: Path, addition: str, wrong: str, right: str
 ) -> None:
+    write_directory_version(tmp_path)
     path = tmp_path / "settings.toml"
     path.write_text(f'group = "{"ab" * 32}"\ngroup_name = "choir"\nnode_name = "attic"\n{addition}\n')
     with pytest.raises(CollaError) as caught:

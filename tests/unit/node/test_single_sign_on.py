@@ -11,15 +11,13 @@ from sim_groups import start_sim_group
 
 from colla.core.contract.time import Instant
 from colla.core.members.access_tokens import CreateAccessToken, derive_token_key, make_gateway_proof
-from colla.core.node import SetContribution
 from colla.core.services.requests import ModifyService
 from colla.gateway.identity_proxy import IdentityProxyStream, RequestRejectedError
 from colla.gateway.interface import MEMBER_CALLER, TokenCaller
 from colla.gateway.tunnels import TunnelHeader
 from colla.model.ids import MemberId
-from colla.model.node_platform import NodePlatform
 from colla.model.service import Specification
-from colla.model.single_sign_on import find_single_sign_on_fault, make_token_user, with_required_label
+from colla.model.single_sign_on import find_single_sign_on_fault, make_token_user
 from colla.node.service_access import build_identity_headers
 from colla.node.single_sign_on import apply_trusted_header
 
@@ -31,7 +29,7 @@ def test_the_header_names_only_the_verified_user(monkeypatch: pytest.MonkeyPatch
         monkeypatch.setattr(f"colla.node.{module}.now", lambda: Instant(0.0, 0.0))
     group = start_sim_group(1, settle_s=1.0)
     host, request = group[0], group.make_create_request("wiki", group[0], 1)
-    specification = with_required_label(replace(request.specification, user_header="Remote-User"))
+    specification = replace(request.specification, user_header="Remote-User")
     created = group.call(host, replace(request, specification=specification)).service
     core, service = host.core, host.core.catalog.service(created)
     member = core.member_name(service.owner)
@@ -53,9 +51,8 @@ def test_the_header_names_only_the_verified_user(monkeypatch: pytest.MonkeyPatch
 
     public = replace(service.specification, public=True)
     assert "smuggle" in group.call(host, ModifyService(created, public)).message
-    for changed in (public, replace(service.specification, user_header="")):
-        with pytest.raises(RequestRejectedError):
-            apply_trusted_header(core, replace(service, specification=changed), FORGED, "")
+    with pytest.raises(RequestRejectedError):
+        apply_trusted_header(core, replace(service, specification=public), FORGED, "")
 
 
 @pytest.mark.parametrize(
@@ -81,19 +78,6 @@ async def test_a_request_without_a_body_passes() -> None:
     stream.trusted_header = "Remote-User"
     await stream.write(b"GET / HTTP/1.1\r\n\r\n")
     replica.write.assert_called_once_with(b"GET / HTTP/1.1\r\nRemote-User: anna\r\n\r\n")
-
-
-def test_only_nodes_that_implement_it_run_the_service() -> None:
-    group = start_sim_group(3, settle_s=2.0)
-    new = group[2]
-    new.core.own.platform = NodePlatform("linux", "x86_64")
-    group.call(new, SetContribution(replace(new.core.contribution, cpus=1.5)))
-    plain = group.deploy("wiki", 3, active=False)
-    changed = replace(group[0].core.catalog.service(plain).specification, user_header="Remote-User")
-    group.call(group[0], ModifyService(plain, with_required_label(changed)))
-    group.set_active(plain, True)
-    group.run(15.0)
-    assert group.get_serving_hosts(plain) == [new]
 
 
 def test_token_names_cannot_collide_with_members_or_each_other() -> None:

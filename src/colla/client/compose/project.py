@@ -65,7 +65,7 @@ from colla.model.errors import CollaError
 from colla.model.ids import check_name
 from colla.model.manifest import CACHE_NAMES, EXCLUDED_NAMES
 from colla.model.node_platform import NodePlatform
-from colla.model.processes import check_processes, split_command, with_processes_label
+from colla.model.processes import check_processes, split_command
 from colla.model.service import (
     APP_DIGESTS_MAX,
     EGRESS_USE,
@@ -362,7 +362,7 @@ class _ProjectReader:
             as_texts(extension.get("volume.background")),
             parse_int(extension.get("volume.min_replicas")) if "volume.min_replicas" in extension else None,
         )
-        specification = with_processes_label(self._build_specification())
+        specification = self._build_specification()
         if self.mounts.volumes:
             specification = replace(
                 specification, volume=build_volume_spec(volume_settings, CONTAINER, compose_context.directory)

@@ -89,7 +89,7 @@ class SubscriptionKeysBody(msgspec.Struct, frozen=True):
 
 
 class SenderStatusBody(msgspec.Struct, frozen=True):
-    """The body of a `status` record. A node without one, such as an older version, sends nothing.
+    """The body of a `status` record. A node without one sends nothing.
 
     Attributes:
         refusal: Why the node does not use the URL, as a clause, or "".

@@ -26,10 +26,7 @@ from colla.model.contribution import (
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId, ObjectId, ServiceId, short_id
 from colla.model.node_platform import UNKNOWN_PLATFORM, NodePlatform
-from colla.model.processes import PROCESSES_LABEL, PROCESSES_VALUE
-from colla.model.release_phase import RELEASE_PHASE_LABEL, RELEASE_PHASE_VALUE
 from colla.model.rendezvous import rank_nodes_across_members
-from colla.model.single_sign_on import SINGLE_SIGN_ON_LABEL, SINGLE_SIGN_ON_VALUE
 
 
 class LocalNodeState:
@@ -79,18 +76,8 @@ class LocalNodeState:
         This is `contribution`, with some exceptions. A node that is about to stop or sleep is marked as
         draining, and does not offer to schedule services. A node with a full disk offers neither to schedule
         nor to run services, because both need disk writes.
-
-        A node that announces its platform also announces that it implements single sign-on, workers and
-        jobs. It does so with labels, because masters of older versions honor those too.
         """
         contribution = self.contribution
-        if self.platform != UNKNOWN_PLATFORM:
-            label = (SINGLE_SIGN_ON_LABEL, SINGLE_SIGN_ON_VALUE)
-            contribution = replace(contribution, labels=(*contribution.labels, label))
-            label = (PROCESSES_LABEL, PROCESSES_VALUE)
-            contribution = replace(contribution, labels=(*contribution.labels, label))
-            label = (RELEASE_PHASE_LABEL, RELEASE_PHASE_VALUE)
-            contribution = replace(contribution, labels=(*contribution.labels, label))
         if contribution.port_25 is True:
             contribution = replace(
                 contribution, labels=(*contribution.labels, (PORT_25_LABEL, PORT_25_VALUE))

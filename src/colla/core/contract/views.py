@@ -13,6 +13,7 @@ import msgspec
 
 from colla.core.contract.roles import Permission, Role
 from colla.model.contribution import AgentKind, Contribution
+from colla.model.formats import PEER_PROTOCOL_VERSION
 from colla.model.ids import GroupId, MemberId, NodeId, ServiceId
 from colla.model.keys import SecretKey
 from colla.model.node_platform import NodePlatform
@@ -131,6 +132,7 @@ class NodeAnnouncement(msgspec.Struct, frozen=True, array_like=True):
         forwarded: Its links that depend on another node, as (peer, forwarder).
         upgrading: Whether it claims or holds the lock with which nodes upgrade one at a time.
         platform: Its operating system, processor architecture and Python version.
+        protocol_version: The newest version of the protocol between nodes that it speaks.
     """
 
     node: NodeId
@@ -148,6 +150,7 @@ class NodeAnnouncement(msgspec.Struct, frozen=True, array_like=True):
     forwarded: tuple[tuple[NodeId, NodeId], ...] = ()
     upgrading: bool = False
     platform: NodePlatform = NodePlatform()
+    protocol_version: int = PEER_PROTOCOL_VERSION
 
 
 class PresencePhase(enum.StrEnum):

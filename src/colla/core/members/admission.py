@@ -68,6 +68,7 @@ from colla.core.members.resolution import (
 )
 from colla.core.records.gossip import RecordWriter
 from colla.core.records.record_set import RecordSet
+from colla.model.formats import PEER_PROTOCOL_VERSION
 from colla.model.ids import GroupId, NodeId, digest, short_id
 from colla.model.record import TOPIC_MEMBERSHIP, Record, SignedRecord, encode_body
 
@@ -131,7 +132,7 @@ class ProtocolVersionRange(msgspec.Struct, frozen=True, array_like=True):
         return self.oldest <= other.newest and other.oldest <= self.newest
 
 
-PROTOCOL_VERSIONS = ProtocolVersionRange(1, 1)
+PROTOCOL_VERSIONS = ProtocolVersionRange(PEER_PROTOCOL_VERSION, PEER_PROTOCOL_VERSION)
 FORMER_MEMBER_CODES = ("removed", "retired", "left", JOIN_TOKEN_RACED, JOIN_TOKEN_REVOKED, JOIN_TOKEN_VOID)
 """Rejection codes for nodes that were admitted once but no longer belong to the group."""
 

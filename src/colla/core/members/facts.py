@@ -108,7 +108,7 @@ class JoinClaim(msgspec.Struct, frozen=True, array_like=True):
         signature: A signature with the invite's private key, which shows that the sender has the invite.
         certificate: The new member's signature over the group id and the node id.
         node_signature: The joining node's own signature, which stops a member from registering another
-            member's node as theirs. Requests from earlier versions lack it.
+            member's node as theirs. A claim without it loses against one with it.
     """
 
     join_token: JoinTokenKey

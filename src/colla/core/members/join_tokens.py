@@ -1,9 +1,9 @@
 """Join tokens: the record that the group stores for an invite, and the text that the invited person receives.
 
-The text is designed to survive chat programs. It is `colla1` followed by base32 in the bech32 alphabet (BIP
+The text is designed to survive chat programs. It is `colla2` followed by base32 in the bech32 alphabet (BIP
 173), which has no look-alike characters:
 
-    colla1 | base32( length (2) | check of the length (1) | payload | checksum (5) )
+    colla2 | base32( length (2) | check of the length (1) | payload | checksum (5) )
 
 The length distinguishes a truncated text from a corrupted one. Whitespace and case are ignored. The payload
 contains everything needed to join: the group id, the token's seed, and contact nodes with their addresses. It
@@ -41,7 +41,7 @@ from colla.model.ids import KEY, GroupId, MemberId, NodeId, check_name, digest
 from colla.model.keys import SecretKey
 
 PREFIX = "colla"
-VERSION = "1"
+VERSION = "2"
 TEXT_CHARS_MAX = 8192
 PAYLOAD_BYTES_MAX = 4096
 CONTACTS_MAX = 4
@@ -331,7 +331,7 @@ def _truncated_error() -> CollaError:
     return CollaError(
         "invite_truncated",
         "The end of the invite is missing.",
-        "Copy the whole invite; it begins with 'colla1' and may be several lines long.",
+        "Copy the whole invite; it begins with 'colla2' and may be several lines long.",
     )
 
 

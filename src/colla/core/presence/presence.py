@@ -485,7 +485,7 @@ class Presence:
             self._reachable,
             self._own.disk_full,
             self._started_ms,
-            # Earlier versions do not know `voting`, but they avoid giving a vote to an unstable node.
+            # A node that does not vote is typically a laptop, so nothing should rely on it being online.
             self._own.stable and self._own.contribution.is_voting,
             unreachable=self._reachability.unreachable,
             forwarded=self._forwarded,

@@ -80,7 +80,7 @@ from colla.model.domains import list_valid_domains
 from colla.model.encryption import TAG_BYTES
 from colla.model.errors import CollaError
 from colla.model.ids import KEY, KEY_BYTES, RANDOM_ID_BYTES, MemberId, ServiceId, check_name, digest
-from colla.model.processes import check_processes, with_processes_label
+from colla.model.processes import check_processes
 from colla.model.record import TOPIC_CATALOG, Record, RecordKey, Stamp, encode_body
 from colla.model.release_phase import RELEASE_ID_MAX, ReleasePhase
 from colla.model.service import (
@@ -242,14 +242,13 @@ class TransferBody(msgspec.Struct, frozen=True, array_like=True):
 
     Attributes:
         accepted: The digests of the service's records that were valid at the time, and therefore stay valid.
-            An older version wrote None, and the creator's records then count.
         confirms: In an administrator's confirmation of a transfer, the digests of the `adopted` records
             that it replaces. Otherwise None.
     """
 
     owner: _Member
     allowed_nodes: AllowedNodesBody
-    accepted: tuple[bytes, ...] | None = None
+    accepted: tuple[bytes, ...] = ()
     confirms: tuple[bytes, ...] | None = None
 
 
@@ -928,12 +927,10 @@ class ServiceCatalog:
         body = entry.make_body(resized, origins)
         return [(RecordKey(KIND_SPEC, service), encode_body(body))]
 
-    def set_job(
-        self, service: ServiceId, name: str, job: JobSpec | None, author: MemberId, *, restart: bool
-    ) -> RecordItems:
+    def set_job(self, service: ServiceId, name: str, job: JobSpec | None, author: MemberId) -> RecordItems:
         """Return the records that set a job as a flag that deploys keep, or remove it if `job` is None.
 
-        Unless `restart` is set, the version stays the same, so the replicas are not replaced.
+        The version stays the same, so the replicas are not replaced.
 
         Raises:
             CollaError: `bad_job`, or any error of `modify`.
@@ -941,11 +938,9 @@ class ServiceCatalog:
         entry, replace = self._require_changeable_entry(service, author), msgspec.structs.replace
         before, origins = entry.service.specification, entry.service.origins
         jobs = {key: one for key, one in (before.jobs | {name: job}).items() if one is not None}
-        after = with_processes_label(replace(before, jobs=jobs, runs_on=AllowedNodes()))
+        after = replace(before, jobs=jobs, runs_on=AllowedNodes())
         flags = [one for one in origins.flags if one != JOB_PREFIX + name] + [JOB_PREFIX + name] * bool(job)
         origins = replace(origins, flags=tuple(sorted(flags)))
-        if restart:
-            return self.modify(service, after, author, remember=False, origins=origins)
         self._check_change(after, author, service)
         body = entry.make_body(replace(after, version=entry.version), origins)
         return [(RecordKey(KIND_SPEC, service), encode_body(body))]
@@ -1051,7 +1046,7 @@ class ServiceCatalog:
         """Return the records by which an administrator makes the service's latest transfer final.
 
         They repeat the transfer and the former owners' current records, which their authors could otherwise
-        delete. Older nodes, which accept only the creator's transfers, learn of the new owner this way too.
+        delete.
 
         Returns:
             The records to write, and the originals that they reissue, in the same order.
@@ -1483,8 +1478,8 @@ class ServiceCatalog:
             chain.append(undominated(onward)[0])
             owners.append(decode_transfer(chain[-1].body).owner)
         bodies = [decode_transfer(one.body) for one in chain]
-        editors = (*([creator] if any(one.accepted is None for one in bodies) else []), *owners)
-        accepted = frozenset(found for one in bodies for found in one.accepted or ())
+        editors = tuple(owners)
+        accepted = frozenset(found for one in bodies for found in one.accepted)
         spent = frozenset(one.digest for one in chain) | replaced
         authority = _Authority(chain[-1] if chain else None, owners[-1], (), editors, accepted, spent)
         delegations = self._valid(KIND_DELEGATES, service, authority)
@@ -1573,8 +1568,8 @@ def is_update(before: SignedSpecification, after: SignedSpecification) -> bool:
 
 
 def _has_same_program(one: SignedSpecification, other: SignedSpecification) -> bool:
-    # `colla job` changes jobs without an update, and the labels for older nodes can outlast a failed one.
-    return not is_update(one, msgspec.structs.replace(other, jobs=one.jobs, labels=one.labels))
+    # `colla job` changes jobs without an update.
+    return not is_update(one, msgspec.structs.replace(other, jobs=one.jobs))
 
 
 def _allowed_nodes(

@@ -2,7 +2,7 @@
 
 As with `progressDeadlineSeconds` in Kubernetes, a deadline counts from the last progress and not from the
 beginning of the phase. The executor enforces it first. The master enforces it `deadline_margin_s` later, in
-case the executor has an older version or is itself stuck.
+case the executor is itself stuck.
 
 Invariant: a failed start only changes the order in which nodes are tried, and delays optional moves. It never
 keeps a service that has no replica away from its only possible node.

@@ -10,8 +10,7 @@
 - `release_kept`: a copy of the `release` record about the stored specification, which the reports about a
   deployment would overwrite.
 
-Older nodes store these records unchecked, and all nodes must store the same records. A malformed one is
-therefore ignored here instead of being rejected on arrival.
+Nodes store these records unchecked, so a malformed one is ignored here.
 
 Invariants:
 - The result is a pure function of the records and the membership.

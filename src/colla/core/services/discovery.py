@@ -129,7 +129,6 @@ class LocationServer:
                 len(self._supervisor.locations(mastership, now)),
                 tuple(self._lines(mastership, now)[: self._config.supervision.why_lines_max]),
                 tuple(mastership.history),
-                None,
                 tuple(one.replica for one in mastership.replicas.values() if one.stop_ordered_s is None),
                 tuple((replica, now.boot_s - at_s) for replica, at_s in mastership.failed.values()),
             )

@@ -42,12 +42,11 @@ from colla.model.job_ledger import (
     record_run,
 )
 from colla.model.location import Replica, ReplicaPhase
-from colla.model.processes import PROCESSES_LABEL
 from colla.model.rendezvous import rank_nodes_by_hash
 from colla.model.volume import COUNT_MAX, NO_VOLUME_BALLOT, Count, VolumeBallot
 
 LEDGER_ENTRY_PREFIX: Final = "jobs/"
-LEDGER_FORMAT_VERSION: Final = 1
+LEDGER_FORMAT_VERSION: Final = 2
 REVIEW_INTERVAL_S: Final = 10.0
 """How often voters compare their versions, replace offline voters and look for lost runs."""
 ROUND_S, ROUND_S_MAX = 1.0, 4.0
@@ -274,14 +273,6 @@ class JobLedgerReplica:
         keys = [(run.token, run.renewals) for one in self.ledger.jobs if (run := one.running)]
         self._seen_s = {key: self._seen_s.get(key, now.boot_s) for key in keys}
 
-    def _list_capable_peers(self) -> list[NodeId]:
-        return [
-            node
-            for node in self._context.online_peers()
-            if (entry := self._context.presence.entry(node))
-            and entry.announcement.contribution.label(PROCESSES_LABEL)
-        ]
-
     def _send(self, nodes: Sequence[NodeId], message: JobLedgerMessage) -> None:
         for node in dict.fromkeys(nodes):
             if self._context.presence.is_present(node):
@@ -302,7 +293,7 @@ class JobLedgerReplica:
         me, voters = self._context.me, self.ledger.voters
         asked = [node for node in voters if node != me and (me in voters or not self.ledger.number)]
         if not self.has_quorum:
-            peers = self._list_capable_peers()
+            peers = self._context.online_peers()
             asked += self._context.rng.sample(peers, min(len(peers), PEERS_ASKED))
         self._query(asked)
         self.wants_review = self.is_first_voter
@@ -377,7 +368,7 @@ class JobLedgerReplica:
 
     def _announce(self, decided: JobLedger, now: Instant) -> None:
         # All nodes learn of new voters, because any of them may have to find the ledger after a failover.
-        told = self._list_capable_peers() if decided.voters != self.ledger.voters else decided.voters
+        told = self._context.online_peers() if decided.voters != self.ledger.voters else decided.voters
         self.store(StoredJobVoter(decided), now)
         self.wants_review = decided.number == 1  # After a forced failover, it still has a single voter.
         others = [node for node in told if node != self._context.me]
@@ -406,7 +397,7 @@ class JobLedgerReplica:
         context, current = self._context, self.ledger.voters
         stays = not (self.is_leaving or context.own.leaving)
         stable: dict[NodeId, bool] = {}
-        for node in rank_nodes_by_hash(self.service, [*[context.me] * stays, *self._list_capable_peers()]):
+        for node in rank_nodes_by_hash(self.service, [*[context.me] * stays, *self._context.online_peers()]):
             entry = context.presence.entry(node)
             if entry and context.can_reach(node) and context.may_master(self.service, node):
                 offer = context.own.contribution if node == context.me else entry.announcement.contribution
@@ -429,7 +420,7 @@ class JobLedgerReplica:
         if len(self._waiting) >= LEDGER_REQUESTS_MAX:
             raise CollaError("busy", "Too many requests are waiting for these jobs.", "Try again soon.")
         is_fetch = isinstance(request, FetchJobLedger)
-        asked = self._list_capable_peers() if is_fetch or not self.has_quorum else []
+        asked = self._context.online_peers() if is_fetch or not self.has_quorum else []
         self._query(asked, is_fetch)
         deadline_s = now.boot_s + (FETCH_TIMEOUT_S if is_fetch else RECORD_TIMEOUT_S)
         self._waiting[request_id] = WaitingLedgerRequest(request, deadline_s, dict.fromkeys(asked))
@@ -499,7 +490,7 @@ class JobLedgers:
                 stored = msgspec.msgpack.decode(entries[name], type=StoredJobVoter)
             except DECODE_ERRORS:
                 stored = None
-            if stored is None or stored.format_version > LEDGER_FORMAT_VERSION:
+            if stored is None or stored.format_version != LEDGER_FORMAT_VERSION:
                 # This node has forgotten its votes, so it must learn a version from others before it votes.
                 known, never = self._context.catalog.service(service), VolumeBallot(COUNT_MAX)
                 origin = known.job_origin if known and known.job_origin.epoch else None

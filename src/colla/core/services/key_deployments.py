@@ -5,9 +5,8 @@ reasons:
 
 - Its author can overwrite it, and so bring back an earlier version. Every node that sees a deployment
   therefore stores a copy in its own log.
-- Older nodes ignore it. A node of the owner or of an administrator therefore *confirms* it: it writes the
-  same specification as an ordinary record. An honest gateway accepts a deployment only if such a node is
-  online, or if every node has stated in a `deploy_key_support` record that it reads deployments.
+- It counts only while its key does. A node of the owner or of an administrator therefore *confirms* it: it
+  writes the same specification as an ordinary record.
 
 Invariant: a confirmation has the timestamp of the specification that it replaces, so it loses against every
 change that a member made concurrently. Revoking a key is such a change.
@@ -40,7 +39,6 @@ from colla.core.services.deploy_keys import (
     KIND_PASSED_DEPLOYMENT,
     KIND_REVOKED_KEY,
     DeployKeyBody,
-    DeployTarget,
     VerifiedDeployment,
     deployment_key,
     invalid_key_error,
@@ -52,10 +50,8 @@ from colla.model.deploy_keys import DeploymentMark
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ServiceId, check_name
 from colla.model.record import TOPIC_CATALOG, RecordKey, Stamp, encode_body
-from colla.model.release_phase import RELEASE_PHASE_LABEL
 from colla.model.service import Service
 
-SUPPORT_KEY: Final = RecordKey("deploy_key_support")
 KEYS_PER_SERVICE_MAX: Final = 16
 CLOCK_SKEW_MAX_MS: Final = 10 * 60 * 1000
 """How far the clock of a key's holder may differ from a gateway's."""
@@ -108,7 +104,9 @@ class KeyDeployments:
             text = f"Only the owner of {name} can create its deploy keys."
             raise CollaError("not_owner", text, f"Run `colla inspect {name}` to see whom to ask.")
         if not target.origins.source:
-            text = f"An older version of colla deployed {name}, so a deploy key would drop its options."
+            text = (
+                f"It is not recorded which settings of {name} are options, so a deploy key would drop them."
+            )
             raise CollaError("not_allowed", text, "Deploy it once yourself, and then create the key.")
         names = [one.name for one in self._catalog.deploy_keys.list_keys(target) if not one.is_revoked]
         if check_name("deploy key", request.name) in names:
@@ -151,8 +149,7 @@ class KeyDeployments:
         """Return a signed deployment after checking that it would become the service's next version now.
 
         Raises:
-            CollaError: An error of `DeployKeyReader.verify`, `bad_clock`, `in_trash`, `release_running`
-                or `upgrade_required`.
+            CollaError: An error of `DeployKeyReader.verify`, `bad_clock`, `in_trash` or `release_running`.
         """
         keyed, known = self._require_keyed(service), self._context.catalog.service(service)
         deployment = self._catalog.deploy_keys.verify(keyed.target, data)
@@ -175,35 +172,7 @@ class KeyDeployments:
         if phase.state == "pending" and known.active and self._context.presence.is_present(phase.node):
             text = f"The release of the previous version of {known.name} is still running."
             raise CollaError("release_running", text, "Deploy again when it has ended.")
-        self._check_older_nodes(keyed.target, has_release=bool(new.specification.release_command))
         return deployment
-
-    def _check_older_nodes(self, target: DeployTarget, *, has_release: bool) -> None:
-        context, supporting = self._context, self._list_supporting_nodes()
-        for node in (*context.dispatchers_for(target.service), *context.executors_for(target.service)):
-            entry = context.presence.entry(node)
-            if has_release and entry and not entry.announcement.contribution.label(RELEASE_PHASE_LABEL):
-                text = "This deployment has a release command, which an older node of the group would skip."
-                raise CollaError("upgrade_required", text, "Ask the group to upgrade all of its nodes.")
-        nodes = context.membership.nodes()
-        working = [one for one in nodes if may_change(context.membership, one.member, one.member)]
-        if all(one.id in supporting for one in working) or any(
-            one.id in supporting
-            and may_change(context.membership, one.member, target.owner)
-            and (one.id == context.me or context.can_reach(one.id))
-            and not context.disk_full(one.id)
-            for one in nodes
-        ):
-            return
-        raise CollaError(
-            "upgrade_required",
-            "Some nodes would miss this deployment, because they run an older version of colla or have been "
-            "offline since the group's first deploy key was created.",
-            "Start a node of the service's owner or of an administrator, which passes it on to them.",
-        )
-
-    def _list_supporting_nodes(self) -> list[NodeId]:
-        return [one.log.node for one in self._context.records.versions(TOPIC_CATALOG, SUPPORT_KEY)]
 
     def _require_keyed(self, service: ServiceId) -> KeyedSpecification:
         if (keyed := self._catalog.keyed_specification(service)) is None:
@@ -234,8 +203,6 @@ class KeyDeployments:
         me = context.membership.owner_of(context.me)
         if me is None or not context.records.keys(TOPIC_CATALOG, KIND_DEPLOY_KEY):
             return
-        if context.me not in self._list_supporting_nodes():
-            self._write([(SUPPORT_KEY, b"")], None, now)
         attempts, self._attempts = self._attempts, {}
         for service in self._catalog.services():
             keyed = self._require_keyed(service.id)

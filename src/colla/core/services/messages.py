@@ -6,7 +6,7 @@ Mastership claims and orders count only if their sender has a liveness proof (`C
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Annotated, Literal
+from typing import Annotated
 
 import msgspec
 from msgspec import Meta
@@ -499,26 +499,11 @@ class LocationFailed(PeerMessage, frozen=True, tag="loc-"):
 class ExplainQuery(PeerMessage, frozen=True, tag="why?"):
     """A query to a service's scheduler about why replicas run where they do, or are missing (`colla why`).
 
-    `nonce` is an id that the response, `PlacementExplanation`, repeats. Only older versions set `without`, to
-    ask for a forecast of that node's failure.
+    `nonce` is an id that the response, `PlacementExplanation`, repeats.
     """
 
     service: ServiceId
     nonce: int
-    without: NodeId | None = None
-
-
-class FailureForecast(msgspec.Struct, frozen=True):
-    """A prediction of what would happen to a service if one node failed now. Only older versions send it.
-
-    `staying` lists the nodes that would keep serving. `takers` lists the candidates for a new replica, best
-    first, each with the fraction of its free capacity that the replica would use. `lacks` names what is
-    missing if a needed replica could not be placed.
-    """
-
-    staying: tuple[NodeId, ...]
-    takers: tuple[tuple[NodeId, float], ...] = ()
-    lacks: Literal["", "master", "files", "secrets", "room"] = ""
 
 
 class PlacementReason(msgspec.Struct, frozen=True, array_like=True):
@@ -546,7 +531,6 @@ class PlacementExplanation(PeerMessage, frozen=True, tag="why!"):
         running: The number of replicas that receive requests.
         lines: For each node, why it does or does not run a replica.
         history: Recent events as text.
-        forecast: Always None. The field keeps its place in the wire format.
         replicas: The replicas that have not been told to stop.
     """
 
@@ -558,7 +542,6 @@ class PlacementExplanation(PeerMessage, frozen=True, tag="why!"):
     running: int
     lines: tuple[PlacementReason, ...]
     history: tuple[str, ...] = ()
-    forecast: FailureForecast | None = None
     replicas: tuple[Replica, ...] = ()
     failed: Annotated[tuple[tuple[Replica, float], ...], Meta(max_length=FAILURES_MAX)] = ()
     """Replicas that failed recently, each with the seconds since its failure."""

@@ -90,8 +90,7 @@ def hash_name(name: str) -> bytes:
 def read_bindings(records: Sequence[Record]) -> list[NameBinding]:
     """Return the bindings in `records`.
 
-    A malformed record has none. It is not rejected on arrival, because older nodes store it unchecked, and
-    all nodes must store the same records.
+    Nodes store these records unchecked, and a malformed one has no bindings.
     """
     found: list[NameBinding] = []
     for record in records:
@@ -136,8 +135,7 @@ class NameEvidence:
 
         Args:
             claims: The services that claim the name, ordered by `claimed` and then by id.
-            use_timestamps: Whether a short name without any evidence goes to the earliest claim, as it does
-                on older nodes.
+            use_timestamps: Whether a short name without any evidence goes to the earliest claim.
         """
         if len(claims) == 1:
             return claims[0].service.id

@@ -37,10 +37,7 @@ from colla.model.contribution import HOST_ROOT_ISOLATION, PORT_25_LABEL, Contrib
 from colla.model.ids import MemberId, NodeId
 from colla.model.kubernetes import KUBERNETES, choose_environment, find_kubernetes_obstacle
 from colla.model.node_platform import UNKNOWN_PLATFORM, NodePlatform
-from colla.model.processes import PROCESSES_LABEL
-from colla.model.release_phase import RELEASE_PHASE_LABEL
 from colla.model.service import SignedSpecification
-from colla.model.single_sign_on import SINGLE_SIGN_ON_LABEL
 
 SITE_LABEL = "site"
 SPREAD_MEMBER = 4.0
@@ -337,12 +334,6 @@ def unfit_reason(candidate: PlacementCandidate, specification: SignedSpecificati
         return f"the environment {environment} is not available there"
     if mismatch := candidate.platform.find_mismatch(specification.platforms):
         return mismatch
-    if SINGLE_SIGN_ON_LABEL in specification.labels and not contribution.label(SINGLE_SIGN_ON_LABEL):
-        return "its version of colla does not support single sign-on"
-    if PROCESSES_LABEL in specification.labels and not contribution.label(PROCESSES_LABEL):
-        return "its version of colla does not support workers and jobs"
-    if RELEASE_PHASE_LABEL in specification.labels and not contribution.label(RELEASE_PHASE_LABEL):
-        return "its version of colla does not support release commands"
     if PORT_25_LABEL in specification.labels and not contribution.label(PORT_25_LABEL):
         return "its owner has not opened port 25"
     if labels:

@@ -121,15 +121,11 @@ class ResizeVolume(WriteRequest, frozen=True):
 
 
 class SetJob(WriteRequest, frozen=True):
-    """A request to set a scheduled job, or to remove it if `job` is None. Response: `ServiceWritten`.
-
-    `restart` says whether the service's replicas must be replaced.
-    """
+    """A request to set a scheduled job, or to remove it if `job` is None. Response: `ServiceWritten`."""
 
     service: ServiceId
     name: str
     job: JobSpec | None
-    restart: bool = False
 
 
 class ForceJobFailover(WriteRequest, frozen=True):
@@ -326,7 +322,7 @@ class ServiceRequests:
             case ResizeVolume(size_bytes=size_bytes):
                 return self._catalog.resize_volume(service, size_bytes, me)
             case SetJob(name=name, job=job):
-                return self._catalog.set_job(service, name, job, me, restart=request.restart)
+                return self._catalog.set_job(service, name, job, me)
             case ForceJobFailover():
                 return self._job_origin_items(self._catalog.require_changeable(service, me).id, now)
             case SetSecrets(values=values):

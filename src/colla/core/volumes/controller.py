@@ -51,7 +51,7 @@ from colla.core.contract.views import PresenceChange
 from colla.core.services.connectivity import count_missing_links
 from colla.core.services.deadlines import stop_deadline_s
 from colla.core.services.replicas import ProgramPhase
-from colla.core.volumes import mode_switch, placement, quorum
+from colla.core.volumes import placement, quorum
 from colla.core.volumes.election import ELECTING_REASON, PrimaryElection
 from colla.core.volumes.messages import (
     LeaseAck,
@@ -225,14 +225,6 @@ class VolumeController:
         self.advance(now)
 
     def _on_prepare(self, peer: NodeId, prepare: Prepare, now: Instant) -> None:
-        service, known = self.hosted_service(), self.voter.state.configuration
-        if (
-            not prepare.keeps_mode
-            and service
-            and known
-            and mode_switch.overrides_specification(service, known)
-        ):
-            return  # As primary, a node of an older version would take the volume back to `available`.
         if self.primary_state is not None:
             self.primary_state.add_peer(peer, now)
             if (

@@ -177,7 +177,7 @@ class PrimaryElection:
                 or self._last_broadcast_s == now.boot_s
             )
             if node in listed or (node in self._recipients and concerned):
-                prepare = Prepare(service.id, self._attempt, self.ballot, self._urgent, keeps_mode=True)
+                prepare = Prepare(service.id, self._attempt, self.ballot, self._urgent)
                 self._context.outbox.send(node, prepare)
 
     def _collect_statuses(self, now: Instant) -> dict[NodeId, VoterStatus]:

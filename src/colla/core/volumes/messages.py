@@ -211,8 +211,6 @@ class Prepare(PeerMessage, frozen=True, tag="vol?"):
     attempt: Count
     ballot: VolumeBallot | None
     urgent: bool
-    keeps_mode: bool = False
-    """Whether the candidate keeps `consistent` mode after an automatic switch. An older version does not."""
 
 
 class Promise(PeerMessage, frozen=True, tag="vol!"):
@@ -279,9 +277,9 @@ class LeaseAck(PeerMessage, frozen=True, tag="vol="):
     leaving: bool = False
     lacks_keys: bool = False
     """Whether the sender lacks keys of the service's secrets, which it would need to succeed the primary."""
-    former_replicas: Annotated[tuple[_Node, ...], Meta(max_length=FORMER_REPLICAS_MAX)] | None = None
+    former_replicas: Annotated[tuple[_Node, ...], Meta(max_length=FORMER_REPLICAS_MAX)] = ()
     """The nodes that the sender has seen in `available` configurations and that the current one does not
-    list. An older version, which cannot take part in an automatic switch of the mode, sends None.
+    list.
     """
     has_data: bool = False
     """Whether the sender has a complete copy of the volume, however old."""

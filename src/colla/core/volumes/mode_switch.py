@@ -42,21 +42,10 @@ def is_automatic(service: Service) -> bool:
     return service.consistency == "available" and service.consistency_source == "default"
 
 
-def overrides_specification(service: Service, configuration: VolumeConfiguration) -> bool:
-    """Return whether the volume stays in `consistent` mode although its specification says `available`.
-
-    An older version drops `consistency_source` when it rewrites the specification, so a missing source does
-    not undo a switch either.
-    """
-    if service.consistency != "available" or configuration.voter_set.consistency != "consistent":
-        return False
-    return is_automatic(service) or (service.consistency_source is None and bool(configuration.switch))
-
-
 def wanted_mode(service: Service, configuration: VolumeConfiguration | None) -> Consistency:
     """Return the mode that the volume must keep or change to, apart from an automatic switch."""
-    if configuration is not None and overrides_specification(service, configuration):
-        return "consistent"
+    if configuration is not None and is_automatic(service):
+        return configuration.voter_set.consistency
     return service.consistency
 
 
@@ -64,7 +53,7 @@ def is_in_force(service: Service, configuration: VolumeConfiguration) -> bool:
     """Return whether the volume is in `consistent` mode and no node can still act on the old mode."""
     if configuration.voter_set.consistency != "consistent":
         return False
-    # A node of an older version drops `switch`, so only the specification can vouch for an empty value.
+    # An automatic switch ends with `done`, and one that the owner requested with an empty value.
     return configuration.switch == "done" or (not configuration.switch and not is_automatic(service))
 
 
@@ -96,7 +85,7 @@ class ModeSwitch:
         The other side of a partition may have added volume replicas that this primary has never heard of.
         """
         self._acks[node] = ack
-        self._holders |= dict.fromkeys(filter(self._context.membership.node, ack.former_replicas or ()))
+        self._holders |= dict.fromkeys(filter(self._context.membership.node, ack.former_replicas))
 
     def _find_node_blocker(self, service: Service, *, begun: bool) -> str:
         context = self._context
@@ -113,14 +102,7 @@ class ModeSwitch:
                 f"{format_node_names(context, offline)}). Start each of them, or remove a lost one with "
                 "`colla node rm NODE`"
             )
-        old = [node for node in holders if node in self._acks and self._acks[node].former_replicas is None]
-        old = old if service.consistency == "available" else []  # They do follow a mode that the owner chose.
-        self.awaited = [*missing, *old]
-        if old:
-            return (
-                "an older version of colla cannot acknowledge the change. Upgrade colla on "
-                f"{format_node_names(context, old)}"
-            )
+        self.awaited = missing
         return f"it waits for an acknowledgment from {format_node_names(context, missing)}" if missing else ""
 
     def may_begin(

@@ -112,8 +112,7 @@ def newest_configuration(
         for one in statuses
         if one.configuration and epoch in (None, one.configuration.ballot.epoch)
     ]
-    # A node of an older version reports the same configuration without `switch`.
-    return max(configurations, key=lambda one: (one.version, bool(one.switch)), default=None)
+    return max(configurations, key=lambda one: one.version, default=None)
 
 
 def node_with_newest_state(promises: Mapping[NodeId, VoterStatus], me: NodeId) -> NodeId:

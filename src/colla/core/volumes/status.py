@@ -457,27 +457,17 @@ def _explain_missing_guarantee(
     service: Service, configuration: VolumeConfiguration, primary: VolumeStatusReply
 ) -> str:
     """Return why a volume is not in `consistent` mode, or "" if its owner chose `available`."""
-    if mode_switch.wanted_mode(service, configuration) == "consistent" or mode_switch.is_automatic(service):
-        if primary.switch_blocker:
-            why = primary.switch_blocker
-        elif primary.confirmed is None:
-            why = "it has no primary"
-        elif configuration.consistent:
-            why = mode_switch.UNDER_WAY
-        elif mode_switch.is_automatic(service):
-            why = "its primary runs an older version of colla, which must be upgraded"
-        else:
-            why = "a majority of its volume replicas must be online and up to date"
-        then = f"Its volume becomes consistent automatically, but {why}"
-    elif service.consistency_source is None:
-        then = (
-            "The volume is in available mode, and the older version of colla that deployed it did not record "
-            "whether its owner chose that. Deploy it with `--consistency consistent`, which needs three "
-            "nodes to fail over automatically, or with `--consistency available` to confirm the mode"
-        )
-    else:
+    if service.consistency == "available" and not mode_switch.is_automatic(service):
         return ""
-    return f"{GUARANTEE_NOT_IN_FORCE} {then}"
+    if primary.switch_blocker:
+        why = primary.switch_blocker
+    elif primary.confirmed is None:
+        why = "it has no primary"
+    elif configuration.consistent:
+        why = mode_switch.UNDER_WAY
+    else:
+        why = "a majority of its volume replicas must be online and up to date"
+    return f"{GUARANTEE_NOT_IN_FORCE} Its volume becomes consistent automatically, but {why}"
 
 
 def _claimed_primaries(answers: Mapping[NodeId, VolumeStatusReply]) -> list[NodeId]:

@@ -13,7 +13,8 @@
 
 export const runsProgram = service => service.specification.environment !== 'static'
 export const runsCommands = service => !['static', 'wasm'].includes(service.specification.environment)
-const hasRelease = service => service.release_notice || 'colla.release-phase' in service.specification.labels
+const hasRelease = service =>
+  service.release_notice || service.has_guarded_release || service.specification.release_command?.length > 0
 export const hasVolume = service => !!service.specification.volume
 const hasShell = service => service.can_modify && runsCommands(service)
 

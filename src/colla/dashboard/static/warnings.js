@@ -176,13 +176,9 @@ const PHRASES = [
     const node = findNode(status, age === 'older' && name)
     return node && html`<${AskToUpgrade} ...${{ node, status }} />`
   }],
-  [/Upgrade colla on ([\w-]+)/, ([, name], { status }) => {
-    const node = findNode(status, name)
-    return node && html`<${AskToUpgrade} ...${{ node, status }} />`
-  }],
   [/^This node cannot install colla| was corrupt /,
     (_, { status, delegate }) => delegate(findNode(status), 'colla doctor')],
-  [/primary runs an older version|(majority|quorum) of its volume replicas|a second node has caught up/,
+  [/(majority|quorum) of its volume replicas|a second node has caught up/,
     () => link('#/settings/nodes', labels.nodes)],
   // Another node helps only if the service asks for a second volume replica.
   [/only one disk/, (_, context) => context.subject

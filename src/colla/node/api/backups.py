@@ -167,7 +167,8 @@ def _adapt_specification(
 
 @routes.post(
     "backups/restore",
-    *("no_backup", "bad_backup", "bad_name", "name_taken", "no_primary", "format_too_new", "canceled"),
+    *("no_backup", "bad_backup", "bad_name", "name_taken", "no_primary", "canceled"),
+    *("format_too_new", "format_too_old"),
     *_RESTIC_ERRORS,
     *WRITE_ERRORS,
 )

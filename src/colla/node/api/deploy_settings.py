@@ -12,7 +12,6 @@ from colla.core.services.mastership import SERVING
 from colla.core.services.messages import PlacementExplanation
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId
-from colla.model.processes import with_processes_label
 from colla.model.service import AllowedNodes, Service, SettingOrigins, SignedSpecification
 from colla.model.service_settings import (
     FILES,
@@ -90,7 +89,7 @@ def merge_request(
     )
     flags = {*kept, *asked.flags, *(origins.flags if asked.source != FILES else ())}
     merged = ServiceSettings(
-        with_processes_label(replace(keep_settings(have, requested, kept), runs_on=runs_on)),
+        replace(keep_settings(have, requested, kept), runs_on=runs_on),
         1 if requested.volume else replicas,
         SettingOrigins(
             asked.source,

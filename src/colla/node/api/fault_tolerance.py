@@ -58,8 +58,8 @@ DOUBT_REASONS: Final = {
     "dns": "nothing would take that gateway's address out of DNS, so some browsers would wait or give up",
     "platform": "the other nodes have a processor architecture on which it has not run",
     "links": "some of the remaining nodes may not reach each other",
-    "unverified": "no other node has confirmed that it could take over. A node may be busy, still be copying "
-    "data, or run an older version of colla",
+    "unverified": "no other node has confirmed that it could take over. A node may be busy or still be "
+    "copying data",
     "": "other services may use up the remaining capacity first",
 }
 PAUSE_BLOCKERS: Final = ("capacity", "platform", "files", "secrets", "master")
@@ -126,7 +126,9 @@ def describe_absence(
 
     `forecast` is for a failure of this node, which hands nothing over.
     """
-    stored = {one.node: one for one in volume.replicas if one.role in ("voter", "copy")} if volume else {}
+    stored = (
+        {one.node: one for one in volume.replicas if one.role in ("voter", "non_voter")} if volume else {}
+    )
     needed = volume.min_replicas if volume and stored.pop(core.identity.node, None) else 0
     online = sorted(
         core.node_name(node) for node, one in stored.items() if volume and is_current_replica(volume, one)

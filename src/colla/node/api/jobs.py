@@ -15,7 +15,7 @@ from colla.core.services.job_consensus import FetchJobLedger
 from colla.core.services.requests import ForceJobFailover, ServiceWritten, SetJob
 from colla.environments.protocol import TerminalInput
 from colla.model.errors import CollaError
-from colla.model.processes import PROCESSES_LABEL, split_command
+from colla.model.processes import split_command
 from colla.model.service import JobSpec, Service
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, RouteTable
 from colla.node.api.services import choose_command_node
@@ -40,19 +40,13 @@ async def _list_jobs(call: ApiCall[None]) -> JobListResponse:
 
 @routes.post("services/{name}/jobs/{job}", "bad_job", "bad_command", "too_large", *_JOB_WRITE_ERRORS)
 async def _set_job(call: ApiCall[SetJobRequest]) -> ServiceChangeResponse:
-    """Add or replace a scheduled job. Later deploys keep it.
-
-    The replicas restart only if one of them is on a node that is too old for jobs.
-    """
+    """Add or replace a scheduled job. Later deploys keep it."""
     from colla.cron import check_schedule
 
     body, service = call.body, call.resolve_service()
     job = JobSpec(body.schedule, _read_command(body.command), body.time_zone, body.timeout_s, body.container)
     check_schedule(job, time.time())
-    await _locate(call, service)
-    entries = (call.core.presence.entry(one.node) for one in call.core.user.locations(service.id))
-    restart = any(one and not one.announcement.contribution.label(PROCESSES_LABEL) for one in entries)
-    return _respond(call, service, await call.submit(SetJob(service.id, call.path["job"], job, restart)))
+    return _respond(call, service, await call.submit(SetJob(service.id, call.path["job"], job)))
 
 
 @routes.delete("services/{name}/jobs/{job}", *_JOB_WRITE_ERRORS)

@@ -34,8 +34,7 @@ BUILD_VERSION = build_version()
 """Computed at start-up, so that an upgrade on disk does not change what the running node reports."""
 MISSING_LINKS_SHOWN_MAX = 3
 FORWARDING_HINT = (
-    "A node that reaches both can forward the traffic: run `colla node contribute --forwarding` on that "
-    "node. All three nodes need a version of colla that has this option."
+    "A node that reaches both can forward the traffic: run `colla node contribute --forwarding` on that node."
 )
 
 routes = RouteTable()

@@ -4,15 +4,12 @@ from __future__ import annotations
 
 from typing import Any
 
-from msgspec.structs import replace
-
 from colla.api.release_phase import ReleasePhaseInfo, ReleasePhaseQuery
 from colla.api.types import DeployRequest
 from colla.core.services.catalog import is_update
 from colla.core.services.release_phase import ReportReleasePhase
 from colla.model.errors import CollaError
-from colla.model.ids import ServiceId
-from colla.model.release_phase import RELEASE_PHASE_LABEL, RELEASE_PHASE_VALUE, ReleaseAction
+from colla.model.release_phase import ReleaseAction
 from colla.model.service import Service
 from colla.model.service_settings import ServiceSettings
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, ApiContext, RouteTable
@@ -22,15 +19,15 @@ routes = RouteTable()
 
 def plan_release_phase(
     call: ApiContext, body: DeployRequest, settings: ServiceSettings, existing: Service | None
-) -> tuple[ServiceSettings, ReleaseAction]:
-    """Decide whether a deploy has a release phase, and return its settings with the label that this needs.
+) -> ReleaseAction:
+    """Decide whether a deploy has a release phase.
 
     It has one if it changes the program. That phase is guarded if the service has a release command, or if
     the request is `guarded` and the service has a volume.
 
     Raises:
-        CollaError: `not_supported` if the service cannot run a release command or an online node is too old,
-            or `busy` while an earlier phase is running.
+        CollaError: `not_supported` if the service cannot run a release command, or `busy` while an
+            earlier phase is running.
     """
     specification = settings.specification
     is_unsupported = specification.containers or specification.environment in ("static", "wasm")
@@ -40,18 +37,13 @@ def plan_release_phase(
             "Only a program or a single image can have a release command.",
             "In a Compose file, make it a service on which the others depend until it has completed.",
         )
-    labeled = replace(specification, labels=specification.labels | {RELEASE_PHASE_LABEL: RELEASE_PHASE_VALUE})
     if existing is not None:
-        # The label stays, because an older node would ignore the marker of a volume.
-        specification = labeled if RELEASE_PHASE_LABEL in existing.specification.labels else specification
         has_failed = existing.release.is_unresolved and existing.release.state == "failed"
         if not has_failed and not is_update(existing.specification, specification):
-            return replace(settings, specification=specification), "keep"
+            return "keep"
         _refuse_while_running(call, existing)
-    if not (specification.release_command or (body.guarded and specification.volume)):
-        return replace(settings, specification=specification), "watch"
-    _refuse_older_nodes(call, existing.id if existing else ServiceId(b""))
-    return replace(settings, specification=labeled), "run"
+    is_guarded = specification.release_command or (body.guarded and specification.volume)
+    return "run" if is_guarded else "watch"
 
 
 def _refuse_while_running(call: ApiContext, service: Service) -> None:
@@ -64,25 +56,6 @@ def _refuse_while_running(call: ApiContext, service: Service) -> None:
             f"The release of version {phase.version} of {service.name} is still running on "
             f"{call.core.node_name(phase.node)}.",
             f"Wait until it ends, or abandon it with {command}.",
-        )
-
-
-def _refuse_older_nodes(call: ApiContext, service: ServiceId) -> None:
-    """Refuse if a node that could be the master or run a replica would not notice that a release failed."""
-    context = call.core.context
-    entries = map(
-        context.presence.entry, {*context.dispatchers_for(service), *context.executors_for(service)}
-    )
-    older = sorted(
-        call.core.node_name(one.announcement.node)
-        for one in entries
-        if one is not None and not one.announcement.contribution.label(RELEASE_PHASE_LABEL)
-    )
-    if older:
-        raise CollaError(
-            "not_supported",
-            f"This deploy needs a release phase, which the colla on {', '.join(older)} does not support.",
-            "Upgrade colla there, and deploy again.",
         )
 
 

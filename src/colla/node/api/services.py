@@ -56,7 +56,6 @@ from colla.model.service_settings import (
     SettingChange,
     format_setting,
 )
-from colla.model.single_sign_on import with_required_label
 from colla.model.volume import VolumeStatus, choose_default_size
 from colla.node.api.deploy_settings import (
     ANY,
@@ -164,6 +163,7 @@ def _describe_service(node: NodeComponents, service: Service) -> types.ServiceIn
         lost_domains=service.lost_domains,
         https_urls=tuple(f"https://{host}/" for host in core.domains.list_hosts_of(service)),
         sign_in_page=find_sign_in_page(core, service),
+        has_guarded_release=service.release.is_guarded,
         release_notice=service.release.notice,
     )
 
@@ -490,8 +490,8 @@ async def deploy_service(call: ApiContext, body: types.DeployRequest) -> types.S
         check_secret_names(body.secrets)
     current = ServiceSettings.from_service(existing) if existing else None
     settings, kept = merge_request(body, specification, current)
-    settings, values = await _prepare_single_sign_on(body, settings, existing)
-    settings, release = plan_release_phase(call, body, settings, existing)
+    values = await _add_single_sign_on_secrets(body, settings, existing)
+    release = plan_release_phase(call, body, settings, existing)
     if existing is not None:
         return await _update_service(call, body, existing, settings, values, kept, release)
     activate = body.activate and not values
@@ -515,16 +515,16 @@ def _get_release_id(call: ApiContext, written: ServiceWritten, release: ReleaseA
     return service.release.id
 
 
-async def _prepare_single_sign_on(
+async def _add_single_sign_on_secrets(
     body: types.DeployRequest, settings: ServiceSettings, existing: Service | None
-) -> tuple[ServiceSettings, dict[str, str]]:
-    """Return the settings and the deploy's secrets, with the label and secrets of single sign-on."""
-    specification, values = with_required_label(settings.specification), body.secrets
-    if specification.oidc_redirects:
+) -> dict[str, str]:
+    """Return the deploy's secrets, with those that single sign-on needs."""
+    values = body.secrets
+    if settings.specification.oidc_redirects:
         stored = [one.name for one in existing.secrets] if existing else []
         kept = [name for name in stored if SECRET_PREFIX + name not in body.unset]
         values = values | await generate_oidc_secrets([*kept, *values])
-    return msgspec.structs.replace(settings, specification=specification), values
+    return values
 
 
 async def _update_service(

@@ -82,8 +82,8 @@ async def _resize_volume(call: ApiCall[types.VolumeResizeRequest]) -> types.Volu
     ]
     if service.active and status.primary and not await _wait_until_enforced(call, service, status):
         warnings.append(
-            f"The replica on {core.node_name(status.primary)} has not confirmed the new size. If an older "
-            f"version of colla started it, run `colla restart {name}`."
+            f"The replica on {core.node_name(status.primary)} has not confirmed the new size. If that "
+            f"persists, run `colla restart {name}`."
         )
     return types.VolumeResizeResponse(name, size_bytes, tuple(warnings))
 

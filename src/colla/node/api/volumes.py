@@ -17,7 +17,6 @@ from typing import Any, Final, NamedTuple
 from msgspec.structs import replace
 
 from colla.api import types
-from colla.capture.attribute_files import CAPTURED_REMARK
 from colla.capture.protocol import OVER_LIMIT_ERROR, FileChange
 from colla.core.contract.effects import LocalEvent
 from colla.core.node import Core
@@ -35,7 +34,6 @@ from colla.core.volumes.requests import DescribeVolume, ForceFailover
 from colla.model.encryption import DecryptionKey
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId
-from colla.model.processes import with_processes_label
 from colla.model.service import SecretText, Service, VolumeSpec
 from colla.model.service_settings import ServiceSettings
 from colla.model.volume import (
@@ -209,14 +207,7 @@ async def fetch_capture_report(call: ApiContext, service: Service, primary: Node
                 capture = await call.node.snapshot_service.call(
                     primary, SnapshotRequest(service.id, "capture")
                 )
-    problem = capture.problem
-    if capture.text and CAPTURED_REMARK not in capture.text:
-        problem += (
-            " An older version of colla started the service, so extended attributes, hard links and the "
-            f"times of directories are not replicated. Upgrade colla on {call.core.node_name(primary)}, and "
-            "run `colla restart SERVICE`."
-        )
-    problem = COMMAND_PLACEHOLDER.sub(rf"\1 {call.core.display_name(service)}", problem.strip())
+    problem = COMMAND_PLACEHOLDER.sub(rf"\1 {call.core.display_name(service)}", capture.problem.strip())
     return replace(capture, problem=problem)
 
 
@@ -653,7 +644,7 @@ async def _clone_volume(call: ApiCall[types.VolumeCloneRequest]) -> types.Servic
         specification, name=name, volume=clone_volume, public=False, domains=(), uses=(), used_by=()
     )
     # A job that deletes expired data would remove what the user is looking for.
-    specification = with_processes_label(replace(specification, jobs={}))
+    specification = replace(specification, jobs={})
     written: ServiceWritten = await call.submit(CreateService(specification, 1, False))
     clone = Service(written.service, specification, False, 1)
     try:

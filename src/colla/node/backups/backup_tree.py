@@ -51,7 +51,7 @@ from colla.platforms import require_linux
 from colla.platforms.files import lock_exclusively, sync_directory
 from colla.tasks import spawn_awaited
 
-BACKUP_VERSION: Final = 1
+BACKUP_VERSION: Final = 2
 VOLUME, ENTRIES, PROGRAM, MANIFEST = MEMBERS = ("volume", "entries.msgpack", "program", "service.json")
 HEADROOM_BYTES: Final = 256 << 20
 """The disk space that the files leave free for the node."""
@@ -86,10 +86,11 @@ prepare_for_threads(BackupManifest, _StatCache)
 
 
 def decode_manifest(text: bytes) -> BackupManifest:
-    """Decode `service.json`. Raises `CollaError`: `bad_backup` or `format_too_new`."""
+    """Decode `service.json`. Raises `CollaError`: `bad_backup`, `format_too_new` or `format_too_old`."""
     try:
         found = msgspec.json.decode(text, type=FormatHeader).format_version
-        check_format_version("The backup", found, BACKUP_VERSION)
+        hint = "Get its files with `restic restore`, and deploy the service again."
+        check_format_version("The backup", found, BACKUP_VERSION, hint)
         return msgspec.json.decode(text, type=BackupManifest)
     except DECODE_ERRORS:
         raise _bad_backup_error(f"its {MANIFEST} is invalid") from None

@@ -20,7 +20,7 @@ from typing import Final
 
 from colla.api.types import ApiError
 from colla.capture import protocol
-from colla.capture.protocol import FileChange, MalformedMessageError, PathDeletion, VolumeInventory
+from colla.capture.protocol import FileChange, MalformedMessageError, VolumeInventory
 from colla.core.node import Core
 from colla.core.volumes.requests import DescribeVolume
 from colla.model.errors import CollaError
@@ -39,8 +39,8 @@ from colla.node.volumes.snapshots.rpc import (
     authorize_request,
     unreachable_error,
 )
-from colla.node.volumes.snapshots.service import RPCS_MAX, SnapshotService
-from colla.node.volumes.snapshots.tree_stream import BATCH_BYTES, validated_batches
+from colla.node.volumes.snapshots.service import RPCS_MAX
+from colla.node.volumes.snapshots.tree_stream import BATCH_BYTES
 from colla.node.volumes.store import diff_inventories
 
 log = logging.getLogger(__name__)
@@ -58,11 +58,10 @@ class CommittedStateReader:
         self,
         core: Callable[[], Core],
         volumes: VolumeManager,
-        snapshots: SnapshotService,
         links: Links,
         requests: CoreClient,
     ) -> None:
-        self._core, self._volumes, self._snapshots, self._links = core, volumes, snapshots, links
+        self._core, self._volumes, self._links = core, volumes, links
         self._submit = requests.submit
         self._serving: Counter[NodeId] = Counter()
 
@@ -124,16 +123,8 @@ class CommittedStateReader:
             raise unreachable_error(name, str(error)) from None
         try:
             channel = SnapshotChannel(stream, name)
-            try:
-                await channel.send(SnapshotRequest(status.service, "read"))
-                await channel.receive(SnapshotResponse)
-            except CollaError as error:
-                if error.code != "unreachable":
-                    raise
-                # An earlier version of colla aborts the stream.
-                async for batch in self._read_whole(status, existing):
-                    yield batch
-                return
+            await channel.send(SnapshotRequest(status.service, "read"))
+            await channel.receive(SnapshotResponse)
             frames = bytearray()
             for message in existing.to_messages():
                 frames += protocol.encode(message)
@@ -151,20 +142,6 @@ class CommittedStateReader:
             raise unreachable_error(name, str(error)) from None
         finally:
             await stream.abort()
-
-    async def _read_whole(
-        self, status: VolumeStatus, existing: VolumeInventory
-    ) -> AsyncIterator[list[FileChange]]:
-        """Replace all files by the snapshot RPC. They are deleted only once the primary has responded."""
-        deletions: list[FileChange] = [PathDeletion(path) for path in existing.entries if b"/" not in path]
-        async for batch in validated_batches(self._snapshots.read(status.primary, status.service, "")):
-            yield [*deletions, *batch]
-            deletions = []
-        yield deletions
-        after: VolumeStatus = await self._submit(DescribeVolume(status.service))
-        if after.confirmed.ballot != status.confirmed.ballot:
-            # A node that is no longer primary may have sent writes that were never committed.
-            raise CollaError("no_primary", "The volume's primary changed during the backup.", "Try again.")
 
     async def serve(self, peer: NodeId, stream: LinkStream) -> None:
         """Send a committed state to `peer` if it may export the volume, and close the stream."""

@@ -17,7 +17,7 @@ from colla.model.encryption import CONTENT_KEY_BYTES
 from colla.model.ids import NodeId
 from colla.node.retention import DAY_S, WEEK_S, has_recent_clock_jump, select_retained
 
-PLAN_VERSION: Final = 1
+PLAN_VERSION: Final = 2
 RETRY_S: Final = 900.0
 """The longest pause after a failed run."""
 TAKEOVER_S: Final = 3600.0
@@ -135,7 +135,7 @@ def is_run_due(
 
     Args:
         rank: Its index in the result of `rank_nodes`. It waits for each earlier node, whether that is
-            offline, fails, or runs a version of colla without backups.
+            offline or fails.
         online: The owner's other nodes that are online.
     """
     if not plan.interval_s or any(runs[node].is_running for node in online if node in runs):

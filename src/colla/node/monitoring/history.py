@@ -42,7 +42,7 @@ from colla.node.peer_rpc import PeerRpc
 
 log = logging.getLogger(__name__)
 
-FORMAT_VERSION: Final = 1
+FORMAT_VERSION: Final = 2
 COLLECT_S, PUSH_S, SAVE_S, PULL_S = 2.0, 30.0, 300.0, 3600.0
 SETTLE_S: Final = 10.0
 """After a start or a sleep, a node needs this long to learn who is online and what has changed."""

@@ -1,8 +1,7 @@
 """The monitoring component of a node: it runs the history and the sampler, and serves `/metrics`.
 
 The node's owner reads `/metrics` on the private gateway, which has already authenticated them. Anyone else
-needs the optional endpoint and its token. Its settings have their own file, because earlier versions refuse
-unknown keys in `settings.toml`, which would prevent a rollback.
+needs the optional endpoint and its token. Its settings have their own file.
 """
 
 from __future__ import annotations
@@ -43,7 +42,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 MONITORING_STREAM: Final = "monitoring"
-FORMAT_VERSION: Final = 1
+FORMAT_VERSION: Final = 2
 MESSAGE_BYTES_MAX: Final = 2 * 1024 * 1024
 CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 REOPEN_S: Final = 30.0

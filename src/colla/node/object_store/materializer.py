@@ -35,7 +35,6 @@ from colla.model.formats import prepare_for_threads
 from colla.model.ids import KEY_BYTES, ObjectId, digest
 from colla.model.manifest import (
     CHUNK_BYTES_MAX,
-    EMPTY_DIRECTORY_MARKER,
     FILES_MAX,
     LINKS_NAME,
     BadManifestError,
@@ -77,7 +76,7 @@ LOCKS = 64
 _READ_ONLY = 0o444
 _WRITABLE = 0o644
 SEGMENT_BYTES = CHUNK_BYTES_MAX - TAG_BYTES
-INDEX_VERSION = 1
+INDEX_VERSION = 2
 INDEX_BYTES_MAX = 64 * 1024 * 1024
 """Enough for the names of 200,000 files. The limit is checked before memory is allocated."""
 _LENGTH_BYTES = 4
@@ -280,8 +279,6 @@ class ObjectMaterializer:
             not (linked and Path(directory, name).is_symlink())
             for directory, _, names in os.walk(target)
             for name in names
-            # An older version of colla has written the markers out.
-            if name != EMPTY_DIRECTORY_MARKER or Path(directory, name).lstat().st_size
         )
         return files_found == sum(
             not is_directory_marker(entry.path, entry.size)
@@ -453,7 +450,7 @@ class EncryptedObjectIndex(msgspec.Struct, frozen=True, array_like=True):
         entries: The files, in the order in which their contents follow.
     """
 
-    version: Annotated[int, Meta(ge=1)]
+    version: Annotated[int, Meta(ge=INDEX_VERSION)]
     directory: bool
     entries: Annotated[tuple[ManifestEntry, ...], Meta(min_length=1, max_length=FILES_MAX)]
 

@@ -1,6 +1,6 @@
 """The file `upgrades.json`, which holds the owner's upgrade policy and what the owner has accepted.
 
-It is separate from `settings.toml`, whose unknown keys would keep an earlier program from starting.
+It is separate from `settings.toml`, because two versions of colla read it during an upgrade.
 
 Invariant: consent covers content, not just a version. Whatever an administrator publishes later under the
 same version needs new consent.

@@ -82,8 +82,8 @@ async def open_local_import(volumes: VolumeManager, service: ServiceId) -> Async
     if ingest is None or not await ingest.volume_replica.wait_until(
         lambda: ingest.sidecar_bytes_max, READY_WAIT_S
     ):
-        text = "The service is not running on its primary, or an older version of colla started it."
-        raise CollaError("not_running", text, "Check it with `colla why`, or run `colla restart`.")
+        text = "The service is not running on its primary."
+        raise CollaError("not_running", text, "Check it with `colla why`.")
     channel, transfer = ingest.imports, volumes.get_chunk_transfer(service)
 
     async def perform(call: ImportCall) -> bytes:
@@ -159,7 +159,7 @@ class ImportService:
 
         def unreachable(error: Exception) -> CollaError:
             name = self._core().node_name(primary)
-            return import_error(f"{name} is unreachable or runs an older version of colla ({error})")
+            return import_error(f"{name} is unreachable ({error})")
 
         async def send(call: ImportCall) -> bytes:
             try:

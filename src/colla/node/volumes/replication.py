@@ -117,14 +117,14 @@ class ReplicationSender:
         )
 
         async def precopy() -> None:
-            await (caught_up if receiver.fetches_chunks else asyncio.Event()).wait()
+            await caught_up.wait()
             await self._transfer.announce_to(self._node)
 
         await run_until_first_completes(
-            self._receive_acks(channel, caught_up), self._send(channel, receiver.fetches_chunks), precopy()
+            self._receive_acks(channel, caught_up), self._send(channel), precopy()
         )
 
-    async def _send(self, channel: ReplicationChannel, name_chunks: bool) -> None:
+    async def _send(self, channel: ReplicationChannel) -> None:
         volume_replica, sent, announced = self._volume_replica, self._sent, -1
 
         def can_send() -> bool:
@@ -142,7 +142,7 @@ class ReplicationSender:
                         head,
                         volume_replica.store.plan_changes(base.number, head.number),
                         self._meter.advance,
-                        name_chunks,
+                        name_chunks=True,
                     )
             elif announced != _committed_segment(volume_replica):
                 await channel.send(wire.CommitNotice(announced := _committed_segment(volume_replica)))
@@ -186,9 +186,8 @@ async def serve_fetch(volume_replica: VolumeReplica, channel: ReplicationChannel
 
 async def _receive_digest(channel: ReplicationChannel) -> wire.ReceiverDigest:
     receiver = await channel.receive(wire.ReceiverDigest)
-    if receiver.fetches_chunks:
-        # The receiver reads nothing here while it fetches chunks, which has timeouts of its own.
-        channel.accept_timeout_s = None
+    # The receiver reads nothing here while it fetches chunks, which has timeouts of its own.
+    channel.accept_timeout_s = None
     return receiver
 
 
@@ -204,7 +203,7 @@ async def send_first_segment(
 
     `base` is a pinned version that equals the receiver's state, or None to compare the two block by block.
     """
-    name_chunks = receiver.fetches_chunks and not receiver.inline_first
+    name_chunks = not receiver.inline_first
     await channel.send(wire.TransferStart(compare=base is None))
     if base is not None:
         await _send_segment(
@@ -333,7 +332,7 @@ async def _send_local_state(
         store.metadata.uncommitted is not None or store.corrupt_pages or volume_replica.needs_comparison
     )
     digest = b"" if needs_comparison else volume_replica.head.totals.digest
-    await channel.send(wire.ReceiverDigest(digest, fetches_chunks=True, inline_first=transfer.fetch_failed))
+    await channel.send(wire.ReceiverDigest(digest, inline_first=transfer.fetch_failed))
     transfer.fetch_failed = False
     if (await channel.receive(wire.TransferStart)).compare:
         await send_inventory(volume_replica, channel, store.open_version, on_progress)

@@ -26,7 +26,6 @@ from colla.core.contract.effects import LocalEvent
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, short_id
 from colla.model.volume import NO_POSITION
-from colla.node.links import LinkError
 from colla.node.volumes import replication, wire
 from colla.node.volumes.chunk_transfer import ChunkTransfer
 from colla.node.volumes.chunks import VolumeChunk
@@ -168,8 +167,8 @@ class RetainedSnapshots:
 
     # -- sending --------------------------------------------------------------------------------------------
 
-    async def query(self, node: NodeId) -> tuple[bytes, ...] | None:
-        """Return the digests of the snapshots on `node`, or None if it closes the stream like an older node.
+    async def query(self, node: NodeId) -> tuple[bytes, ...]:
+        """Return the digests of the snapshots on `node`.
 
         Raises:
             OSError: The node cannot be reached.
@@ -181,11 +180,8 @@ class RetainedSnapshots:
         stream = await volume_replica.context.open_stream(node)
         channel = wire.ReplicationChannel(stream, volume_replica.context.upload)
         async with contextlib.aclosing(channel):
-            try:
-                await channel.send(wire.SnapshotQuery(volume_replica.service))
-                return (await channel.receive(wire.SnapshotList)).digests
-            except LinkError:
-                return None
+            await channel.send(wire.SnapshotQuery(volume_replica.service))
+            return (await channel.receive(wire.SnapshotList)).digests
 
     async def offer(self, node: NodeId, version: VolumeVersion) -> bool:
         """Ask `node` to retain a snapshot, send what it lacks, and return whether it has synced it.
@@ -284,7 +280,7 @@ class RetainedSnapshots:
                 await self._copy_base(offer)
             state, is_partial = backfill.open_version, backfill.metadata.uncommitted is not None
             digest = b"" if is_partial or backfill.corrupt_pages else state.totals.digest
-            await channel.send(wire.ReceiverDigest(digest, fetches_chunks=True))
+            await channel.send(wire.ReceiverDigest(digest))
             if (await channel.receive(wire.TransferStart)).compare:
                 await replication.send_inventory(volume_replica, channel, state, lambda: None)
             while True:

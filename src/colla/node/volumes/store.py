@@ -71,7 +71,7 @@ from colla.node.volumes import chunks
 from colla.node.volumes.chunks import CHUNK_ROW_BYTES, ChunkTable, VolumeChunk
 from colla.platforms.files import open_descriptor, sync_directory, sync_file
 
-STORE_VERSION = 2
+STORE_VERSION = 3
 """The format version of `store.db`, stored as SQLite's `user_version`. SQLite reports 0 if it is unset."""
 BATCH_ROWS = 2048
 """Long operations work in batches of this many rows, so that writes can run in between."""
@@ -93,8 +93,6 @@ STAGING_RESERVE_BYTES = 16 << 20
 """Contributed disk space that staged chunks leave free for writes."""
 COPY_CHECK_ROWS = 64
 """After how many rows of one copied file the free space is checked."""
-CONVERT_BLOCKS = 16
-"""How many blocks of a version 1 store one step converts to chunks."""
 
 BACKFILL_ORIGIN = -(1 << 40)
 """The number of the empty tree from which the versions of `BackfillStore` count upward."""
@@ -106,7 +104,7 @@ PRAGMA locking_mode = EXCLUSIVE; PRAGMA synchronous = NORMAL; PRAGMA secure_dele
 PRAGMA cell_size_check = ON; PRAGMA journal_size_limit = 8388608; PRAGMA temp_store = MEMORY;
 PRAGMA fullfsync = ON;
 """
-_SCHEMA = """
+_SCHEMA = f"""
 PRAGMA auto_vacuum = INCREMENTAL; PRAGMA journal_mode = WAL; BEGIN;
 CREATE TABLE items (path BLOB, page INT, born INT, died INT, value BLOB, content INT, PRIMARY KEY (path, page, born)) WITHOUT ROWID;
 CREATE INDEX births ON items (born);
@@ -115,18 +113,10 @@ CREATE INDEX beginnings ON items (value) WHERE NOT page;  -- With `page = 0` eac
 CREATE TABLE contents (id INTEGER PRIMARY KEY, data BLOB);
 CREATE TRIGGER freeing AFTER DELETE ON items BEGIN DELETE FROM contents WHERE id = old.content; END;
 CREATE TABLE metadata (id INTEGER PRIMARY KEY, value BLOB, hash BLOB);
-PRAGMA user_version = 1;
+{chunks.SCHEMA}
+PRAGMA user_version = {STORE_VERSION};
 COMMIT;
 """  # noqa: E501 (SQLite stores this text)
-# The one row of `unconverted` is the block at which the conversion of page rows to chunks continues.
-_UPGRADE_TO_VERSION_2 = f"""
-BEGIN;
-{chunks.SCHEMA}
-CREATE TABLE unconverted (path BLOB, page INT);
-INSERT INTO unconverted SELECT x'', 0 FROM items LIMIT 1;
-PRAGMA user_version = 2;
-COMMIT;
-"""
 _VISIBLE = "born <= ?1 AND (died IS NULL OR died > ?1)"
 
 
@@ -277,11 +267,9 @@ class VolumeStore:
         with contextlib.ExitStack() as stack:
             self._db = stack.enter_context(contextlib.closing(sqlite3.connect(path, isolation_level=None)))
             self._db.executescript(_PRAGMAS)
-            check_format_version(path, self._query_value("PRAGMA user_version"), STORE_VERSION)
             if not self._query_value("SELECT count(*) FROM sqlite_master"):
                 self._db.executescript(_SCHEMA)
-            if self._query_value("PRAGMA user_version") < STORE_VERSION:
-                self._db.executescript(_UPGRADE_TO_VERSION_2)
+            check_format_version(path, self._query_value("PRAGMA user_version"), STORE_VERSION)
             self.chunks = ChunkTable(self._db)
             self._load_metadata()
             self.snapshots = self._load_record(_SNAPSHOTS_RECORD, SnapshotVersions()).versions
@@ -300,7 +288,7 @@ class VolumeStore:
         """Maps each retained version to the version up to which the garbage after it has been collected."""
         self._sum = self._size = self._entries = self._listed = 0
         self._changed = False
-        self._open_scans = self._staged_since_count = 0
+        self._staged_since_count = 0
 
     def _load_record(self, record: int, default: RecordT) -> RecordT:
         query = "SELECT CAST(value AS BLOB), hash FROM metadata WHERE id = ?"
@@ -705,59 +693,6 @@ class VolumeStore:
         self._db.executescript(f"PRAGMA incremental_vacuum({SLACK_PAGES}); PRAGMA wal_checkpoint")
         return True
 
-    @property
-    def needs_conversion(self) -> bool:
-        """Whether `convert_to_chunks` has work left."""
-        return bool(self._query_value("SELECT count(*) FROM unconverted"))
-
-    def convert_to_chunks(self) -> bool:
-        """Do one step of converting the page rows of a version 1 store to chunks, in place.
-
-        No version's content or digest changes. The step is one transaction, which includes the position.
-
-        Returns:
-            Whether to call this again at once. While other work is in the way, the result is False.
-        """
-        position = self._db.execute("SELECT path, page FROM unconverted").fetchone()
-        # A scan that is between two batches would see some pages of a block and then miss its chunk.
-        if position is None or self._open_scans or self.metadata.uncommitted is not None:
-            return False
-        query = (
-            "SELECT path, page FROM items WHERE (path, page) >= (?, ?) AND page >= 0 ORDER BY 1, 2 LIMIT 1"
-        )
-        with self.transaction():
-            for _ in range(CONVERT_BLOCKS):
-                if (row := self._db.execute(query, position).fetchone()) is None:
-                    self._db.execute("DELETE FROM unconverted")
-                    return False
-                start = row[1] - row[1] % BLOCK_PAGES
-                self._convert_block(row[0], start)
-                position = (row[0], start + BLOCK_PAGES)
-            self._db.execute("UPDATE unconverted SET path = ?, page = ?", position)
-        return True
-
-    def _convert_block(self, path: bytes, start: int) -> None:
-        """Replace a block's page rows by a chunk row, if one version wrote them all and none has changed."""
-        head, block = self.metadata.head.number, (path, start, start + BLOCK_PAGES)
-        where = "path = ? AND page >= ? AND page < ?"
-        rows = self._db.execute(f"SELECT born, died, page, value FROM items WHERE {where}", block).fetchall()
-        born, entry = rows[0][0], self.get_entry(head, path)
-        if entry is None or any(row[:2] != (born, None) or _is_chunk_row(row[3], row[2]) for row in rows):
-            return
-        count = _count_block_pages(entry, start)
-        # The block must have had the same length in every version that sees these rows.
-        if count < 2 or (len(rows) < BLOCK_PAGES and self._row(head, path, ENTRY_PAGE)[0] > born):
-            return
-        try:
-            data = self.read(head, path, start, min(BLOCK_BYTES, entry.size - start * PAGE_BYTES))
-        except CorruptPageError:
-            return  # The scrub repairs the page, and its block stays as it is.
-        self.chunks.put(chunk := VolumeChunk.from_data(data))
-        self.chunks.add_reference(chunk.hash)
-        self._db.execute(f"DELETE FROM items WHERE {where}", block)
-        value = _encode_chunk_row(path, start, chunk.page_hashes)
-        self._db.execute("INSERT INTO items VALUES (?, ?, ?, NULL, ?, NULL)", (path, start, born, value))
-
     # -- reading --------------------------------------------------------------------------------------------
 
     def _row(self, version: int, path: bytes, page: int) -> tuple[int, bytes | None]:
@@ -902,16 +837,12 @@ class VolumeStore:
             "SELECT path, page, born, value FROM items WHERE (path, page, born) > (?3, ?4, ?5) "
             f"AND ({where}) ORDER BY path, page, born LIMIT ?6"
         )
-        self._open_scans += 1
-        try:
-            while rows := self._db.execute(query, (one, other, *after, BATCH_ROWS)).fetchall():
-                for row in rows:
-                    if tuple(map(type, row)) != (bytes, int, int, bytes) or row[:3] <= after:
-                        raise CorruptStoreError("its rows are out of order or have invalid types")
-                    after = row[:3]
-                    yield row[0], row[1], row[3]
-        finally:
-            self._open_scans -= 1
+        while rows := self._db.execute(query, (one, other, *after, BATCH_ROWS)).fetchall():
+            for row in rows:
+                if tuple(map(type, row)) != (bytes, int, int, bytes) or row[:3] <= after:
+                    raise CorruptStoreError("its rows are out of order or have invalid types")
+                after = row[:3]
+                yield row[0], row[1], row[3]
 
     def fill_inventory(
         self, version: VolumeVersion, into: VolumeInventory, *, invalidate_corrupt: bool

@@ -20,7 +20,7 @@ from colla.model.volume import VolumeBallot
 from colla.node.volumes.volume_replica import VolumeReplica
 
 MARKER_PATH: Final = LOCAL_PREFIX + b"release"
-MARKER_FORMAT_VERSION: Final = 1
+MARKER_FORMAT_VERSION: Final = 2
 
 
 class ReleaseMarker(NamedTuple):

@@ -299,7 +299,6 @@ class VolumeReplica:
                     self._sync_loop,
                     self._maintenance_loop,
                     self._scrub_loop,
-                    self._conversion_loop,
                 ):
                     self._maintenance.spawn_restarting(work)
 
@@ -626,17 +625,6 @@ class VolumeReplica:
                     LocalEvent("volume_nearly_full", nearly_full_warning(share), self.service)
                 )
             self._warned = share >= (WARN_AGAIN_BELOW if self._warned else NEARLY_FULL)
-
-    async def _conversion_loop(self) -> None:
-        """Convert a store that an earlier version wrote, using at most half of the store thread's time."""
-        try:
-            while await self.run(lambda: self.store.needs_conversion):
-                began_s = time.monotonic()
-                has_more = await self.run(lambda: self.store.convert_to_chunks())
-                await asyncio.sleep(time.monotonic() - began_s if has_more else MAINTENANCE_INTERVAL_S)
-        except CollaError as error:
-            # The store works in either form, and the next start continues at the same block.
-            log.warning("volume of %s: cannot convert to chunks: %s", short_id(self.service), error)
 
     async def _scrub_loop(self) -> None:
         marker = self.directory / SCRUB_MARKER

@@ -123,12 +123,10 @@ class ReceiverDigest(ReplicationMessage, frozen=True, tag=4):
     block-by-block comparison instead.
 
     Attributes:
-        fetches_chunks: Whether the receiver understands `ChunkWrite` and `StartPrecopy`. Older nodes do not.
         inline_first: Whether the first segment must carry all of its content, because a fetch has failed.
     """
 
     digest: bytes
-    fetches_chunks: bool = False
     inline_first: bool = False
 
 
@@ -265,7 +263,7 @@ class SnapshotOffer(ReplicationMessage, frozen=True, tag=20):
 
 
 class SnapshotQuery(ReplicationMessage, frozen=True, tag=21):
-    """Asks which snapshots of a volume a node retains. Older nodes close the stream without an answer."""
+    """Asks which snapshots of a volume a node retains."""
 
     service: ServiceId
 

@@ -18,6 +18,7 @@ from colla.core.contract.events import LinkClosed, LinkOpened, PeerAccepted
 from colla.core.contract.roles import Role
 from colla.core.members.admission import (
     ADMISSION_MESSAGES,
+    PROTOCOL_VERSIONS,
     HandshakeHello,
     HandshakeRejection,
     JoinAcceptance,
@@ -88,7 +89,7 @@ def greeting(
     at: SimGroup, to: SimHost | None = None, by: bytes = MALLORY.public, **changes: object
 ) -> HandshakeHello:
     word = compute_group_proof(at.group, NodeId(by), (to or at[0]).node)
-    return msgspec.structs.replace(HandshakeHello(word, ProtocolVersionRange(1, 1), 1, b"other"), **changes)
+    return msgspec.structs.replace(HandshakeHello(word, PROTOCOL_VERSIONS, 1, b"other"), **changes)
 
 
 def connect_and_send(
@@ -199,7 +200,8 @@ def endless_proof(group: SimGroup) -> Iterator[PeerMessage]:
         (endless_proof, "proof_too_long"),
         (lambda group: [greeting(group, group_proof=group.group)], "other_group"),
         (lambda group: [greeting(group, by=OWNER.public)], "other_group"),
-        (lambda group: [greeting(group, versions=ProtocolVersionRange(2, 3))], "other_version"),
+        (lambda group: [greeting(group, versions=ProtocolVersionRange(98, 99))], "other_version"),
+        (lambda group: [greeting(group, versions=ProtocolVersionRange(1, 1))], "other_version"),
         (lambda group: [MembershipProofRequest()] * (LIMITS.handshake_messages_max + 1), "busy"),
         (lambda group: [], "silent"),
     ],
@@ -218,7 +220,7 @@ def test_invalid_handshake_closes_link_with_reason(
 def test_overlapping_protocol_versions_interoperate() -> None:
     group, _ = make_connected_group()
     ada, bob = group.hosts
-    bob.core.admission._versions = ProtocolVersionRange(1, 2)
+    bob.core.admission._versions = ProtocolVersionRange(1, 99)
     assert ada.links is not None
     ada.links.close_all("it broke")
     group.run_until(lambda: accepts(ada, bob) and accepts(bob, ada), 5.0)

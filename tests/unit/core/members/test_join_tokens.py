@@ -49,7 +49,7 @@ def parse_error_code(text: str) -> str:
 
 def test_join_token_survives_case_changes_and_line_breaks() -> None:
     text = encode_join_token(make_join_token())
-    assert text.startswith("colla1")
+    assert text.startswith("colla2")
     lines = "\n  ".join(text[at : at + 60] for at in range(0, len(text), 60))
     assert decode_join_token(f" {lines.upper()} \n") == make_join_token()
 
@@ -69,7 +69,7 @@ def test_invalid_text_is_reported_as_malformed() -> None:
     for wrong in (
         "",
         "hello",
-        "https://example.org/colla1",
+        "https://example.org/colla2",
         text + "qq",
         text + text,
         "x" * 100_000,
@@ -94,7 +94,7 @@ def test_join_token_encoding_is_canonical() -> None:
 
 def test_unknown_join_token_version_is_reported() -> None:
     text = encode_join_token(make_join_token())
-    assert parse_error_code("colla2" + text[6:]) == "invite_version"
+    assert parse_error_code("colla1" + text[6:]) == parse_error_code("colla3" + text[6:]) == "invite_version"
 
 
 def test_join_token_contacts_are_limited() -> None:

@@ -152,8 +152,8 @@ def test_send_after_restart_waits_until_topic_is_writable(group: SimGroup) -> No
     group.run_until(lambda: [one.read for one in mailbox.inbox(0)] == [False], 15.0, "it came")
 
 
-def test_topics_unknown_to_older_peers_become_writable_after_timeout(group: SimGroup) -> None:
-    """Older peers hold no messages or events, so no session covers these topics or can reveal a fork."""
+def test_topics_that_no_peer_holds_become_writable_after_timeout(group: SimGroup) -> None:
+    """The peers hold no messages or events, so no session covers these topics or can reveal a fork."""
     found = group[0].core
     found.record_set._writable.clear()
     found.record_set.allow_writes((TOPIC_MEMBERSHIP, TOPIC_CATALOG))

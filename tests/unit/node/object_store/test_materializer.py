@@ -16,6 +16,7 @@ from colla.model.errors import CollaError
 from colla.model.ids import digest
 from colla.model.manifest import (
     CHUNK_BYTES_MAX,
+    MANIFEST_VERSION,
     ChunkData,
     ChunkId,
     DirectoryManifest,
@@ -23,7 +24,7 @@ from colla.model.manifest import (
     ManifestEntry,
 )
 from colla.node.object_store import CorruptChunkError, ObjectIncompleteError, ObjectStore, materializer
-from colla.node.object_store.materializer import SEGMENT_BYTES, EncryptedObjectIndex
+from colla.node.object_store.materializer import INDEX_VERSION, SEGMENT_BYTES, EncryptedObjectIndex
 
 
 def inode(path: Path) -> int:
@@ -193,7 +194,7 @@ async def test_concurrent_calls_create_one_target(stores: Any, site: Path, tmp_p
 
 async def test_repeated_chunks_cannot_exceed_size_limit(stores: Any, tmp_path: Path) -> None:
     chunk = bytes(CHUNK_BYTES_MAX)
-    forged = msgspec.msgpack.encode(["file", 1, [[digest(chunk), len(chunk)]] * 10_000])
+    forged = msgspec.msgpack.encode(["file", MANIFEST_VERSION, [[digest(chunk), len(chunk)]] * 10_000])
     store = await stores.open()
     object_id = digest(forged)
     await store.begin_fetch(object_id)
@@ -292,7 +293,7 @@ async def test_plain_object_cannot_be_decrypted(stores: Any, site: Path, tmp_pat
 
 
 def encrypted_stream(
-    entries: list[ManifestEntry], content: bytes, directory: bool = True, version: int = 1
+    entries: list[ManifestEntry], content: bytes, directory: bool = True, version: int = INDEX_VERSION
 ) -> bytes:
     """Return a single encrypted segment, as a malicious key holder could craft it."""
     index = msgspec.msgpack.encode(EncryptedObjectIndex(version, directory, tuple(entries)))
@@ -307,7 +308,8 @@ def encrypted_stream(
         encrypted_stream([ManifestEntry("b", 1, False), ManifestEntry("a", 0, False)], b"x"),
         encrypted_stream([ManifestEntry("a", 5, False)], b"x"),
         encrypted_stream([ManifestEntry("a", 0, False)], b"x"),
-        encrypted_stream([ManifestEntry("a", 1, False)], b"x", version=2),
+        encrypted_stream([ManifestEntry("a", 1, False)], b"x", version=INDEX_VERSION - 1),
+        encrypted_stream([ManifestEntry("a", 1, False)], b"x", version=INDEX_VERSION + 1),
         encrypted_stream([ManifestEntry("a", 1, False), ManifestEntry("b", 0, False)], b"x", directory=False),
         ContentCipher(bytes(32)).encrypt(0, True, b"\xff\xff\xff\xff"),
         ContentCipher(bytes(32)).encrypt(0, True, b"\x00\x00"),

@@ -21,6 +21,7 @@ from object_bytes import put_bytes
 from colla.model.errors import CollaError
 from colla.model.ids import ObjectId, digest
 from colla.model.manifest import (
+    MANIFEST_VERSION,
     BadManifestError,
     ChunkData,
     ChunkId,
@@ -549,7 +550,7 @@ async def test_multi_manifest_directory_survives_restart(stores: Any, tmp_path: 
 
 async def test_manifest_with_wrong_chunk_size_never_completes(stores: Any) -> None:
     data = b"three"
-    forged = msgspec.msgpack.encode(["file", 1, [[digest(data), 4]]])
+    forged = msgspec.msgpack.encode(["file", MANIFEST_VERSION, [[digest(data), 4]]])
     store = await stores.open()
     object_id = ObjectId(digest(forged))
     await store.begin_fetch(object_id)

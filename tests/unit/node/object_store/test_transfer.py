@@ -385,7 +385,7 @@ async def test_invalid_object_is_rejected_and_discarded(stores: Any, net: Any, h
     with pytest.raises(BadManifestError):
         await fetch_object(chunks[1], [A], net.open_stream, here)
     assert here.list_objects() == []
-    liar = msgspec.msgpack.encode(["file", 1, [[digest(b"x"), 2]]])
+    liar = msgspec.msgpack.encode(["file", MANIFEST_VERSION, [[digest(b"x"), 2]]])
     await put_bytes(store, liar)
     with pytest.raises(BadManifestError):
         await fetch_object(digest(liar), [A], net.open_stream, here)

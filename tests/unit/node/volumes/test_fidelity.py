@@ -349,16 +349,16 @@ def test_an_upgrade_keeps_and_replicates_the_attributes_on_disk(service):
     assert os.getxattr(service.data / "f", "user.id") == b"\0\xff" and not service.commit()
 
 
-def test_records_that_an_older_version_has_outdated_lose_no_data(service):
+def test_records_without_their_marker_lose_no_data(service):
     perform(service.data, [*START, *itertools.chain(*EVERYTHING)])
     service.commit()
     written = [service.node.entries[b"data/f"], protocol.PageWrite(b"data/f", 0, b"old")]
     service.node.apply([protocol.PathDeletion(CURRENT_MARKER), *written])
     service.fail_over()
     assert [(service.data / name).read_bytes() for name in ("f", "d/e")] == [b"old", b"new"]
-    assert "has a hard link" in service.commit() and "outdated extended attributes" in service.commit()
+    assert "has a hard link" in service.commit()
     service.restart()
-    assert "has a hard link" in service.commit() and "outdated" not in service.commit()
+    assert "has a hard link" in service.commit()
 
 
 def test_a_program_that_deletes_the_attribute_files_loses_nothing(service):
@@ -375,4 +375,4 @@ def test_a_program_that_deletes_the_attribute_files_loses_nothing(service):
     "record", [b'{"xattrs":{"security.capability":""}}', b'{"mtime_ns":1e99}', b'{"link":1}', b"[]", b"{"]
 )
 def test_forged_records_are_ignored(record):
-    assert decode_records(b'{"format_version":1,"paths":{"data/f":%b}}' % record) == {}
+    assert decode_records(b'{"format_version":2,"paths":{"data/f":%b}}' % record) == {}

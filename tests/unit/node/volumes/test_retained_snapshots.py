@@ -152,12 +152,6 @@ async def test_packs_are_needed_without_three_current_volume_replicas(group: Sna
     assert not await group.take_snapshot()
     group.offline, group.current = [], [a, b]
     assert not await group.take_snapshot()
-
-    async def close_like_an_older_node(peer, stream) -> None:
-        await stream.abort()
-
-    group.current, c.data.serve = [a, b, c], close_like_an_older_node
-    assert not await group.take_snapshot()
     assert not any(snapshots_of(host).digests for host in group.hosts)
 
 

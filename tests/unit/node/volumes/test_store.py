@@ -202,10 +202,7 @@ def count_chunk_rows(store: VolumeStore) -> int:
 
 
 @pytest.mark.parametrize("seed", range(2))
-def test_digest_ignores_the_form_and_conversion_keeps_every_version(
-    store: VolumeStore, tmp_path: Path, seed: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(stores, "CONVERT_BLOCKS", 2)
+def test_digest_ignores_the_form_of_the_rows(store: VolumeStore, tmp_path: Path, seed: int) -> None:
     rng, tree, versions, path = Random(seed), {}, {}, tmp_path / "pages" / "store.db"
     with closing(VolumeStore(path)) as pages:
         for number in range(40):
@@ -216,33 +213,10 @@ def test_digest_ignores_the_form_and_conversion_keeps_every_version(
             versions[version := pages.commit(NO_POSITION)] = tree
             assert version.totals == store.commit(NO_POSITION).totals
         assert count_chunk_rows(store) and not count_chunk_rows(pages)
-        pages._db.executescript(
-            "DROP TABLE chunks; DROP TABLE unconverted; DROP TRIGGER release_chunk; PRAGMA user_version = 1"
-        )
-    unfinished = True
-    while unfinished:
-        # The store is opened again after every step, as after a crash.
-        with closing(VolumeStore(path)) as converted:
-            unfinished = converted.convert_to_chunks()
-    with closing(VolumeStore(path)) as converted:
-        assert not converted.needs_conversion and count_chunk_rows(converted) >= 15
         for version, tree in versions.items():
-            read_inventory(converted, version)
-            changes = converted.load_changes(version.number, converted.plan_changes(0, version.number))
+            read_inventory(pages, version)
+            changes = pages.load_changes(version.number, pages.plan_changes(0, version.number))
             assert apply_changes({}, changes) == tree
-
-
-def test_conversion_waits_for_a_listing_in_progress(
-    store: VolumeStore, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(stores, "BATCH_ROWS", 5)
-    write_as_pages(store, file(b"f", BLOCKS[1] + BLOCKS[2]))
-    version = store.commit(NO_POSITION)
-    store._db.execute("INSERT INTO unconverted VALUES (x'', 0)")
-    for _ in store.fill_inventory(version, VolumeInventory(), invalidate_corrupt=False):
-        store.convert_to_chunks()
-    store.convert_to_chunks()
-    assert count_chunk_rows(store) == 2
 
 
 def test_staged_chunks_are_bounded_and_collected_only_while_unused(store: VolumeStore) -> None:

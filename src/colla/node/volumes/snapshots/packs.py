@@ -38,13 +38,8 @@ from colla.node.durable_files import translate_disk_errors
 from colla.node.object_store import ObjectStore
 from colla.node.volumes.snapshots.tree_stream import TreeBatch, TreeStream, bad_data_error, validated_batches
 
-INDEX_VERSION: Final = 1
+INDEX_VERSION: Final = 3
 """The format version of a snapshot: its index and the packs that the index references."""
-RETAINED_INDEX_VERSION: Final = 2
-"""The format version of an index that holds only secrets, because the volume replicas retain the files.
-
-Older nodes must refuse such an index. They would otherwise restore an empty volume from it.
-"""
 PACK_BYTES: Final = 16 << 20
 NEW_PACKS_MAX: Final = 256
 REUSED_MAX: Final = 512
@@ -115,11 +110,13 @@ class SnapshotIndex(msgspec.Struct, frozen=True):
         entries: The files, directories and links, with the locations of their blocks.
         secrets: The service's secrets at the time of the snapshot. They stay encrypted for the owner's nodes,
             so not every reader of the index can decrypt them.
+        is_retained: Whether the volume replicas retain the files, so that the index holds only the secrets.
     """
 
     packs: tuple[SnapshotPack, ...] = ()
     entries: tuple[IndexedFile, ...] = ()
     secrets: tuple[EncryptedSecret, ...] = ()
+    is_retained: bool = False
     format_version: int = INDEX_VERSION
 
 
@@ -132,6 +129,7 @@ class _IndexOutline(msgspec.Struct, frozen=True):
     packs: Annotated[tuple[SnapshotPack, ...], Meta(max_length=DEPENDENCIES_MAX)]
     entries: Annotated[tuple[tuple[bytes, msgspec.Raw], ...], Meta(max_length=protocol.ENTRIES_MAX)]
     secrets: msgspec.Raw
+    is_retained: bool
 
 
 prepare_for_threads(_IndexOutline)
@@ -162,12 +160,13 @@ def decode_index(packed: bytes, volume_bytes_max: int = 0) -> SnapshotIndex:
             applies if it is larger, because the limit may have been lowered since the snapshot.
 
     Raises:
-        CollaError: `bad_volume_data` if the index is invalid or too large, or `format_too_new`.
+        CollaError: `bad_volume_data` if the index is invalid or too large, or an error of
+            `check_format_version`.
     """
     try:
         plain = _decompress(packed, INDEX_BYTES_MAX)
         header = msgspec.msgpack.decode(plain, type=FormatHeader)
-        check_format_version("The snapshot", header.format_version, RETAINED_INDEX_VERSION)
+        check_format_version("The snapshot", header.format_version, INDEX_VERSION)
         outline = msgspec.msgpack.decode(plain, type=_IndexOutline)
         blocks_max = len(outline.entries) + max(volume_bytes_max, VolumeSpec().max_size_bytes) // BLOCK_BYTES
         if sum(len(blocks) for _, blocks in outline.entries) > blocks_max * LISTED_BLOCK_BYTES_MAX:
@@ -175,7 +174,7 @@ def decode_index(packed: bytes, volume_bytes_max: int = 0) -> SnapshotIndex:
         if len(outline.secrets) > SECRETS_BYTES_MAX:
             raise bad_data_error("the snapshot's secrets are too large")
         entries = tuple(IndexedFile(entry, _BLOCKS.decode(blocks)) for entry, blocks in outline.entries)
-        index = SnapshotIndex(outline.packs, entries, _SECRETS.decode(outline.secrets), header.format_version)
+        index = SnapshotIndex(outline.packs, entries, _SECRETS.decode(outline.secrets), outline.is_retained)
     except DECODE_ERRORS as error:
         raise bad_data_error(f"the snapshot index is malformed ({error})") from None
     if any(block.pack >= len(index.packs) for block in _blocks(index)):

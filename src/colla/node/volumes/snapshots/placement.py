@@ -42,12 +42,10 @@ class SnapshotHolders:
 
     Attributes:
         digests: The digests of the snapshots on each node that answered.
-        older_nodes: The nodes that do not understand the question, and so retain none.
         is_complete: Whether no node that may have snapshots was offline or silent.
     """
 
     digests: dict[NodeId, tuple[bytes, ...]] = field(default_factory=dict)
-    older_nodes: list[NodeId] = field(default_factory=list)
     is_complete: bool = False
 
     def get_nodes(self, digest: bytes) -> list[NodeId]:
@@ -73,15 +71,10 @@ async def find_holders(local: RetainedSnapshots, status: VolumeStatus) -> Snapsh
     async def ask(node: NodeId) -> None:
         try:
             async with asyncio.timeout(QUERY_TIMEOUT_S):
-                digests = await local.query(node)
+                holders.digests[node] = await local.query(node)
         except (OSError, MalformedMessageError) as error:
             log.info("cannot list the snapshots on %s: %r", short_id(node), error)
             holders.is_complete = False
-            return
-        if digests is None:
-            holders.older_nodes.append(node)
-        else:
-            holders.digests[node] = digests
 
     await asyncio.gather(*(ask(one.node) for one in replicas if one.contents))
     holders.digests = {one.node: holders.digests[one.node] for one in replicas if one.node in holders.digests}
@@ -102,7 +95,7 @@ async def retain_on_replicas(local: RetainedSnapshots, version: VolumeVersion, s
 
     Returns:
         Whether this node and at least one standby have synced it. Otherwise the caller must store the
-        snapshot as packs. That is also the case with fewer than three volume replicas, or with an older node.
+        snapshot as packs. That is also the case with fewer than three volume replicas.
 
     Raises:
         CollaError: The local disk failed.
@@ -111,8 +104,6 @@ async def retain_on_replicas(local: RetainedSnapshots, version: VolumeVersion, s
     if volume_replica.role != "writes" or len(current) < VOLUME_REPLICAS_MIN:
         return False
     holders = await find_holders(local, status)
-    if any(node in current for node in holders.older_nodes):
-        return False
     standbys = [node for node in holders.digests if node in volume_replica.authorized_peers]
     was_retained, tasks = local.find(version.totals.digest), BackgroundTasks()
     await local.retain(version)

@@ -324,7 +324,7 @@ class SnapshotService:
                 self._volumes.get_snapshots(service.id), view.version, status
             ):
                 metadata = msgspec.structs.replace(metadata, digest=view.version.totals.digest)
-                index = packs.SnapshotIndex(format_version=packs.RETAINED_INDEX_VERSION)
+                index = packs.SnapshotIndex(is_retained=True)
             else:
                 index = await packs.SnapshotWriter(
                     await self._find_reusable_blocks(service), scratch, place_pack
@@ -405,7 +405,7 @@ class SnapshotService:
                     yield change
             return
         index = await self.load_index(snapshot)
-        if index.format_version == packs.RETAINED_INDEX_VERSION:
+        if index.is_retained:
             raise bad_data_error("the snapshot does not say which state of the volume it is")
         with contextlib.ExitStack() as stack:
             for pack in index.packs:

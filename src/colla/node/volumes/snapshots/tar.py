@@ -42,9 +42,10 @@ from colla.node.durable_files import translate_disk_errors
 from colla.node.volumes.snapshots.tree_stream import BATCH_BYTES, TreeBatch, TreeStream, validated_batches
 from colla.platforms.files import create_private_file, sync_directory, sync_file
 
-EXPORT_VERSION: Final = 1
+EXPORT_VERSION: Final = 2
 VERSION_COMMENT: Final = "colla export format "
 """The first member has this pax `comment`, followed by the version. Other tar programs ignore comments."""
+OLD_EXPORT_HINT: Final = "Unpack it with tar, and copy its files in with `colla volume import`."
 SECRETS_FILE: Final = b"colla-secrets.json"
 """A top-level archive member that maps the names of the service's secrets to their plaintext values."""
 SECRETS_BYTES_MAX: Final = 1 << 20
@@ -263,7 +264,8 @@ class VolumeArchive:
         headers_bytes, is_export = 0, False
         for count, member in enumerate(self._tar):
             if (comment := member.pax_headers.get("comment", "")).startswith(VERSION_COMMENT):
-                check_format_version(self._path, int(comment.removeprefix(VERSION_COMMENT)), EXPORT_VERSION)
+                found = int(comment.removeprefix(VERSION_COMMENT))
+                check_format_version(self._path, found, EXPORT_VERSION, OLD_EXPORT_HINT)
                 is_export = True
             texts = (member.name, member.linkname, *member.pax_headers, *member.pax_headers.values())
             headers_bytes += sum(len(text) + 16 for text in texts)
