@@ -15,7 +15,7 @@ from volume_scenarios import SimulatedWiki
 
 from colla.core.volumes import branches, quorum
 from colla.core.volumes.controller import VolumeController
-from colla.core.volumes.messages import LeaseAck, LeaseRenew, Prepare, Promise
+from colla.core.volumes.messages import LeaseAck, LeaseRenew, Nack, Prepare, Promise
 from lab.chaos import SeedCase
 from lab.volumes import SEEDS_PER_GROUP, SHORT_TIMEOUTS, run_seed
 from sim import scenario_actions as acts
@@ -52,7 +52,8 @@ def bootstrap_messages_are_lost(seed: int) -> None:
 
 def isolated_tie_breaker_loses_disk(seed: int) -> None:
     wiki = SimulatedWiki("consistent")
-    wiki.group.network.add_rule(MessageLossRule((Promise, LeaseRenew), targets=(wiki.primary.name,)))
+    lost = (Prepare, Promise, LeaseRenew, Nack)
+    wiki.group.network.add_rule(MessageLossRule(lost, targets=(wiki.primary.name,)))
     run_faults_then_recover(wiki, 10.0, acts.Wipe(at_s=0, node="writer", lasts_s=0.5))
 
 
@@ -297,7 +298,7 @@ VOLUME_MUTATIONS = (
         "a losing state is not saved as a branch",
         "volume (3): the last copy of an acknowledged note is overwritten",
         r"\(3\) n\d discards",
-        patch_attribute(branches, "describe_loss", lambda *_: None),
+        patch_attribute(branches, "describe_loss", lambda *_, **__: None),
         both_sides_of_partition_write,
     ),
     (
