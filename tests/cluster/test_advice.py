@@ -464,7 +464,7 @@ WITHOUT_CASE = {
     "The problem needs a third node, or a lost node, member or volume, which would spoil the shared group.": (
         "group leave --force",
         "group recovery restore", "group recovery restore --with-invite", "invite create --member",
-        "node drain", "service deploy --consistency", "service transfer", "service transfer --to",
+        "node drain", "service transfer", "service transfer --to",
         "snapshot restore --at", "volume failover --force", "volume restore --from",
     ),
     "The problem needs systemd. `test_machine.py` runs this command.": ("node autostart",),
@@ -509,7 +509,8 @@ WITHOUT_CASE = {
     ),
     "The problem needs two services that claimed one name during a partition.": ("service rename",),
     "The problem needs a full volume. `test_volume_size.py` runs this command.": ("volume resize",),
-    "The problem needs a volume beyond its reserve, or an earlier version's sidecar.": ("service restart",),
+    "The problem needs a volume beyond its reserve.": ("service restart",),
+    "The problem needs an export of a development version.": ("volume import",),
     "The problem is a denied home page. `test_directory_content.py` runs it.": ("service deploy --name",),
 }  # fmt: skip
 """Each reason for having no case -> the forms of the suggested commands to which it applies."""

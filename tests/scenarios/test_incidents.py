@@ -184,7 +184,8 @@ async def test_incident_of_each_lost_node_survives_the_loss_of_the_next(observed
     for incident, (name, clocks_s) in zip(incidents, victims, strict=True):
         assert incident.cause.startswith((f"{name} went offline", f"{name} stopped responding"))
         assert clocks_s[0] - 2 < incident.start_s < clocks_s[-1] + 2
-        assert 1 < incident.end_s - incident.start_s < 16
+        assert 0 < incident.end_s - incident.start_s < 16
+        assert incident.end_s > clocks_s[0] + 2  # No spare starts before two seconds of silence.
 
 
 @pytest.mark.extended

@@ -185,6 +185,7 @@ def test_indirectly_known_master_is_queried_before_it_is_forgotten(election: Ele
     deaf = group[5]
     group.network.add_rule(DropMasterAnnouncements(deaf.name))
     services = [group.deploy(f"s{number}", replicas=1, at=group[0]) for number in range(6)]
+    group.run_until(lambda: all(map(group.get_masters, services)), ITERATION_S)
     services = [service for service in services if group.get_master(service) is not deaf]
 
     def known() -> dict[bytes, SimHost]:

@@ -11,7 +11,6 @@ from colla.core.services.messages import (
     LocateQuery,
     LocateResponse,
     LocationFailed,
-    PrefetchHint,
     SupervisionRequest,
 )
 from colla.core.services.requests import ModifyService
@@ -183,14 +182,14 @@ def test_likely_next_executor_prefetches_files(new_scenario):
     scenario = new_scenario(
         5, replicas=0, contribution=msgspec.structs.replace(DEFAULT_CONTRIBUTION, agents=agents)
     )
-    group, recorder = scenario.group, EffectRecorder(scenario.group)
-    group[3].contribute(DEFAULT_CONTRIBUTION)
+    group = scenario.group
+    group[3].contribute(msgspec.structs.replace(DEFAULT_CONTRIBUTION, environments=()))
     group.run(2.0)
-    web = group.deploy("web", replicas=4, at=group[3])
+    web = group.deploy("web", replicas=3, at=group[3])
     group.run(20.0)
     site = group[0].core.catalog.service(web).specification.object
-    chosen = [to for _, to, _ in recorder.record_outbound(PrefetchHint)]
-    assert chosen and all(site in group.get_host(node).objects.sizes for node in chosen)
+    (idle,) = (one for one in group.hosts if one is not group[3] and not one.is_serving(web))
+    assert site in idle.objects.sizes
 
 
 def test_subscriber_receives_locations_and_updates(new_scenario):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import pty
 import re
@@ -9,7 +10,9 @@ import signal
 import subprocess
 import sys
 
+import psutil
 import pytest
+from waiting import eventually
 
 from colla.api import types
 from colla.cli.interruption import CHANGES, describe_change, report_interruption
@@ -80,6 +83,8 @@ def test_signal_ends_a_prompt(number: signal.Signals) -> None:
             printed = b""
             while b"[y/N]" not in printed:
                 printed += os.read(ours, 1000)
+            # Python's `input` misses a signal that arrives between printing the prompt and reading.
+            asyncio.run(eventually(lambda: psutil.Process(command.pid).status() == psutil.STATUS_SLEEPING))
             command.send_signal(number)
             assert command.wait(60) == 130
         finally:
