@@ -416,8 +416,9 @@ class EnvironmentClient:
                         if raw.strip():
                             yield decoder.decode(raw)
                 except RuntimeError as error:
-                    # If the connection closes within a line, aiohttp raises this in place of the cause.
-                    raise response.content.exception() or error from None
+                    # If the connection closes within a line, aiohttp raises this in place of the cause,
+                    # which it does not always record.
+                    raise response.content.exception() or ConnectionResetError(str(error)) from None
                 finally:
                     del self._streams[id(response)]
         except msgspec.DecodeError as error:

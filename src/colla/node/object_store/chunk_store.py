@@ -368,7 +368,10 @@ class ChunkStore:
                     return True
                 temporary = self.directory / "temporary" / str(next(self._temporary_names))
                 write_durably(temporary, data)
-                return self._install_chunk(chunk, temporary, len(data))
+                with self._lock:
+                    # The reservation ends in the same step, or another thread would count the chunk twice.
+                    self._reserved_bytes, reserved = self._reserved_bytes - reserved, 0
+                    return self._install_chunk(chunk, temporary, len(data))
         finally:
             with self._lock:
                 self._reserved_bytes -= reserved
