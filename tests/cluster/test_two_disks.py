@@ -88,6 +88,15 @@ async def test_restore_that_loses_its_second_disk_reports_an_unknown_outcome(tmp
         assert "may or may not take effect" in await restoring
 
 
+async def test_status_says_that_writes_wait_while_both_standbys_are_paused(tmp_path: Path) -> None:
+    async with wiki_cluster(tmp_path, 3) as cluster:
+        primary = await deploy_on_three(cluster)
+        for node in cluster.running_except(primary):
+            await run_colla(node, "node", "pause")
+        await cluster.wait_for_volume(primary, lambda data: "paused" in data.error)
+        assert "wiki: each write needs two disks" in await run_colla(primary, "status")
+
+
 async def test_writes_survive_the_loss_of_the_primary_while_both_standbys_drain(tmp_path: Path) -> None:
     async with wiki_cluster(tmp_path, 3) as cluster:
         primary = await deploy_on_three(cluster)

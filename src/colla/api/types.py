@@ -471,7 +471,7 @@ class FaultToleranceInfo(msgspec.Struct, frozen=True):
         critical_nodes: The nodes without which the service would stop.
         uncertain_nodes: The nodes without which it might stop.
         forecasts: The forecast for the failure of each node that the service uses, by the node's name.
-        guarantee_warning: Why acknowledged writes are, or may be, on only one disk.
+        guarantee_warning: Why its writes are waiting, or may be acknowledged from only one disk.
     """
 
     service: str

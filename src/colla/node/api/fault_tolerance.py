@@ -135,7 +135,8 @@ def describe_absence(
     )
     offline = sorted(name for name in map(core.node_name, stored) if name not in online)
     if needed > max(1, len(online)):
-        until = f" until {' or '.join(offline)} is back" if offline else ""
+        is_one_enough = needed - len(online) == 1
+        until = f" until {' or '.join(offline)} is back" if offline and is_one_enough else ""
         return f"stops{until}: its writes need {needed} disks"
     is_handed_over = forecast.blocked_by == "quorum" and needed == 1
     is_spared = forecast.blocked_by not in PAUSE_BLOCKERS if stays_online else is_handed_over
@@ -256,9 +257,9 @@ async def _describe_tolerance(
 
 
 def _describe_guarantee(name: str, volume: VolumeStatus) -> str:
-    """Return sentences that say why acknowledged writes may be on one disk, or "" if the owner chose that."""
+    """Return sentences that say why writes wait, or may be on one disk against the owner's settings."""
     expects_standby = sum(one.role != "former" for one in volume.replicas) > 1 or volume.guarantee_warning
-    texts = (volume.single_disk_warning if expects_standby else "", volume.guarantee_warning)
+    texts = (volume.trouble, volume.single_disk_warning if expects_standby else "", volume.guarantee_warning)
     return " ".join(f"{name}: {text}." for text in texts if text)
 
 
