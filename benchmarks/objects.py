@@ -38,7 +38,7 @@ from random import Random
 
 from colla.model.ids import NodeId, ObjectId
 from colla.node.links import LinkError
-from colla.node.object_store import ObjectStore, fetch_object, serve_objects
+from colla.node.objects import ObjectStore, fetch_object, serve_objects
 
 HOLDER = NodeId(bytes(32))
 BLOCK = 1024 * 1024

@@ -20,7 +20,7 @@ from pathlib import Path
 import msgspec
 
 from colla.api.types import GroupStatusResponse, InviteRequest
-from colla.client import bubblewrap
+from colla.host import bubblewrap
 from colla.model.errors import CollaError
 from demo.hosts import DemoHost
 from demo.load_generator import REQUEST_TIMEOUT_S, LoadPlan, LoadTarget, hash_body

@@ -7,8 +7,8 @@ import time
 from pathlib import Path
 
 from colla.cli.output import CommandOutput
-from colla.client.deploy_plan import STATIC, DeployOptions, plan_deploy
 from colla.model.errors import CollaError
+from colla.project.deploy_plan import STATIC, DeployOptions, plan_deploy
 from demo.acts import ACTS, format_keep_instructions
 from demo.cluster import DemoCluster, create_root_directory, list_site_paths
 from demo.metrics import (

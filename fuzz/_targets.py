@@ -15,7 +15,7 @@ from _victim import Victim, generate_activity, recorded_frames
 from colla.core.contract.codec import UnknownMessageError
 from colla.core.members.join_tokens import decode_join_token, encode_join_token
 from colla.gateway.http1 import BadResponseError, ChunkedDecoder, parse_head
-from colla.http_head import MalformedHeadError, encode_head, parse_request_head
+from colla.http.head import MalformedHeadError, encode_head, parse_request_head
 from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.ids import GroupId
 from colla.model.manifest import (

@@ -1,6 +1,6 @@
 """A simulated object store that tracks sizes instead of bytes, and models transfers and corruption.
 
-As in `node/object_store/transfer.py`, a fetch asks several holders at once and downloads from the first that
+As in `node/objects/transfer.py`, a fetch asks several holders at once and downloads from the first that
 responds. Data moves in small pieces, so other traffic on the holder's uplink waits for one piece at most. If
 no holder responds, the attempt costs a dial timeout. If a holder fails, another takes over, and partial
 downloads survive even a process crash. Corruption is detected on read and reported to the core; the object

@@ -18,7 +18,7 @@ from bundle_macos import build_macos_bundle
 from bundle_parts import BuildUnavailableError
 from bundle_windows import build_windows_bundle
 
-from colla.client.bundle import CHECKOUT_BUNDLES, get_local_platform
+from colla.host.bundle import CHECKOUT_BUNDLES, get_local_platform
 from colla.model.bundle_header import (
     LINUX_AARCH64,
     LINUX_X86_64,

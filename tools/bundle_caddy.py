@@ -13,7 +13,7 @@ from pathlib import Path
 
 from bundle_parts import BuildUnavailableError, fetch_conda_packages
 
-from colla.client.bundle import get_local_platform
+from colla.host.bundle import get_local_platform
 from colla.model.bundle_header import LINUX_X86_64
 
 PACKAGES = {

@@ -27,8 +27,8 @@ from bundle_parts import (
     run,
 )
 
-from colla.client.bundle import get_local_platform
 from colla.environments.sandbox import interpreter
+from colla.host.bundle import get_local_platform
 from colla.model.bundle_header import BundleHeader
 
 SYSTEM_LIBRARIES = re.compile(r"ld-linux|lib(c|m|dl|rt|util|pthread|resolv|gcc_s)\.so")

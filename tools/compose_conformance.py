@@ -17,7 +17,7 @@ import oci
 import templates
 from container_harness import ContainerHarness, isolated_podman
 
-from colla.client.app_catalog import CatalogApp, read_catalog
+from colla.project.app_catalog import CatalogApp, read_catalog
 
 RESULTS_PATH = Path(sys.prefix) / "faithful.json"
 TIMEOUT_S = 300.0

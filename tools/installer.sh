@@ -59,7 +59,7 @@ if [ ! -d "$directory" ]; then
   mv -T "$fresh" "$directory"
 fi
 # Importing the node rejects a broken program, and spares the node the memory that compiling its modules takes.
-activate='import colla.node.__main__, colla.installation as i; i.activate_running_program()'
+activate='import colla.node.__main__, colla.host.installation as i; i.activate_running_program()'
 "$directory/bin/python" -I -c "$activate" </dev/null ||
   fail "The program in $directory does not run on this computer (see above). Nothing else was changed."
 

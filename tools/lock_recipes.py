@@ -11,8 +11,8 @@ import subprocess
 import tomllib
 from pathlib import Path
 
-from colla.client.starter_apps import ABOUT_NAME, RECIPES_DIRECTORY
-from colla.uv_program import UV_HINT, find_uv
+from colla.host.uv_program import UV_HINT, find_uv
+from colla.project.starter_apps import ABOUT_NAME, RECIPES_DIRECTORY
 
 OPTIONS = ("--quiet", "--universal", "--generate-hashes", "--no-build", "--no-header", "--no-annotate")
 

@@ -34,15 +34,15 @@ from colla.cli.app import ALIASES, COMMAND_GROUPS, COMMANDS, EXIT_CODE_MEANINGS,
 from colla.cli.command import GLOBAL_OPTIONS_PANEL
 from colla.cli.context import EXIT_CODES
 from colla.cli.help_text import format_argument, format_option, format_option_help
-from colla.client import deploy_plan, wheels
-from colla.client.volumes import VolumeSettings
 from colla.core.contract import config
 from colla.environments import protocol, workload_api
 from colla.gateway.load_control import PublicGatewaySettings
 from colla.model import service
 from colla.model.contribution import Contribution
 from colla.node.api import ROUTES
-from colla.node.settings import BootstrapPeer, CustomEnvironmentConfig, NodeSettings
+from colla.node.storage.settings import BootstrapPeer, CustomEnvironmentConfig, NodeSettings
+from colla.project import deploy_plan, wheels
+from colla.project.volumes import VolumeSettings
 from sim.network import NetworkProfile
 from sim.scenario import AnyAction, InitialContribution, InitialService, PresencePattern, Scenario, SiteSpec
 from sim.scenario_actions import ContributionOverrides

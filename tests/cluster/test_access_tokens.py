@@ -19,7 +19,7 @@ from waiting import eventually
 
 from colla.api import types
 from colla.model.contribution import NO_CONTRIBUTION
-from colla.node.settings import SettingsStore
+from colla.node.storage.settings import SettingsStore
 
 CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
 

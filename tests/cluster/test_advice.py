@@ -522,7 +522,7 @@ def test_all_advice_has_a_case_or_a_reason() -> None:
     suggested = {
         one.form
         for one in list_suggestions()
-        if one.file != "client/bundle.py" and one.command not in ("", *READ_ONLY)
+        if one.file != "host/bundle.py" and one.command not in ("", *READ_ONLY)
     }
     missing, stale = suggested - covered - excused, excused - (suggested - covered)
     assert not missing, f"add a case or a reason for {sorted(missing)}"

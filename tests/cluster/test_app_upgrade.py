@@ -20,7 +20,7 @@ from dashboard_browser import DashboardBrowser, needs_browser, open_dashboard
 from real_nodes import RealNode, everything, fetch_front_page
 from waiting import eventually
 
-from colla.client.starter_apps import RECIPES_DIRECTORY
+from colla.project.starter_apps import RECIPES_DIRECTORY
 
 pytestmark = [pytest.mark.cluster, pytest.mark.nightly, pytest.mark.timeout(1200)]
 

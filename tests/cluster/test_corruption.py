@@ -14,7 +14,7 @@ from waiting import eventually
 
 from colla.api import types
 from colla.model.errors import CollaError
-from colla.node.settings import SettingsStore
+from colla.node.storage.settings import SettingsStore
 
 pytestmark = [pytest.mark.extended, pytest.mark.cluster]
 

@@ -24,7 +24,7 @@ from typer.testing import CliRunner, Result
 from waiting import eventually
 
 from colla.cli.app import build_cli
-from colla.uv_program import find_uv
+from colla.host.uv_program import find_uv
 
 pytestmark = [
     pytest.mark.timeout(900),

@@ -21,7 +21,7 @@ from outside import OUTSIDE_NAME, HomeNetwork
 from real_nodes import RealNode, get_replica_locations
 from waiting import eventually
 
-from colla.uv_program import find_uv
+from colla.host.uv_program import find_uv
 
 pytestmark = [
     pytest.mark.cluster,

@@ -17,7 +17,7 @@ from example_apps import EXAMPLES_DIRECTORY
 from real_nodes import RealNode, make_group
 from waiting import eventually
 
-from colla.uv_program import find_uv
+from colla.host.uv_program import find_uv
 
 pytestmark = [
     pytest.mark.cluster,

@@ -19,10 +19,10 @@ from real_nodes import RealNode, everything
 from waiting import eventually
 
 from colla.api import types
-from colla.client.bundle import build_install_command, read_installer, write_invite_file
-from colla.node.group_directory import extract_join_token
-from colla.node.installer_server import PENDING_CONNECTIONS_MAX
-from colla.node.settings import SettingsStore
+from colla.host.bundle import build_install_command, read_installer, write_invite_file
+from colla.node.install.installer_server import PENDING_CONNECTIONS_MAX
+from colla.node.storage.group_directory import extract_join_token
+from colla.node.storage.settings import SettingsStore
 
 FETCHERS = [name for name in ("wget", "curl") if shutil.which(name)]
 pytestmark = [

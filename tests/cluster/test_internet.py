@@ -14,7 +14,7 @@ from real_nodes import RealNode, deploy, everything
 from waiting import eventually
 
 from colla.api import types
-from colla.client.bundle import get_local_platform
+from colla.host.bundle import get_local_platform
 from colla.model.bundle_header import BundleHeader, format_bundle_header
 from colla.version import build_version
 

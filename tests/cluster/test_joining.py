@@ -17,7 +17,7 @@ from waiting import eventually
 from colla.api import types
 from colla.model.contribution import NO_CONTRIBUTION
 from colla.model.errors import CollaError
-from colla.node.settings import BootstrapPeer, read_settings, write_settings
+from colla.node.storage.settings import BootstrapPeer, read_settings, write_settings
 
 pytestmark = pytest.mark.cluster
 

@@ -22,7 +22,7 @@ from waiting import eventually
 
 from colla.api import types
 from colla.model.errors import CollaError
-from colla.node.settings import SettingsStore
+from colla.node.storage.settings import SettingsStore
 
 pytestmark = [pytest.mark.cluster, pytest.mark.nat]
 

@@ -22,7 +22,6 @@ from real_nodes import RealNode, fetch_front_page, get_replica_locations, make_g
 from waiting import eventually
 
 from colla.api.types import DeployRequest
-from colla.client.release_phase import wait_for_release
 from colla.model.errors import CollaError
 from colla.model.service import (
     VOLUMES,
@@ -33,6 +32,7 @@ from colla.model.service import (
     Specification,
     VolumeSpec,
 )
+from colla.project.release_phase import wait_for_release
 
 pytestmark = [
     pytest.mark.nightly,
@@ -77,7 +77,7 @@ wsgiref.simple_server.make_server("", int(os.environ["PORT"]), answer).serve_for
 HOLD_REPORT = """import os, sys
 if "colla.node" in sys.orig_argv:
     import asyncio, pathlib
-    from colla.node.release_phase import ReleasePhaseRunner
+    from colla.node.replicas.release_phase import ReleasePhaseRunner
     report, hold = ReleasePhaseRunner._report, pathlib.Path(os.environ["COLLA_TEST_NODE"], "hold")
     async def held_report(self, service, release_id, state, reason=""):
         if state == "passed" and hold.exists():

@@ -20,7 +20,7 @@ from colla.api import types
 from colla.model.contribution import NO_CONTRIBUTION, Contribution
 from colla.model.errors import CollaError
 from colla.model.service import AllowedNodes, ResourceLimits
-from colla.node.settings import read_settings
+from colla.node.storage.settings import read_settings
 
 pytestmark = [pytest.mark.extended, pytest.mark.cluster]
 sandboxed = pytest.mark.skipif(shutil.which("bwrap") is None, reason="bubblewrap is not installed")

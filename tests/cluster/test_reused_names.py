@@ -19,7 +19,7 @@ from playwright.async_api import Browser, Page, async_playwright
 from colla.gateway.interface import ResolvedService, UpstreamLocation
 from colla.gateway.server import Gateway, ListenerConfig
 from colla.gateway.tunnels import SocketStream
-from colla.node.origin_file import load_origin_history
+from colla.node.ingress.origin_file import load_origin_history
 
 pytestmark = [
     pytest.mark.cluster,

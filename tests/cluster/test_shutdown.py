@@ -13,7 +13,7 @@ from real_nodes import RealNode, deploy, everything, fetch_front_page, make_grou
 from waiting import eventually
 
 from colla.api import types
-from colla.process_identity import ProcessIdentity
+from colla.platforms.process_identity import ProcessIdentity
 
 pytestmark = [pytest.mark.cluster]
 

@@ -19,7 +19,7 @@ from dashboard_browser import DashboardBrowser, needs_browser, open_browser
 from real_nodes import NODE_MARKER_ENV, RealNode
 from waiting import eventually
 
-from colla.client.starter_apps import read_recipes
+from colla.project.starter_apps import read_recipes
 
 pytestmark = [
     pytest.mark.cluster,

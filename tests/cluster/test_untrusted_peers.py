@@ -33,7 +33,7 @@ from colla.model.keys import SecretKey
 from colla.node.links import FRAME_BYTES_MAX
 from colla.node.links.discovery import SERVICE_TYPE
 from colla.node.links.iroh_links import IrohLinks
-from colla.node.settings import read_settings, write_settings
+from colla.node.storage.settings import read_settings, write_settings
 
 pytestmark = pytest.mark.cluster
 

@@ -20,8 +20,8 @@ from wiki_cluster import wiki_cluster
 
 from colla.api.paths import VOLUMES_NAME
 from colla.api.types import UpgradeStatus
-from colla.client.bundle import read_bundle_header
-from colla.installation import CURRENT, PREVIOUS, Installation, read_program_state
+from colla.host.bundle import read_bundle_header
+from colla.host.installation import CURRENT, PREVIOUS, Installation, read_program_state
 from colla.model.errors import CollaError
 from colla.model.service import VolumeSpec
 from colla.node.volumes.volume_replica import STORE_FILE

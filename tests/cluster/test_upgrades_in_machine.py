@@ -16,7 +16,7 @@ from release_bundles import CONVERTS_FORMATS, CRASHES_ON_IMPORT, HANGS, SourceEd
 from virtual_machine import HOST_NAME
 from waiting import eventually
 
-from colla.client.bundle import read_bundle_header
+from colla.host.bundle import read_bundle_header
 from colla.model.service import VolumeSpec
 
 pytestmark = [

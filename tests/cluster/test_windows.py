@@ -34,7 +34,7 @@ from wheels import make_wheel
 from wine import WindowsNode
 
 from colla.api import types
-from colla.client.bundle import read_bundle_header
+from colla.host.bundle import read_bundle_header
 from colla.model.errors import CollaError
 from colla.model.service import VolumeSpec
 from demo import wiki
@@ -111,7 +111,7 @@ async def test_every_portable_module_can_be_imported(group: MixedGroup) -> None:
             if not module.name.startswith(("colla.capture.", "colla.environments.")):
                 print(importlib.import_module(module.name).__name__)
     """
-    assert "colla.dashboard.server" in (await group.laptop.run_python(code)).split()
+    assert "colla.node.dashboard.server" in (await group.laptop.run_python(code)).split()
 
 
 async def test_only_the_windows_user_reaches_the_node(group: MixedGroup) -> None:

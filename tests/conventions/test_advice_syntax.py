@@ -9,10 +9,10 @@ MENTIONS = {
     ("cli/contribution.py", "exec"),
     ("cli/objects.py", "object inspect"),
     ("cli/volumes.py", "volume export"),
-    ("client/bundle.py", "invite --file>&2;exit 1' colla"),
-    ("client/compose/containers.py", "deploy"),
-    ("client/compose/containers.py", "logs"),
-    ("client/compose/mounts.py", "exec"),
+    ("host/bundle.py", "invite --file>&2;exit 1' colla"),
+    ("project/compose/containers.py", "deploy"),
+    ("project/compose/containers.py", "logs"),
+    ("project/compose/mounts.py", "exec"),
     ("gateway/port_forward.py", "port-forward"),
 }
 """The texts that name a command, as help texts do, without telling the user to run it as it stands."""

@@ -121,7 +121,7 @@ def test_there_are_no_unfinished_work_markers(root: Path) -> None:
 
 
 def test_dashboard_sources_are_wrapped(root: Path) -> None:
-    paths = sorted((root / "src" / "colla" / "dashboard" / "static").glob("*.*s"))
+    paths = sorted((root / "src" / "colla" / "node" / "dashboard" / "static").glob("*.*s"))
     long = [
         f"{path.name}:{number}"
         for path in paths

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import playwright
 
-from colla.dashboard.server import STATIC_DIRECTORY
+from colla.node.dashboard.server import STATIC_DIRECTORY
 
 NODE = Path(playwright.__file__).parent / "driver" / "node"
 """The Node.js that comes with Playwright, so that this check is never skipped."""

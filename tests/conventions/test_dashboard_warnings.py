@@ -21,7 +21,7 @@ from advice import SOURCE
 from dashboard_warnings import EXAMPLES, PRODUCERS, SAMPLE_VALUES
 
 from colla.api import types
-from colla.dashboard.server import STATIC_DIRECTORY
+from colla.node.dashboard.server import STATIC_DIRECTORY
 from colla.node.logs import WARNING_KINDS
 
 NODE = Path(playwright.__file__).parent / "driver" / "node"

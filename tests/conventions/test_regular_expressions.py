@@ -22,18 +22,21 @@ MODES = {
 }
 FLAGS_POSITIONS = {"compile": 1, "split": 3, "sub": 4, "subn": 4}
 PATTERN_SOURCES = {
-    ("colla.client.diagnosis", "kind.pattern"): (
+    ("colla.project.diagnosis", "kind.pattern"): (
         "[one.pattern for one in (*DEFINITIVE_SIGNATURES, *LOG_SIGNATURES, *FALLBACK_SIGNATURES)]"
     ),
     ("colla.cli.interruption", "pattern"): "list(CHANGES)",
-    ("colla.client.engine", "signs"): "[one[0] for one in _HINTS]",
-    ("colla.client.frameworks", "pattern"): "[one[0] for one in WRITE_SIGNATURES]",
-    ("colla.node.single_sign_on", "_build_header_pattern(name)"): "[_build_header_pattern('Remote-User')]",
+    ("colla.project.engine", "signs"): "[one[0] for one in _HINTS]",
+    ("colla.project.frameworks", "pattern"): "[one[0] for one in WRITE_SIGNATURES]",
+    (
+        "colla.node.ingress.single_sign_on",
+        "_build_header_pattern(name)",
+    ): "[_build_header_pattern('Remote-User')]",
     # `fnmatch.translate` builds this one. It runs in the sandbox of the service that wrote the patterns.
     ("colla.capture.file_tree", "os.fsencode('|'.join(translated) or '(?!)')"): "[]",
 }
 """For a pattern that comes from a table, an expression that lists its values in its module."""
-RUN_WITH_TIME_LIMIT = ("colla.htaccess",)
+RUN_WITH_TIME_LIMIT = ("colla.files.htaccess",)
 """The modules that run a user's own patterns, in a child process."""
 PASSED_ON = {"_REQUEST": ["fullmatch"], "_RESPONSE": ["fullmatch"]}
 """How compiled patterns are used that are passed to a function."""

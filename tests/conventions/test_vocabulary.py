@@ -27,7 +27,7 @@ EXEMPT_PATHS = (
     "tests/conventions/test_vocabulary.py",
     "tests/golden/0",
 )
-THIRD_PARTY_NAMES = {("src/colla/client/frameworks.py", "parcel")}
+THIRD_PARTY_NAMES = {("src/colla/project/frameworks.py", "parcel")}
 """The files that name another project whose name is one of the words, each with that name."""
 DIRECTORIES = (
     *(".ci", ".github", "benchmarks", "demo", "docs", "examples"),

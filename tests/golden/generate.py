@@ -34,7 +34,7 @@ from colla.model.service import (
     ResourceLimits,
     VolumeSpec,
 )
-from colla.node.settings import NodeSettings, write_settings
+from colla.node.storage.settings import NodeSettings, write_settings
 
 # The program prepares its files before it listens, so a response proves that they were replicated.
 PROGRAM = """

@@ -20,7 +20,7 @@ from colla import Client
 from colla.model.errors import CollaError
 from colla.model.service import ContainerPort, HealthCheck, ResourceLimits, VolumeSpec
 from colla.node.daemon import NodeDaemon
-from colla.node.settings import SettingsStore
+from colla.node.storage.settings import SettingsStore
 from colla.node.volumes.snapshots.tar import VolumeArchive
 
 pytestmark = pytest.mark.cluster

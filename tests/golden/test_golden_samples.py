@@ -16,7 +16,7 @@ from golden_files import GOLDEN, codec_for, load_samples, preserves, reencode, s
 from colla.capture import protocol
 from colla.core.members import facts
 from colla.core.members.join_tokens import JoinTokenPayload, decode_join_token
-from colla.node.settings import read_settings, write_settings
+from colla.node.storage.settings import read_settings, write_settings
 
 TYPES = serialized_types()
 SAMPLES = load_samples()

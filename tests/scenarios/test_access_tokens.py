@@ -29,13 +29,13 @@ from colla.model.record import (
     encode_body,
     sign_record,
 )
-from colla.node.service_access import build_identity_headers
+from colla.node.ingress.service_access import build_identity_headers
 
 EARLY = Instant(0.0, 0.0)
 
 
 def test_token_proof_is_bound_to_gateway_and_service(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("colla.node.service_access.now", lambda: EARLY)
+    monkeypatch.setattr("colla.node.ingress.service_access.now", lambda: EARLY)
     group = start_sim_group(3, settle_s=3.0)
     ada, bob, eve = group.hosts
     wiki, photos, diary = (

@@ -27,7 +27,7 @@ from colla.model.domains import DomainSettings, GroupDomain, HostBinding
 from colla.model.errors import CollaError
 from colla.model.ids import ServiceId
 from colla.model.record import TOPIC_DOMAINS, RecordKey, encode_body
-from colla.node.diagnostics import list_name_conflicts
+from colla.node.api.diagnostics import list_name_conflicts
 from sim.group import SimGroup
 from sim.host import SimHost
 

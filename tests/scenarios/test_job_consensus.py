@@ -211,7 +211,7 @@ class AgreementChecker(HostObserver):
 
 @dataclass
 class ModelRunner:
-    """Follows the rules of `node/jobs/job_runner.py` on one node, as if every node always had a replica."""
+    """Follows the rules of `job_runner.py` on one node, as if every node always had a replica."""
 
     host: SimHost
     process: object

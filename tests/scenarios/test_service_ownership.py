@@ -33,7 +33,7 @@ from colla.model.record import (
     sign_record,
 )
 from colla.model.service import AllowedNodes, SecretText, Service
-from colla.node.diagnostics import list_name_conflicts
+from colla.node.api.diagnostics import list_name_conflicts
 from sim.group import SimGroup, populate_group
 from sim.host import SimHost
 

@@ -102,7 +102,7 @@ def find_deploy_flags(text: str) -> list[str]:
 def list_suggestions() -> tuple[Suggestion, ...]:
     """Return every command that a message of the CLI, the node, a gateway or the dashboard suggests."""
     found = []
-    for path in sorted([*SOURCE.rglob("*.py"), *SOURCE.glob("dashboard/static/*.js")]):
+    for path in sorted([*SOURCE.rglob("*.py"), *SOURCE.glob("node/dashboard/static/*.js")]):
         for text in _list_strings(path):
             lines = [*find_commands(text), *(f"deploy PATH {one}" for one in find_deploy_flags(text))]
             found += [Suggestion(str(path.relative_to(SOURCE)), line) for line in lines]

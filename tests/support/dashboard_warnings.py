@@ -30,16 +30,16 @@ PRODUCERS = {
     "node/api/volume_size.py": "describe_fullness",
     "node/api/volumes.py": "list_capture_warnings list_unsent_write_warnings fetch_capture_report",
     "node/backups/service.py": "list_schedules describe_schedule _synchronize",
-    "node/diagnostics.py": (
+    "node/api/diagnostics.py": (
         "diagnose_core check_administrators list_name_conflicts _list_unapproved_hosts DISK_FULL"
     ),
     "node/domains/own_zone.py": "_bind_sockets load",
     "node/domains/public_ports.py": "_explain_listen_error",
     "node/domains/published_ports.py": "_listen",
-    "node/installer_server.py": "_fetch_for_invite",
-    "node/invite_bundles.py": "describe_age",
-    "node/service_access.py": "_describe_port_conflict",
-    "node/token_lookup.py": "build_https_links SHARED_ORIGIN_WARNING",
+    "node/install/installer_server.py": "_fetch_for_invite",
+    "node/install/invite_bundles.py": "describe_age",
+    "node/ingress/service_access.py": "_describe_port_conflict",
+    "node/ingress/token_lookup.py": "build_https_links SHARED_ORIGIN_WARNING",
     "node/volumes/snapshots/service.py": "store",
 }
 """The functions and constants that contain the text of warnings, by file. Those that publish an event of

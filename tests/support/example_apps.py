@@ -16,9 +16,9 @@ from packaging.requirements import Requirement
 from real_nodes import RealNode
 
 from colla.api import types
-from colla.client.deploy_plan import DeployOptions, plan_deploy
 from colla.environments.runtime import RuntimeDirectory
 from colla.model.ids import ReplicaId
+from colla.project.deploy_plan import DeployOptions, plan_deploy
 
 EXAMPLES_DIRECTORY = Path(__file__).parents[2] / "examples"
 

@@ -14,8 +14,7 @@ from typing import Any
 import msgspec
 
 from colla.api.deploy_keys import DeployCredential
-from colla.client.app_catalog import AppCatalog
-from colla.client.recovery_file import RecoveryFile
+from colla.cli.recovery_file import RecoveryFile
 from colla.core.alerts import notification_log, problems, subscriptions
 from colla.core.contract.config import CoreConfig
 from colla.core.contract.effects import DurableState
@@ -36,7 +35,7 @@ from colla.core.services.release_records import ReleaseReportBody
 from colla.core.services.replicas import StoredReplica
 from colla.core.volumes.voter import StoredVoterState
 from colla.gateway.tunnels import TunnelHeader
-from colla.installation import ProgramState
+from colla.host.installation import ProgramState
 from colla.model.contribution import NO_CONTRIBUTION
 from colla.model.deploy_keys import Deployment, SignedDeployment
 from colla.model.domains import DomainSettings
@@ -46,18 +45,19 @@ from colla.model.location import Ballot
 from colla.model.manifest import Manifest
 from colla.model.record import RecordPayload, SignedRecord
 from colla.model.service import VolumeOrigin
-from colla.node import replica_rpc
 from colla.node.backups.backup_tree import BackupManifest
 from colla.node.backups.schedule import BackupPlan, BackupRunStatus
+from colla.node.ingress.origin_file import StoredOrigins
+from colla.node.install.upgrades.consent import UpgradeConsent
 from colla.node.links import discovery
 from colla.node.monitoring import history, usage
 from colla.node.monitoring.service import MetricsEndpointSettings
-from colla.node.object_store import materializer, transfer
-from colla.node.origin_file import StoredOrigins
-from colla.node.release_output import StoredReleaseOutput
-from colla.node.upgrades.consent import UpgradeConsent
+from colla.node.objects import materializer, transfer
+from colla.node.replicas import rpc as replica_rpc
+from colla.node.replicas.release_output import StoredReleaseOutput
 from colla.node.volumes import import_service, store, wire
 from colla.node.volumes.snapshots import packs, retention, rpc
+from colla.project.app_catalog import AppCatalog
 
 GOLDEN = Path(__file__).parents[1] / "golden"
 SAMPLES_NAME = "samples.json"

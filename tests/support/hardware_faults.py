@@ -15,7 +15,7 @@ from real_nodes import RealNode
 
 from colla.core.contract.effects import Persist, StoreLocalEntry
 from colla.core.presence.last_seen import UPTIME_ENTRY
-from colla.node.record_store import RecordStore
+from colla.node.storage.record_store import RecordStore
 
 MOUNT = 'mount -t tmpfs -o size=4g none "$0" && cp -a . "$0" && echo mounted && read _'
 SLOW_COMMITS = """

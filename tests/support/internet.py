@@ -34,7 +34,7 @@ from waiting import LoadAwareDeadline, eventually
 
 from colla.api import types
 from colla.model.contribution import Contribution
-from colla.node.settings import SettingsStore
+from colla.node.storage.settings import SettingsStore
 
 DOMAIN = "club.example"
 SEARCH_PATH = os.pathsep.join(

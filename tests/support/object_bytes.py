@@ -5,7 +5,7 @@ from __future__ import annotations
 import tempfile
 from pathlib import Path
 
-from colla.node.object_store import ObjectStore, StoredObject
+from colla.node.objects import ObjectStore, StoredObject
 
 
 async def put_bytes(store: ObjectStore, data: bytes) -> StoredObject:

@@ -24,7 +24,7 @@ from colla import Client
 from colla.api import types
 from colla.model.contribution import Contribution, full_contribution
 from colla.model.errors import CollaError
-from colla.node.group_directory import create_group, prepare_join
+from colla.node.storage.group_directory import create_group, prepare_join
 
 NODE_MARKER_ENV = "COLLA_TEST_NODE"
 T = TypeVar("T")

@@ -9,7 +9,7 @@ import tarfile
 from collections.abc import Sequence
 from pathlib import Path
 
-from colla.client.bundle import get_local_platform, read_bundle_header
+from colla.host.bundle import get_local_platform, read_bundle_header
 from colla.model.bundle_header import BundleHeader, format_bundle_header
 
 SourceEdit = tuple[str, str, str]
@@ -27,9 +27,9 @@ CONVERTS_FORMATS = (
         "executescript(_PRAGMAS)",
         'executescript(_PRAGMAS + "PRAGMA user_version = 99")',
     ),
-    ("node/settings.py", "\nSETTINGS_VERSION = 3", "\nSETTINGS_VERSION = 99"),
+    ("node/storage/settings.py", "\nSETTINGS_VERSION = 3", "\nSETTINGS_VERSION = 99"),
     (
-        "node/settings.py",
+        "node/storage/settings.py",
         "= read_settings(directory)\n",
         "= read_settings(directory)\n        self.update()\n",
     ),
@@ -38,7 +38,7 @@ CONVERTS_FORMATS = (
 CONVERTS_AND_CRASHES = (
     *CONVERTS_FORMATS,
     (
-        "node/upgrades/start_check.py",
+        "node/install/upgrades/start_check.py",
         "    (directory / PASSED_NAME).write",
         "    1 / 0\n    (directory).write",
     ),

@@ -31,14 +31,14 @@ from container_harness import ContainerHarness
 from msgspec.structs import replace
 from waiting import eventually
 
-from colla.client import engine
-from colla.client.app_catalog import CatalogApp, unpack_app
-from colla.client.compose.project import read_compose, stage_project
-from colla.client.deploy_plan import DeployOptions
 from colla.environments.container.engine import LIBPOD, container_name
 from colla.environments.container.image import normalize_path
 from colla.environments.container.plan import read_report
 from colla.model.service import Specification
+from colla.project import engine
+from colla.project.app_catalog import CatalogApp, unpack_app
+from colla.project.compose.project import read_compose, stage_project
+from colla.project.deploy_plan import DeployOptions
 
 CATALOG = Path(
     os.environ.get("COLLA_TEMPLATES")

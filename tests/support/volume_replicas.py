@@ -34,10 +34,10 @@ from colla.core.contract.events import (
 )
 from colla.model.ids import NodeId, ReplicaId, ServiceId
 from colla.model.volume import GateState, VolumeBallot, VolumePosition
-from colla.node.background import BackgroundTasks
 from colla.node.volumes import UploadLimiter, VolumeContext, VolumeManager
 from colla.node.volumes.ingest import SidecarSocket
 from colla.node.volumes.trial import VolumeTrial
+from colla.tasks import BackgroundTasks
 
 SERVICE = ServiceId(b"s" * 16)
 Tree = dict[bytes, tuple[FileEntry, bytes]]

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from colla.atomic_file import write_atomically
+from colla.files.atomic_file import write_atomically
 
 
 def test_a_failed_write_keeps_the_old_content_and_leaves_no_temporary_file(tmp_path: Path) -> None:

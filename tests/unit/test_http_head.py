@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from colla.http_head import (
+from colla.http.head import (
     HEADERS_MAX,
     MalformedHeadError,
     encode_head,

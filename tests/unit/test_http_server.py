@@ -90,4 +90,4 @@ async def test_only_oversized_headers_clear_the_cookies(port: int) -> None:
 def test_no_module_uses_the_servers_of_aiohttp_directly() -> None:
     direct = re.compile(r"web\.(Server\)|(Server|AppRunner|ServerRunner|run_app)\()")
     files = Path(colla.__file__).parent.rglob("*.py")
-    assert [path.name for path in files if direct.search(path.read_text())] == ["http_server.py"]
+    assert [path.name for path in files if direct.search(path.read_text())] == ["server.py"]

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from colla.installation import (
+from colla.host.installation import (
     CURRENT,
     PREVIOUS,
     Installation,

@@ -31,9 +31,9 @@ from colla.model.service_settings import parse_unset
 
 if TYPE_CHECKING:
     from colla.api.types import ServiceInfo
-    from colla.client.app_catalog import AppCatalogStore, CatalogApp
-    from colla.client.app_upgrades import AppUpgrade, AppUpgradeFinder
-    from colla.client.deploy_plan import DeployOptions
+    from colla.project.app_catalog import AppCatalogStore, CatalogApp
+    from colla.project.app_upgrades import AppUpgrade, AppUpgradeFinder
+    from colla.project.deploy_plan import DeployOptions
 
 AppArgument = Annotated[str, typer.Argument(metavar="APP", help="The name of the app in the catalog.")]
 SourceArgument = Annotated[
@@ -48,13 +48,13 @@ FromOption = Annotated[
 
 
 def _open_app_catalog(context: CommandContext) -> AppCatalogStore:
-    from colla.client.app_catalog import AppCatalogStore
+    from colla.project.app_catalog import AppCatalogStore
 
     return AppCatalogStore(context.home)
 
 
 def load_apps(context: CommandContext, source: str, only: str = "") -> list[CatalogApp]:
-    from colla.client.app_catalog import find_app, read_catalog_with_limits
+    from colla.project.app_catalog import find_app, read_catalog_with_limits
 
     apps = (
         list(read_catalog_with_limits(source, only).apps)
@@ -166,7 +166,7 @@ async def install(
         colla app install ghost
         colla app install ghost --name blog --from ./apps.json
     """
-    from colla.client.deploy_plan import DeployOptions
+    from colla.project.deploy_plan import DeployOptions
 
     (found,) = load_apps(context, source, app)
     values = read_secret_values([], None, secrets) if secrets is not None else {}
@@ -204,7 +204,7 @@ async def _deploy_app(
     secrets: dict[str, str],
     wait_s: float | None,
 ) -> None:
-    from colla.client.app_catalog import unpack_app
+    from colla.project.app_catalog import unpack_app
 
     if app.starter:
         await deploy_starter_app(
@@ -237,8 +237,8 @@ async def upgrade_apps(
         colla app upgrade blog
         colla app upgrade --yes
     """
-    from colla.client.app_upgrades import AppUpgradeFinder
-    from colla.client.deploy_plan import DeployOptions
+    from colla.project.app_upgrades import AppUpgradeFinder
+    from colla.project.deploy_plan import DeployOptions
 
     values = parse_option(parse_pairs, env or [], "--env")
     if values and len(services or ()) != 1:
@@ -286,8 +286,8 @@ async def _find_upgrade(
     context: CommandContext, finder: AppUpgradeFinder, service: ServiceInfo
 ) -> tuple[CatalogApp, AppUpgrade]:
     """Compare a service with the current definition of its app, print the result, and return both."""
-    from colla.client.app_upgrades import compare_app, require_upgradable
-    from colla.client.service_platforms import list_group_platforms
+    from colla.project.app_upgrades import compare_app, require_upgradable
+    from colla.project.service_platforms import list_group_platforms
 
     async with context.open_client() as client:
         origin = require_upgradable(service, (await client.get_node()).member_name)

@@ -1,7 +1,7 @@
 """The setup that `colla node autostart`, `colla group create` and `colla join` share, and its diagnosis.
 
-`colla.service_units` owns the files. This module decides what to tell the user, and never reports a start at
-boot unless systemd has loaded the unit and lingering is on.
+`colla.host.service_units` owns the files. This module decides what to tell the user, and never reports a
+start at boot unless systemd has loaded the unit and lingering is on.
 """
 
 from __future__ import annotations
@@ -12,9 +12,9 @@ from typing import Annotated
 
 import typer
 
-from colla import service_units
 from colla.api.types import DoctorCheck
 from colla.cli.output import CommandOutput
+from colla.host import service_units
 from colla.model.errors import CollaError
 from colla.platforms import IS_LINUX, IS_MACOS
 

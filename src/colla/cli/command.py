@@ -39,10 +39,10 @@ from colla.cli.help_text import format_help
 from colla.cli.output import CommandOutput, format_stored_on
 from colla.client.client import Client
 from colla.model.errors import CollaError
-from colla.process_identity import ProcessIdentity
+from colla.platforms.process_identity import ProcessIdentity
 
 if TYPE_CHECKING:
-    from colla.client.deploy_plan import StagedDirectory
+    from colla.project.deploy_plan import StagedDirectory
 
 WAIT_S = 60.0
 COMMANDS_WITH_ARGUMENTS = ("run", "exec")
@@ -400,7 +400,7 @@ class RolloutMonitor:
             return None
 
     async def _check_capacity(self, why: WhyResponse, refused_s: float) -> None:
-        from colla.client.diagnosis import no_capacity_error
+        from colla.project.diagnosis import no_capacity_error
 
         await self._client.check_placement(PlacementCheckRequest(self._report.specification))
         # The master's figures for free capacity may be stale, so such refusals get the longer grace period.
@@ -414,7 +414,7 @@ class RolloutMonitor:
 
     def _build_start_error(self, failure: ReplicaFailureInfo, why: WhyResponse) -> CollaError:
         if self._directory is not None and self._report.specification.environment == "process":
-            from colla.client.file_diagnosis import refine_exec_failure
+            from colla.project.file_diagnosis import refine_exec_failure
 
             failure = refine_exec_failure(failure, self._directory)
         what = "started and then failed" if self.was_ready else "failed to start"

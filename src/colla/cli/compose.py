@@ -12,17 +12,17 @@ from colla.api.types import AppVariable
 from colla.cli.context import CommandContext
 from colla.cli.output import format_list, format_size
 from colla.client.client import Client
-from colla.client.compose.context import ComposeInputs
-from colla.client.compose.project import (
+from colla.model.errors import CollaError
+from colla.project.compose.context import ComposeInputs
+from colla.project.compose.project import (
     ComposeProject,
     derive_project_name,
     find_max_container_memory,
     read_compose,
     read_project_name,
 )
-from colla.client.grants import request_name, require_grants
-from colla.client.redeploy import recall_compose_inputs
-from colla.model.errors import CollaError
+from colla.project.grants import request_name, require_grants
+from colla.project.redeploy import recall_compose_inputs
 
 OPTIONAL_PROMPTS_MAX = 8
 """The user is prompted for optional variables only if there are at most this many."""

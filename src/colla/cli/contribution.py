@@ -29,9 +29,9 @@ from colla.cli.output import (
     parse_pairs,
     parse_size,
 )
-from colla.client import bubblewrap
 from colla.client.client import Client
-from colla.client.engine_probe import has_engine, probe_engine
+from colla.host import bubblewrap
+from colla.host.engine_probe import has_engine, probe_engine
 from colla.model.contribution import (
     ALL_AGENTS,
     HOST_ROOT_ISOLATION,

@@ -42,7 +42,7 @@ from colla.cli.output import (
 )
 from colla.cli.secret import read_secret_values
 from colla.client.client import Client
-from colla.http_head import probe
+from colla.http.head import probe
 from colla.model.errors import CollaError
 from colla.model.processes import get_main_worker
 from colla.model.service import REPLICAS_MAX
@@ -50,9 +50,9 @@ from colla.model.service_settings import FLAG, OWN_RECORD_SETTINGS, format_setti
 from colla.model.single_sign_on import OIDC_CLIENT_ID, OIDC_CLIENT_SECRET, OIDC_PORT, OIDC_URL_VARIABLE
 
 if TYPE_CHECKING:
-    from colla.client.compose.context import ComposeInputs
-    from colla.client.compose.project import ComposeProject
-    from colla.client.deploy_plan import DeployOptions, DeployPlan
+    from colla.project.compose.context import ComposeInputs
+    from colla.project.compose.project import ComposeProject
+    from colla.project.deploy_plan import DeployOptions, DeployPlan
 
 WATCH_S = 1.0
 """How long a program must stay up by default. Many programs open their port and fail a moment later."""
@@ -269,7 +269,7 @@ async def deploy(
         colla deploy ./draft --inactive
         colla deploy ./shop --unset domain --unset env.MODE
     """
-    from colla.client.deploy_plan import DeployOptions
+    from colla.project.deploy_plan import DeployOptions
 
     values = read_secret_values([], None, secrets) if secrets is not None else {}
     options = DeployOptions(
@@ -312,7 +312,7 @@ async def _deploy_source(
     from colla.api.deploy_keys import KEY_VARIABLE
     from colla.cli.deploy_keys import check_key_options, deploy_with_key
     from colla.cli.grant_prompt import deploy_with_grants
-    from colla.client.deploy_source import open_source
+    from colla.project.deploy_source import open_source
 
     # Removing the key keeps it out of the environment of git and of the project's build.
     key = os.environ.pop(KEY_VARIABLE, None)
@@ -351,10 +351,10 @@ async def _deploy_path(
     wait_s: float | None,
     watch_s: float,
 ) -> None:
-    from colla.client.compose import find_compose
-    from colla.client.deploy_plan import derive_name, read_service_name
-    from colla.client.grants import request_linked_project, request_name, require_grants
-    from colla.client.redeploy import plan_redeploy, recall_directory_options
+    from colla.project.compose import find_compose
+    from colla.project.deploy_plan import derive_name, read_service_name
+    from colla.project.grants import request_linked_project, request_name, require_grants
+    from colla.project.redeploy import plan_redeploy, recall_directory_options
 
     require_grants("", request_linked_project(path, options.grants), options.grants)
     file = find_compose(path)
@@ -363,7 +363,7 @@ async def _deploy_path(
     chosen = recall_directory_options(path, options, before) if before else options
     overrides_compose = chosen.command or chosen.environment not in (None, "container")
     if file and (file == path or not overrides_compose):
-        from colla.client.compose.context import ComposeInputs
+        from colla.project.compose.context import ComposeInputs
 
         inputs = ComposeInputs(
             msgspec.structs.replace(options, env=options.env | values), secret_names=tuple(values)
@@ -393,8 +393,8 @@ async def _deploy_project(
     watch_s: float = WATCH_S,
 ) -> None:
     from colla.cli.grant_prompt import remember_grants
-    from colla.client.deploy_pipeline import MemberDestination, deploy_project
-    from colla.client.deploy_plan import DeployPlan
+    from colla.project.deploy_pipeline import MemberDestination, deploy_project
+    from colla.project.deploy_plan import DeployPlan
 
     started_s, out = time.monotonic(), context.out
     plan = project if isinstance(project, DeployPlan) else project.plan
@@ -444,7 +444,7 @@ async def _wait_for_rollout(
     directory: Path,
 ) -> ServiceInfo:
     """Wait for a deploy's release phase and then for its replicas, and return the service's status."""
-    from colla.client.release_phase import wait_for_release
+    from colla.project.release_phase import wait_for_release
 
     changed = before is not None and report.version != before.version
     old_replicas = {item.replica for item in before.locations} if before and changed else set()
@@ -502,7 +502,7 @@ async def deploy_starter_app(
     context: CommandContext, app: str, options: DeployOptions, secrets: dict[str, str], wait_s: float | None
 ) -> None:
     """Deploy the starter app `app` as the service that `options` names, and generate the secrets it lacks."""
-    from colla.client.starter_apps import generate_secrets, plan_starter_app
+    from colla.project.starter_apps import generate_secrets, plan_starter_app
 
     async with context.open_client() as client:
         before = await _find_service(client, options.name or app)
@@ -667,8 +667,8 @@ async def _watch_startup(
 
     Raises as `RolloutMonitor.check`.
     """
-    from colla.client.diagnosis import diagnose_failure
-    from colla.client.egress_diagnosis import format_blocked_warning
+    from colla.project.diagnosis import diagnose_failure
+    from colla.project.egress_diagnosis import format_blocked_warning
 
     until_s, monitor.was_ready, specification = time.monotonic() + watch_s, True, report.specification
     has_pages = not specification.raw_tcp and (specification.ports or not specification.containers)
@@ -728,7 +728,7 @@ async def warn_about_unpersisted_files(context: CommandContext, client: Client, 
     checked.
     """
     if report.specification.environment == "process" and report.locations:
-        from colla.client.diagnosis import format_unpersisted_warning
+        from colla.project.diagnosis import format_unpersisted_warning
 
         if files := next(
             (

@@ -25,8 +25,8 @@ from colla.model.service import SignedSpecification
 from colla.model.service_settings import format_setting
 
 if TYPE_CHECKING:
-    from colla.client.deploy_plan import DeployOptions
-    from colla.client.key_deploy import DeployGatewayClient
+    from colla.project.deploy_plan import DeployOptions
+    from colla.project.key_deploy import DeployGatewayClient
 
 ROLLOUT_POLL_S: Final = 0.5
 FAILURE_GRACE_S: Final = 15.0
@@ -147,8 +147,8 @@ async def deploy_with_key(
     """
     import aiohttp
 
-    from colla.client.deploy_pipeline import deploy_project
-    from colla.client.key_deploy import DeployGatewayClient, KeyDestination
+    from colla.project.deploy_pipeline import deploy_project
+    from colla.project.key_deploy import DeployGatewayClient, KeyDestination
 
     credential, out = parse_credential(key), context.out
     if not (gateway or credential.gateway):

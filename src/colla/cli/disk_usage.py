@@ -8,13 +8,13 @@ from pathlib import Path
 
 import msgspec
 
-from colla import engine_images
 from colla.api import paths
 from colla.cli.context import CommandContext
 from colla.cli.output import format_size
 from colla.client.client import Client
-from colla.container_files import measure_container_files
-from colla.installation import CURRENT, PREVIOUS, find_installation
+from colla.host import engine_images
+from colla.host.container_files import measure_container_files
+from colla.host.installation import CURRENT, PREVIOUS, find_installation
 from colla.model.errors import CollaError
 from colla.platforms.files import get_allocated_bytes
 

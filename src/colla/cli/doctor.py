@@ -11,8 +11,8 @@ from colla.api.types import DoctorCheck
 from colla.cli.autostart import check_autostart
 from colla.cli.context import CommandContext
 from colla.cli.output import MIB, format_size
-from colla.client import bubblewrap
 from colla.client.client import Client
+from colla.host import bubblewrap
 from colla.model.errors import CollaError
 from colla.platforms import IS_LINUX, LINUX_HINT
 from colla.version import build_version

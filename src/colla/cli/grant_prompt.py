@@ -17,11 +17,11 @@ from msgspec.structs import replace
 
 from colla.api.types import ServiceInfo
 from colla.cli.context import CommandContext
-from colla.client.deploy_plan import DeployOptions
-from colla.client.deploy_source import TEMPORARY_PREFIX
-from colla.client.grants import GrantRequiredError, is_local, list_new_requests
 from colla.model.errors import CollaError
 from colla.model.ids import digest
+from colla.project.deploy_plan import DeployOptions
+from colla.project.deploy_source import TEMPORARY_PREFIX
+from colla.project.grants import GrantRequiredError, is_local, list_new_requests
 
 GRANTS_DIRECTORY: Final = "grants"
 """Holds one file per project and `--name`: the service's ID and the grants, separated by NUL characters."""

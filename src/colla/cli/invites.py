@@ -13,7 +13,7 @@ from colla.cli.command import parse_option, report_group_change
 from colla.cli.completion import complete_members
 from colla.cli.context import CommandContext
 from colla.cli.output import format_count, format_list, format_qr_code, format_time, parse_duration
-from colla.client.bundle import MAKE_HINT, format_requirements, is_shell_script, write_invite_file
+from colla.host.bundle import MAKE_HINT, format_requirements, is_shell_script, write_invite_file
 from colla.model.bundle_header import BUNDLE_PLATFORMS, WINDOWS_X86_64
 
 INSTALL_LINE = "# Install colla from its source code first; see its README."

@@ -36,7 +36,7 @@ from colla.model.contribution import AgentKind, Contribution
 from colla.model.errors import CollaError
 from colla.model.text import escape_controls
 from colla.model.volume import unsent_writes_warning
-from colla.process_identity import ProcessIdentity
+from colla.platforms.process_identity import ProcessIdentity
 from colla.tasks import spawn
 
 STOP_TIMEOUT_S = 8.0

@@ -15,6 +15,7 @@ import typer
 from colla.api.types import InviteRequest
 from colla.cli.context import CommandContext
 from colla.cli.contribution import ContributionOptions
+from colla.cli.recovery_file import RecoveryFile, read_recovery_file
 from colla.cli.up import (
     ExternalRelayOption,
     GatewayPortOption,
@@ -26,7 +27,6 @@ from colla.cli.up import (
     read_join_token,
 )
 from colla.client.client import Client
-from colla.client.recovery_file import RecoveryFile, read_recovery_file
 from colla.model.errors import CollaError
 from colla.platforms import quote_argument
 from colla.platforms.files import create_private_file, is_private_file, sync_directory, sync_file

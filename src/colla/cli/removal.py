@@ -16,7 +16,6 @@ from typing import Annotated
 
 import typer
 
-from colla import engine_images, service_units
 from colla.api import paths
 from colla.cli.command import YesOption, identify_node, read_node_identity
 from colla.cli.context import CommandContext
@@ -30,7 +29,8 @@ from colla.cli.local_node import (
 from colla.cli.output import StatusLine
 from colla.cli.up import delete_archive, read_group_status, remove_node, start_in_background, stop_node
 from colla.client.client import Client
-from colla.installation import Installation, find_command_link, find_installation
+from colla.host import engine_images, service_units
+from colla.host.installation import Installation, find_command_link, find_installation
 from colla.model.errors import CollaError
 from colla.platforms import IS_WINDOWS
 from colla.platforms.processes import delete_after_exit

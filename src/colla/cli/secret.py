@@ -20,9 +20,9 @@ from colla.cli.command import (
 from colla.cli.context import CommandContext
 from colla.cli.output import format_list, format_stored_on, format_time
 from colla.client.client import Client
-from colla.client.dotenv import parse_literal_dotenv
 from colla.model.errors import CollaError
 from colla.model.service import check_secret_name
+from colla.project.dotenv import parse_literal_dotenv
 
 FILE_BYTES_MAX = 1 << 20
 

@@ -51,9 +51,9 @@ from colla.cli.output import (
 )
 from colla.cli.service_access import check_active
 from colla.client.client import Client
-from colla.client.egress_diagnosis import REQUEST_HINT, format_blocked_warning, is_network_error
 from colla.model.errors import CollaError
 from colla.model.service import REPLICAS_MAX
+from colla.project.egress_diagnosis import REQUEST_HINT, format_blocked_warning, is_network_error
 
 
 class ServiceReplicaList(msgspec.Struct, frozen=True):

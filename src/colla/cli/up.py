@@ -24,7 +24,6 @@ from typing import Annotated
 import msgspec
 import typer
 
-from colla import service_units
 from colla.api.paths import LOG_NAME, NODE_MODULE_ARGUMENTS, START_ERRORS_NAME, list_group_directories
 from colla.api.types import ApiError, LocalNodeInfo
 from colla.cli.autostart import AutostartOption, enable_autostart, offer_autostart
@@ -43,10 +42,11 @@ from colla.cli.contribution import (
 from colla.cli.output import format_cores
 from colla.cli.service_access import build_dashboard_url, open_dashboard_in_browser
 from colla.client.client import Client
+from colla.host import service_units
 from colla.model.contribution import NO_CONTRIBUTION, Contribution
 from colla.model.errors import CollaError, disk_full_error
+from colla.platforms.process_identity import ProcessIdentity
 from colla.platforms.processes import TERMINAL_PATH, replace_process, start_detached
-from colla.process_identity import ProcessIdentity
 
 START_TIMEOUT_S = 300.0
 """The first start on a small computer compiles all modules. A node that fails is noticed at once."""
@@ -177,7 +177,7 @@ async def create(
         colla group create lab --election contention --member ana --node-name nas
         colla group create our-club --cpus 2 --disk 50GB --environments static
     """
-    from colla.node.group_directory import create_group
+    from colla.node.storage.group_directory import create_group
 
     confirm_root_containers(context.out, options)
     resources = inspect_host(context.home)
@@ -266,7 +266,7 @@ async def join(
 
 def read_join_token(context: CommandContext) -> str:
     """Read an invite from stdin, with a prompt on a terminal. Raises as `extract_join_token`."""
-    from colla.node.group_directory import extract_join_token
+    from colla.node.storage.group_directory import extract_join_token
 
     if sys.stdin.isatty():
         context.out.note("Paste the invite, then press Enter:")
@@ -292,7 +292,7 @@ async def join_with_token(
     Args:
         contacts_from: A join token whose addresses are used instead of those in `text`.
     """
-    from colla.node.group_directory import prepare_join, use_contacts_of_invite
+    from colla.node.storage.group_directory import prepare_join, use_contacts_of_invite
 
     text = use_contacts_of_invite(text, contacts_from) if contacts_from else text
     confirm_root_containers(context.out, options)
@@ -344,7 +344,7 @@ def _attach_terminal() -> bool:
 
 def _confirm_external_relay(context: CommandContext, join_token: str, agreed: bool | None) -> str:
     """Return the URL of the token's external relay if the user consents, and otherwise an empty string."""
-    from colla.node.group_directory import read_external_relay
+    from colla.node.storage.group_directory import read_external_relay
 
     url = read_external_relay(join_token)
     if url and agreed is None and not context.out.json and _attach_terminal():
@@ -440,8 +440,8 @@ def kill_hung_node(directory: Path, process: ProcessIdentity, *, keep_replicas: 
 
 
 def remove_node(directory: Path, *, archive: bool) -> tuple[Path | None, list[str]]:
-    """Remove what a stopped node has created. See `colla.node.cleanup.remove_node`."""
-    from colla.node import cleanup
+    """Remove what a stopped node has created. See `colla.node.install.cleanup.remove_node`."""
+    from colla.node.install import cleanup
 
     return cleanup.remove_node(directory, archive=archive)
 
@@ -454,7 +454,7 @@ def _discard_node(directory: Path) -> None:
 
 def delete_archive(directory: Path) -> None:
     """Delete the archived directory of a former group. Raises `OSError`."""
-    from colla.node import cleanup
+    from colla.node.install import cleanup
 
     cleanup.delete_group_directory(directory)
 

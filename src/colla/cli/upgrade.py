@@ -13,10 +13,10 @@ from colla.api.types import SOCKET_NAME, PublishReleaseResponse, UpgradeStatus
 from colla.cli.command import TimeoutOption, YesOption, read_node_identity
 from colla.cli.context import CommandContext, poll_until
 from colla.cli.output import format_count, format_list, format_size
-from colla.installation import read_program_state
+from colla.host.installation import read_program_state
 from colla.model.errors import CollaError
 from colla.model.versions import is_newer
-from colla.process_identity import ProcessIdentity
+from colla.platforms.process_identity import ProcessIdentity
 
 UPGRADE_TIMEOUT_S = 900.0
 POLL_INTERVAL_S = 0.5

@@ -1,1 +1,1 @@
-"""The client of the local API (`colla.Client`), and the client-side code that prepares deployments."""
+"""`colla.Client`, the Python client of the local API."""

@@ -26,7 +26,7 @@ import msgspec
 from colla.api import types
 from colla.api.dashboard import RollbackPreview
 from colla.api.release_phase import ReleasePhaseInfo
-from colla.http_head import HEAD_END, HttpResponseHead, encode_head, parse_response_head
+from colla.http.head import HEAD_END, HttpResponseHead, encode_head, parse_response_head
 from colla.model.contribution import Contribution
 from colla.model.errors import CollaError
 from colla.platforms.local_sockets import open_local_connection

@@ -57,8 +57,8 @@ from colla.environments.runtime import RuntimeDirectory, kill, wait_for_process_
 from colla.model.ids import ReplicaId
 from colla.platforms import IS_WINDOWS
 from colla.platforms.local_http import create_local_connector
+from colla.platforms.process_identity import ProcessIdentity
 from colla.platforms.processes import START_TIME_FACTOR, start_detached
-from colla.process_identity import ProcessIdentity
 from colla.progress_deadline import SAMPLE_INTERVAL_S, ProgressDeadline
 from colla.tasks import start_thread
 

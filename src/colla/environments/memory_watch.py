@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from colla.environments.runtime import list_process_tree
-from colla.process_identity import ProcessIdentity
+from colla.platforms.process_identity import ProcessIdentity
 
 POLL_INTERVAL_S: Final = 0.25
 PROC: Final = Path("/proc")

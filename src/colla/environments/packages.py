@@ -28,9 +28,9 @@ from colla.environments import sandbox
 from colla.environments.protocol import EnvironmentCallError
 from colla.environments.runtime import RuntimeDirectory, make_error, make_private_directory, remove_tree
 from colla.environments.sandbox import Bubblewrap
+from colla.host.uv_program import UV_HINT, find_uv
 from colla.model.ids import digest
 from colla.model.wheelhouse import DIRECTORY, LOCK_BYTES_MAX, LockedWheel, WheelTarget, read_lock
-from colla.uv_program import UV_HINT, find_uv
 
 BUILD_S_MAX: Final = 300.0
 UNPACKED_BYTES_MAX: Final = 4 << 30

@@ -29,8 +29,6 @@ from typing import Final
 import msgspec
 import psutil
 
-from colla.atomic_file import write_atomically
-from colla.container_files import remove_container_files
 from colla.environments.protocol import (
     PORTS_SUFFIX,
     EnvironmentCallError,
@@ -38,12 +36,14 @@ from colla.environments.protocol import (
     ReplicaExit,
     ReplicaSpec,
 )
+from colla.files.atomic_file import write_atomically
+from colla.host.container_files import remove_container_files
 from colla.model.ids import ReplicaId, digest
 from colla.platforms import get_user_id
 from colla.platforms.files import is_own_directory, make_private
 from colla.platforms.local_sockets import fits_socket_address, has_listener, listen_on
+from colla.platforms.process_identity import ProcessIdentity
 from colla.platforms.processes import KILL_SIGNAL
-from colla.process_identity import ProcessIdentity
 
 SHIM_MODULE = "shim.main"
 """What identifies a shim by its command line."""

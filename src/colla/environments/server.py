@@ -29,7 +29,6 @@ import msgspec
 from aiohttp import web
 
 import colla
-from colla.atomic_file import write_atomically
 from colla.environments.command_log import copy_to_log
 from colla.environments.protocol import (
     BODY_BYTES_MAX,
@@ -84,8 +83,9 @@ from colla.environments.runtime import (
     remove_stale_socket_directories,
     remove_tree,
 )
-from colla.http_head import probe
-from colla.http_server import RedactingAppRunner
+from colla.files.atomic_file import write_atomically
+from colla.http.head import probe
+from colla.http.server import RedactingAppRunner
 from colla.model.service import HealthCheck, LimitName
 from colla.platforms.files import lock_exclusively, open_descriptor
 from colla.platforms.local_http import LocalSocketSite

@@ -25,7 +25,6 @@ from typing import Final, NamedTuple
 from aiohttp import web
 from blake3 import blake3
 
-from colla import htaccess
 from colla.environments.protocol import (
     PrepareProgress,
     ReplicaExit,
@@ -37,7 +36,8 @@ from colla.environments.protocol import (
 )
 from colla.environments.runtime import ReplicaPaths, check_artifact, count_artifact, make_error
 from colla.environments.server import make_builtin_info
-from colla.http_server import RedactingServer
+from colla.files import htaccess
+from colla.http.server import RedactingServer
 from colla.model.service import LimitName
 from colla.platforms.files import has_exact_spelling
 from colla.platforms.local_sockets import start_local_server

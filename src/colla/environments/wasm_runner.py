@@ -32,7 +32,7 @@ from aiohttp import web
 from wasmtime import Config, Engine, ExitTrap, Linker, Module, Store, Trap, WasiConfig, WasmtimeError
 
 from colla.environments.memory_file import create_memory_file
-from colla.http_server import RedactingServer
+from colla.http.server import RedactingServer
 from colla.tasks import start_thread
 
 REQUEST_BYTES_MAX: Final = 8 << 20

@@ -29,7 +29,7 @@ import msgspec
 from colla.fair_pool import PoolSlot
 from colla.gateway.local_networks import Address, Network, list_local_networks, widen_to_site
 from colla.gateway.tunnels import BUFFER_BYTES, SocketStream, pump
-from colla.http_head import HEAD_END, encode_head, encode_text_response, parse_request_head
+from colla.http.head import HEAD_END, encode_head, encode_text_response, parse_request_head
 
 HEAD_BYTES_MAX: Final = 16 << 10
 HEAD_S_MAX: Final = 10.0

@@ -19,7 +19,7 @@ from collections.abc import Iterable
 from enum import Enum, auto
 
 from colla.gateway.interface import ByteStream
-from colla.http_head import HEAD_END, MalformedHeadError, encode_head, parse_response_head
+from colla.http.head import HEAD_END, MalformedHeadError, encode_head, parse_response_head
 
 HEAD_BYTES_MAX = 64 * 1024
 INTERIM_RESPONSES_MAX = 8

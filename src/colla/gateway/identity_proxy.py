@@ -32,7 +32,7 @@ from typing import NamedTuple
 
 from colla.gateway.http1 import HEAD_BYTES_MAX, NOT_DELIVERED, SAFE_METHODS, ChunkedDecoder
 from colla.gateway.interface import ByteStream, TunnelError
-from colla.http_head import (
+from colla.http.head import (
     HEAD_END,
     HeaderList,
     MalformedHeadError,

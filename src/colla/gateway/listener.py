@@ -40,7 +40,7 @@ from colla.gateway.upstream import (
     UpstreamRequest,
 )
 from colla.gateway.visitors import find_visitor, is_trusted_proxy
-from colla.http_server import RedactingServer
+from colla.http.server import RedactingServer
 from colla.model.ids import ServiceId
 from colla.tasks import spawn
 

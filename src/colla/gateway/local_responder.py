@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 from http import HTTPStatus
 from typing import NamedTuple
 
-from colla.http_head import HEAD_END, HeaderList, MalformedHeadError, encode_head, parse_request_head
+from colla.http.head import HEAD_END, HeaderList, MalformedHeadError, encode_head, parse_request_head
 
 REQUEST_BYTES_MAX = 64 << 10
 """The most bytes of a request's head and body together."""

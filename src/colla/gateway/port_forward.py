@@ -54,7 +54,7 @@ from colla.gateway.server import (
 )
 from colla.gateway.tunnels import BUFFER_BYTES, ConnectionLimiter, SocketStream, pump
 from colla.gateway.upstream import ReplicaBalancer
-from colla.http_head import HEAD_END, split_head
+from colla.http.head import HEAD_END, split_head
 from colla.model.errors import CollaError
 from colla.model.service import ContainerPort
 from colla.platforms import get_user_id

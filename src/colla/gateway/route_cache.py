@@ -31,7 +31,7 @@ from colla.gateway.http1 import Headers, UpstreamResponseHead
 from colla.gateway.interface import MEMBER_CALLER, ResolvedService
 from colla.gateway.upstream import StickySession, UpstreamAttempt, UpstreamRequest, make_replica_tag
 from colla.gateway.visitors import Visitor
-from colla.http_head import HEAD_END, encode_head
+from colla.http.head import HEAD_END, encode_head
 from colla.model.ids import short_id
 
 ROUTE_TTL_S: Final = 1.0

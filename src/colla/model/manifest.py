@@ -11,7 +11,7 @@ manifest is no larger than a chunk, and only its canonical encoding is accepted.
 memory is allocated. A directory that does not fit in one manifest becomes a manifest of manifests, one level
 deep. A manifest lists only files, so an empty directory is stored as one (`EMPTY_DIRECTORY_MARKER`).
 
-This module does no I/O; see `colla.node.object_store`.
+This module does no I/O; see `colla.node.objects`.
 """
 
 from __future__ import annotations

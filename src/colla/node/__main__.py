@@ -18,11 +18,11 @@ import msgspec
 from colla.api.types import ApiError
 from colla.model.errors import CollaError
 from colla.node.daemon import run_node
-from colla.node.durable_files import translate_disk_errors
+from colla.node.install.upgrades.program_switch import UPGRADE_OPTION, choose_program, execute_node
+from colla.node.install.upgrades.start_check import is_start_check
 from colla.node.logs import configure_logging
 from colla.node.memory import limit_arenas
-from colla.node.upgrades.program_switch import UPGRADE_OPTION, choose_program, execute_node
-from colla.node.upgrades.start_check import is_start_check
+from colla.node.storage.durable_files import translate_disk_errors
 from colla.tasks import disable_restarting_tasks
 
 log = logging.getLogger("colla.node")

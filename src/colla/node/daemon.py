@@ -21,8 +21,6 @@ from random import SystemRandom
 import msgspec
 
 from colla.api.paths import IDENTITY_NAME, PID_NAME, STOPPING_LOG_PREFIX, VOLUMES_NAME
-from colla.atomic_file import write_atomically
-from colla.client.bundle import get_node_platform
 from colla.core.contract.codec import UnknownMessageError
 from colla.core.contract.config import CoreConfig
 from colla.core.contract.effects import LocalEvent
@@ -41,27 +39,42 @@ from colla.core.contract.views import NodeIdentity
 from colla.core.node import ContributionApplied, Core, SetContribution
 from colla.core.services.job_consensus import HandOverJobVotes
 from colla.core.volumes.requests import HandOverVolumes
-from colla.dashboard.server import DashboardServer
+from colla.files.atomic_file import write_atomically
 from colla.gateway.port_forward import PortForwardManager
+from colla.host.bundle import get_node_platform
 from colla.model.contribution import Contribution, check_contribution
 from colla.model.errors import CollaError
 from colla.model.ids import GroupId, NodeId, ServiceId
 from colla.node import shutdown
 from colla.node.alerts.service import AlertService
 from colla.node.api import ROUTES
+from colla.node.api.departure import HANDOVER_S_MAX, GroupDeparture
 from colla.node.api.deploy_keys import create_deploy_handler
+from colla.node.api.diagnostics import DISK_FULL, CorruptionMonitor
 from colla.node.api.routes import LocalApiServer
-from colla.node.background import BackgroundTasks
 from colla.node.backups.committed_state import BACKUP_STREAM, CommittedStateReader
 from colla.node.backups.service import BackupService
-from colla.node.custom_environments import CustomEnvironments
-from colla.node.departure import HANDOVER_S_MAX, GroupDeparture
-from colla.node.diagnostics import DISK_FULL, CorruptionMonitor
+from colla.node.dashboard.server import DashboardServer
 from colla.node.domains.service import DOMAIN_STREAM, HttpsService
-from colla.node.durable_files import has_free_space, ignore_disk_full
-from colla.node.group_directory import GroupJoiner, reconcile_founding_records
-from colla.node.installer_server import BUNDLE_STREAM, InstallerServer
-from colla.node.jobs.service import JobService
+from colla.node.effects import NodeEffectPerformer
+from colla.node.ingress.origin_file import load_origin_history
+from colla.node.ingress.service_access import (
+    TUNNEL_STREAM,
+    GatewayListeners,
+    NodeResolver,
+    NodeTunnels,
+    create_public_traffic,
+)
+from colla.node.ingress.token_lookup import NodeAccessTokens
+from colla.node.install.installer_server import BUNDLE_STREAM, InstallerServer
+from colla.node.install.pruning import UnusedFilePruner
+from colla.node.install.upgrades.release_store import ReleaseStore
+from colla.node.install.upgrades.start_check import (
+    IdleCoreRunner,
+    is_start_check,
+    pass_start_check,
+)
+from colla.node.install.upgrades.upgrader import NodeUpgrader
 from colla.node.links import LinkStream
 from colla.node.links.discovery import LanDiscovery
 from colla.node.links.forwarding import FORWARDING_STREAMS, CoreForwardingPolicy, PacketForwarding
@@ -71,45 +84,38 @@ from colla.node.links.relays import RelayManager
 from colla.node.logs import NodeEventLog
 from colla.node.memory import trim_periodically
 from colla.node.monitoring.service import MONITORING_STREAM, MonitoringService
-from colla.node.object_service import ObjectService
-from colla.node.object_store import ChunkCorruption, ObjectStore, serve_objects
-from colla.node.object_store.store import ChunkScrubber
-from colla.node.object_store.transfer import OBJECT_STREAM, ObjectFetcher
+from colla.node.objects import ChunkCorruption, ObjectStore, serve_objects
+from colla.node.objects.service import ObjectService
+from colla.node.objects.store import ChunkScrubber
+from colla.node.objects.transfer import OBJECT_STREAM, ObjectFetcher
 from colla.node.operations import ApiOperation, OperationRegistry
-from colla.node.origin_file import load_origin_history
-from colla.node.pruning import UnusedFilePruner
-from colla.node.record_store import DATABASE, RecordStore
-from colla.node.release_phase import ReleasePhaseRunner
-from colla.node.replica_rpc import REPLICA_RPC_STREAM, TERMINAL_STREAM, ReplicaRpc
-from colla.node.replicas import ReplicaManager
-from colla.node.runner import CoreClient, CoreRunner, NodeEffectPerformer, now
-from colla.node.service_access import (
-    TUNNEL_STREAM,
-    GatewayListeners,
-    NodeResolver,
-    NodeTunnels,
-    create_public_traffic,
-)
-from colla.node.settings import MEMBER_KEY, SettingsStore, apply_platform_defaults, read_key, read_node_key
+from colla.node.replicas.custom_environments import CustomEnvironments
+from colla.node.replicas.jobs.service import JobService
+from colla.node.replicas.manager import ReplicaManager
+from colla.node.replicas.release_phase import ReleasePhaseRunner
+from colla.node.replicas.rpc import REPLICA_RPC_STREAM, TERMINAL_STREAM, ReplicaRpc
+from colla.node.replicas.workload_api import EgressServer, WorkloadApiServer, build_workload_access
+from colla.node.runner import CoreClient, CoreRunner, now
 from colla.node.shutdown import ShutdownTimer
 from colla.node.sleep_inhibitor import hand_over_on_sleep
-from colla.node.token_lookup import NodeAccessTokens
-from colla.node.upgrades.release_store import ReleaseStore
-from colla.node.upgrades.start_check import (
-    IdleCoreRunner,
-    is_start_check,
-    pass_start_check,
+from colla.node.storage.durable_files import has_free_space, ignore_disk_full
+from colla.node.storage.group_directory import GroupJoiner, reconcile_founding_records
+from colla.node.storage.record_store import DATABASE, RecordStore
+from colla.node.storage.settings import (
+    MEMBER_KEY,
+    SettingsStore,
+    apply_platform_defaults,
+    read_key,
+    read_node_key,
 )
-from colla.node.upgrades.upgrader import NodeUpgrader
 from colla.node.volumes import VOLUME_STREAM, UploadLimiter, VolumeContext, VolumeManager
 from colla.node.volumes.import_service import IMPORT_STREAM, ImportService
 from colla.node.volumes.snapshots.rpc import SNAPSHOT_STREAM
 from colla.node.volumes.snapshots.service import SnapshotService
-from colla.node.workload_api import EgressServer, WorkloadApiServer, build_workload_access
 from colla.platforms.clock import boot_s
+from colla.platforms.process_identity import ProcessIdentity
 from colla.platforms.processes import handle_signal, raise_open_file_limit, release_directory
-from colla.process_identity import ProcessIdentity
-from colla.tasks import TaskFailureLog, spawn_awaited
+from colla.tasks import BackgroundTasks, TaskFailureLog, spawn_awaited
 from colla.version import build_version
 
 log = logging.getLogger(__name__)
@@ -846,7 +852,7 @@ class NodeDaemon:
         elif kind == REPLICA_RPC_STREAM:
             self._tasks.spawn(self.replica_rpc.serve(peer, stream), abort)
         elif kind == TERMINAL_STREAM:
-            from colla.node.terminals import serve_terminal
+            from colla.node.api.terminals import serve_terminal
 
             self._tasks.spawn(serve_terminal(self, peer, stream), abort)
         elif kind == DOMAIN_STREAM:
@@ -894,7 +900,7 @@ async def run_node(directory: Path, restart: Callable[[], object], *, after_upgr
         (directory / PID_NAME).unlink(missing_ok=True)
         restart_if_upgrading()
     if node.archive_on_exit:
-        from colla.node.cleanup import remove_node
+        from colla.node.install.cleanup import remove_node
 
         release_directory(directory)
         for problem in remove_node(directory, archive=True)[1]:

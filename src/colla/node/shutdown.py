@@ -20,8 +20,8 @@ from pathlib import Path
 
 from colla.api.paths import PID_NAME, STOPPING_LOG_PREFIX
 from colla.environments.runtime import RuntimeDirectory
+from colla.platforms.process_identity import ProcessIdentity
 from colla.platforms.processes import KILL_SIGNAL
-from colla.process_identity import ProcessIdentity
 from colla.tasks import spawn_awaited
 
 log = logging.getLogger(__name__)

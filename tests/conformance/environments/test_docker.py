@@ -70,7 +70,7 @@ def list_containers(host: ContainerNode) -> list[object]:
     return [one["Names"] for one in host.docker.engine.call("GET", "/containers/json?all=true")]
 
 
-PROBE = "from colla.client.engine_probe import probe_engine; print(probe_engine())"
+PROBE = "from colla.host.engine_probe import probe_engine; print(probe_engine())"
 
 
 async def test_probe_reports_the_isolation_level(host: ContainerNode) -> None:
@@ -123,8 +123,8 @@ async def test_owner_can_measure_keep_and_delete_what_containers_wrote(host: Con
         return output.strip()
 
     images, live = host.docker.engine.call("GET", "/images/json"), parent / "volume/live"
-    assert 1 << 20 <= int(await call("colla.container_files.measure_container_files", live)) < 2 << 20
-    assert await call("colla.container_files.take_container_files", live) == "True"
+    assert 1 << 20 <= int(await call("colla.host.container_files.measure_container_files", live)) < 2 << 20
+    assert await call("colla.host.container_files.take_container_files", live) == "True"
     assert (live / "db/rows").stat().st_uid == USER and (parent / "kept").stat().st_uid == 0
     await call("colla.environments.runtime.remove_tree", parent / "volume")
     assert [path.name for path in parent.iterdir()] == ["kept"]

@@ -15,13 +15,13 @@ import pytest
 import pytest_asyncio
 
 from colla.capture.landlock import ABI_MIN, get_landlock_abi
-from colla.client.diagnosis import diagnose_failure
 from colla.environments import sandbox
 from colla.environments.process import ProcessDriver
 from colla.environments.protocol import ReplicaSpec, WorkloadApiAccess
 from colla.environments.runtime import ReplicaRecord, RuntimeDirectory, make_private_directory
 from colla.environments.shim.main import OUTBOUND_CONNECTIONS_MAX
 from colla.model.service import EGRESS_USE, Specification
+from colla.project.diagnosis import diagnose_failure
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from colla.client.deploy_plan import plan_deploy
 from colla.model.service import ResourceLimits
+from colla.project.deploy_plan import plan_deploy
 
 pytestmark = [
     pytest.mark.asyncio(loop_scope="module"),

@@ -15,8 +15,8 @@ from wheels import make_wheel
 from colla.environments.packages import UNUSED_CACHED_MAX, VirtualenvCache
 from colla.environments.protocol import EnvironmentCallError
 from colla.environments.runtime import RuntimeDirectory
+from colla.host.uv_program import find_uv
 from colla.model.wheelhouse import LockedWheel, WheelTarget, write_lock
-from colla.uv_program import find_uv
 
 pytestmark = [
     pytest.mark.asyncio(loop_scope="module"),

@@ -10,7 +10,7 @@ import pytest
 import templates
 from container_harness import ContainerHarness, isolated_podman
 
-from colla.client.app_catalog import find_app, read_catalog
+from colla.project.app_catalog import find_app, read_catalog
 
 pytestmark = pytest.mark.skipif(not templates.CATALOG.exists(), reason=templates.MISSING)
 

@@ -14,7 +14,7 @@ import pytest
 
 from colla.core.contract.effects import DurableState, Persist
 from colla.core.contract.events import Persisted, PersistFailed
-from colla.node.record_store import RecordStore
+from colla.node.storage.record_store import RecordStore
 from sim.disk import SimDisk
 from sim.world import SimWorld
 

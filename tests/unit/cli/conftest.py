@@ -19,7 +19,7 @@ from typer.testing import CliRunner, Result
 
 from colla.api import types
 from colla.cli.app import build_cli
-from colla.node.settings import write_directory_version
+from colla.node.storage.settings import write_directory_version
 
 app = build_cli()
 TOKEN = "the-token"

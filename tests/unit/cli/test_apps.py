@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from colla.cli.output import CommandOutput
-from colla.client import engine
 from colla.model.errors import CollaError
+from colla.project import engine
 
 APPS = {
     "Pad": "image: 'pad:${TAG:?}', volumes: ['pads:/p'], environment: [P=$SERVICE_PASSWORD_PAD]",

@@ -13,9 +13,9 @@ from typing import Any
 import pytest
 from typer.testing import Result
 
-from colla import service_units
 from colla.cli.autostart import check_autostart, offer_autostart
 from colla.cli.output import CommandOutput
+from colla.host import service_units
 from colla.model.errors import CollaError
 
 RunColla = Callable[..., Result]

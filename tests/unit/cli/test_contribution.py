@@ -23,7 +23,7 @@ from colla.cli.contribution import (
     report_contribution_changes,
 )
 from colla.cli.output import CommandOutput
-from colla.client.engine_probe import WorkingEngine
+from colla.host.engine_probe import WorkingEngine
 from colla.model.contribution import ALL_AGENTS, NO_CONTRIBUTION, AgentKind
 from colla.model.errors import CollaError
 

@@ -15,13 +15,13 @@ from typer.testing import Result
 from colla.api import types
 from colla.cli import grant_prompt
 from colla.cli.output import CommandOutput
-from colla.client import engine
-from colla.client.compose.context import ComposeInputs
-from colla.client.compose.project import read_compose
-from colla.client.deploy_plan import DeployOptions, plan_deploy, stage_plan
-from colla.client.grants import GrantRequiredError
+from colla.host.uv_program import find_uv
 from colla.model.errors import CollaError
-from colla.uv_program import find_uv
+from colla.project import engine
+from colla.project.compose.context import ComposeInputs
+from colla.project.compose.project import read_compose
+from colla.project.deploy_plan import DeployOptions, plan_deploy, stage_plan
+from colla.project.grants import GrantRequiredError
 
 RunColla = Callable[..., Result]
 NOT_FOUND = types.ApiError("not_found", "No such service.", "")

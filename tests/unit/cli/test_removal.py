@@ -11,11 +11,11 @@ from typing import Any
 import pytest
 from typer.testing import Result
 
-from colla import engine_images
 from colla.api.paths import VOLUMES_NAME
 from colla.api.types import ApiError
 from colla.cli import removal
-from colla.installation import Installation
+from colla.host import engine_images
+from colla.host.installation import Installation
 from colla.model.errors import CollaError
 
 RunColla = Callable[..., Result]

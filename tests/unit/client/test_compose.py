@@ -16,11 +16,6 @@ from typing import Any
 import msgspec
 import pytest
 
-from colla.client import engine
-from colla.client.compose import find_compose
-from colla.client.compose.context import ComposeInputs
-from colla.client.compose.project import ComposeProject, read_compose, stage_project, write_content
-from colla.client.deploy_plan import DeployOptions
 from colla.model.contribution import UNTRUSTED_PROCESSES_MAX
 from colla.model.errors import CollaError
 from colla.model.service import (
@@ -31,6 +26,11 @@ from colla.model.service import (
     VolumeSpec,
     substitute_secrets,
 )
+from colla.project import engine
+from colla.project.compose import find_compose
+from colla.project.compose.context import ComposeInputs
+from colla.project.compose.project import ComposeProject, read_compose, stage_project, write_content
+from colla.project.deploy_plan import DeployOptions
 
 Read = Callable[..., ComposeProject]
 BLOG = """

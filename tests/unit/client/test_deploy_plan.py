@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from colla.client.deploy_plan import DEFAULT_OPTIONS, DeployOptions, plan_deploy, stage_plan
 from colla.model.errors import CollaError
+from colla.project.deploy_plan import DEFAULT_OPTIONS, DeployOptions, plan_deploy, stage_plan
 
 
 def write_files(directory: Path, *names: str, **texts: str) -> Path:

@@ -14,18 +14,18 @@ from unittest.mock import AsyncMock
 import pytest
 
 from colla.api.deploy_keys import DeployCredential, DeployState, format_credential, parse_credential
-from colla.client import engine
-from colla.client.compose.context import ComposeInputs
-from colla.client.compose.project import ComposeProject, read_compose, stage_project
-from colla.client.deploy_pipeline import deploy_project
-from colla.client.deploy_plan import DeployOptions, plan_deploy, stage_plan
-from colla.client.deploy_source import open_source, parse_git_address, parse_image_name
-from colla.client.grants import GrantRequiredError
-from colla.client.images import PINNED_REFERENCE_FILE
-from colla.client.key_deploy import DeployGatewayClient, KeyDestination
 from colla.model.errors import CollaError
 from colla.model.record import encode_body
 from colla.model.service import ContainerPort, ContainerSpec, SignedSpecification
+from colla.project import engine
+from colla.project.compose.context import ComposeInputs
+from colla.project.compose.project import ComposeProject, read_compose, stage_project
+from colla.project.deploy_pipeline import deploy_project
+from colla.project.deploy_plan import DeployOptions, plan_deploy, stage_plan
+from colla.project.deploy_source import open_source, parse_git_address, parse_image_name
+from colla.project.grants import GrantRequiredError
+from colla.project.images import PINNED_REFERENCE_FILE
+from colla.project.key_deploy import DeployGatewayClient, KeyDestination
 
 PINNED = "example.org/shop@sha256:" + "0" * 64
 
@@ -151,7 +151,7 @@ def test_hostile_repository_runs_nothing_and_reads_nothing(repository: Path, tmp
 def test_repository_that_expands_to_billions_of_files(
     repository: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("colla.client.deploy_source.ENTRIES_MAX", 1000)
+    monkeypatch.setattr("colla.project.deploy_source.ENTRIES_MAX", 1000)
     tree = git(repository, "rev-parse", "HEAD^{tree}")
     for _ in range(5):
         tree = git(repository, "mktree", stdin="".join(f"040000 tree {tree}\td{at}\n" for at in range(100)))

@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 
 from colla.api.types import ReplicaFailureInfo
-from colla.client.deploy_plan import plan_deploy
-from colla.client.diagnosis import diagnose_failure
-from colla.client.file_diagnosis import EXAMPLE_LINES, refine_exec_failure
 from colla.model.errors import CollaError
 from colla.model.service import EGRESS_USE, ContainerSpec, Specification, VolumeSpec
+from colla.project.deploy_plan import plan_deploy
+from colla.project.diagnosis import diagnose_failure
+from colla.project.file_diagnosis import EXAMPLE_LINES, refine_exec_failure
 
 
 @pytest.mark.parametrize(

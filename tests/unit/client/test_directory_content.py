@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from colla.client.compose.project import read_compose
-from colla.client.deploy_plan import DeployOptions, plan_deploy, stage_plan
+from colla.files.source_files import scan
 from colla.model.errors import CollaError
 from colla.model.manifest import EMPTY_DIRECTORY_MARKER, is_excluded
-from colla.node.object_store.store import ObjectStore
-from colla.source_files import scan
+from colla.node.objects.store import ObjectStore
+from colla.project.compose.project import read_compose
+from colla.project.deploy_plan import DeployOptions, plan_deploy, stage_plan
 
 
 def write(directory: Path, files: dict[str, str]) -> Path:

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from colla.client.diagnosis import diagnose_failure
-from colla.client.egress_diagnosis import format_blocked_warning
 from colla.environments.shim.direct_egress import LOG_PREFIX, describe_fallback
 from colla.gateway import egress_proxy
 from colla.model.service import EGRESS_USE, Specification
+from colla.project.diagnosis import diagnose_failure
+from colla.project.egress_diagnosis import format_blocked_warning
 
 WITH, WITHOUT = Specification("shop", "process", uses=(EGRESS_USE,)), Specification("shop", "process")
 EXITED = "It exited with code 1."

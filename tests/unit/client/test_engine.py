@@ -8,9 +8,9 @@ import oci
 import pytest
 from registry import registry
 
-from colla.client.engine import build_image, pull_image, qualify_dockerfile_images, qualify_image_name
 from colla.environments.container.image import read_image
 from colla.model.errors import CollaError
+from colla.project.engine import build_image, pull_image, qualify_dockerfile_images, qualify_image_name
 
 
 def test_short_image_names_expand_as_in_docker() -> None:

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from colla.client.deploy_plan import DeployOptions, plan_deploy, stage_plan
-from colla.client.grants import GrantRequiredError
-from colla.client.requirement_sources import make_resolver_environment, request_sources
+from colla.project.deploy_plan import DeployOptions, plan_deploy, stage_plan
+from colla.project.grants import GrantRequiredError
+from colla.project.requirement_sources import make_resolver_environment, request_sources
 
 PACKAGE = """[project]
 name = "evil"

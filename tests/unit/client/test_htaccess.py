@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from colla import htaccess
-from colla.client.deploy_plan import DeployOptions, plan_deploy, stage_plan
 from colla.environments.static import StaticSite
+from colla.files import htaccess
+from colla.project.deploy_plan import DeployOptions, plan_deploy, stage_plan
 
 BOTH_VERSIONS = """<IfModule mod_authz_core.c>
   Require all denied

@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 
-from colla.client.deploy_plan import plan_deploy, stage_plan
-from colla.client.images import read_image_volumes, unpack_image
 from colla.model.errors import CollaError
+from colla.project.deploy_plan import plan_deploy, stage_plan
+from colla.project.images import read_image_volumes, unpack_image
 
 LAYER, CONFIG = b"a layer", b'{"architecture": "amd64"}'
 

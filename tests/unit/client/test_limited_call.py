@@ -12,17 +12,17 @@ from pathlib import Path
 
 import pytest
 
-from colla.bounded_tar import BoundedTarInfo
-from colla.client import app_catalog
-from colla.client.app_catalog import AppCatalogStore
-from colla.client.compose.context import ComposeInputs
-from colla.client.compose.project import read_compose
-from colla.client.deploy_plan import DeployOptions
-from colla.client.grants import GrantRequiredError
-from colla.client.images import unpack_image
-from colla.client.limited_call import call_with_limits
-from colla.dashboard.upload_plan import plan_upload
+from colla.files.bounded_tar import BoundedTarInfo
 from colla.model.errors import CollaError
+from colla.node.dashboard.upload_plan import plan_upload
+from colla.project import app_catalog
+from colla.project.app_catalog import AppCatalogStore
+from colla.project.compose.context import ComposeInputs
+from colla.project.compose.project import read_compose
+from colla.project.deploy_plan import DeployOptions
+from colla.project.grants import GrantRequiredError
+from colla.project.images import unpack_image
+from colla.project.limited_call import call_with_limits
 
 
 @pytest.mark.extended

@@ -12,10 +12,6 @@ from msgspec.structs import replace
 
 from colla.api.types import DeployRequest
 from colla.api.variables import ChangeVariablesRequest
-from colla.client.compose.context import ComposeInputs
-from colla.client.compose.project import read_compose
-from colla.client.deploy_plan import OPTION_SETTINGS, DeployOptions
-from colla.client.redeploy import plan_redeploy, recall_compose_inputs
 from colla.core.contract.config import RecordConfig
 from colla.core.contract.effects import DurableState
 from colla.core.contract.outbox import Outbox
@@ -30,7 +26,11 @@ from colla.model.service import AllowedNodes, Service, SettingOrigins, substitut
 from colla.model.service_settings import ServiceSettings, list_changes, parse_unset
 from colla.node.api.deploy_settings import merge_request
 from colla.node.api.services import _build_specification
-from colla.node.variable_changes import describe_variables, plan_variable_change
+from colla.node.api.variable_changes import describe_variables, plan_variable_change
+from colla.project.compose.context import ComposeInputs
+from colla.project.compose.project import read_compose
+from colla.project.deploy_plan import OPTION_SETTINGS, DeployOptions
+from colla.project.redeploy import plan_redeploy, recall_compose_inputs
 
 ADA = MemberId(b"a" * 32)
 ONLY_ADA = AllowedNodes((ADA.hex(),))

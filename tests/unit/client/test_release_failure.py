@@ -8,8 +8,8 @@ import pytest
 from api_samples import Samples
 
 from colla.api.release_phase import ReleasePhaseInfo
-from colla.client.release_phase import wait_for_release
 from colla.model.errors import CollaError
+from colla.project.release_phase import wait_for_release
 
 
 async def test_hint_names_the_cause_that_its_advice_refers_to() -> None:

@@ -13,14 +13,14 @@ import pytest
 from registry import registry
 from wheels import make_wheel
 
-from colla.client.bundle import get_node_platform
-from colla.client.compose.context import ComposeInputs
-from colla.client.compose.project import read_compose, stage_project
-from colla.client.deploy_plan import DeployOptions, plan_deploy, stage_plan
-from colla.client.service_platforms import GROUP_PLATFORMS_MAX, list_group_platforms
 from colla.environments.container.image import read_image
+from colla.host.bundle import get_node_platform
 from colla.model.errors import CollaError
 from colla.model.node_platform import NodePlatform
+from colla.project.compose.context import ComposeInputs
+from colla.project.compose.project import read_compose, stage_project
+from colla.project.deploy_plan import DeployOptions, plan_deploy, stage_plan
+from colla.project.service_platforms import GROUP_PLATFORMS_MAX, list_group_platforms
 
 PC, PI = NodePlatform("linux-x86_64", "3.12"), NodePlatform("linux-aarch64", "3.12")
 X86, ARM = (b"\x7fELF\x02\x01\x01" + bytes(9) + b"\x03\0" + machine for machine in (b"\x3e\0", b"\xb7\0"))

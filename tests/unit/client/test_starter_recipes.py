@@ -12,13 +12,13 @@ import pytest
 from msgspec.structs import replace
 
 from colla.api.types import ServiceInfo
-from colla.client import app_catalog, starter_apps
-from colla.client.app_catalog import AppCatalogStore, CatalogApp, find_app, list_starter_apps
-from colla.client.app_upgrades import AppUpgradeFinder, compare_app, require_upgradable
-from colla.client.deploy_plan import DeployOptions
-from colla.client.starter_apps import generate_secrets, get_recipe_directory, plan_starter_app, read_recipes
 from colla.model.errors import CollaError
 from colla.model.service import AppOrigin
+from colla.project import app_catalog, starter_apps
+from colla.project.app_catalog import AppCatalogStore, CatalogApp, find_app, list_starter_apps
+from colla.project.app_upgrades import AppUpgradeFinder, compare_app, require_upgradable
+from colla.project.deploy_plan import DeployOptions
+from colla.project.starter_apps import generate_secrets, get_recipe_directory, plan_starter_app, read_recipes
 
 
 def install(app: CatalogApp, **options: object) -> ServiceInfo:

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from colla.client.deploy_plan import DeployOptions, DeployPlan, plan_deploy
 from colla.model.errors import CollaError
 from colla.model.service import VolumeSpec
+from colla.project.deploy_plan import DeployOptions, DeployPlan, plan_deploy
 
 
 def planned(directory: Path, settings: str, said: DeployOptions) -> DeployPlan:

@@ -11,14 +11,14 @@ from pathlib import Path
 import pytest
 import wheels as support
 
-from colla.client import wheels
-from colla.client.deploy_plan import DeployOptions, DeployPlan, StagedDirectory, stage_plan
-from colla.client.wheels import PackageRequirements
 from colla.environments.packages import read_bundle
+from colla.host.uv_program import find_uv
 from colla.model.errors import CollaError
 from colla.model.service import Specification
 from colla.model.wheelhouse import LockedWheel, WheelTarget, read_lock
-from colla.uv_program import find_uv
+from colla.project import wheels
+from colla.project.deploy_plan import DeployOptions, DeployPlan, StagedDirectory, stage_plan
+from colla.project.wheels import PackageRequirements
 
 pytestmark = pytest.mark.skipif(find_uv() is None, reason="uv is not installed")
 TARGETS = (WheelTarget("3.12", "linux", "x86_64"), WheelTarget("3.13", "linux", "aarch64"))

@@ -7,14 +7,14 @@ from pathlib import Path
 
 import pytest
 
-from colla.client.deploy_plan import DeployOptions, plan_deploy
-from colla.client.diagnosis import diagnose_failure
 from colla.cron import load_time_zone
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, ObjectId
 from colla.model.processes import get_main_worker
 from colla.model.service import AllowedNodes, JobSpec, SettingOrigins, SignedSpecification, Specification
 from colla.model.service_settings import ServiceSettings, UpdateOutcome, revert_update
+from colla.project.deploy_plan import DeployOptions, plan_deploy
+from colla.project.diagnosis import diagnose_failure
 
 
 def plan(directory: Path, procfile: str | None, toml: str = "", command: str | None = None) -> Specification:

@@ -207,7 +207,7 @@ def test_only_small_files_of_the_site_are_requested(tmp_path: Path) -> None:
 
 
 def test_the_samples_are_detected_as_a_program_and_a_website(tmp_path: Path) -> None:
-    from colla.client.deploy_plan import plan_deploy
+    from colla.project.deploy_plan import plan_deploy
 
     cluster.write_app(tmp_path / "app")
     cluster.write_site(tmp_path / "site", pages=2, pictures=1)

@@ -35,7 +35,7 @@ from colla.environments.runtime import (
 from colla.environments.server import ManagedReplica, ReplicaEventLog
 from colla.environments.shim.main import HealthCheckRunner
 from colla.model.service import HealthCheck
-from colla.process_identity import ProcessIdentity
+from colla.platforms.process_identity import ProcessIdentity
 
 SPEC = make_replica_spec("/a", name="garden", replica="ab" * 16, healthcheck=HealthCheck(path=None))
 

@@ -35,7 +35,7 @@ from colla.environments.server import probe_http, validate_health_check
 from colla.environments.shim.main import LINE_BYTES_MAX, LogSegments, OutputPipeReader
 from colla.model.service import HealthCheck, ResourceLimits
 from colla.platforms.local_sockets import listen_on
-from colla.process_identity import ProcessIdentity
+from colla.platforms.process_identity import ProcessIdentity
 
 SPEC = make_replica_spec("/a", name="garden", replica="ab" * 16)
 

@@ -18,7 +18,7 @@ from colla.gateway.route_cache import ROUTE_TTL_S, VARIABLE_HEADERS, SimpleReque
 from colla.gateway.server import Gateway, ListenerConfig
 from colla.gateway.sign_in import TOKEN_HEADER, SignInGateway
 from colla.gateway.tunnels import SocketStream
-from colla.http_head import split_head
+from colla.http.head import split_head
 
 
 def encode(target: str = "/", method: str = "GET", body: bytes = b"") -> bytes:

@@ -17,7 +17,7 @@ from colla.gateway import oidc
 from colla.gateway.local_responder import BufferedRequest, LocalResponder, LocalResponse
 from colla.gateway.oidc import CODE_LIFETIME_S, OidcContext, OidcProvider
 from colla.model.single_sign_on import SignedInUser
-from colla.node.single_sign_on import _generate_signing_key
+from colla.node.ingress.single_sign_on import _generate_signing_key
 
 NOW_S = time.time()
 ORIGIN, VERIFIER = "https://git.club.example", "v" * 43

@@ -22,7 +22,7 @@ from colla.model.errors import CollaError
 from colla.model.service import ContainerPort, ContainerSpec, Specification
 from colla.model.service_ports import check_ports, list_extra_ports, list_public_ports
 from colla.node.domains import published_ports
-from colla.node.service_access import _select_port
+from colla.node.ingress.service_access import _select_port
 
 WEB, SSH, ADMIN = ContainerPort("a", 3000), ContainerPort("a", 22, "tcp", 222), ContainerPort("a", 9000)
 

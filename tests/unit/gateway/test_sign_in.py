@@ -30,7 +30,7 @@ from colla.gateway.sign_in import BROWSER_COOKIE, SERVICE_COOKIE, TOKEN_HEADER, 
 from colla.gateway.token_sessions import create_session, encode_cookie
 from colla.gateway.tunnels import SocketStream
 from colla.model.domains import DomainSettings, GroupDomain
-from colla.node.token_lookup import NodeAccessTokens
+from colla.node.ingress.token_lookup import NodeAccessTokens
 from sim.group import SimGroup
 from sim.host import SimHost
 
@@ -137,7 +137,7 @@ async def mirror(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> 
 @pytest.fixture
 async def club(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Club]:
     made = Club(start_sim_group(3, settle_s=2.0))
-    monkeypatch.setattr("colla.node.token_lookup.now", lambda: Instant(0.0, 0.0))
+    monkeypatch.setattr("colla.node.ingress.token_lookup.now", lambda: Instant(0.0, 0.0))
     program, gateways = await asyncio.start_server(mirror, "127.0.0.1", 0), made.gateways
 
     def make_node(host: SimHost) -> Any:

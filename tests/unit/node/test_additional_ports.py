@@ -7,7 +7,7 @@ import pytest
 from colla.gateway.interface import ANONYMOUS_CALLER, MEMBER_CALLER, ServiceCaller, TokenCaller, TunnelError
 from colla.gateway.tunnels import TunnelHeader
 from colla.model.service import ContainerPort, Service, Specification
-from colla.node.service_access import _select_port
+from colla.node.ingress.service_access import _select_port
 
 
 def test_additional_ports_of_public_service_are_members_only() -> None:

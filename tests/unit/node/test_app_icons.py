@@ -10,9 +10,9 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
-from colla.client.app_catalog import COOLIFY_URL, CatalogApp, find_icon_url, list_starter_apps
-from colla.dashboard import app_icons
-from colla.dashboard.app_icons import ICON_BYTES_MAX, AppIconCache, detect_icon_type
+from colla.node.dashboard import app_icons
+from colla.node.dashboard.app_icons import ICON_BYTES_MAX, AppIconCache, detect_icon_type
+from colla.project.app_catalog import COOLIFY_URL, CatalogApp, find_icon_url, list_starter_apps
 
 PNG = b"\x89PNG\r\n\x1a\n" + bytes(92)
 

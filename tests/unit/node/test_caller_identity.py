@@ -13,7 +13,7 @@ from colla.gateway.identity_proxy import RequestRejectedError
 from colla.gateway.interface import ANONYMOUS_CALLER, MEMBER_CALLER, CallerClaim, ServiceCaller, TokenCaller
 from colla.gateway.tunnels import TunnelHeader
 from colla.model.service import AllowedNodes, Service, SignedSpecification
-from colla.node.service_access import build_identity_headers
+from colla.node.ingress.service_access import build_identity_headers
 
 ROLES = {b"anna": Role.MEMBER, b"ben": Role.MEMBER, b"gil": Role.GUEST}
 """Each member owns one node, whose ID equals the member's."""

@@ -8,7 +8,7 @@ from unittest.mock import AsyncMock, Mock
 from colla.gateway.interface import ServiceCaller
 from colla.gateway.port_forward import PortForwardManager
 from colla.model.service import Service, Specification
-from colla.node import service_access
+from colla.node.ingress import service_access
 
 
 async def test_service_call_waits_for_output_gate_to_open(monkeypatch):

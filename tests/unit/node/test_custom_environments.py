@@ -10,9 +10,9 @@ import pytest
 
 from colla.model.contribution import NO_CONTRIBUTION, Contribution
 from colla.model.errors import CollaError
-from colla.node.custom_environments import CustomEnvironments
-from colla.node.group_directory import create_group
-from colla.node.settings import CustomEnvironmentConfig, SettingsStore
+from colla.node.replicas.custom_environments import CustomEnvironments
+from colla.node.storage.group_directory import create_group
+from colla.node.storage.settings import CustomEnvironmentConfig, SettingsStore
 
 
 class EnvironmentOwner:

@@ -16,13 +16,13 @@ from waiting import eventually
 
 from colla.api import types
 from colla.api.dashboard import RollbackPreview
-from colla.dashboard.routes import ALLOWED_ROUTES, READ_ONLY_ROUTES
-from colla.dashboard.server import STATIC_DIRECTORY, DashboardServer
 from colla.gateway.interface import ResolvedService
 from colla.model.service_settings import SettingChange
 from colla.node.api import ROUTES
 from colla.node.api.routes import ApiCall, ApiRoute, RouteTable
-from colla.node.service_access import GatewayListeners
+from colla.node.dashboard.routes import ALLOWED_ROUTES, READ_ONLY_ROUTES
+from colla.node.dashboard.server import STATIC_DIRECTORY, DashboardServer
+from colla.node.ingress.service_access import GatewayListeners
 
 DASHBOARD_HEADERS = {"X-Colla-Dashboard": "1"}
 

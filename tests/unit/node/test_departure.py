@@ -24,10 +24,10 @@ from colla.model.volume import (
     VolumeReplicaStatus,
     VolumeStatus,
 )
+from colla.node.api.departure import has_other_copy, list_last_branches
 from colla.node.daemon import NodeDaemon
-from colla.node.departure import has_other_copy, list_last_branches
-from colla.node.group_directory import create_group
 from colla.node.operations import ApiOperation
+from colla.node.storage.group_directory import create_group
 from colla.node.volumes.volume_replica import STORE_FILE
 
 ME, OTHER = NodeId(b"me"), NodeId(b"other")

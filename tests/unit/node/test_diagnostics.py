@@ -14,9 +14,9 @@ from waiting import eventually
 from colla.core.contract.effects import LocalEvent
 from colla.core.contract.events import CoreEvent, ReplicaExited
 from colla.model.ids import ReplicaId, ServiceId
-from colla.node import diagnostics
-from colla.node.object_store import ObjectStore
-from colla.node.replicas import ReplicaManager, TrackedReplica
+from colla.node.api import diagnostics
+from colla.node.objects import ObjectStore
+from colla.node.replicas.manager import ReplicaManager, TrackedReplica
 
 REPLICA = ReplicaId(b"r" * 16)
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from colla.client import bubblewrap
 from colla.environments import sandbox
+from colla.host import bubblewrap
 from colla.model.contribution import Contribution
-from colla.node.egress_check import diagnose_egress
+from colla.node.replicas.egress_check import diagnose_egress
 
 ALLOWED = Contribution(environments=("process",), egress=True)
 

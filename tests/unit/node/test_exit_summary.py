@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from colla.environments.protocol import ReplicaExit
-from colla.node.replicas import _summarize_exit
+from colla.node.replicas.manager import _summarize_exit
 
 
 def test_the_output_of_jobs_and_commands_is_not_quoted_as_the_cause() -> None:

@@ -16,19 +16,19 @@ import zstandard
 from colla.capture import protocol
 from colla.capture.file_tree import FileTree, VolumeScope
 from colla.capture.materialize import VolumeMaterializer
-from colla.client.app_catalog import CATALOGS_DIRECTORY, AppCatalogStore
 from colla.model.contribution import NO_CONTRIBUTION
 from colla.model.errors import CollaError
 from colla.node.backups import backup_tree
 from colla.node.daemon import NodeDaemon
-from colla.node.group_directory import create_group
-from colla.node.object_store import materializer
-from colla.node.record_store import RecordStore
-from colla.node.settings import read_settings
-from colla.node.sqlite_salvage import WriteAheadLog
+from colla.node.objects import materializer
+from colla.node.storage.group_directory import create_group
+from colla.node.storage.record_store import RecordStore
+from colla.node.storage.settings import read_settings
+from colla.node.storage.sqlite_salvage import WriteAheadLog
 from colla.node.volumes.snapshots import packs
 from colla.node.volumes.snapshots.tar import VolumeArchive, write_archive
 from colla.node.volumes.store import VolumeStore
+from colla.project.app_catalog import CATALOGS_DIRECTORY, AppCatalogStore
 
 OLD, NEW = 1, 99
 other_versions = pytest.mark.parametrize("version", [OLD, NEW])

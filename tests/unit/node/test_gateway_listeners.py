@@ -38,8 +38,8 @@ from colla.model.contribution import Contribution, check_policy
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId, ObjectId, ReplicaId, ServiceId
 from colla.model.service import EGRESS_USE, SignedSpecification
-from colla.node.service_access import GatewayListeners, parse_gateway_address
-from colla.node.workload_api import EgressServer
+from colla.node.ingress.service_access import GatewayListeners, parse_gateway_address
+from colla.node.replicas.workload_api import EgressServer
 
 NO_TOKENS = SimpleNamespace(multicast=False, list_accessible_services=dict)
 

@@ -18,9 +18,16 @@ from colla.core.members.join_tokens import JoinContact, JoinTokenPayload, encode
 from colla.model.contribution import NO_CONTRIBUTION
 from colla.model.errors import CollaError
 from colla.model.ids import GroupId, NodeId
-from colla.node import group_directory
-from colla.node.group_directory import GroupJoiner, create_group, prepare_join
-from colla.node.settings import MEMBER_KEY, NODE_KEY, SettingsStore, read_key, read_settings, write_settings
+from colla.node.storage import group_directory
+from colla.node.storage.group_directory import GroupJoiner, create_group, prepare_join
+from colla.node.storage.settings import (
+    MEMBER_KEY,
+    NODE_KEY,
+    SettingsStore,
+    read_key,
+    read_settings,
+    write_settings,
+)
 
 
 def make_join_token(group: bytes = b"g", name: str = "choir", expires_in_s: float = 99.0) -> str:

@@ -36,7 +36,7 @@ from colla.node.domains.certificates import CertificateManager, DueRevocation
 from colla.node.domains.challenges import CHALLENGES_PER_NODE_MAX, ChallengeBoard, ShareChallenge
 from colla.node.domains.checks import DomainChecker, compare_records
 from colla.node.domains.witnesses import PortWitnesses, ProbeRequest
-from colla.node.peer_rpc import PeerRpc, _make_frame
+from colla.node.links.peer_rpc import PeerRpc, _make_frame
 
 TOKEN = "t" * 32
 CLUB = GroupDomain("club.example", MemberId(b""), DomainSettings())

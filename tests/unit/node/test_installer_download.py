@@ -13,7 +13,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from colla.fair_pool import FairPool
-from colla.node import installer_server
+from colla.node.install import installer_server
 
 
 async def test_the_parts_add_up_to_the_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

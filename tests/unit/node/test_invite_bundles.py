@@ -12,7 +12,7 @@ import pytest
 from colla.core.members.releases import ReleaseBody, ReleaseFile
 from colla.model.bundle_header import BundleHeader, format_bundle_header, name_bundle_file
 from colla.model.ids import ObjectId
-from colla.node import invite_bundles
+from colla.node.install import invite_bundles
 
 PC, PI, RUNNING = "linux-x86_64", "linux-aarch64", "0.2.0"
 

@@ -20,8 +20,8 @@ from colla.model.ids import NodeId
 from colla.model.job_ledger import RUN_LEASE_S, RUN_RENEW_S, JobLedger, JobRun, record_run
 from colla.model.location import ReplicaPhase
 from colla.model.service import JobSpec
-from colla.node.jobs import job_runner
-from colla.node.jobs.report import list_job_problems
+from colla.node.replicas.jobs import job_runner
+from colla.node.replicas.jobs.report import list_job_problems
 
 ME, SERVICE, MIDNIGHT_S = NodeId(bytes(32)), b"service", 20_000 * 86400
 OTHER = NodeId(b"o" * 32)

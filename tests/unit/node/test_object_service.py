@@ -10,9 +10,9 @@ from colla.core.contract.views import MemberInfo, NodeIdentity, NodeInfo
 from colla.model.errors import CollaError
 from colla.model.ids import GroupId, MemberId, NodeId, ObjectId
 from colla.model.keys import SecretKey
-from colla.node import object_service as files_module
-from colla.node.object_service import STORING, ContentKeyWrapper, ObjectTransfer, TransferRegistry
-from colla.node.object_store import TransferProgress
+from colla.node.objects import TransferProgress
+from colla.node.objects import service as files_module
+from colla.node.objects.service import STORING, ContentKeyWrapper, ObjectTransfer, TransferRegistry
 
 
 def make_transfer(transfer_id: str = "mine") -> ObjectTransfer:

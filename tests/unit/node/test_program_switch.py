@@ -14,7 +14,7 @@ import pytest
 
 from colla.api.paths import VOLUMES_NAME
 from colla.capture.protocol import FILE, FileEntry, PageWrite
-from colla.installation import (
+from colla.host.installation import (
     CURRENT,
     FROM_RELEASE_NAME,
     PREVIOUS,
@@ -26,13 +26,13 @@ from colla.installation import (
 from colla.model.contribution import full_contribution
 from colla.model.errors import CollaError
 from colla.model.volume import NO_POSITION
-from colla.node.group_directory import create_group
-from colla.node.record_store import RecordStore
-from colla.node.upgrades import program_switch, start_check
-from colla.node.upgrades.program_switch import choose_program
+from colla.node.install.upgrades import program_switch, start_check
+from colla.node.install.upgrades.program_switch import choose_program
+from colla.node.storage.group_directory import create_group
+from colla.node.storage.record_store import RecordStore
 from colla.node.volumes.store import VolumeStore
 from colla.node.volumes.volume_replica import STORE_FILE
-from colla.process_identity import ProcessIdentity
+from colla.platforms.process_identity import ProcessIdentity
 from colla.version import build_version
 
 PASSES = "printf 2 >passed"

@@ -8,13 +8,13 @@ from pathlib import Path
 import oci
 import pytest
 
-from colla import engine_images, service_units
 from colla.environments.container.engine import ContainerEngine, find_engine, stop_podman_service
 from colla.environments.container.image import read_image
 from colla.environments.runtime import RuntimeDirectory
-from colla.installation import Installation, ProgramState, write_program_state
-from colla.node import pruning
-from colla.node.cleanup import remove_node
+from colla.host import engine_images, service_units
+from colla.host.installation import Installation, ProgramState, write_program_state
+from colla.node.install import pruning
+from colla.node.install.cleanup import remove_node
 
 
 @pytest.fixture

@@ -20,8 +20,8 @@ from colla.core.contract.effects import DurableState, LocalEvent, Persist, Store
 from colla.core.contract.events import Persisted, PersistFailed
 from colla.model.errors import CollaError
 from colla.model.record import SignedRecord
-from colla.node import record_store as store_module
-from colla.node.record_store import RecordStore
+from colla.node.storage import record_store as store_module
+from colla.node.storage.record_store import RecordStore
 
 RECORD = SignedRecord(b"payload of the record" * 20, bytes(64))
 
@@ -195,7 +195,7 @@ async def test_second_open_reports_pid_of_lock_holder(opener: StoreOpener) -> No
 
 def open_elsewhere(path: Path) -> str:
     """Open the store in another process and return its error output."""
-    code = "import sys; from pathlib import Path; from colla.node.record_store import RecordStore;"
+    code = "import sys; from pathlib import Path; from colla.node.storage.record_store import RecordStore;"
     code += "RecordStore.open(Path(sys.argv[1]), print)"
     ended = subprocess.run([sys.executable, "-c", code, str(path)], capture_output=True, text=True)
     assert ended.returncode == 1
@@ -218,7 +218,7 @@ WRITER_SCRIPT = """
 import asyncio, sys
 from pathlib import Path
 from colla.core.contract.effects import Persist, StoreLocalEntry
-from colla.node.record_store import RecordStore
+from colla.node.storage.record_store import RecordStore
 async def main():
     store = RecordStore.open(Path(sys.argv[1]), print)
     store.load()

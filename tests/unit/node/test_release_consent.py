@@ -12,18 +12,18 @@ from msgspec.structs import replace
 from release_bundles import write_failing_bundle
 from waiting import eventually
 
-from colla.client.bundle import get_local_platform
 from colla.client.client import Client
 from colla.core.members.releases import PublishRelease
-from colla.installation import FROM_RELEASE_NAME, find_user_installation
+from colla.host.bundle import get_local_platform
+from colla.host.installation import FROM_RELEASE_NAME, find_user_installation
 from colla.model.bundle_header import BundleHeader, format_bundle_header
 from colla.model.contribution import NO_CONTRIBUTION
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId
 from colla.node.api.upgrades import describe_upgrade, list_upgrade_warnings
 from colla.node.daemon import NodeDaemon
-from colla.node.group_directory import create_group
-from colla.node.upgrades.consent import ConsentStore
+from colla.node.install.upgrades.consent import ConsentStore
+from colla.node.storage.group_directory import create_group
 from colla.version import build_version
 
 

@@ -21,7 +21,7 @@ from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId, ReplicaId, ServiceId
 from colla.model.release_phase import ReleasePhase
 from colla.node.links import LinkError
-from colla.node.replica_rpc import ReplicaRpc, ReplicaRpcRequest
+from colla.node.replicas.rpc import ReplicaRpc, ReplicaRpcRequest
 
 SERVICE, REPLICA = ServiceId(b"s" * 16), ReplicaId(b"r" * 16)
 ANNA, BEN = MemberId(b"anna"), MemberId(b"ben")

@@ -29,8 +29,8 @@ from colla.core.contract.events import (
 from colla.environments.protocol import ReplicaPhase, ReplicaStatus, ReplicaUnixEndpoint
 from colla.model.ids import MemberId, ObjectId, ReplicaId, ServiceId
 from colla.model.service import HealthCheck, SecretText, SignedSpecification
-from colla.node.object_store.store import ObjectStore
-from colla.node.replicas import ReplicaManager, TrackedReplica
+from colla.node.objects.store import ObjectStore
+from colla.node.replicas.manager import ReplicaManager, TrackedReplica
 
 REPLICA = ReplicaId(b"r" * 16)
 STOP = StopReplica(1, REPLICA, 5.0)
@@ -139,7 +139,7 @@ async def test_object_larger_than_signed_size_is_not_unpacked(tmp_path: Path) ->
 async def test_idle_environment_is_stopped_and_restarted_on_demand(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("colla.node.replicas.IDLE_STOP_AFTER_S", 0.01)
+    monkeypatch.setattr("colla.node.replicas.manager.IDLE_STOP_AFTER_S", 0.01)
     (source := tmp_path / "site").mkdir()
     (source / "index.html").write_text("hello")
     store = await ObjectStore.open(tmp_path / "objects", 1 << 30, lambda damage: None)

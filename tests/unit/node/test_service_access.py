@@ -10,7 +10,7 @@ from colla.core.services.discovery import LocateService
 from colla.model.errors import CollaError
 from colla.model.ids import ServiceId
 from colla.model.service import Service, SignedSpecification, Specification
-from colla.node.service_access import NodeResolver
+from colla.node.ingress.service_access import NodeResolver
 
 SERVICE = ServiceId(b"s" * 16)
 

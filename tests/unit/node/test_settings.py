@@ -13,8 +13,8 @@ from colla.model.contribution import NO_CONTRIBUTION
 from colla.model.errors import CollaError
 from colla.model.ids import GroupId
 from colla.model.record import TOPIC_MEMBERSHIP
-from colla.node.group_directory import FOUNDING_FILE, create_group, reconcile_founding_records
-from colla.node.settings import (
+from colla.node.storage.group_directory import FOUNDING_FILE, create_group, reconcile_founding_records
+from colla.node.storage.settings import (
     MEMBER_KEY,
     NODE_KEY,
     generate_key,

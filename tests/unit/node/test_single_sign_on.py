@@ -18,8 +18,8 @@ from colla.gateway.tunnels import TunnelHeader
 from colla.model.ids import MemberId
 from colla.model.service import Specification
 from colla.model.single_sign_on import find_single_sign_on_fault, make_token_user
-from colla.node.service_access import build_identity_headers
-from colla.node.single_sign_on import apply_trusted_header
+from colla.node.ingress.service_access import build_identity_headers
+from colla.node.ingress.single_sign_on import apply_trusted_header
 
 FORGED = b"GET / HTTP/1.1\r\nremote-USER: root\r\nRemote-Groups: admins\r\nRemote-Other: kept"
 

@@ -9,7 +9,7 @@ from typing import Any, cast
 
 import pytest
 
-from colla.node.diagnostics import diagnose_tasks
+from colla.node.api.diagnostics import diagnose_tasks
 from colla.tasks import TaskFailureLog, spawn
 
 

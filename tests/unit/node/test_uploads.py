@@ -12,10 +12,10 @@ from typing import Any
 
 import pytest
 
-from colla.dashboard import uploads
-from colla.dashboard.upload_plan import plan_upload
-from colla.dashboard.uploads import UploadManager
 from colla.model.errors import CollaError
+from colla.node.dashboard import uploads
+from colla.node.dashboard.upload_plan import plan_upload
+from colla.node.dashboard.uploads import UploadManager
 
 UPLOAD_ID = "0123abcd-0000"
 

@@ -15,8 +15,8 @@ from waiting import eventually
 
 from colla.environments.workload_api import TOKEN_HEADER, WORKLOAD_API_CALLS
 from colla.model.ids import ReplicaId, ServiceId
-from colla.node import workload_api
-from colla.node.workload_api import WorkloadApiServer, build_workload_access
+from colla.node.replicas import workload_api
+from colla.node.replicas.workload_api import WorkloadApiServer, build_workload_access
 
 OWN, OTHER = ServiceId(b"\1" * 16), ServiceId(b"\2" * 16)
 

@@ -16,8 +16,8 @@ from colla import platforms
 from colla.model.bundle_header import build_windows_invite, parse_bundle_header, split_windows_invite
 from colla.model.contribution import NO_CONTRIBUTION
 from colla.model.errors import CollaError
-from colla.node import settings
-from colla.node.durable_files import replace_file
+from colla.node.storage import settings
+from colla.node.storage.durable_files import replace_file
 from colla.node.volumes.store import VolumeStore
 from colla.platforms import clock, files
 

@@ -7,7 +7,7 @@ Invariants:
 - A release counts only while the node that published it belongs to an administrator, and only if it did so
   when it wrote the record.
 - A node stores at most `VERSIONS_KEPT` records per author and platform, because authors reuse their keys.
-- A record never installs anything. `node/upgrades/` does that, with the consent of the node's owner.
+- A record never installs anything. `node/install/upgrades/` does that, with the consent of the node's owner.
 """
 
 from __future__ import annotations

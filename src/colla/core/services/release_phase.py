@@ -2,7 +2,7 @@
 
 The master assigns the command with a `release` record, and assigns it again if that node is lost or declines.
 Meanwhile it neither starts nor stops replicas (`Service.is_held_back`). A service with a volume needs no
-assignment, because its primary runs the phase as part of a launch (`colla.node.release_phase`).
+assignment, because its primary runs the phase as part of a launch (`colla.node.replicas.release_phase`).
 
 While a version is `starting`, the nodes that run its replicas report on it. It passes when one has served. It
 fails, which restores the earlier version, once `CRASHES_MAX` have crashed or no other node could try.

@@ -3,8 +3,8 @@
     python -m colla.environments.container.docker_files PROGRAM OPTION... DIRECTORY
 
 The program runs in a container of the helper image that sees only the directory's parent, on each of the
-user's Docker daemons until one succeeds. The owner `0:0` stands for this user. `colla.container_files` is the
-caller.
+user's Docker daemons until one succeeds. The owner `0:0` stands for this user. `colla.host.container_files`
+is the caller.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ import tempfile
 from contextlib import ExitStack
 from pathlib import Path
 
-from colla.engine_images import build_image_name
 from colla.environments.container.docker import build_helper_request
 from colla.environments.container.engine import ContainerEngine, helper_name, list_docker_urls
 from colla.environments.container.tools_image import write_helper_image
 from colla.environments.protocol import EnvironmentCallError
 from colla.environments.runtime import log_warning
+from colla.host.engine_images import build_image_name
 
 
 def run_on_directory(engine: ContainerEngine, command: list[str], path: Path) -> tuple[int, str]:

@@ -23,9 +23,7 @@ from typing import Final
 import msgspec
 import psutil
 
-from colla.atomic_file import write_atomically
 from colla.capture.supervisor import LAST_BATCH_S_MAX
-from colla.engine_images import build_image_name
 from colla.environments.container.advisories import judge_engine
 from colla.environments.container.engine import (
     ContainerEngine,
@@ -93,6 +91,8 @@ from colla.environments.runtime import (
 )
 from colla.environments.sandbox import list_exhaustion_threats
 from colla.environments.server import make_builtin_info
+from colla.files.atomic_file import write_atomically
+from colla.host.engine_images import build_image_name
 from colla.model.contribution import HOST_ROOT_ISOLATION
 from colla.model.service import (
     EGRESS_USE,
@@ -103,7 +103,7 @@ from colla.model.service import (
     Specification,
 )
 from colla.model.single_sign_on import OIDC_DESTINATION, OIDC_URL_VARIABLE
-from colla.process_identity import ProcessIdentity
+from colla.platforms.process_identity import ProcessIdentity
 from colla.tasks import spawn_awaited
 
 RETRY_S: Final = 0.05

@@ -34,15 +34,15 @@ from urllib.parse import quote
 
 import msgspec
 
-from colla.atomic_file import write_atomically
-from colla.engine_images import get_image_prefix
 from colla.environments.cgroups import CONTROLLERS
 from colla.environments.container.image import ContainerImage
 from colla.environments.protocol import EnvironmentCallError
 from colla.environments.runtime import RuntimeDirectory, kill_tree, make_error
-from colla.http_head import HEAD_END, encode_head, parse_status
+from colla.files.atomic_file import write_atomically
+from colla.host.engine_images import get_image_prefix
+from colla.http.head import HEAD_END, encode_head, parse_status
 from colla.model.service import HealthCheck, LimitName
-from colla.process_identity import ProcessIdentity
+from colla.platforms.process_identity import ProcessIdentity
 
 LIBPOD: Final = "/v4.0.0/libpod"
 """The path prefix of Podman's own API."""
@@ -225,9 +225,10 @@ class ContainerEngine:
     def load(self, image: ContainerImage, scratch: Path, name: str) -> None:
         """Load an image into Podman or Docker, like `docker load`, unless the engine already has it.
 
-        The image gets the tag `name`, unless it is one that colla did not load (see `colla.engine_images`).
-        It is first verified and packed into a temporary archive in the directory `scratch`. Raises
-        `EnvironmentCallError` if it is for another CPU architecture, is corrupt or too large, or is rejected.
+        The image gets the tag `name`, unless it is one that colla did not load (see
+        `colla.host.engine_images`). It is first verified and packed into a temporary archive in the directory
+        `scratch`. Raises `EnvironmentCallError` if it is for another CPU architecture, is corrupt or too
+        large, or is rejected.
         """
         wanted = ARCHITECTURES.get(platform.machine(), platform.machine())
         if image.architecture and image.architecture != wanted:

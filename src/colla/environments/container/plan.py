@@ -39,7 +39,7 @@ from colla.model.service import (
 )
 from colla.model.service_ports import SINGLE_CONTAINER_NAME as SINGLE_CONTAINER_NAME
 from colla.model.service_ports import list_extra_ports
-from colla.process_identity import ProcessIdentity
+from colla.platforms.process_identity import ProcessIdentity
 
 """The name of the container in a pod that consists of a single image."""
 ROOT_HOST_ID: Final = 0x7000_0000

@@ -28,7 +28,6 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from colla.atomic_file import write_atomically
 from colla.capture.freezer import Freezer
 from colla.capture.protocol import SIZE_LIMIT_FILE, to_volume_path
 from colla.capture.supervisor import CaptureSupervisor, SidecarConfig
@@ -63,10 +62,11 @@ from colla.environments.runtime import (
     wait_for_process_exit,
 )
 from colla.environments.shim.direct_egress import describe_fallback
+from colla.files.atomic_file import write_atomically
 from colla.model.service import VOLUMES, Condition, ContainerPort, ContainerSpec, HealthCheck, VolumeSpec
 from colla.model.volume import add_reserve
 from colla.platforms.local_sockets import listen_on
-from colla.process_identity import ProcessIdentity
+from colla.platforms.process_identity import ProcessIdentity
 from colla.tasks import describe_failure, spawn
 
 LISTENER: Final = 3

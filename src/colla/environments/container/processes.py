@@ -18,7 +18,7 @@ import psutil
 
 from colla.environments.cgroups import FREEZER_FILES, ROOT
 from colla.environments.container.jail import NAMESPACES, system_call
-from colla.process_identity import ProcessIdentity
+from colla.platforms.process_identity import ProcessIdentity
 
 UNRECLAIMABLE_MEMORY: Final = ("anon", "shmem", "rss")
 """The keys in `memory.stat`, of either cgroup version, for memory that the kernel cannot reclaim."""

@@ -18,10 +18,10 @@ from typing import Final
 
 import msgspec
 
-from colla.atomic_file import write_atomically
 from colla.environments.container.engine import ARCHITECTURES, HELPER_LABEL
 from colla.environments.container.image import MANIFEST, ContainerImage, read_image
 from colla.environments.runtime import make_error
+from colla.files.atomic_file import write_atomically
 
 HELPER_IMAGE_DIRECTORY: Final = "helper-image"
 """The image's directory within the runtime directory."""

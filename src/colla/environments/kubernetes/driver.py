@@ -29,7 +29,6 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from colla.atomic_file import write_atomically
 from colla.environments.container.network import relay_streams
 from colla.environments.container.plan import get_primary_port, resolve_containers
 from colla.environments.kubernetes import manifests
@@ -54,6 +53,7 @@ from colla.environments.protocol import (
 )
 from colla.environments.runtime import ReplicaPaths, RuntimeDirectory, count_artifact, log_warning, make_error
 from colla.environments.server import make_builtin_info
+from colla.files.atomic_file import write_atomically
 from colla.model.contribution import HOST_ROOT_ISOLATION
 from colla.model.kubernetes import KUBERNETES, find_kubernetes_obstacle
 from colla.model.service import ContainerSpec, HealthCheck, LimitName, Specification

@@ -10,9 +10,9 @@ import math
 import tarfile
 from typing import Any, Final
 
-from colla.bounded_tar import BoundedTarInfo
 from colla.environments.container.image import ContainerImage
 from colla.environments.protocol import ReplicaSpec
+from colla.files.bounded_tar import BoundedTarInfo
 from colla.model.node_platform import IMAGE_ARCHITECTURES
 from colla.model.service import DEFAULT_CAPABILITIES, ContainerSpec
 

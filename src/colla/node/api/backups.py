@@ -26,7 +26,7 @@ from colla.node.backups.backup_tree import (
 )
 from colla.node.backups.restic import ResticRepository
 from colla.node.backups.schedule import BackupTarget
-from colla.node.object_service import PutOptions
+from colla.node.objects.service import PutOptions
 from colla.node.volumes.snapshots.rpc import SnapshotRequest
 
 routes = RouteTable()

@@ -1,4 +1,4 @@
-"""API routes for deploy keys (`colla deploy-key`). `node/deploy_endpoint.py` serves the keys' holders."""
+"""API routes for deploy keys (`colla deploy-key`). `node/api/deploy_endpoint.py` serves the keys' holders."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def create_deploy_handler(node: NodeComponents) -> DashboardHandler:
 
     @functools.cache
     def load() -> DashboardHandler:
-        from colla.node.deploy_endpoint import DeployEndpoint
+        from colla.node.api.deploy_endpoint import DeployEndpoint
 
         return DeployEndpoint(node).handle_request
 

@@ -266,7 +266,7 @@ def _describe_guarantee(name: str, volume: VolumeStatus) -> str:
 async def _describe_jobs(call: ApiContext, service: Service) -> list[str]:
     if not service.specification.jobs:
         return []
-    from colla.node.jobs.report import lacks_job_quorum, list_job_problems
+    from colla.node.replicas.jobs.report import lacks_job_quorum, list_job_problems
 
     if lacks_job_quorum(call.core, service):
         with contextlib.suppress(CollaError):  # This node's copy of the ledger is reported instead.

@@ -19,7 +19,7 @@ from colla.model.processes import split_command
 from colla.model.service import JobSpec, Service
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, RouteTable
 from colla.node.api.services import choose_command_node
-from colla.node.replica_rpc import REQUEST_BYTES_MAX
+from colla.node.replicas.rpc import REQUEST_BYTES_MAX
 
 RUN_INPUTS_MAX: Final = 4
 """How many pieces of input wait for a one-off command before the client has to."""
@@ -31,7 +31,7 @@ _JOB_WRITE_ERRORS = ("not_found", "not_owner", "guest", "no_effect", *WRITE_ERRO
 @routes.get("services/{name}/jobs", "not_found", "busy")
 async def _list_jobs(call: ApiCall[None]) -> JobListResponse:
     """List the scheduled jobs of a service, with their latest runs."""
-    from colla.node.jobs.report import describe_jobs
+    from colla.node.replicas.jobs.report import describe_jobs
 
     if (service := call.resolve_service()).id in call.core.jobs.replicas:
         await call.submit(FetchJobLedger(service.id))
@@ -96,7 +96,7 @@ async def _run_once(call: ApiCall[OneOffRequest]) -> AsyncIterator[ServiceExecOu
 
     The exit code is sent only when the command's writes to the volume are replicated.
     """
-    from colla.node.terminals import TerminalOpening, open_terminal
+    from colla.node.api.terminals import TerminalOpening, open_terminal
 
     service, body, waiting = call.resolve_service(), call.body, call.node.replica_rpc.run_inputs
     command = _read_command(body.command)

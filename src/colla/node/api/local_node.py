@@ -17,6 +17,12 @@ from colla.core.services.replicas import ProgramPhase
 from colla.core.volumes.controller import LAUNCHED
 from colla.environments.protocol import THREATS
 from colla.model.text import escape_controls
+from colla.node.api.diagnostics import (
+    diagnose_core,
+    diagnose_engines,
+    diagnose_root_containers,
+    diagnose_tasks,
+)
 from colla.node.api.nat_traversal import (
     RELAY_COMMAND,
     build_connect_back_info,
@@ -25,7 +31,6 @@ from colla.node.api.nat_traversal import (
     list_member_relays,
 )
 from colla.node.api.routes import ApiCall, NodeComponents, RouteTable
-from colla.node.diagnostics import diagnose_core, diagnose_engines, diagnose_root_containers, diagnose_tasks
 from colla.node.runner import now
 from colla.node.volumes.watch_limit import check_watch_limit
 from colla.version import build_version
@@ -110,7 +115,7 @@ def _measure_resources(node: NodeComponents) -> types.NodeResources:
 @routes.get("doctor")
 async def _run_doctor(call: ApiCall[None]) -> tuple[types.DoctorCheck, ...]:
     """Run the node's health and connectivity checks."""
-    from colla.node.egress_check import diagnose_egress
+    from colla.node.replicas.egress_check import diagnose_egress
 
     await call.node.port_mapper.wait_for_mapping()
     return (

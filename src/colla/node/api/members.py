@@ -37,13 +37,13 @@ from colla.model.keys import SecretKey
 from colla.model.text import escape_controls
 from colla.node.api.alerts import list_alert_warnings
 from colla.node.api.audit import secret_rotation_warnings
+from colla.node.api.diagnostics import check_administrators, diagnose_core, list_name_conflicts
 from colla.node.api.local_node import get_local_node, warn_about_missing_links
 from colla.node.api.nat_traversal import add_reachability, connectivity_warning, prepare_invite
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, NodeComponents, RouteTable
 from colla.node.api.services import list_services
 from colla.node.api.upgrades import describe_incompatibility, describe_upgrade, list_upgrade_warnings
 from colla.node.api.volumes import list_capture_warnings, list_unsent_write_warnings
-from colla.node.diagnostics import check_administrators, diagnose_core, list_name_conflicts
 from colla.node.runner import boot_to_unix_s, now
 
 JOIN_TOKEN_ID_HEX = 16

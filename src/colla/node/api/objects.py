@@ -21,7 +21,7 @@ from colla.model.ids import ObjectId
 from colla.model.manifest import is_excluded
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, ApiContext, RouteTable, parse_object_id
 from colla.node.backups.plan_store import BACKUP_NAMES
-from colla.node.object_service import GetOptions, ObjectTransfer, PutOptions
+from colla.node.objects.service import GetOptions, ObjectTransfer, PutOptions
 
 routes = RouteTable()
 

@@ -36,34 +36,34 @@ from colla.api import types
 from colla.core.contract.events import CoreRequest, WriteRequest
 from colla.core.node import ContributionApplied, Core
 from colla.gateway.port_forward import PortForwardManager
-from colla.http_server import RedactingAppRunner
+from colla.http.server import RedactingAppRunner
 from colla.model.contribution import Contribution
 from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.ids import KEY_BYTES, MemberId, NodeId, ObjectId, parse_hex
 from colla.model.service import Service
+from colla.node.api.diagnostics import CorruptionMonitor
 from colla.node.backups.service import BackupService
-from colla.node.custom_environments import CustomEnvironments
-from colla.node.diagnostics import CorruptionMonitor
 from colla.node.domains.service import HttpsService
-from colla.node.durable_files import replace_file
-from colla.node.group_directory import GroupJoiner
-from colla.node.installer_server import InstallerServer
+from colla.node.ingress.service_access import GatewayListeners
+from colla.node.install.installer_server import InstallerServer
+from colla.node.install.upgrades.release_store import ReleaseStore
+from colla.node.install.upgrades.upgrader import NodeUpgrader
 from colla.node.links import Links
 from colla.node.links.forwarding import PacketForwarding
 from colla.node.links.port_mapping import PortMapper
 from colla.node.links.relays import RelayManager
 from colla.node.logs import NodeEventLog
 from colla.node.monitoring.service import MonitoringService
-from colla.node.object_service import ObjectService
-from colla.node.object_store import ObjectStore
+from colla.node.objects import ObjectStore
+from colla.node.objects.service import ObjectService
 from colla.node.operations import ApiOperation, OperationRegistry
-from colla.node.replica_rpc import ReplicaRpc
-from colla.node.replicas import ReplicaManager
+from colla.node.replicas.custom_environments import CustomEnvironments
+from colla.node.replicas.manager import ReplicaManager
+from colla.node.replicas.rpc import ReplicaRpc
 from colla.node.runner import CoreClient, CoreRunner
-from colla.node.service_access import GatewayListeners
-from colla.node.settings import SettingsStore
-from colla.node.upgrades.release_store import ReleaseStore
-from colla.node.upgrades.upgrader import NodeUpgrader
+from colla.node.storage.durable_files import replace_file
+from colla.node.storage.group_directory import GroupJoiner
+from colla.node.storage.settings import SettingsStore
 from colla.node.volumes import VolumeManager
 from colla.node.volumes.import_service import ImportService
 from colla.node.volumes.snapshots.service import SnapshotService

@@ -13,7 +13,6 @@ from typing import Any, Final
 import msgspec
 
 from colla.api import types
-from colla.client.diagnosis import diagnose_failure, no_capacity_error
 from colla.core.services.catalog import may_change
 from colla.core.services.discovery import ExplainService, LocateService
 from colla.core.services.mastership import SERVING
@@ -67,6 +66,7 @@ from colla.node.api.deploy_settings import (
     is_update_unstarted,
     merge_request,
 )
+from colla.node.api.diagnostics import list_name_conflicts
 from colla.node.api.fault_tolerance import assess_fault_tolerance
 from colla.node.api.release_phase import plan_release_phase
 from colla.node.api.routes import (
@@ -79,11 +79,11 @@ from colla.node.api.routes import (
 )
 from colla.node.api.volume_size import list_contributed_disks
 from colla.node.api.volumes import fetch_capture_report, snapshot_before_change
-from colla.node.diagnostics import list_name_conflicts
+from colla.node.ingress.single_sign_on import generate_oidc_secrets
+from colla.node.ingress.token_lookup import find_sign_in_page
 from colla.node.runner import now
-from colla.node.single_sign_on import generate_oidc_secrets
-from colla.node.token_lookup import find_sign_in_page
 from colla.node.volumes.snapshots.service import purge_at_s
+from colla.project.diagnosis import diagnose_failure, no_capacity_error
 
 STATIC_ENVIRONMENT: Final = "static"
 """The environment kind that only serves files and therefore cannot use secrets."""

@@ -22,9 +22,9 @@ from colla.model.ids import short_id
 from colla.model.record import Record
 from colla.node.api.domains import resolve_domain
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, RouteTable
+from colla.node.ingress.single_sign_on import describe_token_user
+from colla.node.ingress.token_lookup import explain_shared_domain
 from colla.node.runner import now
-from colla.node.single_sign_on import describe_token_user
-from colla.node.token_lookup import explain_shared_domain
 
 ID_CHARS_MIN = 6
 

@@ -10,16 +10,16 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from colla.api import types
-from colla.client.bundle import get_local_platform
 from colla.core.members.releases import PublishedRelease
 from colla.core.node import Core
+from colla.host.bundle import get_local_platform
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId
 from colla.model.record import Record
 from colla.model.versions import is_newer
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, NodeComponents, RouteTable
+from colla.node.install.upgrades.upgrader import UpgradeOffer
 from colla.node.runner import now
-from colla.node.upgrades.upgrader import UpgradeOffer
 from colla.version import build_version
 
 routes = RouteTable()

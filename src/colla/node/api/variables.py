@@ -17,7 +17,7 @@ routes = RouteTable()
 @routes.get("services/{name}/env", "not_found")
 async def _list_variables(call: ApiCall[None]) -> tuple[ServiceVariableInfo, ...]:
     """List the environment variables of a service. The values of secrets are not included."""
-    from colla.node.variable_changes import describe_variables
+    from colla.node.api.variable_changes import describe_variables
 
     return describe_variables(call.resolve_service())
 
@@ -32,8 +32,8 @@ async def _change_variables(call: ApiCall[ChangeVariablesRequest]) -> ServiceCha
 
     The response's `changes` is empty if every variable already had its value. Nothing restarts then.
     """
-    from colla.client.compose.variables import looks_private
-    from colla.node.variable_changes import plan_variable_change
+    from colla.node.api.variable_changes import plan_variable_change
+    from colla.project.compose.variables import looks_private
 
     core, has_not_started = call.core, await is_update_unstarted(call, call.resolve_service())
     service = core.catalog.require_changeable(call.resolve_service().id, core.context.require_member())

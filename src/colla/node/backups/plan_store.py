@@ -28,9 +28,9 @@ from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.formats import FormatHeader, check_format_version
 from colla.model.ids import NodeId, ObjectId, ServiceId
 from colla.node.backups.schedule import PLAN_VERSION, BackupPlan, BackupRunStatus
-from colla.node.durable_files import replace_file, translate_disk_errors
-from colla.node.object_service import ObjectService, PutOptions
+from colla.node.objects.service import ObjectService, PutOptions
 from colla.node.runner import CoreClient
+from colla.node.storage.durable_files import replace_file, translate_disk_errors
 
 log = logging.getLogger(__name__)
 

@@ -31,7 +31,7 @@ from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.ids import ServiceId
 from colla.model.text import escape_controls
 from colla.node.backups.schedule import BackupTarget
-from colla.node.durable_files import translate_disk_errors
+from colla.node.storage.durable_files import translate_disk_errors
 from colla.platforms import require_linux
 from colla.tasks import spawn_awaited
 

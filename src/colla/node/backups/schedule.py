@@ -15,7 +15,7 @@ import msgspec
 from colla.api.types import BackupInfo
 from colla.model.encryption import CONTENT_KEY_BYTES
 from colla.model.ids import NodeId
-from colla.node.retention import DAY_S, WEEK_S, has_recent_clock_jump, select_retained
+from colla.node.volumes.retention import DAY_S, WEEK_S, has_recent_clock_jump, select_retained
 
 PLAN_VERSION: Final = 2
 RETRY_S: Final = 900.0

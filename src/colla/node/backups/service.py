@@ -31,7 +31,6 @@ from colla.model.encryption import CONTENT_KEY_BYTES
 from colla.model.errors import CollaError
 from colla.model.ids import ServiceId
 from colla.model.service import Service
-from colla.node.background import BackgroundTasks
 from colla.node.backups import schedule
 from colla.node.backups.backup_tree import (
     HEADROOM_BYTES,
@@ -46,10 +45,11 @@ from colla.node.backups.plan_store import BackupPlanStore
 from colla.node.backups.restic import ResticRepository, ResticSummary, check_target, generate_recovery_key
 from colla.node.backups.schedule import BackupPlan, BackupRunStatus, BackupTarget
 from colla.node.backups.verification import RepositoryHealth, select_subset, verify_repository
-from colla.node.durable_files import translate_disk_errors
-from colla.node.object_service import ObjectService
-from colla.node.object_store import ObjectStore
+from colla.node.objects import ObjectStore
+from colla.node.objects.service import ObjectService
 from colla.node.runner import CoreClient, now
+from colla.node.storage.durable_files import translate_disk_errors
+from colla.tasks import BackgroundTasks
 
 log = logging.getLogger(__name__)
 

@@ -27,10 +27,10 @@ from typing import Any
 import aiohttp
 import msgspec
 
-from colla.client import bubblewrap
+from colla.host import bubblewrap
 from colla.model.errors import CollaError
 from colla.node.domains.probes import CHALLENGE_PATH, PROBE_HOST
-from colla.node.durable_files import remove_tree
+from colla.node.storage.durable_files import remove_tree
 from colla.tasks import spawn
 
 VERSION_MIN = (2, 9)

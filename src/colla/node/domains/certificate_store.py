@@ -17,7 +17,7 @@ from colla.core.domains.registry import IssuedCertificate
 from colla.core.domains.renewal import RenewalSchedule
 from colla.core.services.name_claims import hash_name
 from colla.model.errors import DECODE_ERRORS
-from colla.node.durable_files import replace_file, translate_disk_errors
+from colla.node.storage.durable_files import replace_file, translate_disk_errors
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")

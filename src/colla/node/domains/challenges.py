@@ -27,9 +27,9 @@ from colla.model.errors import CollaError
 from colla.model.ids import NodeId
 from colla.node.domains.acme_jobs import JOB_TIMEOUT_S, AcmeChallenge
 from colla.node.domains.probes import CHALLENGE_PATH, HTTP_PORT, probe
-from colla.node.durable_files import remove_tree, translate_disk_errors
 from colla.node.links.addresses import host_names, is_public_ip, resolve
-from colla.node.peer_rpc import PeerRpc
+from colla.node.links.peer_rpc import PeerRpc
+from colla.node.storage.durable_files import remove_tree, translate_disk_errors
 
 CHALLENGES_PER_NODE_MAX = 16
 SHARE_TIMEOUT_S = 5.0

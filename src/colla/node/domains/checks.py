@@ -19,6 +19,7 @@ from colla.core.contract.roles import Permission
 from colla.core.domains.registry import GatewayState
 from colla.core.domains.renewal import DAY_S
 from colla.core.node import Core
+from colla.http.trusted_roots import load_trusted_roots
 from colla.model.domains import DNS_MANUAL, DNS_OWN_ZONE, DNS_PROVIDER, GroupDomain
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId
@@ -28,8 +29,7 @@ from colla.node.domains.dns_failover import DnsFailover, GatewayListenerView
 from colla.node.domains.probes import HTTPS_PORT, probe
 from colla.node.domains.public_ports import PublicPorts
 from colla.node.domains.published_ports import PublishedPortManager
-from colla.node.peer_rpc import PeerRpc
-from colla.trusted_roots import load_trusted_roots
+from colla.node.links.peer_rpc import PeerRpc
 
 if TYPE_CHECKING:
     import ssl

@@ -20,6 +20,7 @@ from colla.core.domains.address_records import ProviderSchedule, choose_addresse
 from colla.core.domains.registry import GatewayState
 from colla.core.domains.renewal import DAY_S
 from colla.core.node import Core
+from colla.http.trusted_roots import load_trusted_roots
 from colla.model.domains import DNS_OWN_ZONE, DNS_PROVIDER, DYNDNS2, DnsProvider, GroupDomain
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId
@@ -30,7 +31,6 @@ from colla.node.domains.own_zone import NameServerProcess, build_zone
 from colla.node.domains.probes import HTTPS_PORT, probe
 from colla.node.domains.witnesses import PortWitnesses
 from colla.platforms import IS_LINUX
-from colla.trusted_roots import load_trusted_roots
 
 if TYPE_CHECKING:
     import ssl

@@ -20,12 +20,12 @@ import msgspec
 from msgspec.structs import replace
 
 import colla
+from colla.http.trusted_roots import load_trusted_roots
 from colla.model.domains import DYNDNS2, RFC2136, DnsProvider, canonicalize_domain, list_parent_names
 from colla.model.encryption import EPHEMERAL_BYTES, DecryptionError, DecryptionKey, wrap_key
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId
 from colla.node.links.addresses import host_names, resolve, with_default_port
-from colla.trusted_roots import load_trusted_roots
 
 TTL_S = 60
 TIMEOUT_S = 15.0

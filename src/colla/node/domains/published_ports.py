@@ -28,7 +28,7 @@ from colla.model.service_ports import UNPRIVILEGED_PORT_MIN, list_public_ports, 
 from colla.node.domains.public_ports import HIGH_PORTS
 from colla.node.links.addresses import is_public_ip
 from colla.node.links.port_mapping import PortMapper, default_routes
-from colla.node.settings import SettingsStore
+from colla.node.storage.settings import SettingsStore
 from colla.platforms import IS_LINUX
 
 LOW_PORT_OFFSET = 8600

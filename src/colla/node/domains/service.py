@@ -23,7 +23,6 @@ from colla.core.node import Core
 from colla.gateway.port_forward import PortForwardManager
 from colla.model.domains import DNS_OWN_ZONE, GroupDomain
 from colla.model.errors import CollaError
-from colla.node.background import BackgroundTasks
 from colla.node.domains.caddy import CHALLENGES_DIRECTORY, CaddyProcess, check_caddy
 from colla.node.domains.certificate_store import CertificateStore
 from colla.node.domains.certificates import CertificateManager
@@ -35,14 +34,15 @@ from colla.node.domains.probes import HTTP_PORT
 from colla.node.domains.public_ports import PublicPorts, open_listeners
 from colla.node.domains.published_ports import PublishedPortManager
 from colla.node.domains.witnesses import PortWitnesses
-from colla.node.durable_files import translate_disk_errors
+from colla.node.ingress.service_access import GatewayListeners
+from colla.node.install.upgrades.release_store import ReleaseStore
 from colla.node.links import Links
-from colla.node.peer_rpc import PeerRpc
+from colla.node.links.peer_rpc import PeerRpc
 from colla.node.runner import CoreClient
-from colla.node.service_access import GatewayListeners
-from colla.node.settings import SettingsStore
-from colla.node.upgrades.release_store import ReleaseStore
+from colla.node.storage.durable_files import translate_disk_errors
+from colla.node.storage.settings import SettingsStore
 from colla.platforms import IS_LINUX
+from colla.tasks import BackgroundTasks
 
 log = logging.getLogger(__name__)
 

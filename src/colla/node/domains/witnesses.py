@@ -19,7 +19,7 @@ from colla.model.ids import NodeId
 from colla.node.domains.probes import PROBE_HOST, PROBE_TIMEOUT_S, ProbeResult, probe
 from colla.node.links import Links
 from colla.node.links.addresses import host_names, is_public_ip
-from colla.node.peer_rpc import PeerRpc
+from colla.node.links.peer_rpc import PeerRpc
 
 WITNESSES_MAX = 3
 

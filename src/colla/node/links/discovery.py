@@ -24,8 +24,8 @@ from zeroconf.asyncio import AsyncServiceBrowser, AsyncServiceInfo, AsyncZerocon
 from colla.model.encryption import ContentCipher, DecryptionError
 from colla.model.errors import DECODE_ERRORS
 from colla.model.ids import KEY, GroupId, NodeId, digest, short_id
-from colla.node.background import BackgroundTasks
 from colla.node.links.addresses import classify_addresses, format_address, local_ips
+from colla.tasks import BackgroundTasks
 
 logger = logging.getLogger("colla.discovery")
 

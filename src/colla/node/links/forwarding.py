@@ -30,7 +30,6 @@ from typing import Protocol
 from colla.core.node import Core
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, short_id
-from colla.node.background import BackgroundTasks
 from colla.node.links import LinkError, LinkStream
 from colla.node.links.framing import FrameError
 from colla.node.links.iroh_links import IrohLinks
@@ -43,6 +42,7 @@ from colla.node.links.packet_streams import (
     read_packets,
 )
 from colla.node.links.relays import RelayServer
+from colla.tasks import BackgroundTasks
 
 logger = logging.getLogger("colla.forwarding")
 

@@ -29,7 +29,6 @@ import msgspec
 from colla.fair_pool import FairPool
 from colla.model.ids import KEY_BYTES, NodeId, short_id
 from colla.model.keys import SecretKey
-from colla.node.background import BackgroundTasks
 from colla.node.links import (
     DIAL_TIMEOUT_S,
     FRAME_BYTES_MAX,
@@ -58,7 +57,7 @@ from colla.node.links.link import (
 )
 from colla.node.links.port_mapping import PortMapping
 from colla.node.links.reachability import Reachability
-from colla.tasks import spawn_awaited
+from colla.tasks import BackgroundTasks, spawn_awaited
 
 logger = logging.getLogger("colla.links")
 

@@ -27,10 +27,9 @@ from typing import Any, Protocol, TypeVar
 import iroh
 
 from colla.model.ids import NodeId
-from colla.node.background import BackgroundTasks
 from colla.node.links import FRAME_BYTES_MAX, RELAY_PREFIX, LinkCounters, LinkError, PathInfo, iroh_calls
 from colla.node.links.endpoint import describe_error, parse_close_reason
-from colla.tasks import spawn_awaited
+from colla.tasks import BackgroundTasks, spawn_awaited
 
 _Result = TypeVar("_Result")
 

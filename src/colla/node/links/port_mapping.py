@@ -30,8 +30,8 @@ import aiohttp
 import msgspec
 
 from colla.model.ids import digest
-from colla.node.background import BackgroundTasks
 from colla.node.links.addresses import format_address, is_public_ip
+from colla.tasks import BackgroundTasks
 
 logger = logging.getLogger("colla.router")
 T = TypeVar("T")

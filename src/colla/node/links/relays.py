@@ -32,14 +32,14 @@ from blake3 import blake3
 
 from colla.core.node import Core
 from colla.fair_pool import MEMBERS, UNIDENTIFIED, FairPool, PooledConnection
-from colla.http_server import RedactingAppRunner
+from colla.http.server import RedactingAppRunner
 from colla.model.errors import CollaError
 from colla.model.ids import KEY_BYTES, NodeId, short_id
 from colla.model.keys import SIGNATURE_BYTES, verify
 from colla.node.links import RELAY_PREFIX
 from colla.node.links.addresses import resolve_public_relay
 from colla.node.links.port_mapping import PortMapper
-from colla.node.settings import SettingsStore
+from colla.node.storage.settings import SettingsStore
 from colla.tasks import spawn_linked, spawn_restarting
 
 logger = logging.getLogger("colla.relay")

@@ -37,8 +37,8 @@ from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.formats import FormatHeader, check_format_version
 from colla.model.ids import NodeId, ServiceId, digest
 from colla.model.service import Service
-from colla.node.durable_files import replace_file, translate_disk_errors
-from colla.node.peer_rpc import PeerRpc
+from colla.node.links.peer_rpc import PeerRpc
+from colla.node.storage.durable_files import replace_file, translate_disk_errors
 
 log = logging.getLogger(__name__)
 

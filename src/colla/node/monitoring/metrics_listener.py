@@ -13,7 +13,7 @@ from typing import Final
 
 from colla.fair_pool import FairPool
 from colla.gateway.interface import listen
-from colla.http_head import (
+from colla.http.head import (
     HEAD_END,
     MalformedHeadError,
     encode_head,
@@ -21,7 +21,7 @@ from colla.http_head import (
     parse_request_head,
 )
 from colla.model.errors import CollaError
-from colla.node.background import BackgroundTasks
+from colla.tasks import BackgroundTasks
 
 CONNECTIONS_MAX: Final = 32
 HEAD_BYTES_MAX: Final = 8192

@@ -26,15 +26,15 @@ from colla.gateway.server import PAGE_HEADERS, DashboardHandler
 from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.formats import FormatHeader, check_format_version
 from colla.model.ids import ServiceId
-from colla.node.background import BackgroundTasks
-from colla.node.durable_files import replace_file, translate_disk_errors
+from colla.node.install.upgrades.start_check import is_start_check
 from colla.node.links import Links
+from colla.node.links.peer_rpc import PeerRpc
 from colla.node.monitoring.history import PUSH_S, AvailabilityHistory
 from colla.node.monitoring.usage import SERVICES_MAX, NodeUsageQuery, UsageSampler
-from colla.node.peer_rpc import PeerRpc
-from colla.node.replicas import ReplicaManager
+from colla.node.replicas.manager import ReplicaManager
 from colla.node.runner import CoreClient, now
-from colla.node.upgrades.start_check import is_start_check
+from colla.node.storage.durable_files import replace_file, translate_disk_errors
+from colla.tasks import BackgroundTasks
 
 if TYPE_CHECKING:
     from colla.node.monitoring.metrics_listener import MetricsListener

@@ -31,8 +31,8 @@ from colla.model.contribution import AgentKind
 from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.ids import NodeId, ReplicaId, ServiceId
 from colla.model.service import Service
-from colla.node.durable_files import replace_file, translate_disk_errors
-from colla.node.replicas import ReplicaManager
+from colla.node.replicas.manager import ReplicaManager
+from colla.node.storage.durable_files import replace_file, translate_disk_errors
 
 log = logging.getLogger(__name__)
 

@@ -24,8 +24,8 @@ from colla.core.services.catalog import may_change
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ServiceId
 from colla.model.service import Service
+from colla.node.links.peer_rpc import PeerRpc
 from colla.node.monitoring.usage import NO_SAMPLE, PERIODS, THIS_NODE, NodeUsageQuery, NodeUsageReport, Sample
-from colla.node.peer_rpc import PeerRpc
 
 log = logging.getLogger(__name__)
 

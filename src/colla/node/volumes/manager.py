@@ -45,7 +45,6 @@ from colla.environments.runtime import remove_tree
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ReplicaId, ServiceId, short_id
 from colla.model.volume import NO_POSITION, GateState, VolumePosition, add_reserve
-from colla.node.background import BackgroundTasks
 from colla.node.links import LinkStream
 from colla.node.volumes import replication, wire
 from colla.node.volumes.chunk_transfer import ChunkTransfer
@@ -62,6 +61,7 @@ from colla.node.volumes.warm_cache import (
     revoke_stat_cache,
 )
 from colla.platforms.files import sync_directory
+from colla.tasks import BackgroundTasks
 
 log = logging.getLogger(__name__)
 

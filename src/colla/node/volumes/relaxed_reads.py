@@ -18,7 +18,7 @@ import time
 from colla.gateway.http1 import HEAD_BYTES_MAX
 from colla.gateway.identity_proxy import RequestSummary
 from colla.gateway.upstream import STREAMING_CONTENT_TYPES
-from colla.http_head import HEAD_END, parse_status, split_head
+from colla.http.head import HEAD_END, parse_status, split_head
 
 DOWNLOAD_BYTES_MIN = 64 << 10
 """A response is a download if it declares this length, or once it has sent this much without a pause."""

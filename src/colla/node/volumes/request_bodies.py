@@ -36,7 +36,7 @@ from colla.gateway.interface import ByteStream
 from colla.gateway.load_control import widen_address
 from colla.gateway.output_gate import ReplicationWaiter
 from colla.gateway.visitors import ADDRESS_CHARACTERS_MAX
-from colla.http_head import HEAD_END
+from colla.http.head import HEAD_END
 from colla.model.errors import CollaError
 from colla.model.ids import short_id
 from colla.model.volume import VOLUME_RESERVE_BYTES

@@ -66,7 +66,7 @@ from colla.capture.protocol import (
 from colla.model.errors import DECODE_ERRORS, CollaError, disk_full_error
 from colla.model.formats import check_format_version, prepare_for_threads
 from colla.model.volume import NO_POSITION, VolumeBranch, VolumePosition
-from colla.node.durable_files import translate_disk_errors
+from colla.node.storage.durable_files import translate_disk_errors
 from colla.node.volumes import chunks
 from colla.node.volumes.chunks import CHUNK_ROW_BYTES, ChunkTable, VolumeChunk
 from colla.platforms.files import open_descriptor, sync_directory, sync_file

@@ -39,7 +39,6 @@ from colla.model.volume import (
     VolumePosition,
     nearly_full_warning,
 )
-from colla.node.background import BackgroundTasks
 from colla.node.links import LinkStream
 from colla.node.volumes import wire
 from colla.node.volumes.scrub_schedule import SCRUB_INTERVAL_S, compute_scrub_delay_s
@@ -53,7 +52,7 @@ from colla.node.volumes.store import (
     VolumeVersion,
     translate_store_errors,
 )
-from colla.tasks import spawn_awaited
+from colla.tasks import BackgroundTasks, spawn_awaited
 
 log = logging.getLogger(__name__)
 

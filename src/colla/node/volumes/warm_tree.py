@@ -36,7 +36,7 @@ from colla.capture.protocol import (
     VolumeInventory,
     is_valid_path,
 )
-from colla.node.durable_files import remove_tree, write_all
+from colla.node.storage.durable_files import remove_tree, write_all
 
 
 class WarmTree:

@@ -11,7 +11,7 @@ from link_streams import MemoryStream, stream_pair
 
 from colla.model.ids import NodeId
 from colla.node.links import LinkError
-from colla.node.object_store import ChunkCorruption, ObjectStore, ServeResult, serve_objects
+from colla.node.objects import ChunkCorruption, ObjectStore, ServeResult, serve_objects
 
 GIB = 1 << 30
 

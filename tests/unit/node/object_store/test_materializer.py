@@ -23,8 +23,8 @@ from colla.model.manifest import (
     FileManifest,
     ManifestEntry,
 )
-from colla.node.object_store import CorruptChunkError, ObjectIncompleteError, ObjectStore, materializer
-from colla.node.object_store.materializer import INDEX_VERSION, SEGMENT_BYTES, EncryptedObjectIndex
+from colla.node.objects import CorruptChunkError, ObjectIncompleteError, ObjectStore, materializer
+from colla.node.objects.materializer import INDEX_VERSION, SEGMENT_BYTES, EncryptedObjectIndex
 
 
 def inode(path: Path) -> int:

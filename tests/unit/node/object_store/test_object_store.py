@@ -29,7 +29,7 @@ from colla.model.manifest import (
     PartsManifest,
     build_directory,
 )
-from colla.node.object_store import (
+from colla.node.objects import (
     ChunkMissingError,
     CorruptChunkError,
     ObjectIncompleteError,
@@ -37,10 +37,10 @@ from colla.node.object_store import (
     QuotaExceededError,
     TransferProgress,
 )
-from colla.node.object_store import chunk_store as chunk_store_module
-from colla.node.object_store import store as store_module
-from colla.node.object_store.chunk_store import ChunkStore
-from colla.node.object_store.store import (
+from colla.node.objects import chunk_store as chunk_store_module
+from colla.node.objects import store as store_module
+from colla.node.objects.chunk_store import ChunkStore
+from colla.node.objects.store import (
     RATE_BYTES_S_MAX,
     RATE_BYTES_S_MIN,
     SCRUB_PERIOD_S,
@@ -566,7 +566,7 @@ WRITER_SCRIPT = """
 import asyncio, sys
 from pathlib import Path
 from random import Random
-from colla.node.object_store import ObjectStore
+from colla.node.objects import ObjectStore
 async def main():
     store = await ObjectStore.open(Path(sys.argv[1]), 1 << 30, lambda damage: None)
     random = Random(int(sys.argv[2]))
@@ -741,7 +741,7 @@ async def test_put_larger_than_free_space_is_rejected_early(
 ) -> None:
     store = await stores.open()
     usage = type("Usage", (), {"free": 3_000_000 + 512 * 1024 * 1024})()
-    monkeypatch.setattr("colla.node.object_store.chunk_store.shutil.disk_usage", lambda directory: usage)
+    monkeypatch.setattr("colla.node.objects.chunk_store.shutil.disk_usage", lambda directory: usage)
     with pytest.raises(CollaError) as caught:
         await store.put(large)
     assert caught.value.code == "disk_full"

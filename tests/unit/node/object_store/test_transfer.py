@@ -22,7 +22,7 @@ from colla.model.ids import NodeId, digest
 from colla.model.manifest import MANIFEST_VERSION, BadManifestError, ChunkData, ChunkId
 from colla.node.links import LinkError
 from colla.node.links.framing import FrameReader, encode_frame
-from colla.node.object_store import (
+from colla.node.objects import (
     FetchFailedError,
     ObjectStore,
     QuotaExceededError,
@@ -30,8 +30,8 @@ from colla.node.object_store import (
     fetch_object,
     serve_objects,
 )
-from colla.node.object_store import transfer as transfer_module
-from colla.node.object_store.transfer import (
+from colla.node.objects import transfer as transfer_module
+from colla.node.objects.transfer import (
     REQUEST_BYTES_MAX,
     ChunkFound,
     ChunkNotFound,

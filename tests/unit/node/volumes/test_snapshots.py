@@ -35,8 +35,8 @@ from colla.core.services.requests import RemoveService
 from colla.model.errors import CollaError
 from colla.model.service import AllowedNodes, EncryptedSecret, Service, SignedSpecification
 from colla.model.volume import NO_POSITION, VolumePosition, VolumeReplicaStatus
-from colla.node.object_store import ObjectStore
-from colla.node.retention import DAY_S, HOUR_S, WEEK_S
+from colla.node.objects import ObjectStore
+from colla.node.volumes.retention import DAY_S, HOUR_S, WEEK_S
 from colla.node.volumes.snapshots import packs
 from colla.node.volumes.snapshots.retention import (
     SnapshotMetadata,

@@ -16,8 +16,8 @@ from colla.core.contract.effects import LaunchReplica
 from colla.model.errors import CollaError
 from colla.model.release_phase import ReleasePhase
 from colla.model.service import Service
-from colla.node.release_output import ReleaseOutputStore
-from colla.node.release_phase import ReleasePhaseRunner
+from colla.node.replicas.release_output import ReleaseOutputStore
+from colla.node.replicas.release_phase import ReleasePhaseRunner
 from colla.node.volumes import warm_cache
 from colla.node.volumes.snapshots.service import SnapshotService
 from colla.node.volumes.trial import ReleaseMarker, VolumeTrial, read_marker

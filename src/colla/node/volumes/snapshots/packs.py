@@ -34,8 +34,8 @@ from colla.model.ids import KEY, ObjectId, digest
 from colla.model.manifest import Chunk, FileManifest
 from colla.model.service import SECRETS_MAX, EncryptedSecret, VolumeSpec
 from colla.model.volume import Count
-from colla.node.durable_files import translate_disk_errors
-from colla.node.object_store import ObjectStore
+from colla.node.objects import ObjectStore
+from colla.node.storage.durable_files import translate_disk_errors
 from colla.node.volumes.snapshots.tree_stream import TreeBatch, TreeStream, bad_data_error, validated_batches
 
 INDEX_VERSION: Final = 3

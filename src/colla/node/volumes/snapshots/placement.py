@@ -19,9 +19,9 @@ from typing import Final
 from colla.capture.protocol import MalformedMessageError
 from colla.model.ids import NodeId, short_id
 from colla.model.volume import VolumeStatus
-from colla.node.background import BackgroundTasks
 from colla.node.volumes.retained_snapshots import RetainedSnapshots
 from colla.node.volumes.store import VolumeVersion
+from colla.tasks import BackgroundTasks
 
 log = logging.getLogger(__name__)
 

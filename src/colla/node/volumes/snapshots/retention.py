@@ -16,7 +16,7 @@ from colla.core.objects.names import SERVICES_DIRECTORY, SNAPSHOTS_DIRECTORY, Ob
 from colla.model.errors import DECODE_ERRORS
 from colla.model.ids import NodeId, ServiceId
 from colla.model.volume import COUNT_MAX, Count, VolumePosition
-from colla.node.retention import DAY_S, HOUR_S, WEEK_S, has_recent_clock_jump, select_retained
+from colla.node.volumes.retention import DAY_S, HOUR_S, WEEK_S, has_recent_clock_jump, select_retained
 from colla.node.volumes.store import DIGEST_BYTES
 
 RETENTION: Final = ((HOUR_S, 2 + 24), (DAY_S, 2 + 7), (WEEK_S, 2 + 4))

@@ -34,14 +34,13 @@ from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ObjectId, ServiceId
 from colla.model.service import SecretText, Service
 from colla.model.volume import VolumeStatus, add_reserve
-from colla.node.background import BackgroundTasks
-from colla.node.durable_files import remove_tree, translate_disk_errors
 from colla.node.links import LinkError, Links, LinkStream
-from colla.node.object_service import PLACE_TIMEOUT_S, ObjectService, no_capacity_error
-from colla.node.object_store import ObjectStore, StoredObject
-from colla.node.retention import DAY_S, HOUR_S
+from colla.node.objects import ObjectStore, StoredObject
+from colla.node.objects.service import PLACE_TIMEOUT_S, ObjectService, no_capacity_error
 from colla.node.runner import CoreClient, now
+from colla.node.storage.durable_files import remove_tree, translate_disk_errors
 from colla.node.volumes import ReadView, VolumeManager
+from colla.node.volumes.retention import DAY_S, HOUR_S
 from colla.node.volumes.snapshots import packs, placement
 from colla.node.volumes.snapshots.retention import (
     SnapshotMetadata,
@@ -62,6 +61,7 @@ from colla.node.volumes.snapshots.rpc import (
     unreachable_error,
 )
 from colla.node.volumes.snapshots.tree_stream import TreeStream, bad_data_error, validated_changes
+from colla.tasks import BackgroundTasks
 
 log = logging.getLogger(__name__)
 

@@ -24,7 +24,6 @@ from urllib.parse import unquote_to_bytes
 
 import msgspec
 
-from colla.bounded_tar import BoundedTarInfo
 from colla.capture import attribute_files, protocol
 from colla.capture.protocol import (
     DIRECTORY,
@@ -36,9 +35,10 @@ from colla.capture.protocol import (
     FileEntry,
     PageWrite,
 )
+from colla.files.bounded_tar import BoundedTarInfo
 from colla.model.errors import CollaError
 from colla.model.formats import check_format_version
-from colla.node.durable_files import translate_disk_errors
+from colla.node.storage.durable_files import translate_disk_errors
 from colla.node.volumes.snapshots.tree_stream import BATCH_BYTES, TreeBatch, TreeStream, validated_batches
 from colla.platforms.files import create_private_file, sync_directory, sync_file
 

@@ -1,0 +1,1 @@
+"""Reads and writes files and archives safely. Nothing here knows about groups or services."""

@@ -1,0 +1,1 @@
+"""What colla installs on its computer, and the programs there that it uses."""

@@ -1,0 +1,1 @@
+"""The parts of HTTP and TLS that several of colla's servers and clients share."""

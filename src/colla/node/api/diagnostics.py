@@ -1,0 +1,262 @@
+"""Diagnostics for `colla doctor`: problems of this node and of the group.
+
+This module owns the list of corruption found on the local disk since the node started. Each finding is
+reported once as a node event.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import deque
+from collections.abc import Callable
+
+from colla.api.types import DoctorCheck
+from colla.core.contract.effects import LocalEvent
+from colla.core.members.administrators import find_irreplaceable_node
+from colla.core.node import Core
+from colla.core.presence.anomalies import CLOCK_HINT, DUPLICATE_KEY_HINT
+from colla.environments.protocol import EnvironmentInfo
+from colla.model.contribution import HOST_ROOT_ISOLATION, Contribution
+from colla.model.domains import list_valid_domains
+from colla.model.errors import disk_full_error
+from colla.model.ids import ObjectId, ServiceId, short_id
+from colla.model.service import Service
+from colla.model.text import escape_controls
+from colla.node.objects import ChunkCorruption, ObjectStore
+from colla.node.replicas.manager import ReplicaManager
+from colla.node.runner import now
+from colla.tasks import TaskFailureLog
+
+FINDINGS_MAX = 64
+"""How many findings of each kind are kept. The log contains all of them."""
+VERIFY_INTERVAL_S = 600.0
+VERIFY_DUTY_CYCLE = 0.001
+"""The interval between verifications is extended so that they take at most this fraction of the time."""
+TASK_HINT = "This is a bug in colla. Please report it with the traceback from `colla node logs`."
+ROOT_CONTAINERS_HINT = "For better isolation, install Podman, or set up rootless Docker or `userns-remap`."
+ENGINE_HINT = (
+    "Install your system's security updates and restart the node. Until then, run only images that you trust."
+)
+DISK_HINT = "Replace the disk if this happens again."
+DISK_FULL = DoctorCheck(
+    "problem",
+    "disk",
+    f"{disk_full_error().message} The node is read-only: it can locate services, but cannot change or "
+    "start anything.",
+    "Free some disk space. The node then recovers automatically.",
+)
+
+
+def diagnose_core(core: Core) -> list[DoctorCheck]:
+    """Return the problems that the node's state machine (`core`) knows of, for `colla doctor`.
+
+    They are full disks on this or another online node, two computers that use the same node key, clocks that
+    are wrong, stored objects of which no copy can be found, and an administrator who could not be replaced.
+    The list is empty if all is well.
+    """
+    checks = [DISK_FULL] if core.own.disk_full else []
+    for node in filter(core.context.disk_full, core.context.online_peers()):
+        text = f"The disk of {core.node_name(node)} is full, so that node starts no replicas."
+        checks.append(DoctorCheck("warning", "disk", text, "Ask its owner to free some disk space."))
+    checks += [
+        DoctorCheck("problem", "key", text, DUPLICATE_KEY_HINT)
+        for text in core.presence.duplicate_keys.warnings(now())
+    ]
+    for node, text in core.clocks.find_skewed(now()).items():
+        checks.append(
+            DoctorCheck("problem" if node == core.identity.node else "warning", "clock", text, CLOCK_HINT)
+        )
+    for loss in map(core.repository.loss_error, core.repository.lost_objects()[:FINDINGS_MAX]):
+        checks.append(DoctorCheck("problem", "lost", loss.message, loss.hint))
+    return checks + check_administrators(core)
+
+
+async def diagnose_tasks(failures: TaskFailureLog, replicas: ReplicaManager) -> list[DoctorCheck]:
+    """Return the failures of background tasks in this node and its environments, for `colla doctor`.
+
+    A failure of the node's own tasks is a problem for ten minutes, and then a warning.
+    """
+    checks = [
+        DoctorCheck("problem" if one.is_recent else "warning", "task", one.describe(), TASK_HINT)
+        for one in failures.list_failures()
+    ]
+    for kind, text in (await replicas.collect_environment_warnings()).items():
+        hint = f"Its log is in {replicas.runtime_directory(kind)}."
+        checks.append(DoctorCheck("warning", f"environment {kind}", escape_controls(text), hint))
+    return checks
+
+
+def check_administrators(core: Core) -> list[DoctorCheck]:
+    """Return a warning if the loss of one node would leave the group without an administrator for good."""
+    node = find_irreplaceable_node(core.membership, time.time())
+    if node is None:
+        return []
+    name = core.member_name(node.member)
+    text = (
+        f"If {node.name} is lost, nobody can manage the group's members again, because it is the only node "
+        f"of the only administrator, {name}."
+    )
+    action = "Run" if node.id == core.identity.node else f"Ask {name} to run"
+    hint = f"{action} `colla group recovery export FILE` or `colla member role NAME administrator`."
+    return [DoctorCheck("warning", "administrator", text, hint)]
+
+
+def diagnose_engines(replicas: ReplicaManager) -> list[DoctorCheck]:
+    """Return what the environments say about the versions of their container engines, for `colla doctor`."""
+    checks = []
+    for info in filter(None, map(replicas.get_environment_info, replicas.attached_kinds())):
+        checks += [DoctorCheck("ok", "engine", escape_controls(info.engine))] if info.engine else []
+        checks += [
+            DoctorCheck("warning", "engine", escape_controls(text), ENGINE_HINT)
+            for text in info.engine_warnings
+        ]
+    return checks
+
+
+def diagnose_root_containers(info: EnvironmentInfo, contribution: Contribution) -> list[DoctorCheck]:
+    """Return a warning for `colla doctor` if root in the environment's containers is root of the host."""
+    if info.isolation != HOST_ROOT_ISOLATION:
+        return []
+    whose = (
+        "other members' containers too" if contribution.root_containers is True else "only your containers"
+    )
+    text = f"With this Docker, root in a container is root of this computer. The node runs {whose}."
+    return [DoctorCheck("warning", "isolation", text, ROOT_CONTAINERS_HINT)]
+
+
+class CorruptionMonitor:
+    """Remembers the corruption found on this node's disk since it started, for `colla doctor`.
+
+    It covers chunks in the object store and the unpacked program files of replicas. Each finding is also
+    passed to `notify`, which informs the node's owner.
+    """
+
+    def __init__(self, notify: Callable[[LocalEvent], None]) -> None:
+        self._notify = notify
+        self._corrupt_chunks: deque[ChunkCorruption] = deque(maxlen=FINDINGS_MAX)
+        self._corrupt_artifacts: deque[ObjectId] = deque(maxlen=FINDINGS_MAX)
+
+    def on_corrupt_chunk(self, corruption: ChunkCorruption) -> None:
+        """Remember a corrupt chunk of stored data for `colla doctor`, and notify the node's owner.
+
+        The object store calls this after it has set the chunk aside. Nothing is repaired here.
+        """
+        self._corrupt_chunks.append(corruption)
+        text = (
+            f"Chunk {short_id(corruption.chunk)} on this disk is corrupt ({corruption.reason}). Run `colla "
+            "doctor` for details."
+        )
+        self._notify(LocalEvent("chunk_corrupt", text))
+
+    async def verify_replica_files(self, replicas: ReplicaManager) -> int:
+        """Verify the program files of the running replicas, and return how many file trees are corrupt.
+
+        The affected replicas are stopped so that they get replaced, and each finding is published as a node
+        event.
+        """
+        corrupt = await replicas.verify()
+        for object_id in corrupt:
+            self._corrupt_artifacts.append(object_id)
+            text = (
+                f"Files of object {short_id(object_id)} were modified on this disk. The replicas that use "
+                "them are restarted."
+            )
+            self._notify(LocalEvent("replica_files_corrupt", text))
+        return len(corrupt)
+
+    async def verify_periodically(self, replicas: ReplicaManager) -> None:
+        """Check the program files of running replicas regularly, and stop replicas whose files changed.
+
+        The pause is 10 minutes, or longer if checking would otherwise take more than 0.1 % of the time. Runs
+        until canceled.
+        """
+        duration_s = 0.0
+        while True:
+            await asyncio.sleep(max(VERIFY_INTERVAL_S, duration_s / VERIFY_DUTY_CYCLE))
+            started_s = time.monotonic()
+            await self.verify_replica_files(replicas)
+            duration_s = time.monotonic() - started_s
+
+    def doctor_checks(self, core: Core, objects: ObjectStore) -> list[DoctorCheck]:
+        """Return one `colla doctor` result for each recent case of corruption on this node's disk.
+
+        A chunk that is still missing from an object is reported as a problem. Chunks that were repaired or
+        are no longer needed, and modified program files, are reported as warnings.
+        """
+        checks = []
+        partial = {one.object for one in objects.list_objects() if not one.complete}
+        for corruption in self._corrupt_chunks:
+            object_name = (
+                core.repository.describe(corruption.objects[0]) if corruption.objects else "no object"
+            )
+            text = f"Chunk {short_id(corruption.chunk)} of {object_name} was corrupt ({corruption.reason})"
+            if objects.has_chunk(corruption.chunk) or partial.isdisjoint(corruption.objects):
+                checks.append(
+                    DoctorCheck(
+                        "warning",
+                        "corruption",
+                        f"{text}; it has been repaired or is no longer needed.",
+                        DISK_HINT,
+                    )
+                )
+            else:
+                hint = f"If this node needs it, it is fetched from another node. {DISK_HINT}"
+                checks.append(DoctorCheck("problem", "corruption", f"{text} and is missing.", hint))
+        for object_id in self._corrupt_artifacts:
+            text = (
+                f"The files of {core.repository.describe(object_id)} were modified on disk; its replica on "
+                "this node was replaced."
+            )
+            checks.append(DoctorCheck("warning", "corruption", text, DISK_HINT))
+        return checks
+
+
+def list_name_conflicts(core: Core, only: ServiceId | None = None) -> list[str]:
+    """Return a warning for each name or domain that a service claims but does not hold.
+
+    Args:
+        only: The one service to report on, or None for all.
+    """
+    warnings = []
+    for service in (one for one in core.catalog.services() if only in (None, one.id)):
+        name = core.display_name(service)
+        warnings += _list_unapproved_hosts(core, service)
+        lost_domains = [one for one in service.lost_domains if core.domains.find(one) is None]
+        for lost in (*(() if service.has_short_name else (service.name,)), *lost_domains):
+            is_domain = lost in lost_domains
+            holder = core.catalog.by_domain(lost) if is_domain else core.catalog.by_name(lost)
+            reason = (
+                f"it belongs to the service {holder.name} of {core.member_name(holder.owner)}"
+                if holder
+                else "several services claim it, and no witness shows which was first"
+            )
+            command = (
+                f"`colla service release {name} {lost}`"
+                if is_domain
+                else f"`colla service rename {name} NEW_NAME`"
+            )
+            warnings.append(
+                f"{name} cannot be reached as {lost}: {reason}. To withdraw this claim, its owner or an "
+                f"administrator runs {command}."
+            )
+    return warnings
+
+
+def _list_unapproved_hosts(core: Core, service: Service) -> list[str]:
+    """Return a warning for each name in one of the group's domains that a service claims in vain."""
+    name, warnings = core.display_name(service), []
+    for host in list_valid_domains(service.specification.domains):
+        domain, holder = core.domains.find(host), core.domains.find_service(host)
+        if domain is None or (holder is not None and holder.id == service.id):
+            continue
+        if holder is not None or host == domain.login_host:
+            taken = f"it leads to the service {holder.name}" if holder else "it is the sign-in page"
+            reason = f"{taken}. To withdraw this claim, run `colla service release {name} {host}`"
+        else:
+            reason = (
+                f"the domain belongs to {core.member_name(domain.owner)}, who can allow it with "
+                f"`colla domain bind {host} {name}`"
+            )
+        warnings.append(f"{name} cannot be reached as {host}: {reason}.")
+    return warnings

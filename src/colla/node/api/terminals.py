@@ -1,0 +1,298 @@
+"""The two ends of a terminal in a replica: the node of the member who types, and the node that runs it.
+
+A terminal uses one stream of its own, with JSON lines in both directions. This module is loaded when the
+first terminal opens. `colla run` uses the same stream, with a command in place of the shell.
+
+Invariants:
+- A terminal opens only for the service's owner or an administrator, and only if the owner of the replica's
+  node allows `exec`, even when that is the same person. It closes within `RECHECK_S` when either stops being
+  true. Only `colla run` in a replica on the caller's own node needs neither, like `colla exec`.
+- The exit code of `colla run` is sent only when the command's writes to the volume are replicated.
+- No shell starts before its audit entry is on the disk of the replica's node.
+- A disconnect ends the shell.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import secrets
+from collections.abc import AsyncGenerator, AsyncIterator
+from typing import Annotated, Final, Literal
+
+import msgspec
+from msgspec import Meta
+
+from colla.core.messaging.group_events import AuditExec
+from colla.core.services.catalog import may_change
+from colla.environments.client import EnvironmentClient
+from colla.environments.protocol import (
+    EnvironmentCallError,
+    ReplicaExecOutput,
+    ReplicaExecRequest,
+    TerminalInput,
+    TerminalRequest,
+    TerminalSize,
+)
+from colla.model.errors import DECODE_ERRORS, CollaError
+from colla.model.ids import NodeId, ReplicaId, ServiceId
+from colla.model.location import ReplicaPhase
+from colla.model.processes import RUN_LOG_LABEL
+from colla.model.service import SECONDS_MAX
+from colla.node.api.routes import NodeComponents
+from colla.node.links import LinkError, LinkStream
+from colla.node.replicas.rpc import LINE_BYTES_MAX, RESPONSE_TIMEOUT_S, TERMINAL_STREAM, read_lines
+from colla.tasks import spawn_awaited
+
+SHELL: Final = ("sh", "-c", "export HISTFILE=/dev/null; command -v bash >/dev/null && exec bash; exec sh")
+"""A history file would store typed passwords in the volume, or be reported as a write outside it."""
+SESSION_S_MAX: Final = 3600.0
+RECHECK_S: Final = 2.0
+
+
+class TerminalOpening(msgspec.Struct, frozen=True):
+    """The first line of a terminal's stream. Every further line from the caller is a `TerminalInput`.
+
+    Attributes:
+        container: The container of a pod, or "" for the one that serves its requests.
+        command: The command of `colla run`, or empty for a shell.
+        stdin: How the command gets its input.
+    """
+
+    service: ServiceId
+    rows: TerminalSize
+    columns: TerminalSize
+    container: Annotated[str, Meta(max_length=256)] = ""
+    command: tuple[str, ...] = ()
+    timeout_s: Annotated[float, Meta(gt=0, le=SECONDS_MAX)] = SESSION_S_MAX
+    stdin: Literal["none", "pipe", "terminal"] = "terminal"
+
+    @property
+    def retry_hint(self) -> str:
+        """What to do after the session was cut off."""
+        return "Check the command's effects before you repeat it." if self.command else "Open a new terminal."
+
+
+class TerminalFrame(msgspec.Struct, frozen=True, omit_defaults=True):
+    """One line from the replica's node. The first is empty, and the last has an `exit_code` or an `error`."""
+
+    text: str = ""
+    exit_code: int | None = None
+    error: str = ""
+
+
+async def open_terminal(
+    node: NodeComponents, target: NodeId, opening: TerminalOpening, inputs: AsyncIterator[TerminalInput]
+) -> AsyncGenerator[TerminalFrame, None]:
+    """Start a shell in the replica on `target`, pass `inputs` to it and yield its output.
+
+    The shell ends when `inputs` does. A failure is reported as the last frame.
+    """
+    is_local = target == node.core.identity.node
+    frames = _run(node, target, opening, inputs) if is_local else _call(node, target, opening, inputs)
+    async with contextlib.aclosing(frames):
+        async for frame in frames:
+            yield frame
+
+
+async def _call(
+    node: NodeComponents, target: NodeId, opening: TerminalOpening, inputs: AsyncIterator[TerminalInput]
+) -> AsyncGenerator[TerminalFrame, None]:
+    name = node.core.node_name(target)
+    try:
+        async with asyncio.timeout(RESPONSE_TIMEOUT_S):
+            stream = await node.links.open_stream(target, TERMINAL_STREAM)
+    except (LinkError, TimeoutError):
+        yield TerminalFrame(error=f"{name} is not responding. Check that it is online, and try again.")
+        return
+
+    async def send() -> None:
+        with contextlib.suppress(LinkError):  # The reading side reports it.
+            await stream.write(msgspec.json.encode(opening) + b"\n")
+            async for one in inputs:
+                await stream.write(msgspec.json.encode(one) + b"\n")
+        await stream.abort()
+
+    sender = spawn_awaited(send())
+    error = f"{name} did not open a terminal. {opening.retry_hint}"
+    try:
+        with contextlib.suppress(LinkError, ValueError, *DECODE_ERRORS):  # The last frame reports it.
+            async for line in read_lines(stream, LINE_BYTES_MAX):
+                yield (frame := msgspec.json.decode(line, type=TerminalFrame))
+                if frame.error or frame.exit_code is not None:
+                    return
+                error = f"The connection to {name} was lost. {opening.retry_hint}"
+        yield TerminalFrame(error=error)
+    finally:
+        sender.cancel()
+        await asyncio.gather(sender, return_exceptions=True)
+        await stream.abort()
+
+
+async def serve_terminal(node: NodeComponents, peer: NodeId, stream: LinkStream) -> None:
+    """Serve a terminal that `peer` has opened in a replica on this node."""
+    lines = read_lines(stream, LINE_BYTES_MAX)
+    disconnected = asyncio.Event()
+
+    async def receive() -> AsyncIterator[TerminalInput]:
+        with contextlib.suppress(LinkError, ValueError, *DECODE_ERRORS):  # This ends the terminal.
+            async for line in lines:
+                yield msgspec.json.decode(line, type=TerminalInput)
+        disconnected.set()
+
+    try:
+        with contextlib.suppress(LinkError, TimeoutError, ValueError, *DECODE_ERRORS):  # So does this.
+            async with asyncio.timeout(RESPONSE_TIMEOUT_S):
+                opening = msgspec.json.decode(await anext(lines, b""), type=TerminalOpening)
+            async with contextlib.aclosing(_run(node, peer, opening, receive())) as frames:
+                async for frame in frames:
+                    await stream.write(msgspec.json.encode(frame) + b"\n")
+            await stream.finish()
+            # Aborting at once could discard the last frame before the peer has read it.
+            await asyncio.sleep(0 if disconnected.is_set() else RESPONSE_TIMEOUT_S)
+    finally:
+        await stream.abort()
+
+
+def _check_permission(node: NodeComponents, caller: NodeId, opening: TerminalOpening) -> None:
+    core = node.core
+    if opening.command and caller == core.identity.node:
+        return
+    service, member = core.catalog.service(opening.service), core.membership.owner_of(caller)
+    if service is None or member is None or not may_change(core.membership, member, service.owner):
+        what = "run commands in its replicas" if opening.command else "open a terminal"
+        raise CollaError("not_allowed", f"Only the service's owner and administrators may {what}.")
+    if not core.contribution.allows_exec:
+        name = core.node_name(core.identity.node)
+        hint = f"To allow it, run `colla node contribute --exec` on {name}." if opening.command else ""
+        raise CollaError("not_allowed", f"The owner of {name} does not allow commands in its replicas.", hint)
+
+
+def _find_replica(node: NodeComponents, opening: TerminalOpening) -> tuple[ReplicaId, EnvironmentClient]:
+    found = node.replicas.list_for_service(opening.service)
+    if not found:
+        raise CollaError("not_running", "The service has no replica on that node.", "Choose another node.")
+    # During an update, a node can have two replicas, of which the old one is about to stop.
+    versions = {
+        one.id: one.version for one in node.core.executor.replicas() if one.phase == ReplicaPhase.READY
+    }
+    replica, client = max(found, key=lambda one: versions.get(one[0], 0))
+    if ("exec" if opening.command else "terminal") not in client.info.capabilities:
+        what = "cannot run commands" if opening.command else "has no terminals"
+        raise CollaError("not_supported", f"The service's execution environment {what}.")
+    if opening.stdin == "pipe" and "terminal" not in client.info.capabilities:
+        text = "The service's execution environment cannot pass input to a command."
+        raise CollaError("not_supported", text, "Redirect the input from /dev/null.")
+    return replica, client
+
+
+def _start_command(
+    replica: ReplicaId, client: EnvironmentClient, opening: TerminalOpening, terminal: str
+) -> AsyncIterator[ReplicaExecOutput]:
+    """Start the shell or command. Without the ID of a terminal, it gets no input."""
+    command, label = opening.command or SHELL, RUN_LOG_LABEL if opening.command else ""
+    timeout_s, container = opening.timeout_s, opening.container
+    if not terminal:
+        plain = ReplicaExecRequest(command=command, timeout_s=timeout_s, container=container, log_label=label)
+        return client.exec(replica, plain)
+    request = TerminalRequest(
+        terminal=terminal,
+        command=command,
+        rows=opening.rows,
+        columns=opening.columns,
+        timeout_s=timeout_s,
+        container=container,
+        tty=opening.stdin == "terminal",
+        log_label=label,
+    )
+    return client.open_terminal(replica, request)
+
+
+async def _wait_replicated(node: NodeComponents, service: ServiceId, replica: ReplicaId, code: int) -> None:
+    try:
+        await node.volumes.wait_replicated(service, replica)
+    except CollaError as error:
+        text = f"Its exit code is {code}, but its writes may be lost: {error.message.rstrip('.')}."
+        raise CollaError(error.code, text, "Check its effects before you repeat it.") from None
+
+
+async def _run(
+    node: NodeComponents, caller: NodeId, opening: TerminalOpening, inputs: AsyncIterator[TerminalInput]
+) -> AsyncGenerator[TerminalFrame, None]:
+    """Run a shell in the local replica for `caller`, and yield its frames."""
+    frames: asyncio.Queue[TerminalFrame] = asyncio.Queue(1)
+    session = spawn_awaited(_run_session(node, caller, opening, inputs, frames))
+    try:
+        while not (session.done() and frames.empty()):
+            getter = spawn_awaited(frames.get())
+            try:
+                await asyncio.wait({getter, session}, return_when=asyncio.FIRST_COMPLETED)
+                if getter.done():
+                    yield getter.result()
+            finally:
+                getter.cancel()
+        if session.cancelled():  # Another member has claimed its share of this node's commands.
+            yield TerminalFrame(error="That node is running too many commands at once. Try again later.")
+        else:
+            session.result()
+    except CollaError as error:
+        yield TerminalFrame(error=str(error))
+    finally:
+        session.cancel()
+        await asyncio.gather(session, return_exceptions=True)
+
+
+async def _run_session(
+    node: NodeComponents,
+    caller: NodeId,
+    opening: TerminalOpening,
+    inputs: AsyncIterator[TerminalInput],
+    frames: asyncio.Queue[TerminalFrame],
+) -> None:
+    """Run until the shell exits, `inputs` ends or the permission is withdrawn. Raises `CollaError`."""
+    _check_permission(node, caller, opening)
+    replica, client = _find_replica(node, opening)
+    has_input = opening.stdin != "none" and "terminal" in client.info.capabilities
+    terminal, started = secrets.token_hex(16) if has_input else "", asyncio.Event()
+
+    async def forward_output() -> None:
+        if not terminal:
+            started.set()
+            await frames.put(TerminalFrame())
+        async for output in _start_command(replica, client, opening, terminal):
+            started.set()
+            if opening.command and output.exit_code is not None:
+                await _wait_replicated(node, opening.service, replica, output.exit_code)
+            await frames.put(TerminalFrame(output.text, output.exit_code))
+            if output.exit_code is not None:
+                return
+        raise CollaError("not_running", "The replica has stopped.", opening.retry_hint)
+
+    async def write(typed: TerminalInput) -> bool:
+        try:
+            await client.write_terminal(replica, terminal, typed)
+        except EnvironmentCallError as error:
+            if not (error.retryable and opening.command):
+                raise
+            return False
+        return True
+
+    async def forward_input() -> None:
+        await started.wait()
+        async for one in inputs:
+            # A command may take long to read a large input. Its time limit ends the wait.
+            while terminal and not await write(one):
+                await frames.put(TerminalFrame())  # Only sending can reveal that the caller has gone.
+
+    with node.replica_rpc.hold_slot(caller, "exec"):
+        await node.core_client.submit(AuditExec(caller, opening.service, opening.command or ("sh", "-i")))
+        tasks = [spawn_awaited(forward_output()), spawn_awaited(forward_input())]
+        try:
+            while not any(one.done() for one in tasks):
+                await asyncio.wait(tasks, timeout=RECHECK_S, return_when=asyncio.FIRST_COMPLETED)
+                _check_permission(node, caller, opening)
+            next(one for one in tasks if one.done()).result()
+        finally:
+            for one in tasks:
+                one.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)

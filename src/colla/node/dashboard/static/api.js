@@ -1,0 +1,107 @@
+// Client for the local node's API. `node/dashboard/routes.py` lists the routes that the dashboard may call.
+
+import { texts } from './texts.js'
+
+// Other members choose many of the names that are displayed. Control characters and bidirectional overrides
+// could disguise a name, so every string in a response has them replaced with U+FFFD.
+const UNSAFE_CHARACTERS =
+  /[\u0000-\u0008\u000b-\u001f\u007f-\u009f\u200e\u200f\u2028-\u202e\u2066-\u2069\ufeff]/g
+// Many programs color their log lines.
+const COLOR_CODES = /\u001b\[[0-9;]*m/g
+const sanitize = value => typeof value !== 'string' ? value
+  : value.replace(COLOR_CODES, '').replace(UNSAFE_CHARACTERS, '\ufffd')
+const parseJson = text => JSON.parse(text, (_, value) => sanitize(value))
+
+/**
+ * What this browser may do. The server enforces it, and the dashboard only hides what would be refused.
+ * `member` is set if a member's device has opened the dashboard over HTTPS.
+ */
+export const session = { readOnly: false, member: '' }
+
+/** A failed request. `code` is the API's error code, and `hint` tells the user what to do. */
+export class ApiError extends Error {
+  constructor(code, message, hint = '') {
+    super(message)
+    Object.assign(this, { code, hint })
+  }
+}
+
+/** Run a step of a request, and throw `ApiError` with the code `unreachable` if the connection fails. */
+const overNetwork = step => step.catch(() => { throw new ApiError('unreachable', texts.unreachable) })
+
+function parseResponse(response, text) {
+  try {
+    return parseJson(text)
+  } catch {
+    throw new ApiError('response_malformed', texts.unexpectedResponse(response.status))
+  }
+}
+
+/** Send one request and return its `Response`, unless that reports an error. */
+async function send(method, path, body, signal) {
+  const response = await overNetwork(fetch('api/' + path, {
+    method,
+    signal,
+    headers: { 'X-Colla-Dashboard': '1', Accept: 'application/json' },
+    body: body === undefined ? undefined : body instanceof Blob ? body : JSON.stringify(body),
+  }))
+  if (response.ok) return response
+  const { code, message, hint } = parseResponse(response, await overNetwork(response.text()))
+  throw new ApiError(code || 'failed', message || texts.unexpectedResponse(response.status), hint || '')
+}
+
+/**
+ * Send one request and return the parsed response (an array if the response is NDJSON).
+ * A `Blob` body is sent as it is, and any other body as JSON.
+ * Throws `ApiError`, with the code `unreachable` if the node does not respond at all.
+ */
+export async function request(method, path, body) {
+  const response = await send(method, path, body)
+  const text = await overNetwork(response.text())
+  if (!(response.headers.get('Content-Type') || '').includes('ndjson')) return parseResponse(response, text)
+  return text.split('\n').filter(Boolean).map(line => parseResponse(response, line))
+}
+
+/** Like `request`, but the strings are not sanitized. Use it for a value that must be copied exactly. */
+export const requestVerbatim = async (method, path) => overNetwork((await send(method, path)).json())
+
+/** Read an NDJSON stream until it ends or `signal` aborts it. Calls `onOpen`, then `onValue` per line. */
+export async function stream(path, signal, onOpen, onValue) {
+  const response = await send('GET', path, undefined, signal)
+  const reader = response.body.pipeThrough(new TextDecoderStream()).getReader()
+  onOpen()
+  for (let rest = '', piece; !(piece = await overNetwork(reader.read())).done;) {
+    const lines = (rest + piece.value).split('\n')
+    rest = lines.pop()
+    for (const line of lines) onValue(parseResponse(response, line))
+  }
+}
+
+/** Let the browser save `blob` as a file. */
+export function saveFile(name, blob) {
+  const href = URL.createObjectURL(new Blob([blob], { type: 'application/octet-stream' }))
+  Object.assign(document.createElement('a'), { href, download: name }).click()
+  setTimeout(() => URL.revokeObjectURL(href), 60_000)
+}
+
+/** Save the response to `GET path` as a file. */
+export const download = async (path, name) =>
+  saveFile(name, await overNetwork((await send('GET', path)).blob()))
+
+/** Return the URL at which this browser can open a service, if there is one. */
+export const serviceUrl = service => session.member ? service.https_urls[0] : service.url
+
+export const encode = encodeURIComponent
+
+/** Return the API path of a service. */
+export const servicePath = name => `services/${encode(name)}`
+
+/**
+ * Change some fields of this node's contribution and keep the others.
+ * `changes` is an object, or a function that computes one from the current contribution.
+ */
+export async function updateContribution(changes) {
+  const current = (await request('GET', 'status')).node.contribution
+  const changed = typeof changes === 'function' ? changes(current) : changes
+  return request('POST', 'contribute', { contribution: { ...current, ...changed } })
+}

@@ -1,0 +1,716 @@
+"""The adapter between the gateway and the node: service lookup, tunnels and gateway listeners.
+
+The member's own gateway listens on loopback. A contributed gateway listens on `ADDRESS:PORT`, such as
+`0.0.0.0:80`. It serves public services to everyone, and other services to LAN clients that have an access
+token.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+import socket
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from random import SystemRandom
+from typing import assert_never
+from urllib.parse import quote
+
+import msgspec
+
+from colla.core.contract.effects import LocalEvent
+from colla.core.node import Core
+from colla.core.services.discovery import LocateService
+from colla.environments.protocol import PORTS_SUFFIX
+from colla.gateway.access_log import ACCESS_LOG_NAME, AccessLog
+from colla.gateway.browser_state import OriginHistory
+from colla.gateway.identity_proxy import (
+    IdentityProxyStream,
+    RequestRejectedError,
+    RequestSummary,
+    sign_identity_headers,
+)
+from colla.gateway.interface import (
+    LOOPBACK,
+    AnonymousCaller,
+    ByteStream,
+    CallerClaim,
+    ListedService,
+    MemberCaller,
+    ResolvedService,
+    Resolver,
+    ServiceCaller,
+    TokenCaller,
+    TunnelError,
+    TunnelOpener,
+    UpstreamLocation,
+)
+from colla.gateway.lan import LanGateway
+from colla.gateway.listener import PublicTraffic
+from colla.gateway.load_control import LoadController, PublicGatewaySettings
+from colla.gateway.local_auth import find_listener_uid
+from colla.gateway.output_gate import OutputGateStream, ReplicationWaiter
+from colla.gateway.request_counts import RequestCounter
+from colla.gateway.server import LOGIN_PATH, DashboardHandler, Gateway, ListenerConfig
+from colla.gateway.sign_in import RemoteDashboardHandler, SignInGateway
+from colla.gateway.tunnel_pool import TunnelPool
+from colla.gateway.tunnels import (
+    EndpointLookup,
+    TunnelHeader,
+    UnixEndpoint,
+    connect_replica,
+    open_tunnel,
+    serve_tunnel,
+)
+from colla.model.contribution import AgentKind, Contribution, check_trusted_proxy, check_vpn_address
+from colla.model.errors import CollaError
+from colla.model.ids import NodeId, ReplicaId, ServiceId
+from colla.model.processes import get_main_worker
+from colla.model.service import ContainerPort, Service
+from colla.model.service_ports import list_extra_ports, list_public_ports
+from colla.node.ingress.lan_gateway import LanGatewayManager
+from colla.node.ingress.single_sign_on import OidcProviders, apply_trusted_header, is_oidc_request
+from colla.node.ingress.token_lookup import NodeAccessTokens
+from colla.node.ingress.tunnel_monitor import TunnelMonitor
+from colla.node.links import LinkError, Links
+from colla.node.runner import CoreClient, now
+from colla.node.volumes import VolumeManager
+from colla.node.volumes.request_bodies import VolumeRequestPolicy
+from colla.platforms import get_user_id, get_user_name
+from colla.tasks import spawn_awaited
+
+TUNNEL_STREAM = "tunnel"
+UNKNOWN_RTT_S = 0.05
+"""The round-trip time assumed for a node without a measurement when the nearest replica is chosen."""
+RTT_CACHE_S = 1.0
+"""How long a round-trip time is cached. Querying the link for each replica on each request is too slow."""
+
+
+class NodeResolver:
+    """Resolves host names to services and their running replicas for the gateway, from a local cache."""
+
+    def __init__(self, core: Callable[[], Core], links: Links, core_client: CoreClient) -> None:
+        self._core = core
+        self._links = links
+        self._core_client = core_client
+        self._lookups: dict[ServiceId, asyncio.Future[object]] = {}
+        self._rtt_cache: dict[NodeId, float] = {}
+        self.describe_outage: Callable[[ServiceId], str] = lambda service: ""
+        """Returns a sentence that says why a service is down, or ""."""
+
+    def locate(self, host_name: str) -> ResolvedService | None:
+        """Return the service that a host name refers to, with its cached replica locations, at once.
+
+        The name is `SERVICE` or `SERVICE.GROUP`, or `PORT.SERVICE` for one of the service's extra ports. The
+        result is None if there is no such service or port. For an active service, the call also makes this
+        node keep the locations up to date for a while.
+        """
+        service = self._find_service(host_name)
+        return self._describe_location(service) if service is not None else self._locate_port(host_name)
+
+    def _locate_port(self, host_name: str) -> ResolvedService | None:
+        """Locate `PORT.SERVICE`.
+
+        Extra ports are never public, because they often serve unauthenticated tools.
+        """
+        number, _, name = host_name.partition(".")
+        if not number.isdigit() or (service := self._find_service(name)) is None:
+            return None
+        for index, port in enumerate(list_extra_ports(service.specification)):
+            if port.protocol != "udp" and str(port.published or port.number) == number:
+                return msgspec.structs.replace(
+                    self._describe_location(service), port=index, public=False, base_url=None
+                )
+        return None
+
+    def locate_domain(self, domain: str) -> ResolvedService | None:
+        """Return the public service that holds the DNS name `domain`, with its cached replica locations.
+
+        The result is None if no service holds the domain, or if its holder is not public.
+        """
+        holder = self._core().domains.find_service(domain)
+        return self._describe_location(holder) if holder and holder.specification.public else None
+
+    async def locate_fresh(self, host_name: str, timeout_s: float) -> ResolvedService | None:
+        """Ask the group where the service `host_name` runs, and return the service with those locations.
+
+        If the lookup fails or takes more than `timeout_s` seconds, the cached locations are used. No lookup
+        is made for a stopped service. Returns None if the service is unknown.
+        """
+        service = self._find_service(host_name)
+        if service is None:
+            return None
+        if service.active:
+            with contextlib.suppress(CollaError, TimeoutError):
+                await asyncio.wait_for(asyncio.shield(self._start_lookup(service.id, timeout_s)), timeout_s)
+        return self._describe_location(service)
+
+    def _start_lookup(self, service: ServiceId, timeout_s: float) -> asyncio.Future[object]:
+        """Return the running lookup for a service, or start one. Concurrent requests share it."""
+        running = self._lookups.get(service)
+        if running is None:
+            running = spawn_awaited(self._core_client.submit(LocateService(service), timeout_s))
+            self._lookups[service] = running
+            running.add_done_callback(lambda done: self._on_lookup_done(service, done))
+        return running
+
+    def _on_lookup_done(self, service: ServiceId, done: asyncio.Future[object]) -> None:
+        self._lookups.pop(service, None)
+        if not done.cancelled():
+            done.exception()  # Mark the exception as retrieved, in case no waiter is left.
+
+    def report_failed(self, service: ServiceId, replica: ReplicaId) -> None:
+        """Tell this node's cache of replica locations that the gateway could not connect to a replica.
+
+        For an active service with a volume, this also queries the nodes that store the volume, so that an
+        error page can say why the service is unavailable.
+        """
+        self._core().user.report_failure(service, replica, now())
+        if (known := self._core().catalog.service(service)) is not None:
+            self._describe_volume_error(known, refresh=True)
+
+    def _describe_volume_error(self, service: Service, *, refresh: bool) -> str:
+        """Return why a service's volume is unavailable, or "". `refresh` queries the volume replicas."""
+        if service.specification.volume is None or not service.active:
+            return ""
+        volume_error = self._core().volume_status.unavailable_reason(service, now(), ask=refresh)
+        return f"{volume_error[0].upper()}{volume_error[1:]}." if volume_error else ""
+
+    def list_services(self) -> Sequence[ListedService]:
+        """Return all services of the group with their cached replica counts."""
+        core = self._core()
+        listed = []
+        for service in core.catalog.services():
+            name = core.display_name(service)
+            owner = core.membership.member(service.owner)
+            listed.append(
+                ListedService(
+                    name=name,
+                    host_name=name,
+                    running=len(core.user.locations(service.id)),
+                    desired_replicas=service.replicas,
+                    active=service.active,
+                    public=service.specification.public,
+                    owner=owner.name if owner else "",
+                )
+            )
+        return listed
+
+    def _find_service(self, host_name: str) -> Service | None:
+        core = self._core()
+        name, _, group = host_name.partition(".")
+        if group and group != core.membership.group_name:
+            return None
+        return core.catalog.by_name(name)
+
+    def _describe_location(self, service: Service) -> ResolvedService:
+        core = self._core()
+        if service.active:
+            core.user.watch(service.id, now())
+        locations = tuple(
+            UpstreamLocation(
+                item.replica, item.node, core.node_name(item.node), self._estimate_rtt_s(item.node)
+            )
+            for item in core.user.locations(service.id)
+        )
+        return ResolvedService(
+            service=service.id,
+            name=core.display_name(service),
+            group=core.membership.group_name,
+            locations=locations,
+            active=service.active,
+            desired_replicas=service.replicas,
+            public=service.specification.public,
+            ports=list_extra_ports(service.specification),
+            raw_tcp=service.specification.raw_tcp,
+            sticky=service.specification.environment != "static",
+            allowed_origins=service.specification.allowed_origins,
+            base_url=service.specification.base_url,
+            request_timeout_s=service.specification.request_timeout_s,
+            stateful=service.specification.volume is not None,
+            notice=self._describe_volume_error(service, refresh=not locations)
+            or ("" if locations else self.describe_outage(service.id)),
+        )
+
+    def _estimate_rtt_s(self, node: NodeId) -> float:
+        if node == self._core().identity.node:
+            return 0.0
+        if node not in self._rtt_cache:
+            path = self._links.path(node)
+            self._rtt_cache[node] = path.rtt_ms / 1000 if path is not None else UNKNOWN_RTT_S
+            asyncio.get_running_loop().call_later(RTT_CACHE_S, self._rtt_cache.pop, node)
+        return self._rtt_cache[node]
+
+
+class NodeTunnels:
+    """Opens and serves tunnels, which are byte streams from a gateway or another service to a replica.
+
+    A local replica is connected directly. A remote one is reached over the encrypted connection to its node.
+    `token_of` returns a local replica's workload API token, with which the identity headers are signed.
+    """
+
+    def __init__(
+        self,
+        core: Callable[[], Core],
+        links: Links,
+        endpoint_of: EndpointLookup,
+        volumes: VolumeManager,
+        token_of: Callable[[ReplicaId], str],
+    ) -> None:
+        self._token_of = token_of
+        self._monitor = TunnelMonitor(lambda node: core().presence.is_present(node))
+        self._core = core
+        self._links = links
+        self._endpoint_of = endpoint_of
+        self._volumes = volumes
+        self._pool = TunnelPool()
+        self.oidc = OidcProviders(core)
+        self._identities: dict[tuple[NodeId, TunnelHeader], tuple[Service, str]] = {}
+
+    async def open(
+        self,
+        node: NodeId,
+        service: ServiceId,
+        replica: ReplicaId,
+        caller: CallerClaim,
+        port: int | None = None,
+        delivery_reports: bool = False,
+    ) -> ByteStream:
+        """Open a byte stream to a replica on `node`, which may be this node.
+
+        Args:
+            caller: Who makes the connection: a member, a service, the holder of an access token, or an
+                anonymous client. The replica's node verifies this identity.
+            port: An index into the service's extra ports, or None for its main port.
+            delivery_reports: Whether to ask the replica's node to report requests that it did not deliver.
+
+        Raises:
+            TunnelError: The node or replica cannot be reached, or the caller is refused.
+        """
+        header = TunnelHeader(service, replica, caller, port, delivery_reports)
+        if node == self._core().identity.node:
+            return await self._accept_tunnel(node, header)
+        connect = functools.partial(self._open_remote, node, header)
+        return await self._pool.open(node, header, connect, serving=False)
+
+    async def _open_remote(self, node: NodeId, header: TunnelHeader) -> ByteStream:
+        try:
+            stream: ByteStream = await self._links.open_stream(node, TUNNEL_STREAM)
+        except LinkError as error:
+            raise TunnelError("unreachable", str(error)) from error
+        watched = self._monitor.watch(node, stream)
+        watched.delivery_reports = await open_tunnel(watched, header)
+        return watched
+
+    async def serve(self, peer: NodeId, stream: ByteStream) -> None:
+        """Relay bytes between a stream from the node `peer` and the local replica that it asks for.
+
+        The caller's right to use the service is checked, and HTTP requests get headers that identify the
+        caller.
+        """
+        await serve_tunnel(stream, functools.partial(self._accept_tunnel, peer))
+
+    async def _accept_tunnel(self, peer: NodeId, header: TunnelHeader) -> ByteStream:
+        service = self._core().catalog.service(header.service)
+        if service is None:
+            raise TunnelError("no_such_replica")
+        port = _select_port(service, header)
+        raw = service.specification.raw_tcp if port is None else port.protocol != "http"
+        # Reject a gateway now, so that it tries another replica. A service that speaks HTTP instead gets the
+        # reason in the response to its first request.
+        if port is not None and port in list_public_ports(service.specification):
+            if self._core().membership.owner_of(peer) is None:
+                raise TunnelError("refused", "the gateway is not a member of the group")
+        elif raw or not isinstance(header.caller, ServiceCaller):
+            try:
+                build_identity_headers(self._core(), peer, header)
+            except RequestRejectedError as refusal:
+                raise TunnelError("refused", str(refusal)) from None
+        connect = functools.partial(self._connect, header, port)
+        if not raw:
+            connect = functools.partial(self._connect_through_proxy, peer, header, port)
+        return await self._pool.open(peer, header, connect, serving=True)
+
+    async def _connect_through_proxy(
+        self, peer: NodeId, header: TunnelHeader, port: ContainerPort | None
+    ) -> ByteStream:
+        connect = functools.partial(self._connect, header, port)
+        key, subject = self._token_of(header.replica), (peer, header)
+
+        policy, is_for_oidc = None, False
+
+        def add_identity(head: bytes) -> bytes:
+            nonlocal is_for_oidc
+            service, identity = self._identities.get(subject) or self._verify_caller(peer, header)
+            if get_main_worker(service.specification):
+                raise RequestRejectedError(
+                    404, "no_web_process", "This service has only workers, and no pages."
+                )
+            is_for_oidc = is_oidc_request(service, head)
+            head = apply_trusted_header(self._core(), service, head, identity)
+            return head + sign_identity_headers(identity, key).encode()
+
+        def prepare(request: RequestSummary) -> ByteStream | None:
+            if is_for_oidc:
+                return self.oidc.open_front_channel(header.service)
+            return policy.prepare(request) if policy else None
+
+        def has_relaxed_reads() -> bool:
+            service = self._core().catalog.service(header.service)
+            volume = service.specification.volume if service else None
+            return volume is not None and volume.reads == "relaxed"
+
+        if (ingest := self._volumes.get_ingest(header.service, header.replica)) is not None:
+            transfer = self._volumes.get_chunk_transfer(header.service)
+            policy = VolumeRequestPolicy(ingest, transfer, connect, has_relaxed_reads, peer)
+        reconnect = policy.connect if policy else connect
+        stream = IdentityProxyStream(
+            await reconnect(), add_identity, reconnect, prepare, delivery_reports=header.delivery_reports
+        )
+        if (deployed := self._core().catalog.service(header.service)) is not None:
+            stream.trusted_header = deployed.specification.user_header
+        return stream
+
+    def _verify_caller(self, peer: NodeId, header: TunnelHeader) -> tuple[Service, str]:
+        """Return a tunnel's service and its caller's identity headers, which hold for this loop iteration."""
+        core = self._core()
+        identity, service = build_identity_headers(core, peer, header), core.catalog.service(header.service)
+        assert service is not None
+        if not self._identities:
+            asyncio.get_running_loop().call_soon(self._identities.clear)
+        self._identities[peer, header] = service, identity
+        return service, identity
+
+    async def _connect(
+        self,
+        header: TunnelHeader,
+        port: ContainerPort | None,
+        wait: ReplicationWaiter | None = None,
+    ) -> ByteStream:
+        """Connect to a local replica. Every local and remote connection to a workload passes through here."""
+        if reason := self._volumes.gate_closed_reason(header.service, header.replica):
+            raise TunnelError("endpoint_refused", reason)
+        return wrap_in_output_gate(
+            self._volumes,
+            header.service,
+            header.replica,
+            await _connect_port(self._endpoint_of, header, port),
+            wait,
+        )
+
+
+def wrap_in_output_gate(
+    volumes: VolumeManager,
+    service: ServiceId,
+    replica: ReplicaId,
+    stream: ByteStream,
+    wait: ReplicationWaiter | None = None,
+) -> ByteStream:
+    """Wrap a connection to a replica so that output is held until earlier volume writes are replicated.
+
+    A client thus never sees a response whose data a failover could lose. The stream is returned unchanged if
+    this node stores no volume of the service. `wait` replaces `VolumeManager.wait_replicated`.
+    """
+    if not volumes.has_hosted_replica(service):
+        return stream
+    return OutputGateStream(
+        stream,
+        wait or (lambda *_: volumes.wait_replicated(service, replica)),
+        lambda: volumes.gate_closed_reason(service, replica),
+    )
+
+
+def _select_port(service: Service, header: TunnelHeader) -> ContainerPort | None:
+    """Return the requested extra port, or None for the main port.
+
+    Raises `TunnelError` if there is no such port or access is denied. Non-HTTP ports, such as a database's,
+    are for members only, even if the service is public, unless its owner has marked them public.
+    """
+    ports = list_extra_ports(service.specification)
+    if header.port is None:
+        return None
+    if not 0 <= header.port < len(ports):
+        raise TunnelError("endpoint_refused", "the service has no such port")
+    port = ports[header.port]
+    is_open = port.protocol == "http" or port in list_public_ports(service.specification)
+    if not is_open and not isinstance(header.caller, MemberCaller):
+        raise TunnelError("refused", "only members may use that port")
+    return port
+
+
+async def _connect_port(
+    endpoint_of: EndpointLookup, header: TunnelHeader, port: ContainerPort | None
+) -> ByteStream:
+    if port is None:
+        return await connect_replica(endpoint_of, header)
+    endpoint = endpoint_of(header.service, header.replica)
+    if not isinstance(endpoint, UnixEndpoint):
+        raise TunnelError("endpoint_refused", "the service's environment does not support extra ports")
+    stream = await connect_replica(lambda *_: UnixEndpoint(endpoint.path + PORTS_SUFFIX), header)
+    try:
+        await stream.write(msgspec.json.encode(port) + b"\n")
+    except ConnectionError as error:
+        await stream.abort()
+        raise TunnelError("endpoint_refused", str(error)) from error
+    return stream
+
+
+def build_identity_headers(core: Core, peer: NodeId, header: TunnelHeader) -> str:
+    """Return the `X-Colla-*` HTTP header lines that tell a service who is calling it.
+
+    `peer` is the node that forwarded the connection, and `header` names the service and the supposed caller.
+    That identity is verified against the group's signed records. A caller who fails verification or may not
+    use the service is treated as anonymous, and gets only the header with the group's name.
+
+    Raises:
+        RequestRejectedError: If the peer or service is unknown, or if the caller is anonymous and the service
+            is not public.
+    """
+    target, member = core.catalog.service(header.service), core.membership.owner_of(peer)
+    reason = "This service is only for members of its group. Access it through a member's local gateway."
+    if target is None or member is None:
+        raise RequestRejectedError(403, "not_allowed", reason)
+    group = _format_header("Group", core.membership.group_name)
+    match header.caller:
+        case MemberCaller():
+            return (
+                group
+                + _format_header("Member", core.member_name(member))
+                + _format_header("Member-Id", member.hex())
+            )
+        case ServiceCaller(service):
+            caller = core.catalog.service(service)
+            if caller is None or not _may_act_for(core, peer, caller, target):
+                reason = (
+                    f"No service that this node may run lists {target.name} in `uses`. If it was just "
+                    "deployed, try again."
+                )
+            elif target.allows_caller(caller):
+                return (
+                    group
+                    + _format_header("Service", core.display_name(caller))
+                    + _format_header("Service-Id", caller.id.hex())
+                )
+            else:
+                name = f"{caller.name}--{core.member_name(caller.owner)}"
+                reason = (
+                    f"{target.name} does not allow access from {caller.name}. Its owner can allow it in "
+                    f'colla.toml: used_by = ["{name}"]'
+                )
+        case TokenCaller(shown):
+            if (token := core.access_tokens.verify_gateway_proof(shown, peer, target.id, now())) is not None:
+                issuer_headers = _format_header("Member", core.member_name(token.member)) + _format_header(
+                    "Member-Id", token.member.hex()
+                )
+                return (
+                    group
+                    + issuer_headers
+                    + _format_header("Token-Name", quote(token.grant.name))
+                    + _format_header("Token-Id", token.id.hex())
+                )
+            reason = "This access token is not valid for this service. Ask a member for a new one."
+        case AnonymousCaller():
+            pass
+        case _:
+            assert_never(header.caller)
+    if not target.specification.public:
+        raise RequestRejectedError(403, "not_allowed", reason)
+    return group
+
+
+def _may_act_for(core: Core, peer: NodeId, caller: Service, target: Service) -> bool:
+    """Return whether `peer` may run the service `caller`, and `caller` lists `target` in `uses`."""
+    role = core.membership.role_of(peer)
+    named = (core.catalog.by_name(name) for name in caller.specification.services_used)
+    return (
+        role is not None
+        and role.allows_agent(AgentKind.EXECUTOR)
+        and caller.allows_node(peer, core.membership.owner_of(peer))
+        and any(one is not None and one.id == target.id for one in named)
+    )
+
+
+def _format_header(name: str, value: str) -> str:
+    return f"\r\nX-Colla-{name}: {value if value.isprintable() else ascii(value)}"
+
+
+class GatewayListeners:
+    """Manages the node's HTTP gateways: one on loopback for its owner, and optionally one for other hosts.
+
+    `notify` receives node events for the owner, `dashboard` serves the dashboard on the loopback gateway, and
+    `access_tokens` authenticates clients of the other gateway. `origins` is the history that both share.
+    `public` holds the limits and the access log of all gateways for other hosts. All gateways count their
+    requests in `requests`.
+    """
+
+    def __init__(
+        self,
+        resolver: Resolver,
+        tunnels: TunnelOpener,
+        notify: Callable[[LocalEvent], None],
+        dashboard: DashboardHandler,
+        access_tokens: NodeAccessTokens,
+        origins: OriginHistory | None = None,
+        public: PublicTraffic | None = None,
+        requests: RequestCounter | None = None,
+    ) -> None:
+        self._notify = notify
+        self._resolver = resolver
+        self._tunnels = tunnels
+        self._origins = origins or OriginHistory()
+        self._local = Gateway(resolver, tunnels, SystemRandom(), page=dashboard, origins=self._origins)
+        self._public = public or self._local.public
+        self._local.requests = requests or self._local.requests
+        self.access_tokens = access_tokens
+        self.remote_dashboard: RemoteDashboardHandler | None = None
+        """Serves the dashboard over HTTPS. A node sets it before it opens a gateway for other hosts."""
+        self.lan_gateway: LanGatewayManager | None = None
+        """The contributed gateway, or None if this node runs none."""
+        self.deploy_handler: DashboardHandler | None = None
+        """Serves the holders of deploy keys on the gateways for other hosts."""
+        self._contribution: tuple[object, ...] = ()
+        self._proxied: SignInGateway | None = None
+        self.address = ""
+        """The `HOST:PORT` of the loopback gateway, or "" until it is open."""
+
+    async def open_local(self, port: int, *, fixed: bool) -> None:
+        """Start the HTTP proxy on the loopback interface through which the node's owner opens services.
+
+        Args:
+            port: The preferred TCP port.
+            fixed: What to do if `port` is taken. If True, raise `CollaError`. If False, use any free port and
+                notify the owner.
+        """
+        wanted = port
+        try:
+            port = await self._local.listen(ListenerConfig(port=wanted))
+        except CollaError as error:
+            if fixed:
+                raise
+            port = await self._local.listen(ListenerConfig(port=0))
+            self._notify(
+                LocalEvent(
+                    "gateway_moved",
+                    f"{_describe_port_conflict(wanted, error)} Services are now available on port {port}.",
+                )
+            )
+        self.address = f"{LOOPBACK}:{port}"
+
+    async def links_home(self, host_name: str) -> bool:
+        """Fetch the front page of the service `host_name`, and return whether it links to its base URL.
+
+        The base URL is the absolute URL at which the program believes that it is served. Such links may not
+        work for other users, so a deployment warns about them. The result is False if the service has no base
+        URL or the page cannot be fetched.
+        """
+        return await self._local.links_to_base_url(host_name)
+
+    def create_login_link(self, host_name: str = "") -> str:
+        """Return a short-lived, one-time URL that authenticates a browser to this node's loopback gateway.
+
+        The browser is then sent to the service named `host_name`, or to the dashboard if that is empty.
+        """
+        port = self.address.rpartition(":")[2]
+        return f"http://localhost:{port}{LOGIN_PATH}?code={self._local.authenticator.create_login_code()}&to={host_name}"
+
+    async def contribute(self, contribution: Contribution) -> None:
+        """Set where this node accepts HTTP requests from other hosts for the group's services.
+
+        Nothing happens if the contribution's gateway, trusted proxies and VPN addresses are unchanged.
+        Otherwise the old listener is closed first, and stays closed if the new one cannot be opened.
+
+        Raises:
+            CollaError: `bad_gateway`, `bad_contribution` or `port_in_use`.
+        """
+        proxies = tuple(map(check_trusted_proxy, contribution.trusted_proxies or ()))
+        vpn_addresses = tuple(map(check_vpn_address, contribution.vpn_addresses or ()))
+        wanted = (contribution.gateway, proxies, vpn_addresses)
+        if wanted == self._contribution:
+            return
+        listener = parse_gateway_address(contribution.gateway) if contribution.gateway else None
+        await self._close_contributed()
+        if listener is not None:
+            listener = msgspec.structs.replace(listener, proxies=proxies)
+            lan_server = LanGateway(
+                self._resolver, self._tunnels, SystemRandom(), listener, self.access_tokens, self._origins
+            )
+            lan_server.public, lan_server.dashboard = self._public, self.remote_dashboard
+            lan_server.requests = self._local.requests
+            lan_server.deploy_handler = self.deploy_handler
+            lan_gateway = LanGatewayManager(lan_server, self.access_tokens, self._notify, vpn_addresses)
+            await lan_gateway.open()
+            self.lan_gateway = lan_gateway
+        self._contribution = wanted
+
+    async def open_proxy_socket(self, listener: socket.socket) -> None:
+        """Serve other hosts through a listening Unix socket, in place of any earlier one.
+
+        Whoever can connect to the socket is trusted to report the visitor's address and scheme, so only the
+        node's own TLS proxy may have access to it.
+        """
+        await self.close_proxy_socket()
+        self._proxied = SignInGateway(
+            self._resolver, self._tunnels, SystemRandom(), self.access_tokens, self._origins
+        )
+        self._proxied.public, self._proxied.dashboard = self._public, self.remote_dashboard
+        self._proxied.terminates_tls = True
+        self._proxied.requests = self._local.requests
+        self._proxied.deploy_handler = self.deploy_handler
+        await self._proxied.serve_proxy(listener)
+
+    async def close_proxy_socket(self) -> None:
+        """Close the socket of `open_proxy_socket` and its connections, if it is open."""
+        proxied, self._proxied = self._proxied, None
+        if proxied is not None:
+            await proxied.close()
+
+    async def close(self) -> None:
+        """Close the loopback HTTP gateway, and the gateways for other hosts if there are any."""
+        await self.close_proxy_socket()
+        await self._close_contributed()
+        await self._local.close()
+        if self._public.access_log is not None:
+            await self._public.access_log.close()
+
+    async def _close_contributed(self) -> None:
+        contributed, self.lan_gateway = self.lan_gateway, None
+        self._contribution = ()
+        if contributed is not None:
+            await contributed.close()
+
+
+def create_public_traffic(settings: PublicGatewaySettings, directory: Path) -> PublicTraffic:
+    """Return the limits and the access log that `settings` ask for, in the group's `directory`."""
+    access_log = AccessLog(directory / ACCESS_LOG_NAME) if settings.access_log else None
+    return PublicTraffic(LoadController(settings), access_log)
+
+
+def _describe_port_conflict(port: int, error: CollaError) -> str:
+    """Describe a port conflict. Warn if another OS user listens there and could intercept requests."""
+    uid = find_listener_uid(port)
+    if uid is None or uid == get_user_id():
+        return error.message
+    name = get_user_name(uid)
+    return (
+        f"A program of another OS user, {name}, is listening on port {port}, which your services used "
+        "before. Do not use the old URLs, because they no longer lead to your group."
+    )
+
+
+def parse_gateway_address(text: str) -> ListenerConfig:
+    """Parse `ADDRESS:PORT` into the listener configuration of a gateway that serves other hosts.
+
+    Raises:
+        CollaError: `bad_gateway` if the text is malformed.
+    """
+    address, colon, port = text.rpartition(":")
+    if not colon or not address or not port.isdigit() or not 0 < int(port) < 65536:
+        raise CollaError(
+            "bad_gateway",
+            f"{text!r} is not a valid gateway address.",
+            "Use the form ADDRESS:PORT, for example 0.0.0.0:80.",
+        )
+    return ListenerConfig(
+        address=address.removeprefix("[").removesuffix("]"), port=int(port), public_only=True
+    )

@@ -1,0 +1,1 @@
+"""Delivers, upgrades and removes the colla program, and frees the disk space that a node no longer needs."""

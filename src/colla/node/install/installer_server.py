@@ -1,0 +1,365 @@
+"""An HTTP server that lets invitees download the colla installer bundle.
+
+The server uses plain HTTP on the TCP port with the same number as the node's UDP port. The port is open, and
+mapped on the router, only while this node has a bundle and an invite is open. The invite must have been
+created here, unless this node admits new members and is reachable. An invite's install command therefore
+works even if the inviter is offline or behind NAT.
+
+Invariants: only a bundle that `invite_bundles` has chosen is sent, and only to a client that requests the
+path of an open invite. Other clients receive no bytes at all. The path reveals nothing about the join
+token, because it appears on the `wget` command line.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+
+from colla.api.types import InstallCommandInfo, InstallerInfo, InstallersResponse
+from colla.core.members.administrators import is_recovery_token
+from colla.core.members.join_tokens import decode_join_token, join_token_state
+from colla.core.node import Core
+from colla.fair_pool import FairPool, identify_client
+from colla.host.bundle import (
+    MAKE_HINT,
+    SAFE_ADDRESS,
+    build_install_command,
+    format_requirements,
+    is_shell_script,
+)
+from colla.http.head import HEAD_END, MalformedHeadError, encode_head, parse_request_head
+from colla.model.contribution import AgentKind
+from colla.model.errors import CollaError
+from colla.model.ids import NodeId, digest
+from colla.model.keys import SecretKey
+from colla.node.install.invite_bundles import InviteBundles, describe_age
+from colla.node.install.upgrades.release_store import ReleaseStore
+from colla.node.links import LinkError, Links, LinkStream
+from colla.node.links.addresses import format_address, is_public_ip, local_ips, with_default_port
+from colla.node.links.port_mapping import PortMapper
+from colla.node.storage.settings import SettingsStore
+from colla.tasks import BackgroundTasks
+
+log = logging.getLogger(__name__)
+
+BUNDLE_STREAM = "bundle"
+"""Stream kind. The request is a bundle hash and a path; the response is the public download address
+or empty.
+"""
+REFRESH_S = 5.0
+JOIN_TOKEN_POLL_S = 0.2
+QUERY_TIMEOUT_S = 6.0
+LINE_BYTES_MAX = 300
+HEAD_BYTES_MAX = 4096
+HEAD_TIMEOUT_S = 10.0
+SEND_BYTES = 4 * 1024 * 1024
+SEND_TIMEOUT_S = 1800.0
+"""How long a download may take for each `SEND_BYTES`, so that a slow one that progresses can finish."""
+PENDING_CONNECTIONS_MAX = 64
+"""Limit on connections that have not sent a request.
+
+The oldest one of the address with the most is closed, so idle ones cannot block others.
+"""
+DOWNLOADS_MAX = 32
+"""Limit on concurrent downloads, which addresses share fairly."""
+ADDRESSES_MAX = 2
+"""Limit on own and on peer addresses in an install command. Each dead one delays the invitee by 9 s."""
+PUBLISH_HINT = (
+    "Name one of those with --platform, or ask an administrator to publish the bundles of this version for "
+    "all platforms."
+)
+FETCH_WAIT_S = 20.0
+"""How long an invite waits for the installers that the group stores. Their download then goes on."""
+
+
+def derive_download_path(installer: InstallerInfo, join_token: bytes) -> str:
+    """Return the unguessable URL path at which the holder of one invite may download an installer.
+
+    `join_token` is the public key of the invite's credential. The path is a hash of that key and of the
+    installer's checksum, so it does not reveal the credential.
+    """
+    return digest(b"colla bundle" + join_token + installer.sha256.encode())[:10].hex()
+
+
+class InstallerServer:
+    """Serves the colla installer over HTTP to invitees while an invite is open."""
+
+    def __init__(
+        self, core: Callable[[], Core], links: Links, settings: SettingsStore, releases: ReleaseStore
+    ) -> None:
+        self._core = core
+        self._links = links
+        self._settings = settings
+        self._bundles = InviteBundles(core, releases)
+        self._installers: list[InstallerInfo] = []
+        self._listener: asyncio.Server | None = None
+        self._port_mapper: PortMapper | None = None
+        self._error = ""
+        self._refresh_lock = asyncio.Lock()
+        self._pending = FairPool(PENDING_CONNECTIONS_MAX, idle_s=0.0)
+        self._downloads = FairPool(DOWNLOADS_MAX, idle_s=SEND_TIMEOUT_S)
+        self._connection_tasks = BackgroundTasks()
+
+    async def run(self) -> None:
+        """Keep the download port open only while this node has an installer and an open invite to serve.
+
+        The condition is checked every five seconds. Runs until canceled.
+        """
+        while True:
+            await self._refresh()
+            await asyncio.sleep(REFRESH_S)
+
+    async def close(self) -> None:
+        """Close the port and its router mapping, and abort running downloads."""
+        await self._stop_listening()
+        await self._bundles.close()
+
+    async def _stop_listening(self) -> None:
+        listener, router, self._listener, self._port_mapper = self._listener, self._port_mapper, None, None
+        if listener is not None:
+            listener.close()
+        await self._connection_tasks.cancel_and_wait()
+        if router is not None:
+            await router.close()
+
+    async def fetch_installers(self, platform: str) -> InstallersResponse:
+        """Return the installer of one platform, or with "" all shell scripts, each with its file.
+
+        Raises:
+            CollaError: `no_bundle`, or as `InviteBundles.fetch`.
+        """
+        try:
+            offered = await self._bundles.list_installers()
+        except OSError as error:
+            raise CollaError("no_bundle", f"The installer cannot be read: {error}.", MAKE_HINT) from None
+        chosen = [one for one in offered if (one.platform == platform if platform else is_shell_script(one))]
+        if not offered:
+            raise CollaError(
+                "no_bundle", "--file needs an installer bundle, and this node has none.", MAKE_HINT
+            )
+        if not chosen:
+            known = ", ".join(one.platform or "this computer's platform" for one in offered)
+            raise CollaError("no_bundle", f"This node has installers only for {known}.", PUBLISH_HINT)
+        return InstallersResponse(
+            tuple([await self._bundles.fetch(one) for one in chosen]), describe_age(chosen)
+        )
+
+    async def build_install_command(self, join_token: str) -> InstallCommandInfo | None:
+        """Build the shell command that installs colla and joins with a newly created join token.
+
+        Returns None if this node has no installer bundle.
+        """
+        await self._refresh()
+        if not (offered := self._installers):
+            return None
+        installers, warnings = await self._fetch_for_invite([one for one in offered if is_shell_script(one)])
+        key = SecretKey(decode_join_token(join_token).seed).public
+        locate = partial(derive_download_path, join_token=key)
+        queries = asyncio.gather(*(self._find_peer_addresses(one, locate(one)) for one in installers))
+        own_address, by_installer = await asyncio.gather(self._get_public_address(), queries)
+        public = filter(None, (own_address, *(address for found in by_installer for address in found)))
+        addresses = list(dict.fromkeys((*public, *self._list_local_addresses())))
+        return InstallCommandInfo(
+            build_install_command(join_token, addresses, installers, locate)
+            if addresses and installers
+            else "",
+            bool(own_address) or all(by_installer),
+            format_requirements(installers),
+            self._error,
+            " ".join(filter(None, (*warnings, describe_age(offered)))),
+            tuple(one.platform for one in offered if one.platform),
+        )
+
+    async def _fetch_for_invite(self, offered: list[InstallerInfo]) -> tuple[list[InstallerInfo], list[str]]:
+        """Return the installers that this node has or is still downloading, and warnings about the others."""
+        fetches = {one: self._bundles.start_fetch(one) for one in offered if not one.file}
+        if fetches:
+            await asyncio.wait(fetches.values(), timeout=FETCH_WAIT_S)
+        installers, warnings = [], []
+        for one in offered:
+            result = fetches[one].result() if one in fetches and fetches[one].done() else one
+            if isinstance(result, CollaError):
+                warnings.append(f"The installer for {one.platform} could not be fetched: {result.message}")
+                continue
+            installers.append(result)
+            if not result.file:
+                warnings.append(
+                    f"The line works on {one.platform} once this node has fetched that installer."
+                )
+        return installers, warnings
+
+    async def _find_peer_addresses(self, installer: InstallerInfo, path: str) -> list[str]:
+        """Return the public addresses of other nodes that serve the installer."""
+        me = self._core().identity.node
+        peers = [node for node in self._list_reachable_nodes()[: 2 * ADDRESSES_MAX + 1] if node != me]
+        found = await asyncio.gather(
+            *(self._query_peer(node, f"{installer.sha256} {path}") for node in peers)
+        )
+        return [address for address in found if address][:ADDRESSES_MAX]
+
+    def _list_local_addresses(self) -> list[str]:
+        if self._listener is None:
+            return []
+        settings = self._settings.current
+        ips = [ip for ip in local_ips()[0] if ":" not in ip][:ADDRESSES_MAX] or ["127.0.0.1"]
+        # A manually forwarded port may be UDP only, so its address is tried but not counted as public.
+        return [
+            with_default_port(name, settings.port) for name in (settings.contribution.address, *ips) if name
+        ]
+
+    def _list_reachable_nodes(self) -> list[NodeId]:
+        """Return the online nodes that admit new members and announce that they are publicly reachable."""
+        presence = self._core().presence
+        entries = ((node, presence.entry(node)) for node in presence.nodes_with_agent(AgentKind.GROUP))
+        return [node for node, entry in entries if entry is not None and entry.announcement.reachable]
+
+    def _list_open_join_tokens(self) -> list[bytes]:
+        core = self._core()
+        serves_all = core.identity.node in self._list_reachable_nodes()
+        return [
+            join_token
+            for author, join_token, token_state in core.membership.join_tokens()
+            if (serves_all or author == core.identity.node)
+            and not is_recovery_token(token_state)
+            and join_token_state(core.membership, author, token_state, time.time()) == "open"
+        ]
+
+    async def _refresh(self) -> None:
+        async with self._refresh_lock:
+            try:
+                self._installers = (
+                    await self._bundles.list_installers() if self._list_open_join_tokens() else []
+                )
+                if not self._installers:
+                    await self._stop_listening()
+                elif self._listener is None:
+                    await self._listen()
+                self._error = ""
+            except OSError as error:
+                problem = f"This node cannot serve the colla installer: {error}."
+                if problem != self._error:
+                    log.warning("%s", problem)
+                self._error = problem
+
+    async def _listen(self) -> None:
+        def on_connection(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+            self._connection_tasks.spawn(self._handle_connection(reader, writer))
+
+        settings = self._settings.current
+        self._listener = await asyncio.start_server(
+            on_connection, "0.0.0.0", settings.port, limit=HEAD_BYTES_MAX
+        )
+        if settings.port_mapping:
+            self._port_mapper = PortMapper(settings.port, "TCP", self._core().identity.secret.seed)
+            self._port_mapper.start()
+
+    async def _get_public_address(self) -> str:
+        """Return the server's public address, or "" if it has none."""
+        public = [ip for ip in local_ips()[0] if is_public_ip(ip) and ":" not in ip]
+        if public and self._listener is not None:
+            return format_address(public[0], self._settings.current.port)
+        return (await self._port_mapper.wait_for_mapping()).address if self._port_mapper is not None else ""
+
+    # -- downloads ------------------------------------------------------------------------------------------
+
+    async def _handle_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        slot = self._pending.acquire((identify_client(writer.transport),), writer.close)
+        assert slot is not None, "every pending connection counts as idle"
+        try:
+            try:
+                head = await asyncio.wait_for(reader.readuntil(HEAD_END), HEAD_TIMEOUT_S)
+            finally:
+                slot.release()
+            request = parse_request_head(head)
+            if request.method == "GET" and (installer := self._find_installer(request.target)):
+                await self._send_bundle(installer, writer)
+        except CollaError as error:
+            log.info("an installer that an invite names is not available: %s", error)
+        except (OSError, MalformedHeadError, asyncio.IncompleteReadError, asyncio.LimitOverrunError) as error:
+            log.debug("an installer download ended early: %r", error)
+        finally:
+            writer.close()
+
+    def _find_installer(self, target: str) -> InstallerInfo | None:
+        """Return the installer that a URL path names for an open invite."""
+        tokens = self._list_open_join_tokens()
+        found = (
+            one
+            for one in self._installers
+            for key in tokens
+            if target == f"/{derive_download_path(one, key)}"
+        )
+        return next(found, None)
+
+    async def _send_bundle(self, bundle: InstallerInfo, writer: asyncio.StreamWriter) -> None:
+        task = asyncio.current_task()
+        assert task is not None
+        slot = self._downloads.acquire((identify_client(writer.transport),), task.cancel)
+        if slot is None:
+            return
+        try:
+            bundle = await self._bundles.fetch(bundle)
+            writer.write(encode_head("HTTP/1.0 200 OK", [("Content-Length", bundle.size_bytes)]))
+            with Path(bundle.file).open("rb") as file:  # noqa: ASYNC230 - only the descriptor is needed
+                for offset in range(0, bundle.size_bytes, SEND_BYTES):
+                    async with asyncio.timeout(SEND_TIMEOUT_S):
+                        await asyncio.get_running_loop().sendfile(writer.transport, file, offset, SEND_BYTES)
+        finally:
+            slot.release()
+
+    # -- queries between nodes ------------------------------------------------------------------------------
+
+    async def _query_peer(self, node: NodeId, query: str) -> str:
+        try:
+            async with asyncio.timeout(QUERY_TIMEOUT_S):
+                stream = await self._links.open_stream(node, BUNDLE_STREAM)
+                try:
+                    await stream.write(f"{query}\n".encode())
+                    address = await _read_line(stream)
+                finally:
+                    await stream.abort()
+        except (LinkError, TimeoutError) as error:
+            log.info(
+                "could not ask %s whether it serves the installer: %r", self._core().node_name(node), error
+            )
+            return ""
+        # Accept only public addresses, so that a peer cannot direct the invitee to hosts in the invitee's
+        # LAN.
+        return address if SAFE_ADDRESS.fullmatch(address) and is_public_ip(address.partition(":")[0]) else ""
+
+    async def serve(self, stream: LinkStream) -> None:
+        """Tell a peer that is creating an invite at which public address this node serves the same installer.
+
+        The response is an empty line if this node has no public address or has a different installer.
+        """
+        try:
+            async with asyncio.timeout(QUERY_TIMEOUT_S):
+                sha256, _, path = (await _read_line(stream)).partition(" ")
+                await stream.write(f"{await self._address_for(sha256, path)}\n".encode())
+                await stream.finish()
+        except (LinkError, OSError) as error:
+            log.debug("an installer query ended early: %r", error)
+        finally:
+            await stream.abort()
+
+    async def _address_for(self, sha256: str, path: str) -> str:
+        while any(one.sha256 == sha256 for one in await self._bundles.list_installers()):
+            await self._refresh()
+            if installer := self._find_installer(f"/{path}"):
+                if not installer.file:
+                    self._bundles.start_fetch(installer)
+                return await self._get_public_address()
+            # The query arrived before the join token's record did.
+            await asyncio.sleep(JOIN_TOKEN_POLL_S)
+        return ""
+
+
+async def _read_line(stream: LinkStream) -> str:
+    text = b""
+    while b"\n" not in text and len(text) < LINE_BYTES_MAX and (chunk := await stream.read(LINE_BYTES_MAX)):
+        text += chunk
+    return text.decode(errors="replace").strip()

@@ -1,0 +1,132 @@
+"""Chooses the bundles that this node's invites install, one per platform.
+
+Invariants:
+- All of them have one version, which is that of the program that the owner installed, built or accepted. A
+  newer release that waits for the owner's consent is never handed on.
+- A bundle from the group's storage is offered only if its publisher also published, under the same version,
+  the very bundle that this node's owner installed or accepted.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import logging
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+from colla.api.types import InstallerInfo
+from colla.core.members.releases import ReleaseBody
+from colla.core.node import Core
+from colla.host.bundle import find_bundles, get_local_platform, read_installer
+from colla.model.bundle_header import BUNDLE_PLATFORMS
+from colla.model.errors import CollaError
+from colla.model.versions import is_newer
+from colla.node.install.upgrades.release_store import ReleaseStore
+from colla.node.storage.durable_files import translate_disk_errors
+from colla.tasks import BackgroundTasks
+from colla.version import build_version
+
+log = logging.getLogger(__name__)
+
+
+class InviteBundles:
+    """The bundles on this machine, and those of the running release that the group stores."""
+
+    def __init__(self, core: Callable[[], Core], releases: ReleaseStore) -> None:
+        self._core = core
+        self._releases = releases
+        self._hashed: dict[tuple[Path, int], InstallerInfo] = {}
+        self._fetches: dict[str, asyncio.Task[InstallerInfo | CollaError]] = {}
+        self._tasks = BackgroundTasks()
+
+    async def close(self) -> None:
+        """Abort the downloads from the group."""
+        await self._tasks.cancel_and_wait()
+
+    async def list_installers(self) -> list[InstallerInfo]:
+        """Return one installer per platform. One that the group stores has no file until it is fetched.
+
+        Raises:
+            OSError: A bundle on this machine cannot be read.
+        """
+        local = await asyncio.to_thread(self._read_local)
+        published = [
+            InstallerInfo(one.platform, one.version, one.platform, one.bundle.sha256, one.bundle.size_bytes)
+            for one in self._list_published(local)
+        ]
+        same = [one for one in local if one.version == build_version() or not published]
+        by_platform = {one.platform: one for one in (*published, *same)}
+        return [by_platform[name] for name in sorted(by_platform, reverse=True)]
+
+    async def fetch(self, installer: InstallerInfo) -> InstallerInfo:
+        """Return the installer with its file. The download goes on if the caller is canceled.
+
+        Raises:
+            CollaError: As `ReleaseStore.fetch_bundle`.
+        """
+        if installer.file:
+            return installer
+        result = await asyncio.shield(self.start_fetch(installer))
+        if isinstance(result, CollaError):
+            raise result
+        return result
+
+    def start_fetch(self, installer: InstallerInfo) -> asyncio.Task[InstallerInfo | CollaError]:
+        """Start to fetch an installer from the group, unless that is under way, and return the task."""
+        if (task := self._fetches.get(installer.sha256)) is None:
+            task = self._fetches[installer.sha256] = self._tasks.spawn(self._download(installer))
+            task.add_done_callback(lambda _: self._fetches.pop(installer.sha256))
+        return task
+
+    async def _download(self, installer: InstallerInfo) -> InstallerInfo | CollaError:
+        releases = self._releases.list_running_release()
+        release = next((one for one in releases if one.bundle.sha256 == installer.sha256), None)
+        try:
+            if release is None:
+                raise CollaError("bad_release", "Its release is no longer valid.", "Create a new invite.")
+            file = await self._releases.fetch_bundle(release)
+            with translate_disk_errors(file):
+                return read_installer(file, installer.sha256)
+        except CollaError as error:
+            log.warning("could not fetch the installer for %s: %s", installer.platform, error)
+            return error
+
+    def _read_local(self) -> list[InstallerInfo]:
+        hashed = {}
+        for file in find_bundles():
+            key = (file, file.stat().st_mtime_ns)
+            if (installer := self._hashed.get(key)) is None:
+                with file.open("rb") as content:
+                    installer = read_installer(file, hashlib.file_digest(content, "sha256").hexdigest())
+            hashed[key] = installer
+        self._hashed = hashed
+        # A platform that the last build skipped may have left the bundle of a previous build.
+        found = list(hashed.values())
+        return [one for one in found if not any(is_newer(other.version, one.version) for other in found)]
+
+    def _list_published(self, local: Sequence[InstallerInfo]) -> list[ReleaseBody]:
+        trusted = [one.sha256 for one in local]
+        trusted += [one.bundle.sha256 for one in self._releases.consent.current.accepted]
+        running = [one for one in self._core().releases.list_valid() if one.body.version == build_version()]
+        publishers = [
+            one.publisher
+            for one in running
+            if one.body.platform == get_local_platform() and one.body.bundle.sha256 in trusted
+        ]
+        return [
+            one.body
+            for one in running
+            if one.publisher in publishers and one.body.platform in BUNDLE_PLATFORMS
+        ]
+
+
+def describe_age(installers: Sequence[InstallerInfo]) -> str:
+    """Return a warning if the installers are older than this node's program, and otherwise ""."""
+    version = installers[0].version if installers else ""
+    if not version or not is_newer(build_version(), version):
+        return ""
+    return (
+        f"The invite installs colla {version}, which is older than this node's {build_version()}. "
+        "Run `make bundle` in colla's checkout to build the current version."
+    )

@@ -1,0 +1,212 @@
+"""Publishes the files of releases to the group, and fetches them for upgrades, invites and other programs.
+
+Fetched files are cached as `releases/VERSION/PLATFORM/NAME` in the group directory.
+
+Invariants:
+- A path that this module returns holds the content that an administrator signed.
+- `fetch_program` returns only content that the node's owner has consented to.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+from colla.core.members.releases import (
+    FILE_BYTES_MAX,
+    PublishedRelease,
+    PublishRelease,
+    ReleaseBody,
+    ReleaseFile,
+)
+from colla.core.node import Core
+from colla.host.bundle import check_bundle_checksum, get_local_platform, read_bundle_header
+from colla.model.errors import CollaError
+from colla.model.versions import is_newer, is_version
+from colla.node.install.upgrades.consent import ConsentStore
+from colla.node.objects import ObjectStore
+from colla.node.objects.service import ObjectService, PutOptions
+from colla.node.runner import CoreClient
+from colla.node.storage.durable_files import remove_tree, translate_disk_errors
+from colla.version import build_version
+
+RELEASES_DIRECTORY = "releases"
+BUNDLE_FILE_NAME = "colla"
+"""The `ReleaseFile.name` of a bundle."""
+
+
+class ReleaseStore:
+    """The files of the group's releases, as this node publishes and fetches them."""
+
+    def __init__(
+        self,
+        directory: Path,
+        core: Callable[[], Core],
+        objects: ObjectStore,
+        files: ObjectService,
+        requests: CoreClient,
+    ) -> None:
+        self.consent = ConsentStore(directory)
+        self._cache = directory / RELEASES_DIRECTORY
+        self._core, self._objects, self._files, self._submit = core, objects, files, requests.submit
+        self._export_lock = asyncio.Lock()
+
+    def list_running_release(self) -> list[ReleaseBody]:
+        """Return the valid releases of the version that this node runs, one per platform, for invites."""
+        return [one.body for one in self._core().releases.list_valid() if one.body.version == build_version()]
+
+    async def fetch_bundle(self, release: ReleaseBody) -> Path:
+        """Return a local file with the bundle of a release for any platform, downloading it if necessary.
+
+        Raises:
+            CollaError: `fetch_failed`, `object_lost`, a disk error, or `bad_release` if the file is not the
+                version, platform and content that the release names.
+        """
+        path = await self._fetch(release, release.bundle)
+        header = read_bundle_header(path)
+        if (header.version, header.platform) != (release.version, release.platform):
+            raise _mismatch_error(release)
+        return path
+
+    async def fetch_program(self, name: str) -> Path | None:
+        """Return a further program of the running release, such as `caddy`, downloading it if necessary.
+
+        Returns:
+            An executable file for this platform, or None if the release has none or no release is running.
+        Raises:
+            CollaError: `release_not_accepted` if the owner has not accepted this file, or as `fetch_bundle`.
+        """
+        version, consent = build_version(), self.consent.current
+        published = self._core().releases.find(get_local_platform(), version)
+        offered = [published.body] if published else []
+        accepted = [one for one in consent.accepted if one.version == version]
+        for release in [*accepted, *(offered if consent.policy == "automatic" else ())]:
+            if file := next((one for one in release.files if one.name == name), None):
+                return await self._fetch(release, file)
+        if any(file.name == name for release in offered for file in release.files):
+            raise CollaError(
+                "release_not_accepted",
+                f"The group's release includes {name}, but this node's owner has not accepted it.",
+                "Run `colla upgrade --accept`.",
+            )
+        return None
+
+    async def _fetch(self, release: ReleaseBody, file: ReleaseFile) -> Path:
+        is_windows = release.platform.startswith("windows")
+        suffixes = (".exe", "") if is_windows else (".sh", "")
+        path = (
+            self._cache / release.version / release.platform / (file.name + suffixes[file in release.files])
+        )
+        with translate_disk_errors(path):
+            if path.is_file() and await asyncio.to_thread(_hash_file, path) == file.sha256:
+                return path
+            published = self._core().releases.find(release.platform, release.version)
+            author = published.record.log.node if published else self._core().identity.node
+            with self._objects.pinned(file.object):
+                await self._files.ensure_local(file.object, author)
+                async with self._export_lock:
+                    path.parent.mkdir(parents=True, exist_ok=True)
+                    await self._objects.export(file.object, path, replace=True)
+                    if not path.is_file() or await asyncio.to_thread(_hash_file, path) != file.sha256:
+                        await asyncio.to_thread(remove_tree, path)
+                        raise _mismatch_error(release)
+                    path.chmod(0o700)
+        return path
+
+    def prune(self) -> None:
+        """Delete the cached files of versions other than the running one."""
+        with translate_disk_errors(self._cache):
+            for directory in self._cache.glob("*"):
+                if is_version(directory.name) and directory.name != build_version():
+                    remove_tree(directory)
+
+    async def publish(self, paths: Sequence[Path]) -> tuple[list[PublishedRelease], int]:
+        """Store the files in the group, and sign one release per bundle.
+
+        Args:
+            paths: Bundles of one version, and further programs named `NAME-PLATFORM` or `NAME-PLATFORM.exe`.
+        Returns:
+            The releases, and the number of nodes that store all of their files.
+        Raises:
+            CollaError: `not_a_bundle`, `bad_release`, `release_too_old`, `release_exists`, `not_allowed`, or
+                an error of the upload. Nothing is published then.
+        """
+        version, by_platform = await asyncio.to_thread(_group_by_platform, paths)
+        hashes = {}
+        for path in paths:
+            with translate_disk_errors(path):
+                hashes[path] = await asyncio.to_thread(_hash_file, path)
+        for platform, named in by_platform.items():
+            self._core().releases.check_publishable(version, platform, hashes[named[BUNDLE_FILE_NAME]])
+        if is_newer(build_version(), version):
+            raise CollaError(
+                "release_too_old",
+                f"colla {version} is older than {build_version()}, which this node runs.",
+                "Build a bundle from newer sources with `make bundle`.",
+            )
+        bodies, copies = [], []
+        for platform, named in by_platform.items():
+            files = {}
+            for name, path in named.items():
+                put = await self._files.put(PutOptions(path))
+                stored = put.stored
+                files[name] = ReleaseFile(
+                    name, stored.object, stored.size, stored.content_bytes, hashes[path]
+                )
+                copies.append(max(1, put.placed.copies))
+            bundle = files.pop(BUNDLE_FILE_NAME)
+            if earlier := self._core().releases.find(platform, version):
+                is_own = earlier.record.log.node == self._core().identity.node
+                files = {file.name: file for file in earlier.body.files if is_own} | files
+            bodies.append(ReleaseBody(version, platform, bundle, tuple(files.values())))
+        await self._submit(PublishRelease(tuple(bodies)))
+        return [one for one in self._core().releases.list_valid() if one.body in bodies], min(copies)
+
+
+def _group_by_platform(paths: Sequence[Path]) -> tuple[str, dict[str, dict[str, Path]]]:
+    """Return the version of the bundles among `paths`, and platform -> file name in the release -> path."""
+
+    def refuse(text: str) -> CollaError:
+        return CollaError("bad_release", text, "Pass the files that one `make bundle` wrote into dist/.")
+
+    found: dict[str, dict[str, Path]] = {}
+    versions: dict[str, None] = {}
+    others = {}
+    for path in paths:
+        if path.exists() and (not path.is_file() or path.stat().st_size > FILE_BYTES_MAX):
+            raise refuse(f"{path} is not a regular file of at most 1 GiB.")
+        try:
+            header = read_bundle_header(path)
+        except CollaError as error:
+            others[path] = error
+            continue
+        with translate_disk_errors(path):
+            check_bundle_checksum(path)
+        if found.setdefault(header.platform, {BUNDLE_FILE_NAME: path})[BUNDLE_FILE_NAME] != path:
+            raise refuse(f"Two of the bundles are for {header.platform}.")
+        versions[header.version] = None
+    for path, not_a_bundle in others.items():
+        name, _, platform = path.name.removesuffix(".exe").partition("-")
+        if platform not in found or name in found[platform] or not path.exists():
+            raise not_a_bundle
+        found[platform][name] = path
+    if len(versions) != 1:
+        raise refuse(
+            f"A release has exactly one version, but the files have {', '.join(versions) or 'none'}."
+        )
+    return next(iter(versions)), found
+
+
+def _hash_file(path: Path) -> str:
+    with path.open("rb") as content:
+        return hashlib.file_digest(content, "sha256").hexdigest()
+
+
+def _mismatch_error(release: ReleaseBody) -> CollaError:
+    return CollaError(
+        "bad_release",
+        f"A file of the release {release.version} for {release.platform} is not what its record names.",
+        "Ask an administrator to publish a new release.",
+    )

@@ -1,0 +1,972 @@
+"""The manager of this node's replicas: it launches, stops and lists them through the environments.
+
+This module owns the environment clients. Each replica carries labels that identify its service, so no state
+has to survive a restart of the node. An artifact (an object's files on disk) is materialized once per object
+and environment kind, and is shared by replicas. It is removed when no replica uses it, but only after the
+environment has reported what it runs.
+
+A hidden replica belongs to a release phase (`release_phase.py`). It has no endpoint, the core hears nothing
+of it, and a node that restarts kills it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hmac
+import logging
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable
+from functools import partial
+from pathlib import Path
+from typing import assert_never
+
+import msgspec
+from blake3 import blake3
+
+from colla.api.paths import STOPPING_LOG_PREFIX
+from colla.core.contract.effects import LaunchReplica, RunReleaseCommand, StopReplica, SurveyReplicas
+from colla.core.contract.events import (
+    CoreEvent,
+    EnvironmentsChanged,
+    LaunchFailed,
+    ReplicaExited,
+    ReplicaLaunched,
+    ReplicaProgressed,
+    ReplicaReady,
+    ReplicasSurveyed,
+    ReplicaStopped,
+    ReplicaUnhealthy,
+    ReplicaWroteOutsideVolume,
+    StopFailed,
+    SurveyedReplica,
+    SurveyFailed,
+)
+from colla.environments import protocol
+from colla.environments.client import SHUT_DOWN_GRACE_S, EnvironmentClient
+from colla.gateway.interface import TunnelError
+from colla.gateway.tunnels import Endpoint, TcpEndpoint, UnixEndpoint
+from colla.model.errors import CollaError
+from colla.model.ids import RANDOM_ID_BYTES, MemberId, ObjectId, ReplicaId, ServiceId, parse_hex, short_id
+from colla.model.kubernetes import choose_environment
+from colla.model.service import SignedSpecification
+from colla.model.single_sign_on import OIDC_SIGNING_KEY
+from colla.node.objects import ObjectStore
+from colla.node.volumes import VolumeManager
+from colla.node.volumes.trial import VolumeTrial
+from colla.tasks import report_failure, spawn_restarting
+
+log = logging.getLogger(__name__)
+
+REATTACH_FIRST_S = 0.5
+REATTACH_MAX_S = 30.0
+"""The bounds of the exponential backoff for restarting an environment."""
+IDLE_STOP_AFTER_S = 30.0
+"""A built-in environment that is idle at two checks this far apart is stopped to free memory."""
+PREFETCH_INTERVAL_S, PREFETCH_BYTES_MIN, PREFETCH_KINDS = 3.0, 256 << 10, ("process",)
+"""The prefetch interval and criteria. Other artifacts are prepared when their replica starts."""
+RESPONSE_WAIT_S = 0.7
+"""How long the node waits for an environment's response during shutdown."""
+CORRUPT_GRACE_S = 5.0
+"""The grace period for stopping a replica whose files are corrupt."""
+FAILED_SERVICES_MAX, FAILURE_LINES_MAX, FAILURE_LINE_CHARS_MAX = 64, 100, 400
+"""Limits on the failure history, which keeps the first and last failure of each service."""
+PROGRESS_EVERY_S = 5.0
+"""How often the progress of a slow preparation is logged."""
+PROGRAM_FAULTS = (
+    *("exec_failed", "not_started", "command_missing", "command_malformed", "command_too_long"),
+    *("artifact_empty", "fallback_missing", "health_check_malformed", "health_path_malformed"),
+    *(
+        "image_malformed",
+        "image_missing",
+        "image_not_linux",
+        "layer_refused",
+        "pod_malformed",
+        "port_malformed",
+    ),
+    *("module_is_component", "module_malformed", "module_missing", "module_too_complex", "module_too_large"),
+    *("packages_do_not_fit", "packages_failed", "packages_malformed", "packages_too_large"),
+)
+"""The codes with which an environment refuses a launch because of the service's files or settings."""
+HIDDEN_DIRECTORY = "hidden"
+"""Holds an empty file for each hidden replica. A label would not do, because a replica can be revealed."""
+
+
+TOKEN_CONTEXT = "colla 2026-12 token of a replica"
+
+
+class TrackedReplica(msgspec.Struct, frozen=True):
+    """A replica that is running or starting on this node.
+
+    All fields except `kind` are stored as labels on the replica, so that the node finds it again after a
+    restart.
+
+    Attributes:
+        kind: The execution environment (runtime) that runs it, such as `container`.
+        version: The version of the service's specification.
+        object: The hexadecimal ID of the object that holds the service's files.
+    """
+
+    kind: str
+    service: ServiceId
+    version: int
+    object: str
+    has_volume: bool = False
+
+    @property
+    def labels(self) -> dict[str, str]:
+        """This record as key-value labels, which the runtime stores with the replica, as Docker does.
+
+        `from_labels` reads them back after the node restarts. The label `keeps` marks a replica that has a
+        volume.
+        """
+        labels = {"service": self.service.hex(), "version": str(self.version), "object": self.object}
+        return labels | {"keeps": "yes"} if self.has_volume else labels
+
+    @classmethod
+    def from_labels(cls, kind: str, labels: dict[str, str]) -> TrackedReplica | None:
+        """Rebuild the record of a running replica from its stored labels, after the node has restarted.
+
+        `kind` names the execution environment (runtime) that reported the labels. Returns None if a label is
+        missing or malformed.
+        """
+        try:
+            service = ServiceId(parse_hex(labels["service"], RANDOM_ID_BYTES, "service id"))
+            return cls(kind, service, int(labels["version"]), labels["object"], "keeps" in labels)
+        except (KeyError, ValueError):
+            return None
+
+
+class ReplicaFailureRecord(msgspec.Struct, frozen=True):
+    """A failure of a replica on this node.
+
+    Attributes:
+        version: The version of the service that the replica ran.
+        at_s: When it failed (Unix time, by this node's clock).
+        text: How it ended.
+        lines: Its last lines of output.
+    """
+
+    replica: ReplicaId
+    version: int
+    at_s: float
+    text: str
+    lines: tuple[str, ...] = ()
+
+
+class PrepareProgressLogger:
+    """Logs the progress of preparing a service's files for running, such as unpacking an image."""
+
+    def __init__(self, service: str, on_advance: Callable[[], None] = lambda: None) -> None:
+        """`on_advance` is called for each report that is neither a keepalive nor a repetition."""
+        self._service, self._on_advance = service, on_advance
+        self._last = protocol.PrepareProgress()
+        self._last_logged_s = time.monotonic()
+
+    def on_progress(self, line: protocol.PrepareProgress) -> None:
+        """Log a runtime's report about preparing a service's files, such as unpacking an image.
+
+        A description of the current activity is always logged. File and byte counts are logged at most every
+        five seconds.
+        """
+        if line not in (self._last, protocol.PrepareProgress()):
+            self._last = line
+            self._on_advance()
+        if line.activity:
+            log.info("preparing %s: %s", self._service, line.activity)
+        if time.monotonic() - self._last_logged_s > PROGRESS_EVERY_S:
+            self._last_logged_s = time.monotonic()
+            log.info("preparing %s: %d files, %d bytes so far", self._service, line.files, line.size_bytes)
+
+
+class ReplicaManager:
+    """Starts and stops the service instances (replicas) on this node through execution environments.
+
+    An execution environment is a helper process that runs one kind of service, such as `container` or `wasm`.
+    The manager starts these processes and restarts them when they exit.
+    """
+
+    def __init__(
+        self,
+        directory: Path,
+        store: ObjectStore,
+        post: Callable[[CoreEvent], None],
+        unsandboxed: Callable[[], bool],
+        command_for_kind: Callable[[str], tuple[str, ...]] = lambda kind: (),
+        workload_access: Callable[[str], protocol.WorkloadApiAccess | None] = lambda token: None,
+        secret: bytes = b"",
+        contributed_cpus: Callable[[MemberId], float] = lambda member: 0.0,
+        volumes: VolumeManager | None = None,
+    ) -> None:
+        """Create the manager.
+
+        Args:
+            post: Delivers an event to the core (the node's state machine).
+            unsandboxed: Returns whether the owner allows replicas to run without a sandbox.
+            command_for_kind: Returns the command of a custom environment, or () for a built-in one.
+            workload_access: Returns the workload API details for a replica's token.
+            secret: The key from which the replicas' tokens are derived.
+            contributed_cpus: Returns the CPUs that this node offers to a member's services.
+        """
+        self.directory = directory
+        self._artifacts = directory / "artifacts"
+        self._store = store
+        self._post = post
+        self._unsandboxed = unsandboxed
+        self._command_for_kind = command_for_kind
+        self._workload_access = workload_access
+        self._secret = secret
+        self._volumes = volumes
+        self._contributed_cpus = contributed_cpus
+        self._errors: dict[str, str] = {}
+        self._clients: dict[str, EnvironmentClient] = {}
+        self._supervisors: dict[str, asyncio.Task[None]] = {}
+        self._tracked: dict[ReplicaId, TrackedReplica] = {}
+        self._failures: dict[ServiceId, tuple[ReplicaFailureRecord, ...]] = {}
+        self._prefetching = ""
+        """The object being prefetched. The next survey removes its artifact."""
+        self._unsurveyed_kinds: dict[str, None] = {}
+        """The kinds that have not listed their replicas since this node started."""
+        self._endpoints: dict[ReplicaId, Endpoint] = {}
+        self._launches: dict[ReplicaId, tuple[asyncio.Timeout, asyncio.Event]] = {}
+        """For each launch in progress, the timeout that aborts it and the event that marks its end."""
+        self._artifact_locks: dict[Path, asyncio.Lock] = {}
+        self._all_attached = asyncio.Event()
+        self._kinds_changed = asyncio.Event()
+        """Set whenever an environment is attached or detached."""
+        self._empty = asyncio.Event()
+        self._hidden: dict[ReplicaId, None] = {}
+        self.launch_stateful: Callable[[LaunchReplica], Awaitable[CoreEvent]] = self.start
+        self.run_release_command: Callable[[RunReleaseCommand], None] = lambda effect: None
+        """The daemon connects these two to the `ReleasePhaseRunner`, which itself needs this manager."""
+
+    async def set_kinds(self, kinds: tuple[str, ...]) -> None:
+        """Start and stop runtimes, such as `container`, so that exactly those in `kinds` are enabled.
+
+        New ones start in the background. Stopping one also stops its replicas.
+        """
+        for kind in [kind for kind in self._supervisors if kind not in kinds]:
+            await self._cancel_supervisor(kind)
+            client = self._clients.pop(kind, None)
+            if client is not None:
+                await client.shut_down()
+                # The environment's replicas are gone, even if the core never asks to stop them.
+                self._unsurveyed_kinds.pop(kind, None)
+                for replica in [
+                    replica for replica, tracked in self._tracked.items() if tracked.kind == kind
+                ]:
+                    await self._forget(replica)
+        for kind in kinds:
+            if kind not in self._supervisors:
+                self._unsurveyed_kinds[kind] = None
+                self._supervisors[kind] = spawn_restarting(partial(self._supervise_environment, kind))
+        if not kinds:
+            self._all_attached.set()
+        self.publish_kinds()
+
+    async def wait_all_attached(self, timeout_s: float) -> None:
+        """Wait during startup until all enabled runtimes are connected, or until one fails to start.
+
+        After `timeout_s` seconds, this returns without an error.
+        """
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(self._all_attached.wait(), timeout_s)
+
+    async def wait_attached(self, kind: str, timeout_s: float) -> bool:
+        """Wait until the execution environment `kind` is started and connected. Return False on timeout."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                while kind not in self._clients:
+                    self._kinds_changed.clear()
+                    await self._kinds_changed.wait()
+        return kind in self._clients
+
+    def runtime_directory(self, kind: str) -> Path:
+        """Return the directory for the sockets and state of the execution environment `kind`."""
+        return self.directory / kind
+
+    def get_environment_info(self, kind: str) -> protocol.EnvironmentInfo | None:
+        """Return the version, isolation and capabilities of a runtime, or None if it is not connected."""
+        client = self._clients.get(kind)
+        return client.info if client is not None else None
+
+    def get_environment_error(self, kind: str) -> str:
+        """Return why the latest attempt to start the runtime `kind` failed, or "" if it did not fail."""
+        return self._errors.get(kind, "")
+
+    async def collect_environment_warnings(self) -> dict[str, str]:
+        """Return the problem that each running environment reports of itself, such as a failed task."""
+        warnings = {}
+        for kind, client in list(self._clients.items()):
+            try:
+                async with asyncio.timeout(RESPONSE_WAIT_S):
+                    warnings[kind] = "" if client.is_suspended else (await client.health()).message
+            except (CollaError, TimeoutError):
+                warnings[kind] = "The environment does not respond."
+        return {kind: text for kind, text in warnings.items() if text}
+
+    async def read_capacity(self) -> protocol.EnvironmentCapacity | None:
+        """Return the resources that an environment reports, or None if none does. Raises `CollaError`."""
+        kind = next(filter(self._reports_capacity, self._clients), None)
+        return None if kind is None else (await self._clients[kind].health()).capacity
+
+    def _reports_capacity(self, kind: str) -> bool:
+        return kind in self._clients and "capacity" in self._clients[kind].info.capabilities
+
+    def attached_kinds(self) -> tuple[str, ...]:
+        """Return the sorted names of the connected execution environments, such as `container`."""
+        return tuple(sorted(self._clients))
+
+    async def close(self, *, keep_replicas: bool, grace_s: float = SHUT_DOWN_GRACE_S) -> None:
+        """Stop managing the execution environments (helper processes that run replicas), at shutdown.
+
+        With `keep_replicas`, the node only disconnects from them, and the replicas keep running. Otherwise
+        the environments are shut down in parallel, and their replicas have `grace_s` seconds to exit.
+        """
+        for kind in list(self._supervisors):
+            await self._cancel_supervisor(kind)
+        await asyncio.gather(
+            *(
+                client.detach() if keep_replicas else _shut_down(kind, client, grace_s)
+                for kind, client in self._clients.items()
+            )
+        )
+        self._clients.clear()
+
+    # -- effects --------------------------------------------------------------------------------------------
+
+    async def launch(self, effect: LaunchReplica) -> CoreEvent:
+        """Unpack a service's files and start a replica on this node, as the state machine requested.
+
+        Returns:
+            `ReplicaLaunched` once the replica has started, which does not mean that it is ready.
+            `LaunchFailed` with a reason if its runtime is unavailable, lacks a needed feature or could not
+            start it, or if `stop` aborted the launch.
+        """
+        ended = asyncio.Event()
+        try:
+            async with asyncio.timeout(None) as deadline:
+                self._launches[effect.replica] = (deadline, ended)
+                return await (self.launch_stateful if effect.specification.volume else self.start)(effect)
+        except TimeoutError:
+            return LaunchFailed(effect.id, effect.replica, "it was stopped while starting")
+        finally:
+            self._launches.pop(effect.replica, None)
+            ended.set()
+
+    async def _abort_launch(self, replica: ReplicaId) -> None:
+        if replica in self._launches:
+            deadline, ended = self._launches[replica]
+            if not deadline.expired():
+                deadline.reschedule(0.0)
+            await ended.wait()
+
+    async def start(
+        self, effect: LaunchReplica, *, hidden: bool = False, trial: VolumeTrial | None = None
+    ) -> CoreEvent:
+        """Start a replica without regard to a release phase, and return the outcome like `launch`.
+
+        A `hidden` replica must later be passed to `reveal` or `remove_hidden`. Its changes to a volume belong
+        to `trial`.
+        """
+        specification, on_progress = (
+            effect.specification,
+            partial(self._post, ReplicaProgressed(effect.replica)),
+        )
+        kind = choose_environment(specification, self._supervisors)
+        client = self._clients.get(kind)
+        if client is None:
+            reason = f"the environment {kind!r} is not available on this node"
+            return LaunchFailed(effect.id, effect.replica, reason)
+        if reason := _missing_capability(effect, client.info):
+            return LaunchFailed(effect.id, effect.replica, f"the environment {kind!r} {reason}")
+        try:
+            if effect.specification.volume is not None and any((self.directory / HIDDEN_DIRECTORY).glob("*")):
+                await self._list_and_adopt(kind, client)
+            tracked = TrackedReplica(
+                kind,
+                effect.service,
+                specification.version,
+                specification.object.hex(),
+                specification.volume is not None,
+            )
+            self._tracked[effect.replica] = tracked
+            if hidden:
+                self._hidden[effect.replica] = None
+                (self.directory / HIDDEN_DIRECTORY).mkdir(exist_ok=True)
+                self._hidden_file(effect.replica).touch()
+            artifact = await self._materialize_artifact(specification)
+            await self._wake(client)
+            client.allow_unsandboxed = self._unsandboxed()
+            if "prepare" in client.info.capabilities:
+                await client.prepare(
+                    artifact, PrepareProgressLogger(specification.name, on_progress).on_progress
+                )
+            spec = protocol.ReplicaSpec(
+                replica=effect.replica.hex(),
+                specification=specification.unsigned,
+                artifact=str(artifact),
+                secrets={
+                    name: value.text
+                    for name, value in effect.secrets
+                    if not (name == OIDC_SIGNING_KEY and specification.oidc_redirects)
+                },
+                workload_api=self._workload_access(self.derive_token(effect.replica)),
+                labels=tracked.labels,
+                volume_dir=str(await self._volumes.prepare_live_directory(effect.service, on_progress, trial))
+                if tracked.has_volume and self._volumes
+                else "",
+                listen="fds" if specification.socket_activation else "auto",
+                contributed_cpus=self._contributed_cpus(specification.owner),
+            )
+            started = await client.start(spec)
+        except CollaError as error:
+            log.warning("replica %s of %s: %s", short_id(effect.replica), specification.name, error)
+            self._record_failure(effect.replica, f"The replica failed to start: {error}")
+            await self._forget(effect.replica)
+            return LaunchFailed(effect.id, effect.replica, str(error), error.code in PROGRAM_FAULTS)
+        except OSError as error:
+            await self._forget(effect.replica)
+            return LaunchFailed(effect.id, effect.replica, f"{error.strerror or error}")
+        self._attach_volume(effect.replica, tracked, trial)
+        if not hidden:
+            self._endpoints[effect.replica] = _endpoint(started.endpoint)
+        return ReplicaLaunched(effect.id, effect.replica)
+
+    def _attach_volume(
+        self, replica: ReplicaId, tracked: TrackedReplica, trial: VolumeTrial | None = None
+    ) -> None:
+        """Materialize the replica's volume and start change capture.
+
+        This must happen before the replica is reachable, or its responses would bypass the output gate.
+        """
+
+        async def get_capture_socket() -> str:
+            if tracked.kind not in self._clients:
+                raise CollaError(
+                    "environment_gone",
+                    f"The environment {tracked.kind} is not running.",
+                    "It restarts automatically. Run `colla node logs` to see why it stopped.",
+                )
+            return await self._clients[tracked.kind].follow(replica)
+
+        if tracked.has_volume and self._volumes and replica in self._tracked:
+            self._volumes.attach(tracked.service, replica, get_capture_socket, trial)
+
+    async def stop(self, effect: StopReplica) -> CoreEvent:
+        """Stop a replica on this node and delete its runtime files, as the node's state machine requested.
+
+        A launch of the replica that is still in progress is aborted first.
+
+        Returns:
+            `ReplicaStopped`, also if the replica did not exist. `StopFailed` if its runtime is unavailable or
+            reports an error, in which case the replica may still be running.
+        """
+        await self._abort_launch(effect.replica)
+        tracked = self._tracked.get(effect.replica)
+        clients = list(self._clients.values())
+        if tracked is not None:
+            if tracked.kind not in self._clients:
+                # The environment is down, but the replica may still be running, so do not report it as
+                # stopped.
+                reason = f"the environment {tracked.kind!r} is not available on this node"
+                return StopFailed(effect.id, effect.replica, reason)
+            clients = [self._clients[tracked.kind]]
+        self._remove_endpoint(effect.replica)
+        for client in clients:
+            try:
+                await client.stop(effect.replica, effect.grace_s)
+                await client.delete(effect.replica)
+            except protocol.EnvironmentCallError as error:
+                if error.code != "replica_unknown":
+                    return StopFailed(effect.id, effect.replica, str(error))
+        await self._forget(effect.replica)
+        return ReplicaStopped(effect.id, effect.replica)
+
+    async def survey(self, effect: SurveyReplicas) -> CoreEvent:
+        """Ask all connected runtimes which replicas exist here, so the state machine can correct its view.
+
+        This also deletes replicas that have exited, and program files that no replica uses.
+
+        Returns:
+            `ReplicasSurveyed` with the live replicas, or `SurveyFailed` if a runtime could not list them.
+        """
+        found: list[SurveyedReplica] = []
+        for kind, client in list(self._clients.items()):
+            try:
+                listed = await self._list_and_adopt(kind, client)
+            except CollaError as error:
+                return SurveyFailed(effect.id, str(error))
+            for status in listed:
+                if status.phase == "exited":
+                    await client.delete(status.replica_id)
+                    await self._forget(status.replica_id)
+                    continue
+                # An untracked replica is reported without a service, so that the core stops it.
+                tracked = self._tracked.get(status.replica_id)
+                service, version = (tracked.service, tracked.version) if tracked else (ServiceId(b""), 0)
+                if tracked is not None:
+                    self._attach_volume(status.replica_id, tracked)
+                    self._endpoints[status.replica_id] = _endpoint(status.endpoint)
+                found.append(SurveyedReplica(status.replica_id, service, version, status.phase == "ready"))
+            await self._remove_unused_artifacts(kind)
+        return ReplicasSurveyed(effect.id, tuple(found))
+
+    async def _list_and_adopt(
+        self, kind: str, client: EnvironmentClient
+    ) -> tuple[protocol.ReplicaStatus, ...]:
+        """List an environment's replicas. The first call adopts those from before the node's restart."""
+        hidden = set(self._hidden)  # One of them may be revealed or removed while the list is on its way.
+        everything, listed = await client.list(), []
+        for status in everything:
+            if status.replica_id in hidden or status.replica_id in self._hidden:
+                continue
+            if self._hidden_file(status.replica_id).exists():
+                # Its release phase has ended without removing it, and it must not write to a volume.
+                await client.delete(status.replica_id)
+                self._hidden_file(status.replica_id).unlink(missing_ok=True)
+            else:
+                listed.append(status)
+        if kind in self._unsurveyed_kinds:
+            del self._unsurveyed_kinds[kind]
+            for status in listed:
+                tracked = TrackedReplica.from_labels(kind, status.labels)
+                if tracked is not None and status.phase != "exited":
+                    self._tracked[status.replica_id] = tracked
+                    self._attach_volume(status.replica_id, tracked)
+                    self._endpoints[status.replica_id] = _endpoint(status.endpoint)
+        return tuple(listed)
+
+    # -- hidden replicas ------------------------------------------------------------------------------------
+
+    def _hidden_file(self, replica: ReplicaId) -> Path:
+        return self.directory / HIDDEN_DIRECTORY / replica.hex()
+
+    def _require_client(self, replica: ReplicaId) -> EnvironmentClient:
+        tracked = self._tracked.get(replica)
+        if tracked is None or tracked.kind not in self._clients:
+            hint = "It restarts automatically. Run `colla node logs` to see why it stopped."
+            raise CollaError("environment_gone", "The replica's environment is not running.", hint)
+        return self._clients[tracked.kind]
+
+    async def wait_for_exit(self, replica: ReplicaId, timeout_s: float) -> protocol.ReplicaStatus:
+        """Return a replica's status once it has exited or `timeout_s` has passed. Raises `CollaError`."""
+        return await self._require_client(replica).wait(replica, timeout_s)
+
+    async def read_log(self, replica: ReplicaId, after: int = 0) -> AsyncIterator[protocol.ReplicaLogLine]:
+        """Yield a replica's log lines whose number is greater than `after`. Raises `CollaError`."""
+        client = self._require_client(replica)
+        if "logs" in client.info.capabilities:
+            async for line in client.logs(replica, after=after):
+                yield line
+
+    async def reveal(self, replica: ReplicaId, endpoint: protocol.Endpoint) -> None:
+        """Make a hidden replica that is ready an ordinary one. Raises `CollaError` if it is out of reach."""
+        self._hidden_file(replica).unlink(missing_ok=True)
+        del self._hidden[replica]
+        self._endpoints[replica] = _endpoint(endpoint)
+        self._post(ReplicaReady(replica))
+        # Its events were ignored until now.
+        status = await self.wait_for_exit(replica, 0.0)
+        if status.exit is not None:
+            await self._on_exited(replica, status.exit)
+        elif status.phase == "unhealthy":
+            self._post(ReplicaUnhealthy(replica, status.unhealthy_reason))
+
+    async def remove_hidden(self, replica: ReplicaId, grace_s: float) -> None:
+        """Stop and delete a replica, unless it has been revealed. If that fails, the next survey does it."""
+        if replica not in self._hidden:
+            return
+        try:
+            if replica in self._tracked:
+                client = self._require_client(replica)
+                await client.stop(replica, grace_s)
+                await client.delete(replica)
+            self._hidden_file(replica).unlink(missing_ok=True)
+        except CollaError as error:
+            log.warning("replica %s of a release cannot be stopped: %s", short_id(replica), error)
+        finally:
+            del self._hidden[replica]
+            await self._forget(replica, keep_artifact=True)
+
+    # -- access ---------------------------------------------------------------------------------------------
+
+    def endpoint_of(self, service: ServiceId, replica: ReplicaId) -> Endpoint:
+        """Return the endpoint at which a local replica accepts connections.
+
+        Raises:
+            TunnelError: `no_such_replica` if that replica of the service does not run on this node.
+        """
+        tracked = self._tracked.get(replica)
+        endpoint = self._endpoints.get(replica)
+        if tracked is None or endpoint is None or tracked.service != service:
+            raise TunnelError("no_such_replica", f"replica {short_id(replica)} is not running on this node")
+        return endpoint
+
+    def find_by_token(self, token: str) -> tuple[ReplicaId, ServiceId] | None:
+        """Identify the local replica that presented `token`, its secret for calling this node's API.
+
+        Returns the IDs of the replica and of its service, or None if no replica on this node has that token.
+        """
+        for replica, tracked in self._tracked.items():
+            if hmac.compare_digest(
+                self.derive_token(replica).encode(), token.encode("utf-8", "surrogateescape")
+            ):
+                return replica, tracked.service
+        return None
+
+    def derive_token(self, replica: ReplicaId) -> str:
+        """Derive a replica's workload API token, which stays the same across restarts of the node."""
+        return blake3(self._secret + replica, derive_key_context=TOKEN_CONTEXT).hexdigest()
+
+    def list_for_service(self, service: ServiceId) -> list[tuple[ReplicaId, EnvironmentClient]]:
+        """Return a service's running replicas on this node, each with the client for its runtime.
+
+        Replicas whose runtime is disconnected are left out.
+        """
+        return [
+            (replica, self._clients[tracked.kind])
+            for replica, tracked in self._tracked.items()
+            if tracked.service == service and tracked.kind in self._clients and replica in self._endpoints
+        ]
+
+    def list_failures(self, service: ServiceId) -> tuple[ReplicaFailureRecord, ...]:
+        """Return how replicas of the service have failed on this node since the node started.
+
+        Only the service version that failed most recently is covered, with its first failure and, if there
+        were more, its last. The result is empty if no failure is remembered.
+        """
+        return self._failures.get(service, ())
+
+    def _record_failure(self, replica: ReplicaId, text: str, output: tuple[str, ...] = ()) -> None:
+        if (tracked := self._tracked.get(replica)) is None:
+            return
+        first = [one for one in self._failures.pop(tracked.service, ())[:1] if one.version == tracked.version]
+        lines = tuple(line[:FAILURE_LINE_CHARS_MAX] for line in output[-FAILURE_LINES_MAX:])
+        self._failures[tracked.service] = (
+            *first,
+            ReplicaFailureRecord(replica, tracked.version, time.time(), text, lines),
+        )
+        if len(self._failures) > FAILED_SERVICES_MAX:
+            del self._failures[next(iter(self._failures))]
+
+    async def _record_exit(self, replica: ReplicaId, replica_exit: protocol.ReplicaExit) -> None:
+        output, client = replica_exit.last_lines, self._clients.get(self._tracked[replica].kind)
+        if client is not None and len(output) >= protocol.EXIT_LINES_MAX:
+            # The cause often precedes a long stack trace, so fetch the full log if it is available quickly.
+            with contextlib.suppress(CollaError, TimeoutError):
+                async with asyncio.timeout(RESPONSE_WAIT_S):
+                    output = tuple([line.text async for line in client.logs(replica)]) or output
+        self._record_failure(replica, replica_exit.message or replica_exit.reason, output)
+
+    def count(self, kind: str | None = None) -> int:
+        """Return the number of running local replicas, optionally of only one environment kind."""
+        if kind is None:
+            return len(self._endpoints)
+        return sum(one in self._tracked and self._tracked[one].kind == kind for one in self._endpoints)
+
+    async def wait_until_empty(self, timeout_s: float) -> bool:
+        """Wait until no replica runs on this node. Return False on timeout."""
+        if not self._endpoints:
+            return True
+        self._empty.clear()
+        try:
+            await asyncio.wait_for(self._empty.wait(), timeout_s)
+        except TimeoutError:
+            return False
+        return True
+
+    def list_used_objects(self) -> list[str]:
+        """Return the hexadecimal IDs of the service files that replicas on this node use."""
+        return [tracked.object for tracked in self._tracked.values()]
+
+    def _remove_endpoint(self, replica: ReplicaId) -> None:
+        self._endpoints.pop(replica, None)
+        if not self._endpoints:
+            self._empty.set()
+
+    # -- environments ---------------------------------------------------------------------------------------
+
+    async def stop_idle_environments(
+        self, must_stay_running: Callable[[str], bool] = lambda kind: False
+    ) -> None:
+        """Free memory by stopping the processes of built-in runtimes that had no replica for 30 seconds.
+
+        A stopped runtime starts again with its next replica. Plug-in runtimes are never stopped. Runs until
+        canceled.
+
+        Args:
+            must_stay_running: Returns whether the runtime with this name must be ready for a fast failover.
+                Such a runtime is not stopped, and is started again if it was.
+        """
+
+        def unneeded(kind: str) -> bool:
+            return (
+                not self._command_for_kind(kind)
+                and not self._reports_capacity(kind)
+                and not must_stay_running(kind)
+                and all(tracked.kind != kind for tracked in self._tracked.values())
+            )
+
+        while True:
+            idle = [kind for kind in self._supervisors if unneeded(kind)]
+            await asyncio.sleep(IDLE_STOP_AFTER_S)
+            for kind, client in list(self._clients.items()):
+                try:
+                    if must_stay_running(kind):
+                        await self._wake(client)
+                    elif kind in idle:
+                        await client.suspend_if_idle(partial(unneeded, kind))
+                except CollaError as error:
+                    log.warning("could not suspend or resume the environment %s: %s", kind, error)
+
+    async def prefetch_periodically(self, expected: Callable[[], list[SignedSpecification]]) -> None:
+        """Prepare services that may fail over to this node in advance, so that they would start faster.
+
+        Preparing means unpacking the files and installing dependencies or images. It is done once for each
+        version of at least 256 KiB that uses the `process` runtime or has a volume. Failures are only logged.
+        Runs until canceled.
+
+        Args:
+            expected: Returns the specifications of the services that may fail over to this node.
+        """
+        sightings: dict[ObjectId, int] = {}
+        while True:
+            await asyncio.sleep(PREFETCH_INTERVAL_S)
+            large = (one for one in expected() if one.object_bytes >= PREFETCH_BYTES_MIN)
+            # Images are large, so prefetch them only for stateful services.
+            wanted = {one.object: one for one in large if one.environment in PREFETCH_KINDS or one.volume}
+            sightings = {object_id: sightings.get(object_id, 0) + 1 for object_id in wanted}
+            # Prefetch once, on the second sighting, to skip versions that are replaced immediately.
+            for one in [wanted[object_id] for object_id, count in sightings.items() if count == 2]:
+                if (client := self._clients.get(one.environment)) is None or one not in expected():
+                    continue
+                try:
+                    self._prefetching = one.object.hex()
+                    await self._wake(client)
+                    await client.prepare(
+                        await self._materialize_artifact(one), PrepareProgressLogger(one.name).on_progress
+                    )
+                    log.info("prefetched %s in case it has to run on this node", one.name)
+                except (CollaError, OSError) as error:
+                    log.warning("could not prefetch %s: %s", one.name, error)
+                finally:
+                    self._prefetching = ""
+
+    async def _wake(self, client: EnvironmentClient) -> None:
+        """Resume an idle environment. Raises `CollaError` if its isolation changed since admission."""
+        before = client.info
+        await client.resume()
+        if (before.isolation, before.lacks_resource_limits) != (
+            client.info.isolation,
+            client.info.lacks_resource_limits,
+        ):
+            self.publish_kinds()
+            raise CollaError(
+                "environment_gone",
+                f"The sandbox of the environment {before.kind} has just changed.",
+                "Try again. `colla environment ls` shows its isolation.",
+            )
+
+    async def _supervise_environment(self, kind: str) -> None:
+        """Start an environment, process its events, and restart it with backoff when it exits."""
+        pause_s = REATTACH_FIRST_S
+        while True:
+            try:
+                client = await EnvironmentClient.launch(
+                    kind,
+                    self.runtime_directory(kind),
+                    allow_unsandboxed=self._unsandboxed(),
+                    program=self._command_for_kind(kind),
+                )
+            except CollaError as error:
+                log.warning("the environment %s failed to start: %s", kind, error)
+                self._errors[kind] = error.message
+                self._all_attached.set()
+                await asyncio.sleep(pause_s)
+                pause_s = min(2 * pause_s, REATTACH_MAX_S)
+                continue
+            pause_s = REATTACH_FIRST_S
+            self._clients[kind] = client
+            self._errors.pop(kind, None)
+            if all(wanted in self._clients for wanted in self._supervisors):
+                self._all_attached.set()
+            self.publish_kinds()
+            try:
+                await self._list_and_adopt(kind, client)
+                await self._handle_events(client.events())
+            except CollaError as error:
+                log.warning("lost the connection to the environment %s: %s", kind, error)
+            except Exception as error:
+                report_failure(f"that follows the environment {kind}", error)
+            finally:
+                self._clients.pop(kind, None)
+            self.publish_kinds()
+            await client.detach()
+            await asyncio.sleep(pause_s)
+
+    async def _handle_events(self, events: AsyncIterator[protocol.EnvironmentEvent]) -> None:
+        async for event in events:
+            replica = event.replica_id
+            if replica not in self._tracked or replica in self._hidden:
+                continue
+            match event:
+                case protocol.ReplicaStartedEvent():
+                    pass
+                case protocol.ReplicaReadyEvent():
+                    if self._volumes:
+                        self._volumes.on_replica_ready(replica)
+                    self._post(ReplicaReady(replica))
+                case protocol.ReplicaUnhealthyEvent():
+                    self._post(ReplicaUnhealthy(replica, event.message))
+                case protocol.UnpersistedWriteEvent():
+                    self._post(ReplicaWroteOutsideVolume(replica, event.directory))
+                case protocol.ReplicaExitedEvent():
+                    await self._on_exited(replica, event.exit)
+                case _:
+                    assert_never(event)
+
+    async def _on_exited(self, replica: ReplicaId, replica_exit: protocol.ReplicaExit) -> None:
+        self._remove_endpoint(replica)
+        if replica_exit.reason != "stopped" and replica in self._tracked:
+            await self._record_exit(replica, replica_exit)
+        if self._volumes:
+            await self._volumes.on_replica_ended(replica)
+        is_crash = replica_exit.reason not in ("stopped", "lost")
+        self._post(ReplicaExited(replica, _summarize_exit(replica_exit), is_crash))
+
+    async def _cancel_supervisor(self, kind: str) -> None:
+        supervisor = self._supervisors.pop(kind)
+        client = self._clients.get(kind)
+        supervisor.cancel()
+        with contextlib.suppress(asyncio.CancelledError):
+            await supervisor
+        if client is not None:
+            self._clients[kind] = client
+
+    def publish_kinds(self) -> None:
+        """Tell the node's state machine which execution environments (runtimes) can run replicas now.
+
+        The event also says how strongly each one isolates programs, and which cannot enforce resource limits.
+        Callers of `wait_attached` are woken as well.
+        """
+        self._kinds_changed.set()
+        isolation = tuple((kind, self._clients[kind].info.isolation) for kind in self.attached_kinds())
+        unbounded = tuple(
+            kind for kind in self.attached_kinds() if self._clients[kind].info.lacks_resource_limits
+        )
+        self._post(EnvironmentsChanged(self.attached_kinds(), isolation, unbounded))
+
+    # -- files ----------------------------------------------------------------------------------------------
+
+    async def verify(self) -> list[ObjectId]:
+        """Compare the unpacked program files of running replicas with the objects from which they came.
+
+        Replicas whose files differ are stopped and reported as exited, so that they get replaced. Returns the
+        IDs of the objects whose unpacked files differed.
+        """
+        using: dict[Path, list[ReplicaId]] = {}
+        for replica, tracked in self._tracked.items():
+            if replica in self._endpoints:
+                using.setdefault(self._artifacts / tracked.kind / tracked.object, []).append(replica)
+        corrupt = []
+        for path, replicas in using.items():
+            object_id = ObjectId(bytes.fromhex(path.name))
+            try:
+                intact = await self._store.verify_materialized(object_id, path)
+                # An artifact is removed with its last replica, which can happen during verification.
+                if not intact and any(replica in self._endpoints for replica in replicas):
+                    corrupt.append(object_id)
+                    for replica in replicas:
+                        await self._stop_corrupt_replica(replica)
+            except CollaError as error:
+                log.warning("could not verify %s: %s", path, error)
+        return corrupt
+
+    async def _stop_corrupt_replica(self, replica: ReplicaId) -> None:
+        stopped = await self.stop(StopReplica(0, replica, CORRUPT_GRACE_S))
+        if isinstance(stopped, StopFailed):
+            log.warning("replica %s cannot be stopped: %s", short_id(replica), stopped.why)
+        else:
+            self._post(ReplicaExited(replica, "its files on this disk were corrupt"))
+
+    async def _materialize_artifact(self, specification: SignedSpecification) -> Path:
+        kind = choose_environment(specification, self._supervisors)
+        path = self._artifacts / kind / specification.object.hex()
+        async with self._artifact_locks.setdefault(path, asyncio.Lock()):
+            # Replace existing files, which a crash or an unsandboxed program may have altered. Enforce the
+            # signed size, because a forged object could repeat chunks to fill the disk.
+            return await self._store.materialize(
+                specification.object,
+                path,
+                replace=True,
+                bytes_max=specification.object_bytes,
+                links=specification.environment == "process",
+            )
+
+    async def _forget(self, replica: ReplicaId, *, keep_artifact: bool = False) -> None:
+        tracked = self._tracked.pop(replica, None)
+        self._remove_endpoint(replica)
+        if self._volumes:
+            await self._volumes.on_replica_ended(replica)
+        if tracked is not None and not keep_artifact:
+            await self._remove_unused_artifacts(tracked.kind)
+
+    async def _remove_unused_artifacts(self, kind: str) -> None:
+        """Remove the artifacts of this environment kind that no replica uses."""
+        directory = self._artifacts / kind
+        if kind in self._unsurveyed_kinds or not directory.exists():
+            return
+        # Names that start with a dot are still being materialized.
+        for path in [path for path in sorted(directory.iterdir()) if not path.name.startswith(".")]:
+            async with self._artifact_locks.setdefault(path, asyncio.Lock()):
+                used = any(
+                    (tracked.kind, tracked.object) == (kind, path.name) for tracked in self._tracked.values()
+                )
+                if not used and path.name != self._prefetching:
+                    await self._store.remove_materialized(path)
+        self._artifact_locks = {path: held for path, held in self._artifact_locks.items() if held.locked()}
+
+
+async def _shut_down(kind: str, client: EnvironmentClient, grace_s: float) -> None:
+    try:
+        await asyncio.wait_for(client.shut_down(grace_s), grace_s + RESPONSE_WAIT_S)
+    except TimeoutError:
+        killed = await client.kill_if_hung(RESPONSE_WAIT_S)
+        outcome = "did not respond and was killed" if killed else "is still stopping and will exit on its own"
+        log.warning("%sthe environment %s %s", STOPPING_LOG_PREFIX, kind, outcome)
+
+
+def _missing_capability(effect: LaunchReplica, info: protocol.EnvironmentInfo) -> str:
+    """Return a phrase that names a capability the service needs but the environment lacks, or ""."""
+    if effect.secrets and "secrets" not in info.capabilities:
+        return "does not support secrets"
+    if effect.specification.healthcheck.command and "check_command" not in info.capabilities:
+        return "does not support health check commands"
+    if effect.specification.workers and "workers" not in info.capabilities:
+        return "does not support workers"
+    if effect.specification.jobs and "exec" not in info.capabilities:
+        return "cannot run commands in a replica, which jobs need"
+    return ""
+
+
+def _endpoint(endpoint: protocol.Endpoint) -> Endpoint:
+    match endpoint:
+        case protocol.ReplicaUnixEndpoint(path=path):
+            return UnixEndpoint(path)
+        case protocol.ReplicaTcpEndpoint(host=address, port=port):
+            return TcpEndpoint(address, port)
+        case _:
+            assert_never(endpoint)
+
+
+def _summarize_exit(replica_exit: protocol.ReplicaExit) -> str:
+    """Describe an exit with its last log line. Jobs and `colla run` share that log, but cannot cause it."""
+    from colla.model.processes import JOB_LOG_PREFIX, RUN_LOG_LABEL
+
+    def is_own(line: str) -> bool:
+        label, separator, _ = line.partition(" | ")
+        return not (separator and (label == RUN_LOG_LABEL or label.startswith(JOB_LOG_PREFIX)))
+
+    text, lines = replica_exit.message or replica_exit.reason, list(filter(is_own, replica_exit.last_lines))
+    return f"{text.rstrip('.')}: {lines[-1]}" if lines else text

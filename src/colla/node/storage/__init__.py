@@ -1,0 +1,1 @@
+"""The node's own files: the group's directory, the record store and the settings."""

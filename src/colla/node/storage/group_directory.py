@@ -1,0 +1,492 @@
+"""Creation of a group directory, for a new group or for joining one, and the join retry loop.
+
+Invariant: a directory appears under its final name complete or not at all, even if the process is killed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import shutil
+import tempfile
+import time
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from pathlib import Path
+from random import SystemRandom
+
+import msgspec
+
+from colla.api.paths import ARCHIVE_DIRECTORY, NEW_GROUP_PREFIX, list_group_directories
+from colla.core.contract.effects import DurableState, LocalEvent, StoreRecord
+from colla.core.contract.events import CoreRequest
+from colla.core.contract.time import Instant
+from colla.core.contract.views import ElectionKind
+from colla.core.members.admission import CLOCKS_DIFFER, NO_RESPONSE, TRANSIENT_CODES
+from colla.core.members.bootstrap import bootstrap_group
+from colla.core.members.facts import group_id_of
+from colla.core.members.join_tokens import (
+    RELAY_PREFIX,
+    JoinTokenPayload,
+    decode_join_token,
+    encode_join_token,
+)
+from colla.core.members.requests import JoinGroup
+from colla.core.records.record_set import storage_key
+from colla.model.contribution import Contribution, check_contribution
+from colla.model.errors import DECODE_ERRORS, CollaError
+from colla.model.ids import GroupId, check_name
+from colla.model.record import TOPIC_MEMBERSHIP, SignedRecord, verify_record
+from colla.node.storage.durable_files import replace_file, translate_disk_errors
+from colla.node.storage.settings import (
+    DEFAULT_GATEWAY_PORT,
+    MEMBER_KEY,
+    NODE_KEY,
+    BootstrapPeer,
+    NodeSettings,
+    SettingsStore,
+    generate_key,
+    read_settings,
+    write_directory_version,
+    write_settings,
+)
+from colla.platforms.files import make_private, rename_over, sync_directory
+
+log = logging.getLogger(__name__)
+
+FOUNDING_FILE = "founding.msgpack"
+"""The group's first records.
+
+They are also stored outside the database, so that its corruption cannot lose the group.
+"""
+
+TEMP_STALE_AFTER_S = 3600.0
+NAME_SUFFIX_MAX = 100
+JOIN_RETRY_S = 5.0
+LOCAL_TRANSIENT_CODES = ("timeout", "disk_full", "disk_failed", "unreadable", "internal")
+"""Local error codes after which joining is retried, in addition to the group's transient codes."""
+
+
+def create_group(
+    data_dir: Path,
+    name: str,
+    election: str,
+    member_name: str,
+    node_name: str,
+    contribution: Contribution,
+    port: int = 0,
+    gateway_port: int | None = None,
+    lan_discovery: bool = True,
+) -> Path:
+    """Create a new group with this node as its first node, and return the group directory.
+
+    Args:
+        data_dir: The directory that contains all group directories.
+        election: The algorithm that elects the node that schedules each service: `hashing` or `contention`.
+            It cannot be changed later.
+        contribution: The resources and roles that this node offers to the group.
+        port: The UDP port for other nodes, or 0 to choose one at the first start.
+        gateway_port: The loopback HTTP port for opening services, or None to pick one that no other group
+            uses.
+        lan_discovery: Whether to find nodes by multicast DNS and to request a port mapping from the router.
+    Raises:
+        CollaError: `bad_name`, `bad_contribution` or `group_exists`. No files are left behind.
+    """
+    check_name("group", name)
+    check_name("member", member_name)
+    check_name("node", node_name)
+    check_contribution(contribution)
+    if name == ARCHIVE_DIRECTORY:
+        raise CollaError(
+            "bad_name",
+            f"The name {name!r} is reserved for the archive of groups that this node has left.",
+            "Choose another name.",
+        )
+    with _create_directory_atomically(data_dir, name) as directory:
+        member, node = generate_key(directory, MEMBER_KEY), generate_key(directory, NODE_KEY)
+        founded = bootstrap_group(
+            name,
+            ElectionKind(election),
+            member,
+            node,
+            member_name,
+            node_name,
+            SystemRandom(),
+            Instant(time.monotonic(), time.time()),
+        )
+        signed = [record.signed for record in founded.records]
+        replace_file(directory / FOUNDING_FILE, msgspec.msgpack.encode(signed))
+        settings = NodeSettings(
+            group=founded.group.hex(),
+            group_name=name,
+            node=node.public.hex(),
+            node_name=node_name,
+            member_name=member_name,
+            port=port,
+            gateway_port=_pick_gateway_port(data_dir) if gateway_port is None else gateway_port,
+            gateway_port_fixed=gateway_port is not None,
+            lan_discovery=lan_discovery,
+            port_mapping=lan_discovery,
+            contribution=contribution,
+        )
+        write_settings(directory, settings)
+    return data_dir / name
+
+
+def prepare_join(
+    data_dir: Path,
+    join_token_text: str,
+    member_name: str,
+    node_name: str,
+    contribution: Contribution,
+    port: int = 0,
+    gateway_port: int | None = None,
+    lan_discovery: bool = True,
+    external_relay: str = "",
+) -> Path:
+    """Create and return the directory, with keys and settings, of a node that joins the group when it starts.
+
+    No other node is contacted yet. If an earlier attempt to join this group was interrupted, its directory
+    and keys are reused with the new join token.
+
+    Args:
+        data_dir: The directory that contains all group directories.
+        join_token_text: The credential from the invite.
+        contribution: The resources and roles that this node offers to the group.
+        port: The UDP port for other nodes, or 0 to choose one at the first start.
+        gateway_port: The loopback HTTP port for opening services, or None to pick one.
+        lan_discovery: Whether to use multicast DNS and to request a port mapping from the router.
+        external_relay: The URL of a relay server outside the group through which to connect, or "".
+
+    Raises:
+        CollaError: `invite_expired` or another `invite_*` code, `bad_name`, `bad_contribution`, or
+            `already_joined`. The join token is checked before anything is created.
+    """
+    join_token = decode_join_token(join_token_text)
+    if join_token.expires_s < time.time():
+        raise CollaError(
+            "invite_expired",
+            "The invite has expired.",
+            "Ask a member to create a new one with `colla invite`.",
+        )
+    check_name("group", join_token.group_name)
+    check_name("node", node_name)
+    if not join_token.own_node:
+        check_name("member", member_name)
+    check_contribution(contribution)
+    settings = NodeSettings(
+        group=join_token.group.hex(),
+        group_name=join_token.group_name,
+        node_name=node_name,
+        member_name=member_name,
+        port=port,
+        gateway_port=_pick_gateway_port(data_dir, join_token.group.hex())
+        if gateway_port is None
+        else gateway_port,
+        gateway_port_fixed=gateway_port is not None,
+        lan_discovery=lan_discovery,
+        port_mapping=lan_discovery,
+        join_token="".join(join_token_text.split()),
+        external_relay=external_relay,
+        peers=_build_bootstrap_peers(join_token, external_relay),
+        contribution=contribution,
+    )
+    unfinished_directory = _find_unfinished_join(data_dir, settings.group)
+    if unfinished_directory is not None:
+        write_settings(
+            unfinished_directory,
+            msgspec.structs.replace(settings, node=read_settings(unfinished_directory).node),
+        )
+        return unfinished_directory
+    name = _pick_directory_name(data_dir, join_token.group_name)
+    with _create_directory_atomically(data_dir, name) as directory:
+        generate_key(directory, MEMBER_KEY)
+        node = generate_key(directory, NODE_KEY)
+        write_settings(directory, msgspec.structs.replace(settings, node=node.public.hex()))
+    return data_dir / name
+
+
+def extract_join_token(lines: Iterable[str]) -> str:
+    """Extract the join token from pasted text, and read no lines beyond its end.
+
+    The token may be wrapped across lines or be part of a whole `echo ... | colla join` command.
+
+    Raises:
+        CollaError: `bad_usage` if the input is empty, or an `invite_*` code if the token is invalid.
+    """
+    text = ""
+    for line in lines:
+        words = line.partition("#")[0].partition("|")[0].split()
+        text += "".join(words[1:] if words[:1] == ["echo"] else words)
+        if not text:
+            continue
+        try:
+            decode_join_token(text)
+        except CollaError as error:
+            if error.code != "invite_truncated" or not line.strip():
+                raise
+        else:
+            break
+    if not text:
+        raise CollaError("bad_usage", "No join token was given.", "Example: echo colla2… | colla join")
+    decode_join_token(text)
+    return text
+
+
+def use_contacts_of_invite(join_token_text: str, invite_text: str) -> str:
+    """Return the first join token with the addresses and the external relay of the second.
+
+    Raises:
+        CollaError: `other_group` if they are for different groups, or an `invite_*` code if one is invalid.
+    """
+    join_token, invite = decode_join_token(join_token_text), decode_join_token(invite_text)
+    if invite.group != join_token.group:
+        hint = f"Ask a member of {join_token.group_name} for an invite."
+        raise CollaError("other_group", "The invite is for another group.", hint)
+    return encode_join_token(
+        msgspec.structs.replace(
+            join_token,
+            contacts=invite.contacts,
+            reachable=invite.reachable,
+            external_relay=invite.external_relay,
+        )
+    )
+
+
+def read_external_relay(join_token_text: str) -> str:
+    """Return the URL of the relay outside the group that a join token offers, or "" if it has none.
+
+    Raises:
+        CollaError: An `invite_*` code if the token is invalid.
+    """
+    return decode_join_token(join_token_text).external_relay
+
+
+def reconcile_founding_records(
+    directory: Path, group: GroupId, durable: DurableState, notify: Callable[[LocalEvent], None]
+) -> list[StoreRecord]:
+    """Repair the two copies of the signed records that created the group from each other.
+
+    The node that created the group stores these records both in `founding.msgpack` and in its database. On
+    other nodes, this does nothing.
+
+    Args:
+        durable: The contents of the database.
+        notify: Receives an event if the file was rebuilt.
+    Returns:
+        The founding records that the database lacked. They are already applied to `durable`, and the caller
+        must persist them.
+    Raises:
+        CollaError: `records_lost` if neither has the records. A single-node group would otherwise be lost
+            silently.
+    """
+    path = directory / FOUNDING_FILE
+    if not path.exists():
+        return []
+    try:
+        records = _filter_founding_records(
+            group, msgspec.msgpack.decode(path.read_bytes(), type=list[SignedRecord])
+        )
+    except DECODE_ERRORS:
+        records = []
+    if not records:
+        stored = [signed for (topic, _), signed in durable.records.items() if topic == TOPIC_MEMBERSHIP]
+        records = _filter_founding_records(group, stored)
+        if not records:
+            raise CollaError(
+                "records_lost",
+                f"{path} is corrupt, and the database has no copy of its records.",
+                "Restore the file from a backup. If the group has other nodes, you can instead move it and "
+                "group.db away, start the node, and run `colla node connect ADDRESS` with the address of "
+                "another node.",
+            )
+        replace_file(path, msgspec.msgpack.encode(records))
+        notify(
+            LocalEvent(
+                "founding_file_repaired", f"{path} was corrupt and has been rebuilt from the database."
+            )
+        )
+    writes = [StoreRecord(TOPIC_MEMBERSHIP, storage_key(signed), signed) for signed in records]
+    missing = [write for write in writes if (write.topic, write.slot) not in durable.records]
+    durable.apply(missing)
+    return missing
+
+
+def _filter_founding_records(group: GroupId, records: list[SignedRecord]) -> list[SignedRecord]:
+    """Return the records that have a valid signature and create this group."""
+    valid = []
+    for signed in records:
+        with contextlib.suppress(*DECODE_ERRORS, ValueError):
+            if group_id_of(verify_record(group, signed).body) == group:
+                valid.append(signed)
+    return valid
+
+
+class GroupJoiner:
+    """Joins the group with the join token in the settings, and retries after transient errors."""
+
+    def __init__(
+        self, settings: SettingsStore, member_seed: bytes, submit: Callable[[CoreRequest], Awaitable[object]]
+    ) -> None:
+        """Create the joiner.
+
+        Args:
+            member_seed: The secret key of the member who owns this node.
+            submit: Sends a request to the core (the node's state machine). It may raise `CollaError`.
+        """
+        self._settings = settings
+        self._member_seed = member_seed
+        self._submit = submit
+        self.error_message = ""
+        """Why the last attempt to join failed, or ""."""
+        self.retrying = False
+        """Whether the last error was transient, so that joining is retried."""
+        self._unanswered_since_s: float | None = None
+
+    def unanswered_s(self) -> float:
+        """Return for how many seconds this node has been trying to join while no node of the group responds.
+
+        The result is 0 before joining starts, and if the last failed attempt had a cause other than silence.
+        It is meaningful only while the node has not joined.
+        """
+        return 0.0 if self._unanswered_since_s is None else time.monotonic() - self._unanswered_since_s
+
+    async def run(self, is_joined: Callable[[], bool]) -> None:
+        """Try to join until it succeeds or fails permanently.
+
+        On success, the join token is removed from the settings. A failure is reported in `error_message`
+        instead of being raised.
+        """
+        started_s = self._unanswered_since_s = time.monotonic()
+        while True:
+            settings = self._settings.current
+            try:
+                if (
+                    not is_joined()
+                ):  # The node may have crashed after joining but before it cleared the token.
+                    await self._submit(
+                        JoinGroup(
+                            settings.join_token, self._member_seed, settings.member_name, settings.node_name
+                        )
+                    )
+                self._settings.update(join_token="")
+            except CollaError as error:
+                if str(error) != self.error_message:
+                    log.error("joining failed: %s", error)
+                self.error_message = str(error)
+                # The token has now expired on both nodes, whichever clock was wrong.
+                expired = (
+                    error.code == CLOCKS_DIFFER
+                    and decode_join_token(settings.join_token).expires_s < time.time()
+                )
+                self.retrying = error.code in (*TRANSIENT_CODES, *LOCAL_TRANSIENT_CODES) and not expired
+                self._unanswered_since_s = started_s if error.code == NO_RESPONSE else None
+                if not self.retrying:
+                    return
+                if error.code == NO_RESPONSE:
+                    continue  # The attempt already waited, and the inviter may dial back at any moment.
+            else:
+                self.error_message, self.retrying = "", False
+                return
+            await asyncio.sleep(JOIN_RETRY_S)
+
+
+def _build_bootstrap_peers(join_token: JoinTokenPayload, external_relay: str) -> tuple[BootstrapPeer, ...]:
+    relay_addresses = (RELAY_PREFIX + external_relay,) if external_relay else ()
+    return tuple(
+        BootstrapPeer(contact.node.hex(), contact.addresses + relay_addresses)
+        for contact in join_token.contacts
+    )
+
+
+def _find_unfinished_join(data_dir: Path, group: str) -> Path | None:
+    """Return the directory of an unfinished attempt to join this group. Raises `already_joined`."""
+    for directory in list_group_directories(data_dir):
+        try:
+            settings = read_settings(directory)
+        except CollaError:
+            continue  # Another group's corrupt settings must not block this one.
+        if settings.group != group:
+            continue
+        if not settings.join_token:
+            raise CollaError(
+                "already_joined",
+                f"This node already belongs to the group {settings.group_name} (directory {directory}).",
+                "Run `colla up` to start the node, or `colla status` to inspect it.",
+            )
+        return directory
+    return None
+
+
+def _pick_gateway_port(data_dir: Path, group: str = "") -> int:
+    """Return the first port, starting at the default, that no other local group has reserved."""
+    taken: dict[int, None] = {}
+    for directory in list_group_directories(data_dir):
+        # Another group's corrupt settings must not block this one.
+        with contextlib.suppress(CollaError):
+            settings = read_settings(directory)
+            if settings.group != group:
+                taken[settings.gateway_port] = None
+    return next(
+        port for port in range(DEFAULT_GATEWAY_PORT, DEFAULT_GATEWAY_PORT + 1000) if port not in taken
+    )
+
+
+def _pick_directory_name(data_dir: Path, name: str) -> str:
+    """Return the group's name, with a numeric suffix if a local group already uses that name."""
+    for number in range(1, NAME_SUFFIX_MAX + 1):
+        numbered = name if number == 1 else f"{name}-{number}"
+        if numbered != ARCHIVE_DIRECTORY and not (data_dir / numbered).exists():
+            return numbered
+    raise CollaError(
+        "group_exists", f"This computer has too many groups named {name!r}.", "Leave one of them first."
+    )
+
+
+@contextlib.contextmanager
+def _create_directory_atomically(data_dir: Path, name: str) -> Iterator[Path]:
+    """Yield a temporary directory to fill, and rename it to `name` if the block succeeds."""
+    directory = data_dir / name
+    if directory.exists():
+        raise _group_exists_error(directory)
+    try:
+        data_dir.mkdir(parents=True, exist_ok=True)
+        _remove_stale_temp_directories(data_dir)
+        temp_directory = Path(tempfile.mkdtemp(prefix=NEW_GROUP_PREFIX, dir=data_dir))
+    except OSError as error:
+        raise CollaError(
+            "bad_data_directory",
+            f"Cannot create {directory}: {error.strerror}.",
+            "Choose another data directory with `--home`.",
+        ) from None
+    try:
+        make_private(temp_directory)
+        write_directory_version(temp_directory)
+        yield temp_directory
+        try:
+            rename_over(temp_directory, directory)
+        except OSError:
+            if directory.exists():
+                raise _group_exists_error(directory) from None  # Another process created it first.
+            raise
+    except BaseException:
+        shutil.rmtree(temp_directory, ignore_errors=True)
+        raise
+    with translate_disk_errors(data_dir):
+        sync_directory(data_dir)
+
+
+def _group_exists_error(directory: Path) -> CollaError:
+    return CollaError(
+        "group_exists",
+        f"A group named {directory.name!r} already exists in {directory}.",
+        "Run `colla up` to start its node. To create another group, choose another name, or another data "
+        "directory with `--home`.",
+    )
+
+
+def _remove_stale_temp_directories(data_dir: Path) -> None:
+    """Remove temporary directories left by killed processes. Recent ones may still be in use."""
+    for leftover in data_dir.glob(f"{NEW_GROUP_PREFIX}*"):
+        if time.time() - leftover.stat().st_mtime > TEMP_STALE_AFTER_S:
+            shutil.rmtree(leftover, ignore_errors=True)

@@ -1,0 +1,390 @@
+"""App catalogs: colla's starter apps, and collections of Compose templates that a user adds by URL or path.
+
+An added catalog has Coolify's format. It is one JSON object that maps each app's name to `compose` (in
+base64) and optionally `slogan`, `documentation`, `category`, `tags`, `logo` and `port`. It is validated and
+stored when it is added, for all groups on this machine, so an installed app is exactly the one that was
+shown.
+
+Added catalogs are untrusted. Their apps cannot read local files, build images, make themselves public or take
+the name of a starter app.
+"""
+
+from __future__ import annotations
+
+import base64
+import difflib
+import hashlib
+import http.client
+import os
+import re
+import tempfile
+import urllib.parse
+import urllib.request
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from colla.api.paths import CATALOGS_NAME
+from colla.api.types import AppVariable
+from colla.files.atomic_file import write_atomically
+from colla.model.errors import DECODE_ERRORS, CollaError
+from colla.model.formats import FORMAT_VERSION_KEY, FormatHeader, check_format_version
+from colla.model.service import SHORT_DIGEST_CHARACTERS, AppOrigin
+from colla.project.compose.context import ComposeInputs
+from colla.project.compose.project import read_compose
+from colla.project.deploy_plan import DEFAULT_OPTIONS, DeployOptions, to_dns_label
+from colla.project.limited_call import call_with_limits
+from colla.project.starter_apps import ICON_NAME, StarterRecipe, hash_recipe, plan_starter_app, read_recipes
+
+CATALOG_VERSION: Final = 2
+CATALOGS_DIRECTORY: Final = CATALOGS_NAME
+CATALOG_BYTES_MAX: Final = 32 << 20
+APPS_MAX: Final = 5000
+CATALOGS_MAX: Final = 32
+CATALOG_CPU_S_MAX: Final = 90
+FETCH_TIMEOUT_S: Final = 30.0
+CATALOG_HINT: Final = "Pass `coolify` for Coolify's public catalog, or the URL or path of one in its format."
+COOLIFY: Final = "coolify"
+"""The word that stands for the URL of Coolify's public catalog."""
+COOLIFY_URL: Final = (
+    "https://raw.githubusercontent.com/coollabsio/coolify/HEAD/templates/service-templates.json"
+)
+COOLIFY_URL_VARIABLE: Final = "COLLA_COOLIFY_CATALOG"
+OTHER_CATEGORY: Final = "other"
+CATEGORY_SYNONYMS: Final = {
+    "ci": "devtools",
+    "databases": "database",
+    "developer-tools": "devtools",
+    "development": "devtools",
+    "communication": "messaging",
+    "mail": "email",
+    "proxy": "networking",
+    "vpn": "networking",
+}
+ICON_PATH: Final = re.compile(r"[\w/@.-]{1,200}\.(?:svg|png|jpe?g|webp|gif|ico)", re.ASCII)
+
+
+class _CatalogEntry(msgspec.Struct):
+    compose: str
+    slogan: str | None = None
+    documentation: str | None = None
+    category: str | None = None
+    tags: list[str] | None = None
+    port: str | int | None = None
+    logo: object = None
+
+
+class CatalogApp(msgspec.Struct, frozen=True):
+    """An app template from a catalog, with the resources and inputs that it needs.
+
+    Attributes:
+        documentation: The URL of the app's documentation.
+        port: The app's HTTP port according to the catalog, or 0.
+        compose: The text of its Compose file.
+        volumes: Descriptions of its persistent volumes.
+        generated: The names of the secrets that are generated for it.
+        variables: The variables that the user can or must set.
+        unsupported: The reasons why colla cannot run the app. Empty if it can.
+        category: A lowercase word, such as `media`.
+        icon: The path of its icon, relative to its catalog, or "".
+        starter: Whether it is one of colla's starter apps, which have a recipe instead of a Compose file.
+        usage: For a starter app, how to begin using it.
+        source: The URL or path of its catalog. It is empty for a starter app.
+    """
+
+    name: str
+    slogan: str
+    documentation: str
+    tags: tuple[str, ...]
+    port: int
+    compose: str = ""
+    images: tuple[str, ...] = ()
+    memory_bytes: int = 0
+    volumes: tuple[str, ...] = ()
+    generated: tuple[str, ...] = ()
+    variables: tuple[AppVariable, ...] = ()
+    unsupported: tuple[str, ...] = ()
+    category: str = OTHER_CATEGORY
+    icon: str = ""
+    starter: bool = False
+    usage: str = ""
+    source: str = ""
+
+    def matches(self, query: str) -> bool:
+        """Return whether each word of `query` occurs in the name, description, category or tags."""
+        text = " ".join((self.name, self.slogan, self.category, *self.tags)).lower()
+        return all(word in text for word in query.lower().split())
+
+    def describe_origin(self) -> AppOrigin:
+        """Return what a service records about this app, apart from its images. This blocks briefly."""
+        if self.starter:
+            definition = hash_recipe(self.name)[:SHORT_DIGEST_CHARACTERS]
+            return AppOrigin(self.name, "", definition, read_recipes()[self.name].revision)
+        return AppOrigin(self.name, hash_source(self.source), _hash_text(f"{self.port}\n{self.compose}"))
+
+
+class AppCatalog(msgspec.Struct, frozen=True):
+    """A collection of installable apps (Compose templates), as it was when it was fetched.
+
+    Attributes:
+        source: The URL or file path that it came from.
+        left_out: The number of apps that were omitted because another catalog already uses their names.
+    """
+
+    source: str
+    apps: tuple[CatalogApp, ...]
+    left_out: int = 0
+    """The number of apps that were omitted because another catalog already uses their names."""
+
+
+def is_url(source: str) -> bool:
+    """Return whether a catalog's source is an HTTP or HTTPS URL rather than a file path."""
+    return source.startswith(("https://", "http://"))
+
+
+def read_catalog(source: str, only: str = "") -> AppCatalog:
+    """Load a collection of Compose app templates from a URL or file, without storing it. This blocks.
+
+    Each app is analyzed to find its images and variables. An app that colla cannot run is still included,
+    with the reasons in its `unsupported` field.
+
+    Args:
+        only: If set, only the app of this name is analyzed, which is faster. The others are still listed.
+
+    Raises:
+        CollaError: `bad_catalog` if the source is unreadable or is not a catalog.
+    """
+    source = normalize_source(source)
+    try:
+        with (
+            urllib.request.urlopen(source, timeout=FETCH_TIMEOUT_S)
+            if is_url(source)
+            else Path(source).open("rb") as stream
+        ):
+            data = stream.read(CATALOG_BYTES_MAX + 1)
+    except (OSError, ValueError, http.client.HTTPException) as error:
+        raise CollaError("bad_catalog", f"{source} cannot be read: {error}.", CATALOG_HINT) from None
+    try:
+        entries = (
+            msgspec.json.decode(data, type=dict[str, _CatalogEntry]) if len(data) <= CATALOG_BYTES_MAX else {}
+        )
+    except DECODE_ERRORS as error:
+        raise CollaError("bad_catalog", f"{source} is not a valid catalog: {error}.", CATALOG_HINT) from None
+    if not 1 <= len(entries) <= APPS_MAX:
+        text = (
+            f"{source} is not a valid catalog: it must have 1 to {APPS_MAX} apps and at most "
+            f"{CATALOG_BYTES_MAX >> 20} MiB."
+        )
+        raise CollaError("bad_catalog", text, CATALOG_HINT)
+    named = {to_dns_label(name): entry for name, entry in entries.items() if to_dns_label(name)}
+    return AppCatalog(
+        source,
+        tuple(
+            replace(_build_app(name, entry, to_dns_label(only) in ("", name)), source=source)
+            for name, entry in named.items()
+        ),
+    )
+
+
+def read_catalog_with_limits(source: str, only: str = "") -> AppCatalog:
+    """Run `read_catalog` in a child process. It also raises `too_large` if that takes too much work."""
+    return call_with_limits(partial(read_catalog, source, only), f"The catalog {source}", CATALOG_CPU_S_MAX)
+
+
+def normalize_source(source: str) -> str:
+    """Return the URL or absolute path of a catalog that is given by URL, by path or as `coolify`."""
+    if source == COOLIFY:
+        source = os.environ.get(COOLIFY_URL_VARIABLE) or COOLIFY_URL
+    return source if is_url(source) else str(Path(source).absolute())
+
+
+def _hash_text(text: str) -> str:
+    return hashlib.sha256(text.encode()).hexdigest()[:SHORT_DIGEST_CHARACTERS]
+
+
+def hash_source(source: str) -> str:
+    """Return the short hash that identifies the catalog at a URL or path, as in `AppOrigin.catalog`."""
+    return _hash_text(normalize_source(source))
+
+
+def find_icon_url(app: CatalogApp) -> str:
+    """Return the URL of an added app's icon, which is always on its catalog's own server, or ""."""
+    if not is_url(app.source) or not ICON_PATH.fullmatch(app.icon) or ".." in app.icon:
+        return ""
+    catalog = urllib.parse.urlsplit(app.source)
+    directory = catalog.path.rpartition("/")[0]
+    if directory.endswith("/templates"):  # This is the layout of Coolify's repository.
+        directory = directory.removesuffix("templates") + "public"
+    return f"{catalog.scheme}://{catalog.netloc}{directory}/{app.icon.lstrip('/')}"
+
+
+def list_starter_apps() -> list[CatalogApp]:
+    """Return the apps that ship with colla, sorted by name. This blocks briefly."""
+    return [_build_starter_app(name, recipe) for name, recipe in read_recipes().items()]
+
+
+def _build_starter_app(name: str, recipe: StarterRecipe) -> CatalogApp:
+    specification = plan_starter_app(name, DEFAULT_OPTIONS, None).specification
+    return CatalogApp(
+        name,
+        recipe.slogan,
+        recipe.documentation,
+        recipe.tags,
+        0,
+        memory_bytes=specification.limits.memory_bytes,
+        volumes=specification.volume.paths if specification.volume else (),
+        generated=specification.secrets,
+        category=recipe.category,
+        icon=ICON_NAME,
+        starter=True,
+        usage=recipe.usage,
+    )
+
+
+def _build_app(name: str, entry: _CatalogEntry, validate: bool) -> CatalogApp:
+    port, page = re.search("[0-9]{1,5}", str(entry.port)), entry.documentation or ""
+    tags = tuple(filter(None, dict.fromkeys((entry.category, *(entry.tags or ())))))
+    app = CatalogApp(
+        name, entry.slogan or "", page if is_url(page) else "", tags, int(port[0]) if port else 0
+    )
+    category = to_dns_label((entry.category or "").partition(",")[0]) or OTHER_CATEGORY
+    icon = entry.logo if isinstance(entry.logo, str) and ICON_PATH.fullmatch(entry.logo) else ""
+    app = replace(app, category=CATEGORY_SYNONYMS.get(category, category), icon=icon)
+    try:
+        app = replace(app, compose=base64.b64decode(entry.compose).decode())
+    except ValueError:
+        return replace(app, unsupported=("its Compose file is not base64-encoded text",))
+    if not validate:
+        return app
+    try:
+        with unpack_app(app) as (path, inputs):
+            project = read_compose(path, inputs)
+    except CollaError as error:
+        if error.code == "not_installed":
+            raise
+        return replace(app, unsupported=tuple(error.message.split("\n- ")[1:] or [error.message]))
+    return replace(
+        app,
+        images=tuple(one.name for one in project.images.values()),
+        memory_bytes=project.plan.specification.limits.memory_bytes,
+        volumes=project.volumes,
+        generated=project.generated,
+        variables=project.variables,
+    )
+
+
+@contextmanager
+def unpack_app(
+    app: CatalogApp, options: DeployOptions = DEFAULT_OPTIONS
+) -> Iterator[tuple[Path, ComposeInputs]]:
+    """Write an app template's Compose file to a temporary directory, which is deleted when the context exits.
+
+    This yields the file's path and the inputs for `read_compose`. They mark the file as untrusted, so that it
+    cannot read files outside that directory. The service is named after the app unless `options` has a name.
+    """
+    with tempfile.TemporaryDirectory(prefix="colla-app-") as directory:
+        path = Path(directory) / f"{app.name}.yaml"
+        path.write_text(app.compose, "utf-8")
+        yield (
+            path,
+            ComposeInputs(
+                replace(options, name=options.name or app.name, app=app.describe_origin()),
+                confined_to=path.parent,
+                from_catalog=True,
+                port=app.port,
+            ),
+        )
+
+
+def find_app(apps: Sequence[CatalogApp], name: str) -> CatalogApp:
+    """Return the app called `name`.
+
+    Raises:
+        CollaError: `not_found`, with suggestions of similar names.
+    """
+    name, names = to_dns_label(name), [one.name for one in apps]
+    if name in names:
+        return apps[names.index(name)]
+    similar = [one for one in names if name in one][:5] or difflib.get_close_matches(name, names, cutoff=0.75)
+    hint = (
+        f"Did you mean {' or '.join(similar)}?"
+        if similar
+        else "Run `colla app ls` to list the apps, or `colla app catalog add coolify` to add more."
+    )
+    raise CollaError("not_found", f"There is no app called {name} in the app catalogs.", hint)
+
+
+class AppCatalogStore:
+    """The app catalogs that are stored in this machine's data directory. All methods block."""
+
+    def __init__(self, data_directory: Path) -> None:
+        self._directory = data_directory / CATALOGS_DIRECTORY
+
+    def list_catalogs(self) -> list[AppCatalog]:
+        """Return the stored catalogs, sorted by source.
+
+        Raises `CollaError` (`bad_catalog`) if one is corrupt.
+        """
+        found = []
+        for path in self._directory.glob("*.json"):
+            try:
+                content = path.read_bytes()
+                header = msgspec.json.decode(content, type=FormatHeader)
+                check_format_version(path, header.format_version, CATALOG_VERSION)
+                found.append(msgspec.json.decode(content, type=AppCatalog))
+            except DECODE_ERRORS:
+                raise CollaError(
+                    "bad_catalog", f"{path} is corrupt.", "Delete the file, and add its catalog again."
+                ) from None
+        return sorted(found, key=lambda one: one.source)
+
+    def list_apps(self) -> list[CatalogApp]:
+        """Return the starter apps, and then the apps of all added catalogs, sorted by name."""
+        starters = list_starter_apps()
+        reserved = {app.name for app in starters}
+        added = [app for one in self.list_catalogs() for app in one.apps if app.name not in reserved]
+        return starters + sorted(added, key=lambda app: app.name)
+
+    def add(self, source: str) -> AppCatalog:
+        """Fetch the catalog at `source` (a URL, a path or `coolify`), and store it over any earlier copy.
+
+        An app is omitted if another catalog already uses its name. Otherwise, reinstalling the app could hand
+        its secrets and data to a different template.
+
+        Raises:
+            CollaError: `bad_catalog` if the catalog is invalid or too many are stored, or `too_large`.
+        """
+        others = [one for one in self.list_catalogs() if one.source != normalize_source(source)]
+        if len(others) >= CATALOGS_MAX:
+            raise CollaError(
+                "bad_catalog",
+                f"The limit of {CATALOGS_MAX} app catalogs has been reached.",
+                "Remove one with `colla app catalog rm CATALOG`.",
+            )
+        catalog, taken = read_catalog_with_limits(source), {app.name for one in others for app in one.apps}
+        taken |= read_recipes().keys()
+        own = tuple(app for app in catalog.apps if app.name not in taken)
+        catalog = replace(catalog, apps=own, left_out=len(catalog.apps) - len(own))
+        self._directory.mkdir(parents=True, exist_ok=True)
+        stored = {FORMAT_VERSION_KEY: CATALOG_VERSION} | msgspec.to_builtins(catalog)
+        write_atomically(self._path(source), msgspec.json.encode(stored))
+        return catalog
+
+    def remove(self, source: str) -> None:
+        """Delete the stored catalog of `source`. Raises `CollaError` (`not_found`) if there is none."""
+        if not self._path(source).exists():
+            sources = ", ".join(one.source for one in self.list_catalogs()) or "nothing"
+            raise CollaError(
+                "not_found",
+                f"{source} is not one of the added catalogs.",
+                f"The added catalogs are: {sources}.",
+            )
+        self._path(source).unlink()
+
+    def _path(self, source: str) -> Path:
+        return self._directory / f"{hash_source(source)}.json"

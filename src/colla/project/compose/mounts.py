@@ -1,0 +1,429 @@
+"""Translates the mounts of a Compose file: volumes, bind mounts, `tmpfs`, configs and secrets.
+
+A service moves between nodes, so no host directory is mounted. Files next to the Compose file are uploaded,
+either as content that each deployment replaces, or as the initial data of a volume.
+
+Invariants:
+- A writable directory is persistent unless it is plainly source code or `x-colla.code` lists it.
+- A directory that was persistent stays persistent unless `x-colla.code` lists it.
+- No absolute host path is read, except for the time zone.
+- Files that look private are uploaded as secrets or not at all.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import posixpath
+import re
+from collections.abc import Iterator, Mapping
+from pathlib import Path, PurePosixPath
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from colla.model.service import SECRET_PLACEHOLDER, ContainerMount
+from colla.project.compose.bind_directories import SeedVersion, is_source_code
+from colla.project.compose.context import (
+    ComposeContext,
+    ComposeValueError,
+    YamlMapping,
+    as_mapping,
+    as_pairs,
+    as_text,
+    as_texts,
+    parse_bool,
+    parse_file_mode,
+    parse_int,
+    parse_size_bytes,
+)
+from colla.project.compose.variables import ComposeVariables
+from colla.project.review import format_names
+
+PRIVATE_FILE: Final = re.compile(r"\.env|.*\.(env|key)|.*key\.pem|id_(rsa|ed25519|ecdsa)|\.htpasswd")
+_TIME_ZONE: Final = ("/etc/localtime", "/etc/timezone")
+_IN_EVERY_IMAGE: Final = re.compile(
+    r"/dev/(u?random|null|shm)|/etc/(ssl/certs|ca-certificates|pki|hosts|resolv\.conf|machine-id|TZ)(/.*)?|/usr/share/zoneinfo.*"
+)
+_ENGINE_PATH: Final = re.compile(r".*(docker|podman|containerd)\.sock|/var/lib/docker(/.*)?")
+_HOST_SYSTEM_PATH: Final = re.compile(
+    r"/(dev|proc|sys|run|var/run|boot|lib/modules|tmp/\.X11-unix)(/.*)?|/(etc|var|usr|usr/src|var/log|etc/passwd|etc/group)?|.*\.sock"
+)
+_FILE_NAME: Final = re.compile(
+    r".*(\.(ya?ml|json|toml|ini|conf|cnf|cfg|xml|env|sh|sql|js|py|php|txt|pem|crt|key|html|css|png|ico|svg|log|db|sqlite3?|properties|template)"
+    r"|Caddyfile|\w\.config)"
+)
+_DATA_FILE_NAME: Final = re.compile(r"PG_VERSION|ibdata1|WiredTiger|uploads|.*\.(db|sqlite3?|rdb|aof)")
+
+
+class ComposeMounts:
+    """Translates the volumes, bind mounts, tmpfs mounts, configs and secrets of a Compose file.
+
+    A service moves between nodes, so no host directory is mounted: local files are uploaded, and directories
+    that hold data become replicated volumes. `read_mounts` fills in the attributes.
+
+    Attributes:
+        files: The local paths or bytes to upload, by their relative path in the upload.
+        volumes: A description of each persistent volume for users, by the volume's name.
+    """
+
+    def __init__(
+        self,
+        compose_context: ComposeContext,
+        variables: ComposeVariables,
+        document: YamlMapping,
+        extension: YamlMapping,
+    ) -> None:
+        self._compose_context, self._variables, self._document = compose_context, variables, document
+        self.files: dict[str, Path | bytes] = {}
+        self.volumes: dict[str, str] = {}
+        self._services: Mapping[str, YamlMapping] = document["services"]
+        inputs = compose_context.inputs
+        binds = [
+            one
+            for service in self._services.values()
+            for one in service.get("volumes", ())
+            if one["type"] == "bind"
+        ]
+        self._inline = {one["source"]: one["content"] for one in binds if isinstance(one.get("content"), str)}
+        self._writable_targets: dict[str, list[str]] = {
+            _normalize_source(one["source"]): [] for one in binds if one["source"]
+        }
+        for one in binds:
+            if one["source"] and not parse_bool(one.get("read_only")):
+                self._writable_targets[_normalize_source(one["source"])].append(as_text(one.get("target")))
+        programs = inputs.previous.containers if inputs.previous else ()
+        self._previous_volumes = {
+            one.source.partition("/")[0] for program in programs for one in program.mounts
+        }
+        self._previous_seeds = {
+            one.source: one.seed for program in programs for one in program.mounts if one.kind == "volume"
+        }
+        self._code_paths = [_normalize_source(one) for one in as_texts(extension.get("code"))]
+        self._requested_paths = (*inputs.options.volume_paths, *as_texts(extension.get("volume.paths")))
+        self._required_volumes = self._previous_volumes | {
+            _make_volume_name(_normalize_source(one)) for one in self._requested_paths
+        }
+        self._volume_targets: set[str] = set()
+
+    def check_requested_volumes(self) -> None:
+        """Record an error for each directory that the user asked to persist but that no volume mount covers.
+
+        The user asks with `--volume` or `x-colla.volume.paths`, and would otherwise wrongly assume that data
+        there is safe. Call this after `read_mounts` has run for every Compose service.
+        """
+        for source in self._code_paths:
+            if source not in self._writable_targets:
+                self._compose_context.add_error(f"x-colla.code {source}", "the file mounts no such directory")
+        volumes = [
+            PurePosixPath(_normalize_source(one))
+            for one in (*self.volumes.values(), *sorted(self._volume_targets))
+        ]
+        for requested in self._requested_paths:
+            path = PurePosixPath(_normalize_source(requested))
+            around = not path.is_absolute() and any(one.is_relative_to(path) for one in volumes)
+            if not around and not any(map(path.is_relative_to, volumes)):
+                how = "use a directory as it appears left of the colon under `volumes`, or add it there"
+                self._compose_context.add_error(
+                    f"volume {requested}", f"the file mounts no such directory: {how}"
+                )
+
+    def read_mounts(self, name: str, borrowers: tuple[str, ...] = ()) -> tuple[ContainerMount, ...]:
+        """Return the mounts of the Compose service `name`, and add what they need to `files` and `volumes`.
+
+        If two mounts have the same target, the later one wins. Errors are recorded in the `ComposeContext`.
+
+        Args:
+            borrowers: In recursive calls, the services that include this one through `volumes_from`. It
+                detects cycles.
+        """
+        service, found = self._services[name], list[ContainerMount]()
+        with self._compose_context.collect_errors(f"{name}.volumes_from"):
+            for entry in as_texts(service.get("volumes_from")):
+                lender, _, how = entry.partition(":")
+                if lender not in self._services or lender in borrowers or len(borrowers) > 2:
+                    raise ComposeValueError(f"{entry} is not a service in this file with its own volumes")
+                lent = self.read_mounts(lender, (*borrowers, name))
+                found += [
+                    replace(one, read_only=one.read_only or how == "ro")
+                    for one in lent
+                    if one.kind != "tmpfs"
+                ]
+        readers = {"volumes": self._read_volume, "tmpfs": self._read_tmpfs}
+        if not borrowers:
+            readers |= {"configs": self._read_config, "secrets": self._read_secret}
+        for key, read in readers.items():
+            for entry in service.get(key, ()):
+                with self._compose_context.collect_errors(f"{name}.{key}"):
+                    found += read(name, entry)
+        mounts = tuple({one.target: one for one in found}.values())
+        self._volume_targets.update(one.target for one in mounts if one.kind == "volume")
+        return mounts
+
+    def _read_volume(self, name: str, entry: Any) -> Iterator[ContainerMount]:
+        kind, source, options = entry["type"], entry["source"], as_mapping(entry.get("volume"))
+        mount = ContainerMount(
+            "volume", _target(entry.get("target")), read_only=parse_bool(entry.get("read_only"))
+        )
+        declared = as_mapping(self._document["volumes"].get(source)) if kind == "volume" else {}
+        driver = as_mapping(declared.get("driver_opts"))
+        if kind == "tmpfs":
+            tmpfs = as_mapping(entry.get("tmpfs"))
+            yield ContainerMount(
+                "tmpfs",
+                mount.target,
+                mode=parse_file_mode(tmpfs.get("mode")),
+                size_bytes=parse_size_bytes(tmpfs.get("size")),
+            )
+        elif kind == "bind" and source:
+            yield from self._read_bind(source, mount, entry)
+        elif kind not in ("volume", "bind"):
+            raise ComposeValueError(f"the mount type {kind} is not supported; use volume, bind or tmpfs")
+        elif driver.get("type") not in (None, "", "none", "tmpfs", "bind", "local") or declared.get(
+            "driver"
+        ) not in (None, "local"):
+            raise ComposeValueError(
+                f"{source} is remote or needs a volume driver; remove `driver` and `driver_opts` to let "
+                "colla store it"
+            )
+        else:
+            if declared.get("external") not in (None, "false") or driver:
+                self._compose_context.add_note(source, "replaced by a colla volume, which starts empty")
+            whole = _escape_path(source or f"{name}{mount.target}".replace("/", "-"))
+            self.volumes.setdefault(whole, source or f"{mount.target} of {name}")
+            part = _escape_path(
+                posixpath.normpath(posixpath.join(whole, as_text(options.get("subpath")).lstrip("/")))
+            )
+            yield replace(mount, source=part, no_copy=parse_bool(options.get("nocopy")))
+
+    def _read_bind(self, source: str, mount: ContainerMount, entry: YamlMapping) -> Iterator[ContainerMount]:
+        compose_context, content = self._compose_context, entry.get("content", self._inline.get(source))
+        source = _normalize_source(source)
+        is_directory = parse_bool(entry.get("is_directory", entry.get("isDirectory")))
+        is_file = not is_directory and _FILE_NAME.fullmatch(source) and _FILE_NAME.fullmatch(mount.target)
+        if content is not None and not is_directory:
+            is_executable = as_text(content).startswith("#!") or source.endswith(".sh")
+            yield self._mount_text(
+                replace(
+                    mount, mode=parse_file_mode(entry.get("mode")) or (0o755 if is_executable else 0o644)
+                ),
+                content,
+            )
+        elif source in _TIME_ZONE and Path(source).is_file():
+            yield self._mount_content(mount, Path(source).read_bytes())
+        elif source in _TIME_ZONE or _IN_EVERY_IMAGE.fullmatch(source):
+            compose_context.add_note(source, "not mounted, because the container has its own")
+        elif _ENGINE_PATH.fullmatch(source):
+            raise ComposeValueError(
+                f"{source} would expose the container engine, and so give full control of another "
+                "member's machine"
+            )
+        elif _HOST_SYSTEM_PATH.fullmatch(source):
+            raise ComposeValueError(f"{source} is a host system path, which services cannot access")
+        elif source.startswith(("/", "~")):
+            if is_file:
+                raise ComposeValueError(
+                    f"the host file {source} cannot be mounted; copy it next to the Compose file and use "
+                    f"./{posixpath.basename(source)}"
+                )
+            compose_context.add_note(source, "replaced by a colla volume, which starts empty")
+            yield self._make_volume_mount(mount, source)
+        elif (path := compose_context.resolve_path(source)).is_file():
+            if mount.read_only:
+                compose_context.add_note(source, "read-only code, which each deployment replaces")
+            yield self._mount_file(mount, path)
+        elif path.is_dir() and any(path.iterdir()):
+            yield self._mount_directory(mount, source, path)
+        elif is_file and not path.is_dir():
+            raise compose_context.missing_file_error(path)
+        else:
+            compose_context.add_note(source, "empty or missing here, so it is a volume")
+            yield self._make_volume_mount(mount, source)
+
+    def _make_volume_mount(self, mount: ContainerMount, source: str) -> ContainerMount:
+        """Return a volume mount.
+
+        A directory inside a persistent one shares its volume, unless it had its own before.
+        """
+        path = PurePosixPath(source)
+        around = [str(one) for one in (path, *path.parents)]
+        before = [one for one in around if _make_volume_name(one) in self._previous_volumes]
+        outer = [one for one in around[1:] if one in self._writable_targets and self._holds_data(one)]
+        whole = (before or outer[-1:] or around)[0]
+        self.volumes.setdefault(_make_volume_name(whole), whole if whole[0] in "/~." else f"./{whole}")
+        return replace(mount, source=str(_make_volume_name(whole) / path.relative_to(whole)))
+
+    def _holds_data(self, source: str) -> bool:
+        """Decide whether a bind-mounted directory holds data or code. A Compose file does not say which."""
+        path = PurePosixPath(source)
+        if source[0] in "/~":
+            return True
+        if source in self._code_paths:
+            return False
+        if any(_make_volume_name(str(one)) in self._required_volumes for one in (path, *path.parents)):
+            return True
+        directory, written = self._compose_context.resolve_path(source), self._writable_targets[source]
+        if not directory.is_dir() or not any(directory.iterdir()):
+            return True
+        return bool(written) and not is_source_code(directory, (source, *written))
+
+    def _mount_directory(self, mount: ContainerMount, source: str, path: Path) -> ContainerMount:
+        if self._holds_data(source):
+            return self._seed_volume(self._make_volume_mount(mount, source), source, path)
+        how = "read-only code, which each deployment replaces"
+        if self._writable_targets[source]:
+            how = (
+                "code, which each deployment replaces; the program's writes there are lost unless you pass "
+                "it to --volume"
+            )
+        self._compose_context.add_note(source, how)
+        return self._mount_content(mount, path)
+
+    def _seed_volume(self, volume: ContainerMount, source: str, path: Path) -> ContainerMount:
+        """Return the volume mount with the files in `path` as its initial content."""
+        first = current = SeedVersion.read(path)
+        if volume.source not in self._previous_seeds:
+            how = (
+                "becomes a volume that starts with the current files (which every member can read); later "
+                "deployments do not overwrite it"
+            )
+        else:
+            how = "stays a volume, which deployments do not overwrite"
+            first = SeedVersion.from_name(self._previous_seeds[volume.source]) or SeedVersion("0" * 12, 0)
+        if first.digest != current.digest:
+            newer = [posixpath.join(source, name) for name in first.list_newer_files(path)]
+            text = (
+                f"The local state of {format_names(newer or [source])} is not applied, because {source} is "
+                "a volume that already exists. Change the files in the app or with `colla exec`, or let each "
+                f"deployment replace them with `x-colla: {{code: [{json.dumps(source)}]}}`."
+            )
+            self._compose_context.warnings[text] = None
+        self._compose_context.add_note(source, how)
+        return replace(volume, seed=self._mount_content(volume, path, first.suffix).source)
+
+    def _mount_file(self, mount: ContainerMount, path: Path) -> ContainerMount:
+        shown = self._compose_context.display_path(path)
+        if _DATA_FILE_NAME.fullmatch(path.name) and not mount.read_only:
+            raise ComposeValueError(
+                f"{shown} is a file, but only directories can be persistent; mount a directory and store "
+                "the file in it"
+            )
+        if not mount.read_only:
+            self._compose_context.add_note(
+                shown, "replaced by each deployment; the program's writes to it are lost"
+            )
+        if PRIVATE_FILE.fullmatch(path.name) or path in self._compose_context.secret_files:
+            return self._mount_text(
+                mount,
+                self._variables.store_secret(
+                    _to_variable_name(f"file {shown}"), self._compose_context.read_text(path), private=True
+                )
+                or "",
+            )
+        return self._mount_content(mount, path)
+
+    def _mount_text(self, mount: ContainerMount, content: str) -> ContainerMount:
+        return replace(
+            self._mount_content(mount, content.encode()), has_secrets=bool(SECRET_PLACEHOLDER.search(content))
+        )
+
+    def _mount_content(self, mount: ContainerMount, what: Path | bytes, suffix: str = "") -> ContainerMount:
+        named = (
+            self._compose_context.display_path(what).encode()
+            if isinstance(what, Path)
+            else b"\0%r\0%b" % ((mount.mode, mount.owner), what)
+        )
+        place = f"content/{hashlib.sha256(named).hexdigest()[:16]}{suffix}"
+        self.files[place] = what
+        return replace(mount, kind="content", source=place)
+
+    def _read_tmpfs(self, name: str, entry: Any) -> Iterator[ContainerMount]:
+        target, _, options_text = as_text(entry).partition(":")
+        options = as_pairs(options_text.split(","))
+        owner = (parse_int(options.get("uid")), parse_int(options.get("gid")))
+        yield ContainerMount(
+            "tmpfs",
+            _target(target),
+            mode=parse_file_mode(options.get("mode")),
+            size_bytes=parse_size_bytes(options.get("size")),
+            owner=owner,
+        )
+
+    def _find_declaration(
+        self, section: str, entry: Any, directory: str
+    ) -> tuple[str, YamlMapping, ContainerMount]:
+        use = entry if isinstance(entry, dict) else {"source": entry}
+        source = as_text(use.get("source"))
+        if source not in self._document[section]:
+            raise ComposeValueError(f"{source!r} is not defined in the top-level `{section}` section")
+        target = _target(posixpath.join(directory, as_text(use.get("target")) or source))
+        owner = (parse_int(use.get("uid")), parse_int(use.get("gid")))
+        mount = ContainerMount(
+            "content", target, read_only=True, mode=parse_file_mode(use.get("mode")) or 0o444, owner=owner
+        )
+        return source, as_mapping(self._document[section][source]), mount
+
+    def _read_config(self, name: str, entry: Any) -> Iterator[ContainerMount]:
+        source, declared, mount = self._find_declaration("configs", entry, "/")
+        if declared.get("file"):
+            path = self._compose_context.resolve_path(declared["file"])
+            if not path.exists():
+                raise self._compose_context.missing_file_error(path)
+            yield self._mount_file(mount, path)
+        else:
+            yield self._mount_text(
+                mount,
+                as_text(declared["content"])
+                if "content" in declared
+                else self._resolve_content(source, declared),
+            )
+
+    def _read_secret(self, name: str, entry: Any) -> Iterator[ContainerMount]:
+        source, declared, mount = self._find_declaration("secrets", entry, "/run/secrets")
+        path = self._compose_context.resolve_path(declared["file"]) if declared.get("file") else None
+        if path is not None and path.is_file():
+            self._compose_context.secret_files.add(path)
+            yield self._mount_text(
+                mount,
+                self._variables.store_secret(
+                    _to_variable_name(source), self._compose_context.read_text(path), private=True
+                )
+                or "",
+            )
+        else:
+            yield self._mount_text(mount, self._resolve_content(source, declared))
+
+    def _resolve_content(self, source: str, declared: YamlMapping) -> str:
+        variable = as_text(declared.get("environment")) or _to_variable_name(source)
+        if value := self._variables.resolve(variable):
+            return value
+        if re.fullmatch(r"(DB|DATABASE|POSTGRES|MYSQL|MARIADB|MONGO|REDIS)\w*PASS(WORD)?", variable):
+            return self._variables.generate(variable)
+        self._variables.add_prompt(
+            variable, required=True, description=f"the content of {declared.get('file') or source}"
+        )
+        return ""
+
+
+def _to_variable_name(name: str) -> str:
+    return re.sub("[^A-Z0-9]+", "_", name.upper())
+
+
+def _normalize_source(source: str) -> str:
+    return re.sub("^/+", "/", posixpath.normpath(source))
+
+
+def _make_volume_name(source: str) -> str:
+    words = re.sub("[^A-Za-z0-9]+", "-", source)[-80:].strip("-") or "folder"
+    return f"{words}-{hashlib.sha256(source.encode()).hexdigest()[:8]}"
+
+
+def _escape_path(path: str) -> str:
+    return re.sub(r"[^A-Za-z0-9_./-]|(?<![^/])[.-]", lambda odd: f"_{ord(odd[0]):x}", path)
+
+
+def _target(options_text: Any) -> str:
+    path = posixpath.normpath("/" + as_text(options_text).strip().lstrip("/"))
+    if path == "/":
+        raise ComposeValueError(f"{as_text(options_text)!r} is not a valid mount target")
+    return path

@@ -1,0 +1,728 @@
+"""Translates a whole Compose project into one service, and stages the directory that is uploaded for it.
+
+Reading a project needs neither a container engine nor the group. Only staging pulls and builds images.
+"""
+
+from __future__ import annotations
+
+import graphlib
+import shutil
+import tempfile
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from colla.api.types import AppVariable, NodeSummary
+from colla.model.contribution import UNTRUSTED_PROCESSES_MAX
+from colla.model.errors import CollaError
+from colla.model.ids import check_name
+from colla.model.manifest import CACHE_NAMES, EXCLUDED_NAMES
+from colla.model.node_platform import NodePlatform
+from colla.model.processes import check_processes, split_command
+from colla.model.service import (
+    APP_DIGESTS_MAX,
+    EGRESS_USE,
+    PROGRAMS_MAX,
+    SECRET_PLACEHOLDER,
+    SECRETS_MAX,
+    SHORT_DIGEST_CHARACTERS,
+    USED_PATTERN,
+    VOLUMES,
+    ContainerPort,
+    ContainerSpec,
+    HealthCheck,
+    JobSpec,
+    ResourceLimits,
+    Specification,
+    check_origins,
+    check_request_timeout,
+    secret_placeholder,
+)
+from colla.model.service_settings import ENV_PREFIX
+from colla.project import engine
+from colla.project.compose.containers import (
+    ContainerTranslator,
+    ImageSource,
+    read_environment,
+    read_image_source,
+)
+from colla.project.compose.context import (
+    EXTENSION_KEY,
+    UNKNOWN_KEY_MESSAGE,
+    ComposeContext,
+    ComposeInputs,
+    ComposeValueError,
+    YamlMapping,
+    as_mapping,
+    as_text,
+    as_texts,
+    parse_bool,
+    parse_int,
+    parse_seconds,
+    parse_size_bytes,
+)
+from colla.project.compose.document import ComposeLoader, bad_compose_error
+from colla.project.compose.mounts import PRIVATE_FILE, ComposeMounts
+from colla.project.compose.nested_keys import note_ignored_keys
+from colla.project.compose.ports import COMMON_HTTP_PORTS, NON_HTTP_PORTS, ComposePorts
+from colla.project.compose.variables import ADDRESS_VARIABLE, ComposeVariables
+from colla.project.deploy_plan import (
+    CONTAINER,
+    SETTINGS_NAME,
+    DeployPlan,
+    JobSettings,
+    request_privileges,
+    to_dns_label,
+)
+from colla.project.deploy_source import open_repository
+from colla.project.grants import request_read, require_grants
+from colla.project.image_variants import build_variants, list_image_platforms, pull_variants
+from colla.project.images import read_exposed_ports, read_image_volumes, read_pinned_reference
+from colla.project.service_platforms import find_image_platforms
+from colla.project.volumes import VolumeSettings, build_volume_spec
+
+EXTENSION_KEYS: Final = (
+    "port", "base_url", "protocol", "memory", "processes", "uses", "used_by", "allowed_origins", "public",
+    "domains", "labels", "runs_on", "volume.paths", "volume.consistency", "volume.replicas", "volume.exclude",
+    "volume.size", "volume.reads", "volume.background", "volume.min_replicas", "code", "request_timeout_s",
+    "user_header", "oidc_redirects", "public_ports", "jobs",
+)  # fmt: skip
+DEFAULT_CONTAINER_MEMORY_BYTES: Final = 256 << 20
+"""The memory for each container without a limit, plus once for the pod.
+
+It is doubled if the group has plenty.
+"""
+START_PERIOD_S: Final = 600.0
+"""The time allowed for all containers to start. A first start may create and migrate databases."""
+SPECIFICATION_BYTES_MAX: Final = 44 * 1024
+"""The largest specification that fits in one record together with its signed metadata."""
+DEFAULT_INPUTS: Final = ComposeInputs()
+
+
+class ComposeProject(msgspec.Struct, frozen=True):
+    """The result of translating a Compose file.
+
+    `plan` still lacks its directory and the metadata from the images. `stage_project` adds both.
+
+    Attributes:
+        images: Where each image comes from, by its path in the upload.
+        files: The mounted files (a local path or the content), by their path in the upload.
+        secret_files: Local files that become secrets, and are therefore not uploaded as files.
+        secrets: The secrets whose values the group does not have yet.
+        containers_by_rank: The container names, starting with those most likely to be user-facing.
+        generated: The names of the secrets whose values were generated.
+        variables: The variables that the user can or must set.
+        volumes: Descriptions of the persistent volumes.
+        notes: Remarks on where colla behaves differently from Compose.
+    """
+
+    plan: DeployPlan
+    images: dict[str, ImageSource]
+    files: dict[str, Path | bytes]
+    """The files to upload. Like `images`, they are keyed by their path in the stored object."""
+    secret_files: frozenset[Path]
+    """The files that are uploaded as secrets, and are therefore excluded from uploaded directories."""
+    secrets: dict[str, str]
+    """The secrets to set with this deployment: those for which the group does not have this value yet."""
+    generated: tuple[str, ...]
+    variables: tuple[AppVariable, ...]
+    volumes: tuple[str, ...]
+    notes: tuple[str, ...]
+    containers_by_rank: tuple[str, ...]
+    """The names of the containers, starting with the ones that are most likely user-facing."""
+
+    def __repr__(self) -> str:
+        return f"Project({self.plan.specification.name})"
+
+    def check_required_variables(self) -> None:
+        """Check that every required variable has a value.
+
+        Raises:
+            CollaError: `values_missing`, with a list of the variables.
+        """
+        if missing := [one for one in self.variables if one.required]:
+            lines = [f"- {one.name}" + (f": {one.description}" if one.description else "") for one in missing]
+            hint = f"Set each one with --env {missing[0].name}=…, or in a file passed with --secrets."
+            raise CollaError(
+                "values_missing",
+                "\n".join([f"{self.plan.specification.name} needs values for:", *lines]),
+                hint,
+            )
+
+
+def find_max_container_memory(nodes: Sequence[NodeSummary]) -> int:
+    """Return the most memory, in bytes, that a single node able to run containers makes available.
+
+    The result is 0 if no node runs containers. It is used to choose a Compose app's default memory limit.
+    """
+    return max((one.memory_bytes for one in nodes if CONTAINER in one.environments), default=0)
+
+
+def read_project_name(path: Path, inputs: ComposeInputs) -> str:
+    """Return the name of the colla service that the Compose file at `path` would be deployed as.
+
+    That is the name in `inputs.options`, else the file's `name` key, else the name of the file or its
+    directory. Raises the same `CollaError` codes as `read_compose`.
+    """
+    compose_context = ComposeContext(path, inputs)
+    return inputs.options.name or _choose_name(
+        compose_context,
+        ComposeLoader(compose_context, ComposeVariables(compose_context, minimize_secrets=True)).read(),
+    )
+
+
+def derive_project_name(path: Path) -> str:
+    """Return the service name that the path of a Compose file suggests, which may be empty."""
+    stem = path.name.partition(".")[0]
+    return to_dns_label(path.parent.resolve().name if "compose" in stem else stem)
+
+
+def _choose_name(compose_context: ComposeContext, document: YamlMapping) -> str:
+    named = document.get("name") or derive_project_name(compose_context.path)
+    return check_name("service", compose_context.inputs.options.name or to_dns_label(named))
+
+
+def read_compose(path: Path, inputs: ComposeInputs = DEFAULT_INPUTS) -> ComposeProject:
+    """Translate the Compose file at `path` into a deployable project, without pulling or building images.
+
+    Raises:
+        CollaError: `bad_compose` (with the line), `compose_unsupported` (with every offending key),
+            `bad_name`, `bad_volume`, `grant_required` or `not_installed`.
+    """
+    try:
+        reader = _ProjectReader(ComposeContext(path, inputs), minimize_secrets=False)
+        if len(reader.variables.values.keys() | inputs.stored_secrets.keys()) > SECRETS_MAX:
+            reader = _ProjectReader(ComposeContext(path, inputs), minimize_secrets=True)
+            why = (
+                f"A service can have at most {SECRETS_MAX} secrets, so values that do not look like "
+                "passwords can be read by every member."
+            )
+            reader.compose_context.warnings[why] = None
+        return reader.build_project()
+    except ComposeValueError as why:
+        raise bad_compose_error(path, str(why)) from None
+
+
+class _ProjectReader:
+    def __init__(self, compose_context: ComposeContext, *, minimize_secrets: bool) -> None:
+        self.compose_context, self.inputs = compose_context, compose_context.inputs
+        self.variables = variables = ComposeVariables(compose_context, minimize_secrets=minimize_secrets)
+        document = ComposeLoader(compose_context, variables).read()
+        if len(document["services"]) > PROGRAMS_MAX:
+            raise ComposeValueError(f"it has more than {PROGRAMS_MAX} services")
+        self.name, self.extension = _choose_name(compose_context, document), self._read_extension(document)
+        for name, service in document["services"].items():
+            service["environment"] = read_environment(compose_context, variables, name, service)
+        self.ports = ComposePorts(compose_context, variables, document["services"], self.name, self.extension)
+        for service in document["services"].values():
+            for key, requested in service["environment"].items():
+                if ADDRESS_VARIABLE.fullmatch(key) and requested[:1] in ("", "/"):
+                    service["environment"][key] = f"{variables.resolve(key)}{requested.rstrip('/')}"
+        document = self.ports.substitute_all_urls(document)
+        self.services: dict[str, YamlMapping] = document["services"]
+        self.containers_by_rank = tuple(
+            dict.fromkeys(
+                [
+                    *(one.container for one in self.ports.ports[:1]),
+                    *sorted(self.services, key=self.ports.rank),
+                ]
+            )
+        )
+        self.mounts = ComposeMounts(compose_context, variables, document, self.extension)
+        self.images: dict[ImageSource, str] = {}
+        self.containers = self._read_containers()
+        self.mounts.check_requested_volumes()
+        self._add_extra_env()
+        note_ignored_keys(compose_context, document)
+        if (compose_context.directory / SETTINGS_NAME).exists():
+            compose_context.add_note(SETTINGS_NAME, f"ignored; put its settings under `{EXTENSION_KEY}`")
+        if (compose_context.directory / "Procfile").exists():
+            compose_context.add_note("Procfile", "ignored; make its release command and workers services")
+        for name, network in document["networks"].items():
+            if as_mapping(network).get("external") not in (None, "false"):
+                compose_context.add_note(
+                    f"networks.{name}",
+                    "only this file's containers join this network; colla's gateway acts as their "
+                    "reverse proxy",
+                )
+
+    def _read_extension(self, document: YamlMapping) -> YamlMapping:
+        extension: YamlMapping = {}
+        for container, section in (
+            ("", document[EXTENSION_KEY]),
+            *((name, as_mapping(one.get(EXTENSION_KEY))) for name, one in document["services"].items()),
+        ):
+            extension |= {key: value for key, value in section.items() if key not in ("volume", "jobs")}
+            with self.compose_context.collect_errors(f"{EXTENSION_KEY}.jobs"):
+                for name, job in as_mapping(section.get("jobs")).items():
+                    if name in extension.setdefault("jobs", {}):
+                        raise ComposeValueError(f"two jobs are named {name}")
+                    extension["jobs"][name] = {"container": container} | as_mapping(job)
+            with self.compose_context.collect_errors(f"{EXTENSION_KEY}.volume"):
+                extension |= {
+                    f"volume.{key}": value for key, value in as_mapping(section.get("volume")).items()
+                }
+        if extension.get("protocol") not in (None, "http", "tcp"):
+            self.compose_context.add_error(f"{EXTENSION_KEY}.protocol", "the value must be `http` or `tcp`")
+        for key in extension:
+            if key not in EXTENSION_KEYS:
+                self.compose_context.add_error(
+                    f"{EXTENSION_KEY}.{key}",
+                    f"{UNKNOWN_KEY_MESSAGE}; the supported keys are {', '.join(EXTENSION_KEYS)}",
+                )
+            elif self.inputs.from_catalog and key not in (
+                "port",
+                "memory",
+                "volume.exclude",
+                "volume.background",
+                "protocol",
+            ):
+                self.compose_context.add_error(
+                    f"{EXTENSION_KEY}.{key}", "only the user who installs the app may set this, not a catalog"
+                )
+        return extension
+
+    def _read_containers(self) -> tuple[ContainerSpec, ...]:
+        images: dict[str, ImageSource] = {}
+        for name, service in self.services.items():
+            with self.compose_context.collect_errors(
+                f"{name}.{'build' if service.get('build') else 'image'}"
+            ):
+                images[name] = read_image_source(self.compose_context, self.variables, service)
+        built = {one.name: one for one in images.values() if one.context}
+        containers = []
+        for name in self.services:
+            image = images.get(name, ImageSource(""))
+            image = image if image.context else built.get(image.name, image)
+            container = ContainerTranslator(self.compose_context, self.variables, self.services, name).read()
+            directory = self.images.setdefault(image, f"images/{len(self.images)}")
+            containers.append(replace(container, image_dir=directory, mounts=self.mounts.read_mounts(name)))
+            self._validate(name, containers[-1])
+        try:
+            graphlib.TopologicalSorter({one.name: one.depends_on for one in containers}).prepare()
+        except graphlib.CycleError as circle:
+            self.compose_context.add_error(
+                "depends_on",
+                f"these services depend on each other in a cycle: {', '.join(circle.args[1][1:])}",
+            )
+        return tuple(containers)
+
+    def _validate(self, place: str, value: ContainerSpec | Specification) -> None:
+        """Report an error if `value` violates the constraints declared on the model's fields."""
+        try:
+            msgspec.json.decode(msgspec.json.encode(value), type=type(value))
+        except msgspec.ValidationError as error:
+            self.compose_context.add_error(place, f"a value is out of range ({error})")
+
+    def _add_extra_env(self) -> None:
+        """Add the `--env` values, current or earlier, that are not variables of the file.
+
+        Each goes to the containers that already set a variable of that name, or else to the main container.
+        """
+        earlier = [
+            key for one in (self.inputs.previous.containers if self.inputs.previous else ())
+            for key, value in one.env.items() if value == secret_placeholder(f"GIVEN_{key}")
+        ]  # fmt: skip
+        flags = self.inputs.previous_origins.flags
+        earlier += [one.removeprefix(ENV_PREFIX) for one in flags if one.startswith(ENV_PREFIX)]
+        for key in dict.fromkeys([*self.inputs.options.env, *earlier]):
+            if key in self.variables.referenced or key in self.variables.values:
+                continue
+            value = self.variables.store_explicit(f"GIVEN_{key}", self.inputs.options.env.get(key))
+            if value is None and ENV_PREFIX + key in flags:
+                value = ""  # An empty value is not stored as a secret.
+            having = [one for one in self.containers if key in one.env]
+            for container in having or [
+                one for one in self.containers if one.name == self.containers_by_rank[0]
+            ]:
+                if value is not None:
+                    container.env[key] = value
+
+    def build_project(self) -> ComposeProject:
+        compose_context, requested, extension = self.compose_context, self.inputs.options, self.extension
+        if not compose_context.requests:  # Otherwise the user first gets all requests in one list.
+            compose_context.raise_errors()
+        volume_replicas, bytes_max = (
+            requested.replicas or parse_int(extension.get("volume.replicas")),
+            parse_size_bytes(extension.get("volume.size")),
+        )
+        volume_settings = VolumeSettings(
+            VOLUMES,
+            requested.consistency or as_text(extension.get("volume.consistency")),
+            volume_replicas or None,
+            as_texts(extension.get("volume.exclude")),
+            bytes_max or None,
+            as_text(extension.get("volume.reads")) or "relaxed",
+            as_texts(extension.get("volume.background")),
+            parse_int(extension.get("volume.min_replicas")) if "volume.min_replicas" in extension else None,
+        )
+        specification = self._build_specification()
+        if self.mounts.volumes:
+            specification = replace(
+                specification, volume=build_volume_spec(volume_settings, CONTAINER, compose_context.directory)
+            )
+        self._validate(self.name, specification)
+        if len(msgspec.msgpack.encode(specification)) > SPECIFICATION_BYTES_MAX:
+            compose_context.add_error(
+                "services",
+                f"the variables and commands exceed {SPECIFICATION_BYTES_MAX >> 10} KiB in total",
+            )
+        replicas = requested.replicas or self._read_replicas()
+        self._note_ports(specification)
+        plan = DeployPlan(
+            compose_context.path,
+            f"a Compose file ({', '.join(self.services)})",
+            specification,
+            replicas or 1,
+            requested.activate,
+            replicas_specified=bool(replicas),
+            warnings=tuple(compose_context.warnings),
+            runs_on=requested.runs_on or as_texts(extension.get("runs_on")),
+            volume_settings=volume_settings,
+            options=requested,
+            guarded=self.inputs.from_catalog and self.inputs.previous is not None,
+            defaults=("base_url",) * ("base_url" not in extension)
+            + ("limits.memory_bytes",) * (not requested.memory_bytes and "memory" not in extension),
+        )
+        require_grants(self.name, [*compose_context.requests, *request_privileges(plan)], requested.grants)
+        compose_context.raise_errors()
+        return ComposeProject(
+            plan,
+            images={directory: image for image, directory in self.images.items()},
+            files=self.mounts.files,
+            secrets={
+                name: value
+                for name, value in self.variables.values.items()
+                if value and self.inputs.stored_secrets.get(name) != value
+            },
+            secret_files=frozenset(compose_context.secret_files),
+            generated=tuple(self.variables.generated),
+            variables=tuple(self.variables.prompts.values()),
+            volumes=tuple(self.mounts.volumes.values()),
+            notes=compose_context.notes,
+            containers_by_rank=self.containers_by_rank,
+        )
+
+    def _build_specification(self) -> Specification:
+        requested, extension, ports = self.inputs.options, self.extension, self.ports.ports
+        written = [
+            msgspec.json.encode(self.containers),
+            *(one for one in self.mounts.files.values() if isinstance(one, bytes)),
+        ]
+        raw = (extension.get("protocol") or (ports[0].protocol if ports else "http")) != "http"
+        if ports and ports[0].protocol != "udp":
+            ports = (replace(ports[0], protocol="tcp" if raw else "http"), *ports[1:])
+        starts_s = sum(one.healthcheck.start_period_s for one in self.containers if one.healthcheck)
+        # Pages served on one of the app's ports may send requests to its other ports.
+        further = [
+            f"http://{one.published or one.number}.{self.name}.localhost"
+            for one in ports[1:]
+            if one.protocol == "http"
+        ]
+        return Specification(
+            name=self.name,
+            environment=CONTAINER,
+            containers=self.containers,
+            ports=ports,
+            raw_tcp=raw,
+            base_url=None if raw else self.ports.base_url,
+            secrets=tuple(
+                sorted(set(SECRET_PLACEHOLDER.findall(b" ".join(written).decode(errors="replace"))))
+            ),
+            limits=self._compute_limits(),
+            healthcheck=HealthCheck(
+                path=requested.health_path or "", start_period_s=START_PERIOD_S + starts_s
+            ),
+            stop_grace_s=max(
+                parse_seconds(one.get("stop_grace_period"), 10.0) for one in self.services.values()
+            ),
+            request_timeout_s=self._read_request_timeout(),
+            uses=self._read_uses(),
+            used_by=as_texts(extension["used_by"]) if "used_by" in extension else None,
+            allowed_origins=(
+                *check_origins(as_texts(extension.get("allowed_origins"))),
+                *([f"http://{self.name}.localhost", *further[:7]] if further else ()),
+            ),
+            public=parse_bool(extension.get("public")) if requested.public is None else requested.public,
+            domains=requested.domains or as_texts(extension.get("domains")),
+            user_header=requested.user_header or as_text(extension.get("user_header")),
+            oidc_redirects=requested.oidc_redirects or as_texts(extension.get("oidc_redirects")),
+            expose=requested.expose,
+            public_ports=requested.public_ports or as_texts(extension.get("public_ports")),
+            labels={name: as_text(value) for name, value in as_mapping(extension.get("labels")).items()},
+            jobs=self._read_jobs(),
+        )
+
+    def _read_jobs(self) -> dict[str, JobSpec]:
+        jobs = {}
+        for name, raw in self.extension.get("jobs", {}).items():
+            from colla.cron import check_schedule
+
+            with self.compose_context.collect_errors(f"{EXTENSION_KEY}.jobs.{name}"):
+                try:
+                    rest = {key: value for key, value in raw.items() if key != "container"}
+                    one = msgspec.convert(rest, JobSettings, strict=False)
+                    command = split_command(one.command) if isinstance(one.command, str) else one.command
+                    job = JobSpec(
+                        one.schedule, command, one.time_zone, one.timeout_s, as_text(raw["container"])
+                    )
+                    if SECRET_PLACEHOLDER.search(" ".join((*command, job.schedule, job.time_zone))):
+                        raise ComposeValueError(
+                            "a job cannot use the file's variables; write $$NAME for one of the container"
+                        )
+                    check_schedule(job, time.time())
+                    check_processes(
+                        Specification(self.name, CONTAINER, containers=self.containers, jobs={name: job})
+                    )
+                except (msgspec.ValidationError, CollaError) as error:
+                    raise ComposeValueError(str(error)) from None
+                jobs[name] = job
+        return jobs
+
+    def _read_request_timeout(self) -> float:
+        seconds = self.inputs.options.request_timeout_s
+        if seconds is None:
+            text = as_text(self.extension.get("request_timeout_s"))
+            seconds = parse_seconds(f"{text}s" if text[-1:].isdigit() else text, 0.0)
+        return check_request_timeout(seconds)
+
+    def _read_uses(self) -> tuple[str, ...]:
+        uses, internet = as_texts(self.extension.get("uses")), self.inputs.options.internet
+        for name in uses:
+            if not USED_PATTERN.fullmatch(name) and name != EGRESS_USE:
+                self.compose_context.add_error(
+                    f"{EXTENSION_KEY}.uses", f"{name!r} is neither a valid service name nor {EGRESS_USE}"
+                )
+        if internet is None:
+            internet = EGRESS_USE in uses
+        return (*(one for one in uses if one != EGRESS_USE), *([EGRESS_USE] if internet else ()))
+
+    def _compute_limits(self) -> ResourceLimits:
+        inputs, each = self.inputs, [one.limits for one in self.containers]
+        unbounded = sum(not one.memory_bytes for one in each)
+        guessed = (unbounded + bool(unbounded)) * DEFAULT_CONTAINER_MEMORY_BYTES
+        memory = sum(one.memory_bytes for one in each) + guessed * (
+            2 if inputs.max_node_memory_bytes >= 4 * guessed else 1
+        )
+        previous = inputs.previous if inputs.keeps_estimate("limits.memory_bytes") else None
+        if unbounded and previous and len(previous.containers) == len(each):
+            memory = max(previous.limits.memory_bytes, *(one.memory_bytes for one in each))
+        elif memory // 2 <= inputs.max_node_memory_bytes < memory:
+            # Limits are worst cases, and the containers rarely all reach them at once.
+            memory = inputs.max_node_memory_bytes
+        return ResourceLimits(
+            memory_bytes=inputs.options.memory_bytes
+            or parse_size_bytes(self.extension.get("memory"))
+            or memory,
+            # With a higher limit, only the owner's nodes would run the service.
+            processes=parse_int(self.extension.get("processes"), UNTRUSTED_PROCESSES_MAX),
+        )
+
+    def _read_replicas(self) -> int:
+        """Return the number of replicas of the whole pod, or 0 if the file does not specify one."""
+        wanted = {
+            name: parse_int(as_mapping(one.get("deploy")).get("replicas", one.get("scale")))
+            for name, one in self.services.items()
+        }
+        replicas = 0 if self.mounts.volumes else min(wanted.values())
+        for name, count in wanted.items():
+            if count > max(replicas, 1):
+                self.compose_context.add_note(
+                    f"{name}.replicas", "ignored, because a pod runs one instance of each container"
+                )
+        return replicas
+
+    def _note_ports(self, specification: Specification) -> None:
+        for at, port in enumerate(specification.ports):
+            place = f"{port.container}:{port.number}" if port.number else port.container
+            if port.protocol != "http":
+                asked = f"{port.published or port.number}{'/udp' if port.protocol == 'udp' else ''}"
+                self.compose_context.add_note(
+                    place, f"reached by `colla port-forward {self.name} --to {asked}`"
+                )
+            elif at:
+                self.compose_context.add_note(place, f"reached at {self.ports.get_url(port)}")
+            elif len(specification.ports) > 1 and not self.inputs.from_catalog:
+                self.compose_context.add_note(
+                    place,
+                    "this is the service's main port; choose another with `x-colla: {port: SERVICE:PORT}`",
+                )
+
+
+@contextmanager
+def stage_project(
+    project: ComposeProject, report: engine.ProgressReporter, group: Sequence[NodePlatform] = ()
+) -> Iterator[DeployPlan]:
+    """Pull and build the project's images into a temporary directory, and yield the complete deploy plan.
+
+    This blocks. The directory is deleted when the context exits.
+
+    Args:
+        report: Receives progress messages.
+        group: The platforms to get the images for, unless the Compose file names an image's platform.
+    Raises:
+        CollaError: A required variable has no value, or an image could not be pulled or built.
+    """
+    project.check_required_variables()
+    with tempfile.TemporaryDirectory(prefix="colla-deploy-") as temporary:
+        directory = Path(temporary) / "files"
+        left_out = write_content(project, directory)
+        warnings = _stage_images(project, directory, report, list_image_platforms(group))
+        warnings += [
+            f"{one} looks private and was not uploaded. Mount it as a single file to upload it as a secret."
+            if one.is_file()
+            else f"{one} was not uploaded, although it is in a mounted directory."
+            for one in left_out
+        ]
+        plan = project.plan
+        if app := plan.options.app:
+            digests = [one for image in project.images.values() for one in list_short_digests(image.name)]
+            app = replace(app, images=tuple(dict.fromkeys(digests))[:APP_DIGESTS_MAX])
+            plan = replace(plan, options=replace(plan.options, app=app))
+        platforms = find_image_platforms(directory / place for place in project.images).entries
+        yield replace(
+            plan,
+            path=directory,
+            specification=replace(_apply_image_metadata(project, directory), platforms=platforms),
+            warnings=(*plan.warnings, *warnings),
+        )
+
+
+def list_short_digests(image: str) -> list[str]:
+    """Return the entries of `AppOrigin.images` for the engine's image of that name. This blocks."""
+    digests = engine.list_image_digests(image)[: APP_DIGESTS_MAX // PROGRAMS_MAX]
+    return [one[:SHORT_DIGEST_CHARACTERS] for one in digests]
+
+
+def _stage_images(
+    project: ComposeProject, directory: Path, report: engine.ProgressReporter, platforms: list[str]
+) -> list[str]:
+    """Get each image for the `platforms` on which the whole pod can run, and return warnings."""
+    warnings: list[str] = []
+    # An image with a fixed platform comes first, because it rules out the other platforms for the whole pod.
+    for place, image in sorted(project.images.items(), key=lambda item: not item[1].platform):
+        target = directory / place
+        if image.context is None and image.platform:
+            engine.pull_image(image.name, target, report, image.platform)
+        elif image.context is None:
+            warnings += pull_variants(image.name, target, report, platforms)
+        else:
+            with _open_context(image, image.context, report, warnings) as context:
+                build, name = partial(_build, image, context, report), image.name or str(image.context)
+                if image.platform:
+                    build(target, image.platform)
+                else:
+                    warnings += build_variants(name, target, platforms, build)
+        available = find_image_platforms([target]).entries
+        platforms = [one for one in platforms if one in available] or platforms
+    return warnings
+
+
+def _build(
+    image: ImageSource, context: Path, report: engine.ProgressReporter, directory: Path, platform: str
+) -> None:
+    with tempfile.TemporaryDirectory(prefix="colla-build-") as temporary:
+        recipe = image.dockerfile
+        if isinstance(recipe, str):
+            (inline := Path(temporary) / "Dockerfile").write_text(recipe)
+            recipe = inline
+        engine.build_image(context, directory, report, recipe, dict(image.args), image.target, platform)
+
+
+@contextmanager
+def _open_context(
+    image: ImageSource, context: Path, report: engine.ProgressReporter, warnings: list[str]
+) -> Iterator[Path]:
+    """Yield the directory of a build context. A remote one is fetched once for all platforms."""
+    if image.repository is None:
+        yield context
+        return
+    with open_repository(image.repository, report) as source:
+        recipe = image.dockerfile
+        if isinstance(recipe, Path) and any(request_read(source.path / recipe, source.path, source.grants)):
+            text = f"The build of {image.repository.url} refers to a path outside that repository."
+            raise CollaError("image_not_built", text, "Correct `dockerfile`.")
+        warnings += source.warnings
+        yield source.path
+
+
+def write_content(project: ComposeProject, directory: Path) -> list[Path]:
+    """Copy the files that a Compose project mounts into `directory`, from which they are uploaded.
+
+    Returns:
+        The entries of mounted directories that were skipped: files that look private (such as keys and
+        `.env`) or are used as secrets, special files, and directories such as `.git` and `.ssh`.
+
+    Raises:
+        CollaError: `unreadable` if a file cannot be copied.
+    """
+    left_out: list[Path] = []
+
+    def ignore_names(within: str, names: list[str]) -> list[str]:
+        paths = [Path(within, name) for name in names]
+        private = [
+            one
+            for one in paths
+            if (PRIVATE_FILE.fullmatch(one.name) or one in project.secret_files)
+            and "node_modules" not in one.parts
+        ]
+        special_files = [one for one in paths if not (one.is_symlink() or one.is_dir() or one.is_file())]
+        excluded = [one for one in paths if one.name in (".ssh", *EXCLUDED_NAMES)]
+        left_out.extend(private + special_files + [one for one in excluded if one.name not in CACHE_NAMES])
+        return [one.name for one in private + special_files + excluded]
+
+    for place, what in project.files.items():
+        (directory / place).parent.mkdir(parents=True, exist_ok=True)
+        try:
+            if isinstance(what, bytes):
+                (directory / place).write_bytes(what)
+            elif what.is_dir():
+                shutil.copytree(what, directory / place, symlinks=True, ignore=ignore_names)
+            else:
+                shutil.copy(what, directory / place)
+        except OSError as error:
+            why = error.args[0][0][2] if isinstance(error, shutil.Error) else error
+            hint = "Make it readable, or move it away to start without it."
+            raise CollaError(
+                "unreadable", f"A path that the Compose file mounts cannot be copied: {why}.", hint
+            ) from None
+    return left_out
+
+
+def _apply_image_metadata(project: ComposeProject, directory: Path) -> Specification:
+    """Return the specification with the images' digest and `VOLUME`s, and with an exposed port if the file
+    opens none.
+    """
+    specification = project.plan.specification
+    containers = {one.name: one for one in specification.containers}
+    if len(containers) == 1:
+        image = read_pinned_reference(directory / specification.containers[0].image_dir)
+        specification = replace(specification, image=image)
+    if any(
+        set(read_image_volumes(directory / one.image_dir)) - {mount.target for mount in one.mounts}
+        for one in containers.values()
+    ):
+        specification = replace(
+            specification, volume=build_volume_spec(project.plan.volume_settings, CONTAINER, directory)
+        )
+    if specification.ports:
+        return specification
+    found = [
+        ContainerPort(name, port, "tcp" if port in NON_HTTP_PORTS else "http")
+        for name in project.containers_by_rank
+        for port in sorted(
+            read_exposed_ports(directory / containers[name].image_dir),
+            key=lambda one: (one in NON_HTTP_PORTS, one not in COMMON_HTTP_PORTS),
+        )
+        # A database next to an app stays unpublished.
+        if port not in NON_HTTP_PORTS or len(containers) == 1
+    ]
+    if found and found[0].protocol == "http":
+        return replace(specification, ports=(found[0],))
+    return replace(specification, ports=tuple(found[:1]), raw_tcp=bool(found), base_url=None)

@@ -1,0 +1,429 @@
+"""Resolves the variables of a Compose file, and decides which values become secrets.
+
+The precedence is: values given by a flag or a command, the `.env` file, secrets stored by earlier
+deployments, generated values, and the file's defaults. The shell's environment is never read.
+
+Invariants:
+- A value that is not in the Compose file itself is stored as a secret. The specification, which every member
+  can read, holds only a placeholder. The exceptions are keys that are not passed to a program
+  (`reveal_secrets`), and harmless values if there are too many secrets (`minimize_secrets`).
+- A deployment changes a stored password only if the user gives it explicitly, because a database reads its
+  password only when it is created.
+"""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import hmac
+import json
+import re
+import secrets
+import string
+import time
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Final
+
+from colla.api.types import AppVariable
+from colla.model.service import SECRET_PLACEHOLDER, is_secret_name, secret_placeholder
+from colla.model.service_settings import ENV_PREFIX
+from colla.project.compose.context import ComposeContext, ComposeValueError, YamlMapping, as_pairs
+from colla.project.dotenv import parse_dotenv
+
+NESTED_MAX: Final = 16
+BRACES_MAX: Final = 32
+"""How deeply braces may nest in a variable. Each level scans the text inside it again."""
+EXPANDED_CHARACTERS_MAX: Final = 8 << 20
+"""The most characters that all variables of one file may expand to. Variables can nest exponentially."""
+TOKEN_TTL_S: Final = 100 * 365 * 24 * 3600
+ADDRESS_VARIABLE: Final = re.compile(r"SERVICE_(FQDN|URL)_(\w+?)(?:_([0-9]{2,5}))?")
+ADDRESS_PLACEHOLDER: Final = re.compile("\0(\\w+)\0")
+"""Matches the placeholder that stands for a URL until the app's ports are known."""
+GENERATED_VARIABLE: Final = re.compile(
+    r"SERVICE_(PASSWORD(?:WITHSYMBOLS)?|(?:LOWERCASE)?USER|(?:REAL)?BASE64|HEX|SUPABASEANON|SUPABASESERVICE)"
+    r"(?:_(16|32|64|128))?_\w+"
+)
+DATABASE_IMAGE: Final = re.compile(
+    r"postg|pgvec|timescale|mysql|maria|mongo|redis|valkey|keydb|memcache|rabbit"
+)
+_PRIVATE: Final = re.compile(
+    r"(?i)PASS|PWD?$|SECRET|KEYS?(?![A-Z])|TOKEN|SALT|CREDENTIAL|PRIVATE|DSN|WEBHOOK"
+)
+_PASSWORD: Final = re.compile(
+    r"(?i)(?!.*(MAIL|SMTP|IMAP|LDAP|PROXY|EMPTY|RANDOM)).*(PASS|PASSWORD|PASSWD|PWD?)"
+)
+_APP_SECRET_KEY: Final = re.compile(
+    r"((APP|DJANGO|FLASK)_)?SECRET_KEY(_BASE)?|\w*(JWT|SESSION|COOKIE|NEXTAUTH)_SECRET"
+)
+_REFERENCE: Final = re.compile(r"\$(?:(\$)|([A-Za-z_]\w*)|\{([A-Za-z_]\w*)(:?[-?+]|(?=\}))|(\{))", re.ASCII)
+_SHELL_DEFAULTS: Final = {"PWD": ".", "HOME": "~"}
+"""The values of shell variables that commonly start volume paths."""
+
+
+def looks_private(name: str, value: str = "") -> bool:
+    """Return whether a variable seems to hold a password, a key, or a URL with credentials."""
+    if value.lower() in ("true", "false", "yes", "no", "0", "1"):
+        return False
+    return bool(
+        _PRIVATE.search(name) or GENERATED_VARIABLE.fullmatch(name) or re.search(r"://[^/@:]*:[^/@]+@", value)
+    )
+
+
+def to_secret_name(name: str) -> str:
+    """Return a valid secret name for a variable. An invalid name is sanitized and gets a hash as a suffix."""
+    if is_secret_name(name):
+        return name
+    return f"_{re.sub('[^A-Za-z0-9]', '_', name)[:38]}_{hashlib.sha256(name.encode()).hexdigest()[:8]}"
+
+
+class ComposeVariables:
+    """Resolves the `$NAME` variables of one Compose project, and decides which values become secrets.
+
+    Every member can read a service's specification, so a value from outside the Compose file is normally
+    stored as an encrypted secret, and the specification gets only a placeholder for it.
+
+    Attributes:
+        values: The secrets found so far, by name. A value is None if the group stores it and this node cannot
+            decrypt it.
+        prompts: The variables that the user can or must set.
+    """
+
+    def __init__(self, compose_context: ComposeContext, *, minimize_secrets: bool) -> None:
+        self._compose_context = compose_context
+        self._explicit, self._stored = (
+            compose_context.inputs.options.env,
+            compose_context.inputs.stored_secrets,
+        )
+        self._minimize_secrets = minimize_secrets
+        self._characters_left = EXPANDED_CHARACTERS_MAX
+        self._defaults: dict[str, str] = {}
+        self._internal_passwords: set[str] = set()
+        self._expanding: list[str] = []
+        self.coolify = compose_context.inputs.from_catalog
+        self.dotenv: dict[str, str] = {}
+        self.values: dict[str, str | None] = {}
+        self.generated: list[str] = []
+        self.prompts: dict[str, AppVariable] = {}
+        self.referenced: set[str] = set()
+
+    def scan_services(self, services: Mapping[str, YamlMapping]) -> None:
+        """Look at all services of a Compose file before interpolation, to decide how to fill unset variables.
+
+        This notes which variables are passwords that only the app itself uses, so that `resolve` can generate
+        them. It also detects Coolify's template dialect, in which a default given in one service applies to
+        all.
+        """
+        users: dict[str, set[str]] = {}
+        defaults: dict[str, str] = {}
+        assigned: dict[str, str] = {}
+        for name, service in services.items():
+            environment = as_pairs(service.get("environment"))
+            assigned = {
+                key: raw_text for key, raw_text in environment.items() if isinstance(raw_text, str)
+            } | assigned
+            lines = [
+                f"${key}" if raw_text is None else str(raw_text) for key, raw_text in environment.items()
+            ]
+            for line in (*lines, str(service.get("command"))):
+                for use in _REFERENCE.finditer(line):
+                    users.setdefault(use[2] or use[3] or "", set()).add(name)
+                    if use[4] in ("-", ":-"):
+                        defaults.setdefault(use[3], line[use.end() : _find_closing_brace(line, use.end())])
+        self.coolify |= any(
+            ADDRESS_VARIABLE.fullmatch(one) or GENERATED_VARIABLE.fullmatch(one) for one in users
+        )
+        if self.coolify:
+            # In Coolify, all services share one table of variables, which holds every service's defaults and
+            # environment.
+            self._defaults = {
+                name: raw_text
+                for name, raw_text in (assigned | defaults).items()
+                if not re.search(rf"\$\{{?{re.escape(name)}\b", raw_text)
+            }
+        for name, using in users.items():
+            inside = len(using) > 1 or any(
+                DATABASE_IMAGE.search(str(services[one].get("image"))) for one in using
+            )
+            if name not in defaults and (
+                _APP_SECRET_KEY.fullmatch(name) or (inside and _PASSWORD.fullmatch(name))
+            ):
+                self._internal_passwords.add(name)
+
+    def generate_if_unset(self, name: str) -> None:
+        """Make `resolve` generate a password for the variable `name` if it has no value."""
+        self._internal_passwords.add(name)
+
+    def read_env(self, path: Path, *, raw: bool = False) -> dict[str, str]:
+        """Return the plaintext values of an env file. With `raw`, quotes and variables are not interpreted.
+
+        Raises:
+            ComposeValueError: The file cannot be read or has an invalid variable.
+        """
+        self._compose_context.secret_files.add(path)
+        content = self._compose_context.read_text(path).replace("\r\n", "\n")
+        if raw:
+            return dict(re.findall(r"^([^#=\s]+)=(.*)", content, re.MULTILINE))
+        found: dict[str, str] = {}
+
+        def earlier(name: str) -> str | None:
+            return found.get(name) if name in found and name not in self._explicit else self.resolve(name)
+
+        for name, resolve, interpolate in parse_dotenv(content):
+            found[name] = (
+                self.reveal_secrets(self._interpolate(resolve, earlier, 0)) if interpolate else resolve
+            )
+        return found
+
+    def interpolate(self, raw_text: str) -> str:
+        """Expand `$NAME`, `${NAME:-default}` and similar references in a text from a Compose file.
+
+        A variable whose value is stored as a secret expands to a placeholder instead of its value. Unset
+        variables are added to `prompts`, and unset passwords may be generated.
+
+        Raises:
+            ComposeValueError: A variable reference is malformed, or the expansion is too large.
+        """
+        return self._interpolate(raw_text, self.resolve, 0)
+
+    def _interpolate(self, raw_text: str, value_of: Callable[[str], str | None], depth: int) -> str:
+        chunks, at = [], 0
+        while use := _REFERENCE.search(raw_text, at):
+            end = _find_closing_brace(raw_text, use.end()) if use[3] else use.end()
+            if use[5] or (use[3] and end == len(raw_text)):
+                raise ComposeValueError(
+                    f"{raw_text[use.start() :][:30]!r} is not a valid variable reference (write $$ for a "
+                    "literal dollar sign)"
+                )
+            rest = raw_text[use.end() : end]
+            value = use[1] or self._expand_variable(use[2] or use[3], use[4] or "", rest, value_of, depth + 1)
+            self._spend(value)
+            chunks += [raw_text[at : use.start()], value]
+            at = end + bool(use[3])
+        return "".join(chunks) + raw_text[at:]
+
+    def _spend(self, value: str) -> str:
+        self._characters_left -= len(value) + 64
+        if self._characters_left < 0:
+            raise ComposeValueError("its variables expand to too much text")
+        return value
+
+    def _expand_variable(
+        self, name: str, operator: str, rest: str, value_of: Callable[[str], str | None], depth: int
+    ) -> str:
+        if depth > NESTED_MAX:
+            raise ComposeValueError("its variables are nested too deeply")
+        value = value_of(name)
+        if operator.startswith(":"):
+            value = value or None
+        if operator.endswith("+"):
+            return "" if value is None else self._interpolate(rest, value_of, depth)
+        if value is not None:
+            return value
+        # In Coolify's files, the text after `?` is a suggested value instead of an error message.
+        if operator.endswith("-") or (operator and rest and self.coolify):
+            default = self._interpolate(rest, value_of, depth)
+            self.add_prompt(
+                name,
+                default="(set by colla)"
+                if "\0" in default or SECRET_PLACEHOLDER.search(default)
+                else default or None,
+            )
+            return default
+        if not operator and name in self._defaults and name not in self._expanding:
+            self._expanding.append(name)
+            try:
+                return self._interpolate(self._defaults[name], value_of, depth)
+            finally:
+                self._expanding.pop()
+        self.add_prompt(name, required=bool(operator), description=rest)
+        return ""
+
+    def add_prompt(
+        self, name: str, *, required: bool = False, description: str = "", default: str | None = ""
+    ) -> None:
+        """Add the Compose variable `name` to the list of variables that the user is shown and can set.
+
+        An existing entry is replaced only if `required` is true.
+
+        Args:
+            required: Whether the deployment must fail if the variable has no value.
+            default: The file's default. "" means that there is none, and None that the file allows an empty
+                value.
+        """
+        if required or name not in self.prompts:
+            no_default = default == ""
+            self.prompts[name] = AppVariable(
+                name, required, no_default, default or "", description, looks_private(name)
+            )
+
+    def resolve(self, name: str) -> str | None:
+        """Return the value or placeholder to substitute for a variable, or None if it is unset.
+
+        A placeholder stands for a secret or for one of the app's addresses, and is replaced later.
+        Resolving an unset password variable may generate a random secret for it.
+        """
+        self.referenced.add(name)
+        found = self.store_secret(name, self.dotenv.get(name))
+        if found:
+            return found
+        if ADDRESS_VARIABLE.fullmatch(name):
+            return f"\0{name}\0"
+        if GENERATED_VARIABLE.fullmatch(name) or (
+            name in self._internal_passwords and name not in self._defaults
+        ):
+            return self.generate(name)
+        return _SHELL_DEFAULTS.get(name) if found is None else found
+
+    def store_secret(self, name: str, file_value: str | None, *, private: bool = False) -> str | None:
+        """Choose the value of the variable `name`, and add it to the service's secrets if it should be one.
+
+        A value that the user passed for this deployment wins. Next comes a password stored by an earlier
+        deployment, because a database may have been created with it, and then `file_value`.
+
+        Args:
+            file_value: The value from a file such as `.env`, or None if it has none.
+            private: Treat the value as a password even if its name does not look like one.
+
+        Returns:
+            A placeholder that stands for the secret, the plain value if it does not become a secret (for
+            example because it is empty), or None if there is no value.
+        """
+        key = to_secret_name(name)
+        if key in self.values:
+            return secret_placeholder(key)
+        value = self._explicit.get(name, file_value)
+        private = (
+            private or name in self._compose_context.inputs.secret_names or looks_private(name, value or "")
+        )
+        # A certificate's key must be renewed together with the certificate.
+        keep_stored = value is None or (private and not value.startswith("-----BEGIN"))
+        origins = self._compose_context.inputs.previous_origins
+        if name not in self._explicit and (ENV_PREFIX + name in origins.flags or key in origins.secrets):
+            if key not in self._stored:
+                return ""  # An empty value is not stored as a secret.
+            if value and self._stored[key] not in (None, value):
+                text = f"{name} keeps the value that you set. To use the file's, pass --unset env.{name}."
+                self._compose_context.warnings[text] = None
+            value = self._stored[key]
+        elif name not in self._explicit and key in self._stored and keep_stored:
+            if value and self._stored[key] not in (None, value):
+                text = (
+                    f"{key} keeps its original value, because a database may have been created with it. Use "
+                    "`colla secret set SERVICE {key}` to change it."
+                )
+                self._compose_context.warnings[text] = None
+            value = self._stored[key]
+        elif (
+            not value
+            or "\0" in value
+            or (self._minimize_secrets and not private and name not in self._explicit)
+        ):
+            return value
+        self.values[key] = value
+        return secret_placeholder(key)
+
+    def store_explicit(self, name: str, value: str | None) -> str | None:
+        """Add a value that the user passed with `--env` to the service's secrets, under `name`.
+
+        If `value` is None, the secret from an earlier deployment is reused.
+
+        Returns:
+            A placeholder that stands for the secret, "" for an empty value, or None if there is no value.
+        """
+        self._explicit = self._explicit | ({} if value is None else {name: value})
+        return self.store_secret(name, None, private=True)
+
+    def generate(self, name: str) -> str:
+        """Generate a random password or key for the variable `name`, and add it to the service's secrets.
+
+        The name determines the format, as in `SERVICE_HEX_64_APP`. The result is a placeholder that stands
+        for the secret in the service's specification, not the value itself.
+        """
+        found = GENERATED_VARIABLE.fullmatch(name)
+        kind, length = (
+            (found[1], int(found[2] or 32))
+            if found
+            else ("PASSWORD", 32 if _PASSWORD.fullmatch(name) else 64)
+        )
+        if kind.startswith("SUPABASE"):
+            role = "anon" if kind.endswith("ANON") else "service_role"
+            value = _sign_jwt(role, self.reveal_secrets(self.interpolate("$SERVICE_PASSWORD_JWT")))
+        else:
+            value = _generate_random(kind, length)
+        self.values[to_secret_name(name)] = value
+        self.generated.append(to_secret_name(name))
+        return secret_placeholder(to_secret_name(name))
+
+    def reveal_secrets(self, raw_text: str) -> str:
+        """Return the text with its secret placeholders replaced by their plaintext values.
+
+        Raises:
+            ComposeValueError: This node cannot decrypt one of the secrets.
+        """
+
+        def resolve(mark: re.Match[str]) -> str:
+            found = self.values.get(mark[1], mark[0])
+            if found is None:
+                raise ComposeValueError(
+                    f"this node cannot decrypt {mark[1]}; set it again with --env {mark[1]}=…"
+                )
+            return self._spend(found)
+
+        return SECRET_PLACEHOLDER.sub(resolve, raw_text)
+
+    def reveal_multiword_values(self, line: str) -> str:
+        """Put variable values that contain spaces back into a command `line`, before it is split.
+
+        Variables that are stored as secrets appear as one-word placeholders, so the split would otherwise
+        differ from Compose's. Values that look like passwords stay hidden.
+        """
+
+        def words(mark: re.Match[str]) -> str:
+            value = self.values.get(mark[1]) or ""
+            return value if " " in value and not looks_private(f"{mark[1]} {value}", value) else mark[0]
+
+        return SECRET_PLACEHOLDER.sub(words, line)
+
+
+def _find_closing_brace(raw_text: str, at: int) -> int:
+    """Return the index of the brace that closes the one open at `at`, or the text's length if there
+    is none.
+    """
+    depth = 1
+    for place in range(at, len(raw_text)):
+        depth += {"{": 1, "}": -1}.get(raw_text[place], 0)
+        if not depth:
+            return place
+        if depth > BRACES_MAX:
+            raise ComposeValueError("its variables are nested too deeply")
+    return len(raw_text)
+
+
+def _generate_random(kind: str, length: int) -> str:
+    if kind == "HEX":
+        return secrets.token_hex(length // 2)
+    if kind == "REALBASE64":
+        return base64.b64encode(secrets.token_bytes(length)).decode()
+    if kind.endswith("USER"):
+        return "".join(secrets.choice(string.ascii_lowercase) for _ in range(16))
+    # Use one character of each class, as some programs require, and none that is special in a URL or a shell.
+    alphabets = [
+        string.ascii_lowercase,
+        string.ascii_uppercase,
+        string.digits,
+        *(["-_."] if "SYMBOLS" in kind else []),
+    ]
+    return "".join(map(secrets.choice, alphabets + ["".join(alphabets)] * (length - len(alphabets))))
+
+
+def _sign_jwt(role: str, key: str) -> str:
+    """Return a Supabase JSON Web Token (RFC 7519) for `role`, signed with HS256."""
+
+    def part(data: bytes) -> bytes:
+        return base64.urlsafe_b64encode(data).rstrip(b"=")
+
+    now_s = int(time.time())
+    claims = {"iss": "supabase", "iat": now_s, "exp": now_s + TOKEN_TTL_S, "role": role}
+    signed = b".".join(part(json.dumps(one).encode()) for one in ({"typ": "JWT", "alg": "HS256"}, claims))
+    return (signed + b"." + part(hmac.digest(key.encode(), signed, "sha256"))).decode()

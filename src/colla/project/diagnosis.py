@@ -1,0 +1,588 @@
+"""Diagnoses a failed replica from its exit and its last log lines, and suggests a fix. It does no I/O.
+
+Failures are recognized by the messages of kernels, C libraries and common languages. Logs are untrusted, so
+only plain names are copied from them into commands that a user may paste. An unrecognized failure is reported
+by quoting its last error line.
+"""
+
+from __future__ import annotations
+
+import posixpath
+import re
+import shlex
+from collections.abc import Sequence
+from itertools import groupby
+from typing import Final, NamedTuple
+
+from colla.model.errors import CollaError
+from colla.model.processes import JOB_LOG_PREFIX, get_main_worker
+from colla.model.service import Specification
+from colla.project.egress_diagnosis import NO_NETWORK_PATTERN, describe_egress, find_blocked_connection
+from colla.project.volumes import format_data_hint, suggest_volume
+
+LINES_SHOWN: Final = 12
+LINE_CHARS_MAX: Final = 300
+LINES_MAX: Final = 200
+"""How many of the last lines are examined. Another node decides how many it sends."""
+NAME_PATTERN: Final = r"([\w@./+-]{1,100})"
+VARIABLE_PATTERN: Final = r"\b((?-i:[A-Z][A-Z0-9_]{2,47}))\b"
+SET_VARIABLE_HINT: Final = (
+    "Set it with --env {0}=… or, if it is a secret, with `colla secret set {name} {0}`."
+)
+VARIABLE_IS_SET_HINT: Final = "The service already has {0}, so check whether the program accepts its value."
+TOML_HINT: Final = "Set this at the top of colla.toml:"
+
+
+class FailureDiagnosis(NamedTuple):
+    """The likely cause of a replica's failure, in words for the user.
+
+    Attributes:
+        text: The cause, as a sentence.
+        hint: How to fix it.
+        lines: The lines of the replica's output that show it.
+        node_specific: Whether the cause lies with the node, so that the service might work on another one.
+    """
+
+    text: str
+    hint: str
+    lines: tuple[str, ...]
+    node_specific: bool = False
+
+
+class FailureSignature(NamedTuple):
+    """A known cause of replica failures, with a regex that recognizes it in log lines or in the exit status.
+
+    The texts are format strings, in which `{0}` is what the regex captured.
+
+    Attributes:
+        text: The cause, as a sentence.
+        hint: How to fix it.
+        node_specific: Whether the cause lies with the node, so that the service might work on another one.
+        image_hint: Replaces `hint` for a single container image, if set.
+        compose_hint: Replaces `hint` for a Compose app, if set.
+    """
+
+    pattern: str
+    text: str
+    hint: str
+    node_specific: bool = False
+    image_hint: str = ""
+    compose_hint: str = ""
+    """The hint for a Compose app, if `hint` does not apply.
+
+    `image_hint` is the same for a single container.
+    """
+
+    def select_hint(self, specification: Specification) -> str:
+        """Return the advice for this failure that fits the kind of service, as an unfilled format string.
+
+        That is `compose_hint` for a Compose app and `image_hint` for a single container, if set, and
+        otherwise `hint`.
+        """
+        if specification.environment != "container":
+            return self.hint
+        return (self.compose_hint if specification.containers else self.image_hint) or self.hint
+
+
+OUT_OF_MEMORY: Final = FailureSignature(
+    r"more memory than|out of memory|MemoryError|cannot allocate memory|bad_alloc|memory size of \d+ "
+    r"bytes exhausted",
+    "The service exceeded its memory limit of {mib} MiB.",
+    "Deploy it with --memory {more_mib}MiB.",
+    compose_hint=(
+        "Deploy it with --memory {more_mib}MiB, and raise the container's `mem_limit` if it has one."
+    ),
+)
+WRONG_ARCHITECTURE: Final = FailureSignature(
+    r"exec format error|cannot execute binary|wrong ELF class|invalid ELF header|SIGILL|illegal instruction",
+    "The program was built for another CPU architecture or operating system, or is a script without "
+    "a `#!…` line.",
+    "Build it for that node (run `uname -sm` there), or choose other nodes with --allow.",
+    True,
+)
+UNREACHABLE_HOST: Final = FailureSignature(
+    rf"{NO_NETWORK_PATTERN}|no route to host|EHOSTUNREACH|connect(?::)? (?:EACCES|permission denied)",
+    "{unreachable}",
+    "{internet} To reach another service, list it under `uses` in colla.toml.",
+    compose_hint="{internet} Access to another service needs `x-colla: {{uses: [NAME]}}`.",
+)
+DEFINITIVE_SIGNATURES: Final[tuple[FailureSignature, ...]] = (
+    OUT_OF_MEMORY,
+    WRONG_ARCHITECTURE,
+    FailureSignature(
+        r"into its scratch directory|SIGXFSZ",
+        "The service wrote more data than is allowed without a volume.",
+        "{data}",
+    ),
+    FailureSignature(
+        r"Python packages are for",
+        "The bundled Python packages do not match that node's Python version or platform.",
+        "List that node's version and platform under [python] in colla.toml.",
+        True,
+    ),
+    FailureSignature(
+        r"SIGSEGV|SIGBUS|code 139\b",
+        "The program crashed in native code.",
+        "Check that it runs outside colla, and build its native code for that node.",
+    ),
+)
+"""Failures that the environment observed. They take precedence over anything in the logs."""
+LOG_SIGNATURES: Final = (
+    FailureSignature(
+        r"send EPERM|(?:sendto|sendmsg|write udp)\b.{0,120}operation not permitted",
+        "The service tried to send UDP or a ping to another host, but only TCP can leave a node.",
+        "Configure it to use TCP, and the system's resolver for DNS.",
+    ),
+    OUT_OF_MEMORY,
+    WRONG_ARCHITECTURE,
+    FailureSignature(
+        rf"No module named '?{NAME_PATTERN}",
+        "The Python module {0} is missing.",
+        "Add its package to requirements.txt (or install it into .venv if you have no such file). If it is "
+        "your own module, put it in the deployed directory.",
+    ),
+    FailureSignature(
+        r"cannot import name '(\w+)'",
+        "{0} does not exist in the module that it is imported from.",
+        "Fix the import, or pin a version of the package that has it.",
+    ),
+    FailureSignature(
+        rf"Cannot find (?:module|package) '(?![./]){NAME_PATTERN}'",
+        "The package {0} is missing.",
+        "Run `npm install {0}` in the project directory.",
+    ),
+    FailureSignature(
+        r"(?:Cannot find module|can't open file|Failed opening required|Could not open input file:|cannot "
+        rf"load such file --) '?{NAME_PATTERN}",
+        "The file {0} is missing.",
+        "Fix the file name, or add the file to the deployed directory.",
+    ),
+    FailureSignature(
+        r"Failed to find attribute|Error loading ASGI app|Application object must be callable",
+        "The server could not find the application that the start command names.",
+        "Correct MODULE:NAME in the Procfile or in --command.",
+    ),
+    FailureSignature(
+        rf"{NAME_PATTERN}: cannot open shared object|version .(GLIBC\w*_[\d.]+)' not "
+        r"found|(NODE_MODULE_VERSION)",
+        "That node lacks a library that the program was compiled against: {0}.",
+        "Install it there, link it statically, or deploy with a Dockerfile.",
+        True,
+    ),
+    FailureSignature(
+        r"SyntaxError|IndentationError|TabError|Parse error|syntax error",
+        "The code, or a file that it reads, has a syntax error.",
+        "Fix the line shown. If the code runs on your machine, that node has an older version of "
+        "the language.",
+    ),
+    FailureSignature(
+        rf"KeyError: '{VARIABLE_PATTERN}'|{VARIABLE_PATTERN}[\"'`:]* (?:env\w* var\w* |setting |parameter "
+        r")?(?:is |was )?(?:not (?:set|defined|specified)|required|missing|unset|unbound|must (?:be "
+        r"set|not be empty))"
+        rf"|\b(?:missing|set|specify|env(?:ironment)? var\w*)\b[a-z :\"'`$]{{1,40}}?{VARIABLE_PATTERN}",
+        "The variable {0} is not set.",
+        SET_VARIABLE_HINT,
+    ),
+    FailureSignature(
+        r"validation errors? for \w*Settings",
+        "The application's settings are incomplete.",
+        "Set each one shown with --env NAME=… or `colla secret set {name} NAME`.",
+    ),
+    FailureSignature(
+        r"read-only file system|readonly database|unable to open database|SQLITE_CANTOPEN|"
+        r"cannot create \S+: Directory nonexistent|mkdir\W{1,8}/\S{1,300}: no such file",
+        "The service tried to write outside a volume, where its files are read-only.",
+        "{keep}",
+    ),
+    FailureSignature(
+        r"no such table|relation \S+ does not exist",
+        "A table is missing from the service's database.",
+        "Make the release command or the start command create it before it is used.{keep_database}",
+        compose_hint="Run the migration that creates it before it is used.{keep_database}",
+    ),
+    FailureSignature(
+        r"address already in use|EADDRINUSE",
+        "The port is already in use, possibly by the service itself.",
+        "Start only one server, on the port in $PORT.",
+    ),
+    FailureSignature(
+        r"cannot assign requested address|EADDRNOTAVAIL|could not bind on any",
+        "The service tried to listen on an address that is not available to it.",
+        "Make it listen on $HOST and $PORT.",
+    ),
+    FailureSignature(
+        r"listen EACCES|\b(?:bind|listen)\b.{0,300}permission denied",
+        "The service is not allowed to listen on that port.",
+        "Make it listen on the port in $PORT.",
+    ),
+    UNREACHABLE_HOST,
+    FailureSignature(
+        r"connection refused|ECONNREFUSED",
+        "The service tried to connect to something that is not running, such as a database.",
+        "Deploy both with a Compose file, or list the other service under `uses` in colla.toml.",
+        compose_hint=(
+            "Connect to the other container by its name, and wait for it with `depends_on` and a "
+            "`healthcheck`."
+        ),
+    ),
+    FailureSignature(
+        r"authentication failed|access denied for user",
+        "The service's password was rejected.",
+        "Set the right one with `colla secret set {name} NAME`.",
+    ),
+    FailureSignature(
+        r"can't start new thread|can(?:no|')t fork|pthread_create|resource temporarily "
+        r"unavailable|spawn .{0,300}EAGAIN",
+        "The service exceeded its limit of {processes} processes and threads.",
+        f"{TOML_HINT} limits.processes = {{more_processes}}",
+        compose_hint="Add to the Compose file: x-colla: {{processes: {more_processes}}}",
+    ),
+    FailureSignature(
+        r"too many open files",
+        "The service exceeded its limit of open files and connections.",
+        "Make it close the files and connections that it no longer uses.",
+    ),
+    FailureSignature(
+        r"no space left|disk is full|file too large|quota exceeded",
+        "The service ran out of disk space.",
+        "Free disk space on that node, or make the service write less.",
+        True,
+    ),
+    FailureSignature(
+        r"EOF when reading a line|not a (?:tty|terminal)",
+        "The program asked for interactive input, but a service has no terminal.",
+        "Provide the input with a command-line option or with --env.",
+    ),
+    FailureSignature(
+        rf"(?:started:|sh: (?:line )?\d+:(?: exec:)?) {NAME_PATTERN}: Permission denied",
+        "{0} is not executable.",
+        "Run: chmod +x {0}",
+    ),
+    FailureSignature(
+        r"\\r['\u2019]: No such file|\^M",
+        "A script has Windows line endings.",
+        "Convert it: dos2unix FILE",
+    ),
+    FailureSignature(
+        r"(?:started:|sh: (?:line )?\d+:(?: exec:)?) ([\w.-]*/[\w./-]+): (?:No such file|not found)",
+        "{0} does not exist, or the interpreter in its `#!` line does not.",
+        "Check the command and the file's `#!…` line, and make sure that the file has no Windows "
+        "line endings.",
+    ),
+    FailureSignature(
+        rf"(?:started:|env:) \W?{NAME_PATTERN}\W?: No such file|: {NAME_PATTERN}: (?:command )?not found",
+        "The program {0} is not installed on that node.",
+        "Check its spelling; add its package to the project, install it there, or deploy with a Dockerfile.",
+        True,
+    ),
+    FailureSignature(
+        rf"no such file or directory\W+(?:\w+ )?'{NAME_PATTERN}'|TemplateNotFound: {NAME_PATTERN}",
+        "The file {0} is missing.",
+        "Put it in the deployed directory and use a relative path. A service cannot see other files on "
+        "your machine.{keep_created}",
+    ),
+    FailureSignature(
+        r"permission denied|operation not permitted",
+        "The service tried something that its sandbox does not permit.",
+        "Make it listen on $PORT, and write only to $TMPDIR or to a volume (--volume).",
+        image_hint="Make sure that the image's USER can access the file or directory shown.",
+        compose_hint=(
+            "Make sure that the container's `user` can access the file or directory shown, and that "
+            "`cap_drop` removes nothing that it needs."
+        ),
+    ),
+    FailureSignature(
+        r"unrecognized arguments|(?:unknown|no such|bad|invalid) option|arguments are required|^usage:",
+        "The start command has invalid arguments.",
+        "Correct it, in the Procfile or with --command.",
+    ),
+    FailureSignature(
+        r"DisallowedHost|ALLOWED_HOSTS",
+        "The application rejects the host name of the request.",
+        'Add ".localhost" and its domains to ALLOWED_HOSTS.',
+    ),
+)
+"""Failures recognized in the logs. The match on the latest line wins."""
+FALLBACK_SIGNATURES: Final = (
+    FailureSignature(
+        r"(?<!In a )Kubernetes|namespace does not allow|lacks a permission|machine of (?:the|its) ",
+        "The Kubernetes cluster could not run it.",
+        "Show this message to the cluster's owner, or choose other nodes with --allow.",
+        True,
+    ),
+    FailureSignature(
+        r"does not answer in HTTP|not answered in HTTP",
+        "The service accepts connections, but hangs or does not speak plain HTTP.",
+        "Turn off its TLS. If it uses another protocol, add this line at the top of colla.toml: "
+        'protocol = "tcp"',
+        compose_hint=(
+            "Turn off its TLS. If it uses another protocol, add this to the Compose file: x-colla: "
+            "{{protocol: tcp}}"
+        ),
+    ),
+    FailureSignature(
+        r"nothing listens",
+        "The service is running, but did not open a port in time.",
+        (
+            "Make it listen on $PORT. If it is just slow, add this at the top of colla.toml: "
+            "healthcheck.start_period_s = {more_s}"
+            '; if it is not a server (a bot, for example), add: protocol = "tcp" and socket_activation = true'
+        ),
+        compose_hint="Specify its port in the Compose file: x-colla: {{port: SERVICE:PORT}}",
+    ),
+    FailureSignature(
+        r"not ready within",
+        "The service's health check does not pass.",
+        "Fix --healthcheck or [healthcheck] in colla.toml, or raise `start_period_s` there.",
+        compose_hint="Fix --healthcheck or the container's `healthcheck`, or raise its `start_period`.",
+    ),
+    FailureSignature(
+        r"with code 0\b",
+        "The program finished or moved to the background, but a service must keep running.",
+        "Use a command that runs the server in the foreground: --command '…'",
+    ),
+    FailureSignature(
+        r"SIGKILL|code 137\b|killed from outside",
+        "The program was killed, possibly because the node ran out of memory.",
+        f"Check that node's free memory. {OUT_OF_MEMORY.hint}",
+        True,
+        compose_hint=f"Check that node's free memory. {OUT_OF_MEMORY.compose_hint}",
+    ),
+    FailureSignature(
+        r"could not be (?:started|fetched|made)|were corrupt|^(?-i:[a-z])",
+        "That node could not run the service.",
+        "Run `colla doctor` on that node for details, or choose other nodes with --allow.",
+        True,
+    ),
+)
+"""Failures recognized in the exit summary when no log line matches."""
+ERROR_LINE: Final = re.compile(r"(Error|Exception)\b.{0,300}:|\b(?i:fatal|panic|error)\b")
+NOISE_LINE: Final = re.compile(
+    r"^\s*(at .*[\d)] ?\{?|[~^]*|Node\.js v.*)$|<frozen |HaltServer|Worker (failed to "
+    r"boot|\(pid)|Shutting down"
+)
+NULL_VALUE_ERROR: Final = re.compile(r"\bundefined\b|NoneType|\bnil\b")
+ENV_VARIABLE_READ: Final = re.compile(
+    rf"(?:process\.env\.|(?:process\.env\[|getenv\(|environ\.get\()[\"']){VARIABLE_PATTERN}"
+)
+PREDEFINED_VARIABLES: Final = ("PORT", "HOST", "HOME", "PATH", "TMPDIR")
+WRITTEN_PATH: Final = re.compile(
+    rf"['\"\u2018]{NAME_PATTERN}['\"\u2019]|(?<![\w/])(/[\w@./+-]{{1,100}})(?=: )"
+)
+"""A path in an error message, which is in quotes or is absolute and followed by the reason."""
+DATABASE_PATH: Final = re.compile(
+    r"(?<![\w./}])(?:sqlite:///)?(/[\w@+-][\w@./+-]{1,100}\.(?:db3?|sqlite3?))\b"
+)
+DENIED: Final = "[Errno 13] Permission denied"
+"""How Python ends the message if the denied operation had no path, as is the case for `connect`."""
+ANSI_COLORS: Final = re.compile(r"\x1b\[[0-9;]*m")
+
+
+def _select_main_lines(lines: Sequence[str], specification: Specification) -> list[str]:
+    """Return the lines of the main program without their label. Workers and jobs cannot end a replica."""
+    main = f"{get_main_worker(specification)} | "
+    labels = (*specification.workers, *(JOB_LOG_PREFIX + name for name in specification.jobs))
+    others = tuple(f"{label} | " for label in labels if f"{label} | " != main)
+    return [line.removeprefix(main) for line in lines if not line.startswith(others)]
+
+
+def diagnose_failure(
+    exit_summary: str, log_lines: Sequence[str], specification: Specification
+) -> FailureDiagnosis:
+    """Return the likely cause of a replica's failure, and how to fix it.
+
+    Args:
+        exit_summary: How the replica ended, as its node reported it.
+        log_lines: The replica's last log lines, oldest first.
+    """
+    log_lines = _select_main_lines(log_lines, specification)
+    lines = [ANSI_COLORS.sub("", line[:LINE_CHARS_MAX]) for line in log_lines[-LINES_MAX:]]
+    # Node.js indents an error's cause, which is all that explains "fetch failed".
+    lines = [line.lstrip() if line.startswith("  [cause]: ") else line for line in lines]
+    lines = [line for line, _ in groupby(lines) if not NOISE_LINE.search(line)]
+    blocked = find_blocked_connection(lines)
+    end, exit_summary = len(lines), exit_summary[: 4 * LINE_CHARS_MAX]
+    error = next((at for at in reversed(range(end)) if ERROR_LINE.search(lines[at])), None)
+    # Skip quoted code (indented lines), warnings, and errors that the program survived much earlier.
+    since = max(0, (end if error is None else error) - 3 * LINES_SHOWN)
+    candidates = [at for at in range(since, end) if not re.search(r"^\s|(?i:\bwarn)|Warning", lines[at])]
+    searches = [(DEFINITIVE_SIGNATURES, exit_summary, end)]
+    searches += [(LOG_SIGNATURES, _line_with_context(lines, at), at + 3) for at in reversed(candidates)]
+    for kinds, text, until in (
+        *searches,
+        (LOG_SIGNATURES, exit_summary, end),
+        (FALLBACK_SIGNATURES, exit_summary, end),
+    ):
+        for kind in kinds:
+            if found := re.search(kind.pattern, text, re.IGNORECASE):
+                # A program that waits for a blocked host never listens. A blocked IPv6 address gives EACCES.
+                follows_block = (
+                    kind is UNREACHABLE_HOST or kinds is FALLBACK_SIGNATURES or text.endswith(DENIED)
+                )
+                if blocked and follows_block:
+                    return FailureDiagnosis(*blocked, _select_excerpt(lines[:until]))
+                captured, facts = (
+                    next(filter(None, found.groups()), ""),
+                    _template_values(specification, text, lines[:until]),
+                )
+                hint = kind.select_hint(specification)
+                if hint == SET_VARIABLE_HINT and specification.env.get(captured):
+                    hint = VARIABLE_IS_SET_HINT
+                messages = (part.format(captured, **facts) for part in (kind.text, hint))
+                return FailureDiagnosis(
+                    next(messages), next(messages), _select_excerpt(lines[:until]), kind.node_specific
+                )
+    if blocked:
+        return FailureDiagnosis(*blocked, _select_excerpt(lines))
+    hint = f"Fix the error and deploy again. Run `colla logs {specification.name}` for more output."
+    if not lines:
+        return FailureDiagnosis(
+            "The program produced no output.", "Run its command yourself, or make it log why it exits.", ()
+        )
+    last = end - 1 if error is None else error
+    shown = _select_excerpt(lines[: last + 4])
+    if NULL_VALUE_ERROR.search(lines[last]):
+        # In most languages an unset variable reads as null, and the error quotes the line that uses it.
+        for name in ENV_VARIABLE_READ.findall(" ".join(lines[max(0, last - 1) : last])):
+            if name not in (*PREDEFINED_VARIABLES, *specification.env, *specification.secrets):
+                text = f"The program failed while reading the variable {name}, which is not set."
+                return FailureDiagnosis(text, SET_VARIABLE_HINT.format(name, name=specification.name), shown)
+    return FailureDiagnosis(f"The program reported: {lines[last].strip().rstrip('.')}.", hint, shown)
+
+
+def _select_excerpt(lines: list[str]) -> tuple[str, ...]:
+    """Return the last few lines, preceded by the last traceback frame in the app's code if that is
+    not among them.
+    """
+    own = max((at for at, line in enumerate(lines) if 'File "/app/' in line), default=len(lines))
+    hidden = [*lines[own : own + 2], "  …"] if own + 2 < len(lines) - LINES_SHOWN else []
+    return (*hidden, *lines[-LINES_SHOWN:])
+
+
+def _line_with_context(lines: list[str], at: int) -> str:
+    """Return the line at index `at`, after the name of a socket call that Python's traceback shows for it."""
+    call = re.search(r"\.(bind|sendto)\(", lines[at - 1]) if at else None
+    return f"{call[1]} {lines[at]}" if call else lines[at]
+
+
+def _find_written_path(specification: Specification, line: str, log_lines: Sequence[str]) -> str:
+    """Return the path that the error in `line` is about, or "" if it is unknown.
+
+    SQLite's errors name no path, so it is taken from the code that a traceback quotes or from a variable.
+    """
+    if named := WRITTEN_PATH.findall(line):
+        return posixpath.normpath("".join(named[-1]))
+    texts = (*reversed(log_lines[-3 * LINES_SHOWN :]), *specification.env.values())
+    return next((found[1] for text in texts if (found := DATABASE_PATH.search(text))), "")
+
+
+def _volume_hint(specification: Specification, path: str) -> str:
+    """Return the hint for a service that could not write `path`, which is "" if it is unknown."""
+    if specification.containers:
+        return "List the directory that it writes to under its `volumes`, without `:ro`."
+    if specification.environment != "container":
+        path = path.removeprefix("/app/")
+    elif not path.startswith("/"):
+        return "Find the directory that it writes to, and deploy it with --volume /DIRECTORY."
+    directory = posixpath.dirname(path) or "."
+    # A volume is a directory, so it cannot take the place of a file such as /state.db.
+    return suggest_volume(specification, path if directory == "/" and "." not in path else directory)
+
+
+def _template_values(specification: Specification, line: str, log_lines: Sequence[str]) -> dict[str, object]:
+    limits, path = specification.limits, _find_written_path(specification, line, log_lines)
+    keep = _volume_hint(specification, path)
+    is_outside = path.startswith("/") and not path.startswith("/app/")
+    return {
+        "name": specification.name,
+        "mib": limits.memory_bytes >> 20,
+        "more_mib": max(limits.memory_bytes >> 19, 512),
+        "processes": limits.processes,
+        "more_processes": 4 * limits.processes,
+        "more_s": round(max(60, 2 * specification.healthcheck.start_period_s)),
+        "keep": keep,
+        "keep_database": "" if specification.volume else f" Put the database in a volume. {keep}",
+        "keep_created": f" If the program creates this file, it needs a volume. {keep}" if is_outside else "",
+        "data": format_data_hint(specification),
+        "unreachable": "The service tried to reach another host, but "
+        + (
+            "could not."
+            if specification.needs_egress
+            else "outgoing connections are blocked unless they are declared."
+        ),
+        "internet": describe_egress(specification, log_lines),
+    }
+
+
+def no_capacity_error(
+    specification: Specification, reasons: Sequence[tuple[str, str]], local_node: str = ""
+) -> CollaError:
+    """Return the `no_capacity` error for a service that no node accepts, with a hint for the likely fix.
+
+    Args:
+        reasons: Pairs of a node's name and its reason for refusing.
+        local_node: The name of the user's node, whose fix is preferred.
+    """
+    fixes = (
+        _suggest_node_change(specification, name, reason, "" if name == local_node else f" on {name}")
+        for name, reason in sorted(reasons, key=lambda one: one[0] != local_node)
+    )
+    hint = next(filter(None, fixes), "") or (
+        "Ask the owner of one of these nodes to change that setting, which `colla node contribute` shows."
+        if reasons
+        else "Run `colla node contribute --agents all` to let this node run services."
+    )
+    lines = "".join(f"\n  {name}: {reason}" for name, reason in reasons)
+    return CollaError("no_capacity", f"No online node has capacity for {specification.name}.{lines}", hint)
+
+
+def _suggest_node_change(specification: Specification, node: str, reason: str, where: str) -> str:
+    """Return the advice that removes a node's reason for refusing a service, or "" if there is none.
+
+    Every command only adds to the node's contribution. `where` is the text that follows the command.
+    """
+    mib, kind = specification.limits.memory_bytes >> 20, specification.environment
+    if found := re.search(r"not enough free memory(?: \((\d{1,9}) MiB)?", reason):
+        lacking_mib = max(1, mib - int(found[1] or 0))
+        return (
+            f"The service requests {mib} MiB. Request less with --memory, deactivate another service, or run "
+            f"`colla node contribute --memory +{lacking_mib}MiB`{where}."
+        )
+    if found := re.search(r"it runs (\d{1,9}) replicas", reason):
+        return f"Run `colla node contribute --replicas-max {int(found[1]) + 1}`{where}."
+    for key, value in specification.labels.items():
+        if f"lacks the label {key}={value}" in reason:
+            return (
+                "Remove the label from [labels] in colla.toml, or run "
+                f"`colla node contribute --label {shlex.quote(f'{key}={value}')}`{where}."
+            )
+    steps = {
+        "files are built for": "Build the program or image for the platform of one of these nodes. If the "
+        'files do run there, write platforms = ["any"] in colla.toml.',
+        "free disk": f"Make the service smaller, or run `colla node contribute --disk +SIZE`{where}.",
+        "not contribute the environment": f"Run `colla node contribute --environments +{kind}`{where}.",
+        "is not available there": f"Run `colla doctor`{where} to see why {kind} does not work.",
+        "Internet": f"Run `colla node contribute --egress`{where}.",
+        "port 25": f"Run `colla node contribute --egress --port-25`{where}.",
+        "paused": f"Run `colla node resume`{where}.",
+        "draining": f"Run `colla node drain --undo`{where}.",
+        "no CPU": f"Run `colla node contribute --cpus 1`{where}.",
+        "does not allow this node": (
+            f"Run `colla service allow {specification.name} --add {shlex.quote(f'node:{node}')}`, which also "
+            "lets that node read the service's secrets."
+        ),
+    }
+    return next((step for words, step in steps.items() if words in reason), "")
+
+
+def format_unpersisted_warning(specification: Specification, files: Sequence[str]) -> str:
+    """Return a warning that a service wrote `files` outside a volume, where they will be lost.
+
+    The text also says how to keep them.
+    """
+    in_home_directory = any(file.startswith("~") for file in files)
+    how = suggest_volume(specification, "~") if in_home_directory else format_data_hint(specification)
+    return (
+        f"{specification.name} wrote {', '.join(files)} outside a volume. This data is lost when the service "
+        f"moves or is updated. {how}"
+    )

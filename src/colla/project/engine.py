@@ -1,0 +1,379 @@
+"""Pulls and builds container images with Podman or Docker on the deploying machine.
+
+The engine's own CLI is used, so the user's logins, mirrors and caches apply. Only the deploying machine
+contacts a registry. Nodes get images from each other.
+"""
+
+from __future__ import annotations
+
+import re
+import shutil
+import subprocess
+import tempfile
+import time
+from collections import deque
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from colla.host import engine_images
+from colla.host.bundle import get_local_platform
+from colla.model.errors import CollaError
+from colla.model.kubernetes import PINNED_IMAGE
+from colla.project.images import PINNED_REFERENCE_FILE, unpack_image
+
+ProgressReporter = Callable[[str], None]
+LAST_LINES_MAX: Final = 12
+LINE_CHARACTERS_MAX: Final = 2000
+_NAME: Final = re.compile(r"[A-Za-z0-9][\w.:/@+-]{0,511}")
+_FROM: Final = re.compile(
+    r"^([ \t]*FROM\s+(?:--\S+\s+)*)(\S+)(?=\s+AS\s+\S+\s*$|\s*$)", re.IGNORECASE | re.MULTILINE
+)
+_COPY_FROM: Final = re.compile(r"^([ \t]*COPY\s+(?:--\S+\s+)*--from=)(\S+)", re.IGNORECASE | re.MULTILINE)
+_STAGE: Final = re.compile(r"^[ \t]*FROM\s.*\sAS\s+(\S+)", re.IGNORECASE | re.MULTILINE)
+_NO_CONNECTION: Final = re.compile(r"dial tcp|toomanyrequests|rate limit|timeout|unauthorized|denied")
+_FILE_TRANSPORTS: Final = ("dir", "oci", "oci-archive", "docker-archive", "tarball", "sif", "ostree")
+OTHER_ARCHITECTURE_HINT: Final = "The image is not available for this CPU architecture. Choose another tag."
+_HINTS: Final = (
+    (
+        "toomanyrequests|rate limit",
+        "The registry's rate limit was reached. Try again later, or log in with `{engine} login`.",
+    ),
+    ("no image found in|no matching manifest", OTHER_ARCHITECTURE_HINT),
+    ("docker daemon|docker.sock", "Start Docker, and check that `docker ps` works for your user."),
+    ("denied|unauthorized|authentication", "Check its name; if it is private, log in with `{engine} login`."),
+    ("manifest unknown|name unknown|not found", "Check its name and its tag."),
+    ("no space left", "Free disk space, for example with `{engine} image prune`."),
+    ("", "Check that this machine can reach the registry: `{engine} pull {name}`."),
+)
+
+
+class _ImageIndexEntry(msgspec.Struct):
+    digest: str
+    platform: dict[str, object] = {}
+
+
+class _ImageIndex(msgspec.Struct):
+    manifests: list[_ImageIndexEntry] | None = None
+
+
+def qualify_image_name(name: str) -> str:
+    """Return an image name with the registry that Docker would assume, such as `docker.io/library/nginx`.
+
+    A name that already has a registry is unchanged. This is needed because Podman on Debian rejects short
+    names.
+
+    Raises:
+        CollaError: `bad_image` for a name such as `tarball:/path`, from which Podman would read local files.
+    """
+    first, slash, _ = name.partition("/")
+    if slash and ":" in first and first.partition(":")[0] in _FILE_TRANSPORTS:
+        hint = "Name an image in a registry, or load the archive with `podman load` and use its name."
+        raise CollaError("bad_image", f"The image {name!r} refers to a file on this computer.", hint)
+    if not slash:
+        return f"docker.io/library/{name}"
+    return name if first == "localhost" or "." in first or ":" in first else f"docker.io/{name}"
+
+
+def pull_image(name: str, directory: Path, report: ProgressReporter, platform: str = "") -> str:
+    """Pull a container image with Podman or Docker, and unpack it into the new `directory`. This blocks.
+
+    An image that is already present is not pulled again, unless its tag is `latest` or missing or `platform`
+    is given. A locally built image is never pulled. If the pull fails, a local image of the right platform
+    is used.
+
+    Args:
+        report: Receives progress messages.
+        platform: The platform to pull, such as `linux/arm64`, or "" for the default.
+
+    Returns:
+        The engine's reference to the image.
+
+    Raises:
+        CollaError: `bad_image`, `no_engine` or `image_not_pulled`.
+    """
+    _check_image_name(name)
+    engine, full = _engine(), qualify_image_name(name)
+    inspect_format = "{{.Id}} {{.Os}}/{{.Architecture}} {{.RepoTags}}"
+    missing, output = _run([engine, "image", "inspect", "--format", inspect_format, name])
+    local_image = (
+        "" if missing or not _matches_platform(output[-1].split()[1], platform) else output[-1].split()[0]
+    )
+    built_locally = bool(local_image) and f"localhost/{name.removeprefix('localhost/')}" in output[-1]
+    is_floating_tag = name.endswith(":latest") or ":" not in name.rpartition("/")[2]
+    if not local_image or ((is_floating_tag or platform) and not built_locally):
+        report(f"Fetching {full}")
+        failed, output = _run([engine, "pull", *_format_option("platform", platform), full], report)
+        if failed and not local_image:
+            raise _not_pulled_error(engine, name, output[-1])
+        if failed:
+            report(f"Could not pull a newer {name}, so the local image is used.")
+        else:
+            local_image = full
+    _export_image(engine, local_image, directory)
+    if reference := _find_pinned_reference(engine, name, local_image):
+        (directory / PINNED_REFERENCE_FILE).write_text(reference, "ascii")
+    return local_image
+
+
+def _check_image_name(name: str) -> None:
+    if not _NAME.fullmatch(name):
+        raise CollaError(
+            "bad_image", f"{name!r} is not a valid image name.", "Use a name such as postgres:16."
+        )
+
+
+def _not_pulled_error(engine: str, name: str, last_line: str) -> CollaError:
+    hint = next(hint for signs, hint in _HINTS if re.search(signs, last_line, re.IGNORECASE))
+    text = f"The image {name} cannot be fetched: {last_line.removeprefix('Error: ')}"
+    return CollaError("image_not_pulled", text, hint.format(engine=engine, name=qualify_image_name(name)))
+
+
+def refresh_image(name: str, report: ProgressReporter, platform: str = "") -> None:
+    """Pull the image to which a tag now points, whatever the engine already has. This blocks.
+
+    An image below `localhost/` has no registry and stays as it is.
+
+    Raises:
+        CollaError: `bad_image`, `no_engine` or `image_not_pulled`.
+    """
+    _check_image_name(name)
+    engine, full = _engine(), qualify_image_name(name)
+    if not full.startswith("localhost/"):
+        report(f"Checking {full}")
+        failed, output = _run([engine, "pull", *_format_option("platform", platform), full], report)
+        if failed:
+            raise _not_pulled_error(engine, name, output[-1])
+
+
+def list_image_digests(name: str) -> list[str]:
+    """Return the hexadecimal ID and registry digests of the engine's image `name`, or none if it lacks it.
+
+    Two images are the same release if they share any of these. The ID alone would not tell, because it
+    differs between engines and between processor architectures.
+    """
+    inspect = [_engine(), "image", "inspect", "--format", "{{.Id}} {{.RepoDigests}}"]
+    for reference in (qualify_image_name(name), name):
+        missing, output = _run([*inspect, reference])
+        if not missing:
+            return list(dict.fromkeys(re.findall(r"\b[0-9a-f]{64}\b", output[-1])))
+    return []
+
+
+def _list_repository_digests(engine: str, name: str, image: str) -> list[str]:
+    """Return the references by digest that a local image has in the repository of `name`."""
+    listing = [engine, "image", "inspect", "--format", "{{range .RepoDigests}}{{println .}}{{end}}", image]
+    # Another repository with the same image could list anything for the other architectures.
+    return [
+        one
+        for one in _run(listing)[1]
+        if "@sha256:" in one and _find_repository(one) == _find_repository(name)
+    ]
+
+
+def _find_pinned_reference(engine: str, name: str, image: str) -> str:
+    """Return how a cluster can pull the same image, preferably for any architecture, or "" if it cannot."""
+    found = map(qualify_image_name, _list_repository_digests(engine, name, image))
+    references = [one for one in found if PINNED_IMAGE.fullmatch(one) and not one.startswith("localhost/")]
+    # Podman lists the digests of both the index and the image. Only an index has `manifests`.
+    for one in references if len(references) > 1 else ():
+        shown = subprocess.run([engine, "manifest", "inspect", one], capture_output=True, text=True)
+        if '"manifests"' in shown.stdout:
+            return one
+    return references[0] if references else ""
+
+
+def pull_same_release(
+    name: str, image: str, architecture: str, directory: Path, report: ProgressReporter
+) -> None:
+    """Pull another architecture of an image that was pulled before, and unpack it into the new `directory`.
+
+    The image is found by digest in the index that `image` came from. Its tag may have moved since, and a
+    pull by tag would also replace the image that the user has under that name.
+
+    Args:
+        name: The image's name.
+        image: The result of `pull_image` for it.
+        architecture: The processor as images name it, such as `arm64`.
+    Raises:
+        CollaError: `image_other_architecture` if there is no such image, or `image_not_pulled`.
+    """
+    engine, why = _engine(), "It was built on this computer."
+    for reference in _list_repository_digests(engine, name, image):
+        if reference.startswith("localhost/"):
+            break
+        done = subprocess.run([engine, "manifest", "inspect", reference], capture_output=True, text=True)
+        if done.returncode and _NO_CONNECTION.search(done.stderr):
+            why = f"Its registry could not be asked: {done.stderr.strip()}"
+            break
+        why = "Its registry has none."
+        if digest := _find_in_index(done.stdout, architecture):
+            report(f"Fetching {name} for {architecture}")
+            wanted = f"{reference.partition('@')[0]}@{digest}"
+            failed, output = _run([engine, "pull", f"--platform=linux/{architecture}", wanted], report)
+            if failed:
+                text = f"The image {name} for {architecture} cannot be fetched: {output[-1]}"
+                raise CollaError("image_not_pulled", text, "Deploy again.")
+            _export_image(engine, wanted, directory)
+            return
+    raise CollaError("image_other_architecture", why)
+
+
+def _find_repository(name: str) -> str:
+    """Return an image's name with its registry, but without its tag or digest."""
+    return re.sub(r":[^/:]*$", "", qualify_image_name(name.partition("@")[0]))
+
+
+def _find_in_index(text: str, architecture: str) -> str:
+    """Return the digest of the Linux image for an architecture in an image index, or "" if there is none."""
+    try:
+        entries = msgspec.json.decode(text, type=_ImageIndex).manifests or []
+    except msgspec.DecodeError:
+        return ""  # The engine prints nothing for a reference that names a single image.
+    wanted = ("linux", architecture)
+    return next(
+        (
+            one.digest
+            for one in entries
+            if (one.platform.get("os"), one.platform.get("architecture")) == wanted
+        ),
+        "",
+    )
+
+
+def _matches_platform(image_platform: str, platform: str) -> bool:
+    """Return whether an image for, say, `linux/arm64` satisfies `linux/arm64/v8`, `aarch64` or no
+    platform.
+    """
+    parts = platform.replace("x86_64", "amd64").replace("aarch64", "arm64").split("/")
+    return platform in ("", "linux") or image_platform.partition("/")[2] in parts
+
+
+def build_image(
+    context: Path,
+    directory: Path,
+    report: ProgressReporter,
+    dockerfile: Path | None = None,
+    args: Mapping[str, str] | None = None,
+    target: str = "",
+    platform: str = "",
+) -> None:
+    """Build an image from the directory `context` and unpack it into the new `directory`. This blocks.
+
+    Args:
+        report: Receives the build's output, line by line.
+        dockerfile: The Dockerfile's path, relative to `context`.
+        args: The build arguments.
+        target: The build stage to produce.
+    Raises:
+        CollaError: `no_engine`, `image_not_built` or `bad_image`.
+    """
+    engine = _engine()
+    usual = "Containerfile" if (context / "Containerfile").exists() else "Dockerfile"
+    recipe = context / (dockerfile or usual)
+    try:
+        text = recipe.read_text(errors="surrogateescape")
+    except OSError as error:
+        raise CollaError(
+            "image_not_built", f"{recipe} cannot be read: {error.strerror}.", "Check its path."
+        ) from None
+    # The tag marks the image as colla's, which lets a node prune it later.
+    repository = engine_images.get_build_repository(
+        repr((recipe.resolve(), context.resolve(), target, platform))
+    )
+    tag = str(int(time.time()))
+    with tempfile.TemporaryDirectory(prefix="colla-build-") as scratch:
+        id_file = Path(scratch) / "id"
+        command = [
+            engine,
+            "build",
+            f"--iidfile={id_file}",
+            f"--tag={repository}:{tag}",
+            *_format_option("target", target),
+            *_format_option("platform", platform),
+        ]
+        command += [f"--build-arg={name}={value}" for name, value in (args or {}).items()]
+        used = recipe.absolute()
+        if engine == "podman":
+            used = Path(scratch) / "Dockerfile"
+            used.write_text(qualify_dockerfile_images(text, args or {}), errors="surrogateescape")
+            # Podman's default OCI format would drop HEALTHCHECK and SHELL.
+            command.append("--format=docker")
+        command += [f"--file={used}", str(context.absolute())]
+        failed, output = _run(command, report)
+        # Podman 4 takes the steps after `FROM scratch` from its cache, even for another architecture.
+        if not failed and any(found[2] == "scratch" for found in _FROM.finditer(text)):
+            inspect = [engine, "image", "inspect", "--format", "{{.Os}}/{{.Architecture}}"]
+            built_for = _run([*inspect, id_file.read_text().strip()])[1][-1]
+            if not _matches_platform(built_for, platform or get_local_platform().replace("-", "/")):
+                failed, output = _run([*command[:2], "--no-cache", *command[2:]], report)
+        if failed:
+            text = "\n  ".join([f"The build of {recipe} failed:", *output])
+            raise CollaError("image_not_built", text, "Fix the step that failed, and deploy again.")
+        _export_image(engine, id_file.read_text().strip(), directory)
+
+
+def qualify_dockerfile_images(dockerfile: str, args: Mapping[str, str]) -> str:
+    """Return a Dockerfile's text with `docker.io` added to short image names in `FROM` and `COPY --from`.
+
+    Podman may reject short names. References to build stages are left alone.
+
+    Args:
+        args: The build arguments, which are substituted into image names.
+    """
+    stages = {"scratch", *map(str.lower, _STAGE.findall(dockerfile))}
+    defaults = re.findall(r"""^[ \t]*ARG\s+(\w+)=["']?([^\s"']*)""", dockerfile, re.IGNORECASE | re.MULTILINE)
+    values = dict(reversed(defaults)) | dict(args)
+
+    def full(found: re.Match[str]) -> str:
+        name = re.sub(
+            r"\$(?:\{(\w+)\}|(\w+))", lambda used: values.get(used[1] or used[2], used[0]), found[2]
+        )
+        no_image = name.lower() in stages or name.isdigit() or "$" in name.partition(":")[0]
+        return found[0] if no_image else found[1] + qualify_image_name(name)
+
+    return _COPY_FROM.sub(full, _FROM.sub(full, dockerfile))
+
+
+def _engine() -> str:
+    for engine in ("podman", "docker"):
+        if shutil.which(engine):
+            return engine
+    text = "Pulling and building images requires a container engine, and none is installed on this machine."
+    raise CollaError(
+        "no_engine",
+        text,
+        "Install Podman (`sudo apt install podman`), or deploy from a machine that has Podman or Docker.",
+    )
+
+
+def _format_option(name: str, value: str) -> list[str]:
+    return [f"--{name}={value}"] if value else []
+
+
+def _export_image(engine: str, image: str, directory: Path) -> None:
+    directory.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(dir=directory) as scratch:
+        archive = Path(scratch) / "image.tar"
+        failed, output = _run([engine, "save", f"--output={archive}", image])
+        if failed:
+            text = f"{engine} could not export the image: {output[-1]}"
+            raise CollaError("bad_image", text, f"Check that there is free space in {directory.parent}.")
+        unpack_image(archive, directory)
+
+
+def _run(command: list[str], report: ProgressReporter | None = None) -> tuple[int, list[str]]:
+    """Run a command, and return its exit code and its last output lines (at least one)."""
+    last: deque[str] = deque(maxlen=LAST_LINES_MAX)
+    with subprocess.Popen(
+        command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, errors="replace"
+    ) as process:
+        assert process.stdout is not None, "it was given a pipe"
+        while line := process.stdout.readline(LINE_CHARACTERS_MAX):
+            if line := line.strip():
+                last.append(line)
+                if report is not None:
+                    report(line)
+    return process.returncode, list(last) or ["no error message was printed"]

@@ -1,0 +1,140 @@
+"""Diagnoses problems in the user's local files: programs that cannot be executed, and errors in
+colla.toml.
+"""
+
+from __future__ import annotations
+
+import difflib
+import re
+from pathlib import Path
+from typing import Final
+
+import msgspec
+from msgspec import inspect
+
+from colla.api.types import ReplicaFailureInfo
+from colla.project.diagnosis import NAME_PATTERN
+
+HEAD_BYTES: Final = 256
+EXEC_FAILURE: Final = re.compile(
+    rf"(?:started:|sh: (?:line )?\d+:(?: exec:)?) {NAME_PATTERN}: (?:No such file|not found|Exec "
+    r"format|cannot execute)"
+)
+ELF_ARCHITECTURES: Final = {
+    3: "32-bit x86",
+    40: "32-bit ARM",
+    62: "x86_64",
+    183: "aarch64 (ARM)",
+    243: "RISC-V",
+}
+"""Architecture names by the `e_machine` field of the ELF header."""
+SYSTEMS_BY_MAGIC: Final = {b"MZ": "Windows", b"\xcf\xfa\xed\xfe": "macOS"}
+EXAMPLE_LINES: Final = {
+    "replicas = 2": ("replicas", "copies", "instances"),
+    "limits.memory_bytes = 536870912  # 512 MiB": ("memory_bytes", "memory", "ram"),
+    'healthcheck.path = "/up"': ("healthcheck", "health_check"),
+    'volume.paths = ["/data"]': ("volume", "volumes"),
+    'command = "python3 app.py"': ("command", "cmd", "start", "run"),
+    'env.NAME = "value"': ("env",),
+}
+"""Example lines of colla.toml, each with the keys that users of flags or other tools might try instead."""
+EXAMPLE_VALUES: Final = {"int": "2", "float": "1.5", "bool": "true", "str": '"…"', "array": '["…"]'}
+
+
+def refine_exec_failure(failure: ReplicaFailureInfo, directory: Path) -> ReplicaFailureInfo:
+    """Explain why a replica could not execute its program, by inspecting the local copy of that file.
+
+    The file's first bytes can reveal Windows line endings, a wrong interpreter, or another CPU architecture.
+
+    Args:
+        directory: The local directory from which the service was deployed.
+
+    Returns:
+        `failure` with a more precise cause and hint, or unchanged if it is another kind of failure or the
+        file reveals nothing.
+    """
+    output = "\n".join((failure.exit_summary, *failure.log_lines[-1:]))
+    if not (found := EXEC_FAILURE.search(output)) or "/" not in found[1]:
+        return failure
+    name = found[1].replace("/app/", "./", 1) if found[1].startswith("/app/") else found[1]
+    # The path comes from another node and is untrusted.
+    if name.startswith(("/", "-")) or ".." in name:
+        return failure
+    try:
+        if not (directory / name).is_file():
+            return failure
+        with (directory / name).open("rb") as stream:
+            head = stream.read(HEAD_BYTES)
+    except OSError:
+        return failure
+    if known := _diagnose_header(head, name, failure.node, "Exec format" in output):
+        return msgspec.structs.replace(failure, cause=known[0], hint=known[1])
+    return failure
+
+
+def _diagnose_header(head: bytes, name: str, node: str, wrong_format: bool) -> tuple[str, str] | None:
+    if head.startswith(b"#!") and head.partition(b"\n")[0].endswith(b"\r"):
+        return (
+            f"{name} has Windows line endings.",
+            f"Save it with LF line endings, or run this in the project directory: dos2unix {name}",
+        )
+    if not wrong_format:
+        if named := re.match(rf"#! *{NAME_PATTERN}", head.decode("ascii", "replace")):
+            return (
+                f"{name} needs the interpreter {named[1]}, which is not available on {node}.",
+                "Correct its first line.",
+            )
+        return None
+    built_for = next((system for magic, system in SYSTEMS_BY_MAGIC.items() if head.startswith(magic)), None)
+    if head.startswith(b"\x7fELF"):
+        built_for = ELF_ARCHITECTURES.get(int.from_bytes(head[18:20], "little"))
+    if built_for:
+        return (
+            f"{name} was built for {built_for}, but {node} has another CPU architecture or operating system.",
+            f"Build or download it for the platform that `uname -sm` prints on {node}, or choose other "
+            "nodes with --allow.",
+        )
+    if b"\0" not in head and not head.startswith(b"#!"):
+        return f"{name} has no `#!` line that names its interpreter.", "Add a first line such as: #!/bin/sh"
+    return None
+
+
+def suggest_toml_fix(error: str, settings: type) -> str:
+    """Return a hint on how to fix a TOML file that msgspec rejected.
+
+    Args:
+        error: The text of msgspec's error.
+        settings: The struct type that the file should match.
+    """
+    at = re.search(r"at `\$\.([\w.]+)`", error)
+    unknown = re.search(r"unknown field `(.*?)`", error)
+    path = at[1].split(".") if at else []
+    expected = re.match(r"Expected `(\w++)[^`]*`, got", error)
+    word = unknown[1] if unknown else path[-1] if expected and path else ""
+    for line, words in EXAMPLE_LINES.items():
+        if word in words and (unknown or line.startswith(".".join(path))):
+            return f"Write it like this, above any [section]: {line}"
+    if unknown:
+        keys = _list_keys(inspect.type_info(settings))
+        tried = ".".join([*path, word])
+        near = [key for key in keys if key.split(".")[-1] == word] or difflib.get_close_matches(
+            tried, keys, 1, 0.8
+        )
+        if near:
+            return f"Did you mean `{near[0]}`? Write it above any [section]."
+        siblings = (key.split(".")[-1] for key in keys if key.split(".")[:-1] == path)
+        return f"Remove the key. The valid keys here are: {', '.join(siblings)}."
+    if path == ["protocol"]:
+        return 'Write protocol = "http" or protocol = "tcp".'
+    if expected and path:
+        return f"Write it like this: {word} = {EXAMPLE_VALUES.get(expected[1], '{ NAME = … }')}"
+    return 'Fix that line. The syntax is KEY = VALUE, with strings in "quotes".'
+
+
+def _list_keys(kind: inspect.Type) -> list[str]:
+    if isinstance(kind, inspect.UnionType):
+        return [key for each in kind.types for key in _list_keys(each)]
+    if not isinstance(kind, inspect.StructType):
+        return []
+    fields = {one.name: one.type for one in kind.fields}
+    return [*fields, *(f"{name}.{key}" for name, inner in fields.items() for key in _list_keys(inner))]

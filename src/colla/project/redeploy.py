@@ -1,0 +1,128 @@
+"""Plans the deploy of a service that may already exist, by recalling the flags of its earlier deploys.
+
+The node applies the rule of `model.service_settings` to every request. The client also needs the earlier
+flags, because they affect detection, the translation of Compose files and the placement check.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any, Protocol
+
+from msgspec.structs import replace
+
+from colla.model.errors import CollaError
+from colla.model.service import SettingOrigins, Specification
+from colla.model.service_settings import ENV_PREFIX, FILES, SECRET_PREFIX, VOLUME_PATHS, list_settings
+from colla.project.compose.context import ComposeInputs
+from colla.project.compose.variables import to_secret_name
+from colla.project.deploy_plan import (
+    CONTAINER,
+    MODULE_SUFFIX,
+    OPTION_SETTINGS,
+    STATIC,
+    WASM,
+    DeployOptions,
+    DeployPlan,
+    plan_deploy,
+)
+
+PROGRAM_SETTINGS = ("environment", "command")
+"""The settings that decide how a directory runs."""
+
+
+class DeployedService(Protocol):
+    """An existing service, as the catalog or the API describes it."""
+
+    @property
+    def specification(self) -> Specification: ...
+    @property
+    def origins(self) -> SettingOrigins: ...
+
+
+def recall_options(options: DeployOptions, service: DeployedService, paths: list[str]) -> DeployOptions:
+    """Return `options` with the service's values for those of `paths` that it neither gives nor unsets."""
+    have, given = list_settings(service.specification), options.list_flags()
+    wanted = [one for one in paths if one in have and one not in given and one not in options.unset]
+    values: dict[str, Any] = {name: have[path] for name, path in OPTION_SETTINGS.items() if path in wanted}
+    env = {one.removeprefix(ENV_PREFIX): have[one] for one in wanted if one.startswith(ENV_PREFIX)}
+    updated = replace(options, **values, env=env | options.env)
+    added = [one for one in updated.list_flags() if one not in given]
+    return replace(updated, recalled=(*options.recalled, *added))
+
+
+def recall_directory_options(path: Path, options: DeployOptions, service: DeployedService) -> DeployOptions:
+    """Return `options` with the earlier flags that apply to a directory, module or image at `path`."""
+    flags, deployed = list(service.origins.flags), service.specification
+    file_kind = "" if not path.is_file() else WASM if path.name.lower().endswith(MODULE_SUFFIX) else CONTAINER
+    file_kind = CONTAINER if options.pulled_image else file_kind
+    if (options.environment or file_kind or deployed.environment) != deployed.environment or (
+        options.command and deployed.environment == STATIC
+    ):
+        flags = [one for one in flags if one not in PROGRAM_SETTINGS]
+    options = recall_options(options, service, flags)
+    if file_kind == WASM and "command" in options.recalled:
+        options = replace(options, command=deployed.command[1:])  # The plan adds the module's name.
+    if options.consistency or options.replicas:
+        options = recall_options(options, service, [VOLUME_PATHS])
+    return options
+
+
+def plan_redeploy(path: Path, options: DeployOptions, service: DeployedService | None) -> DeployPlan:
+    """Return a plan like `plan_deploy`, with the earlier flags of `service` if it exists.
+
+    If the service's origins are unknown, its command and environment stay unless the options or colla.toml
+    specify others, because they may have come from flags.
+    """
+    if service is None:
+        return plan_deploy(path, options)
+    options, deployed = recall_directory_options(path, options, service), service.specification
+    if (
+        service.origins.source == FILES
+        or deployed.containers
+        or options.pulled_image
+        or not path.is_dir()
+        or any(one in (*options.list_flags(), *options.unset) for one in PROGRAM_SETTINGS)
+    ):
+        return plan_deploy(path, options)
+    try:
+        plan = plan_deploy(path, options)
+    except CollaError as error:
+        if error.code not in ("not_recognized", "ambiguous"):
+            raise
+    else:
+        found = plan.specification
+        is_same = (found.environment, found.command) == (deployed.environment, deployed.command)
+        if is_same or any(one not in plan.defaults for one in PROGRAM_SETTINGS):
+            return plan
+    return plan_deploy(path, recall_options(options, service, list(PROGRAM_SETTINGS)))
+
+
+def recall_compose_inputs(
+    inputs: ComposeInputs, service: DeployedService, secrets: dict[str, str | None]
+) -> ComposeInputs:
+    """Return `inputs` with the earlier flags, the specification and the stored secrets of `service`.
+
+    Args:
+        secrets: The service's secrets. A value is None if this node cannot decrypt it.
+    """
+    options, origins = inputs.options, service.origins
+    # The value of a variable is stored as a secret, which must go when the variable is unset or emptied.
+    emptied = [one.removeprefix(ENV_PREFIX) for one in options.unset if one.startswith(ENV_PREFIX)]
+    emptied += [name for name, value in options.env.items() if not value]
+    removed = [to_secret_name(one) for name in emptied for one in (name, f"GIVEN_{name}")]
+    unset = (*options.unset, *(SECRET_PREFIX + one for one in removed if one in secrets))
+    flags = [one for one in origins.flags if one not in unset]
+    if origins.source != FILES and inputs.from_catalog:
+        # A catalog cannot request these, so the user did.
+        flags += [
+            one for one in ("public", "domains", "internet") if list_settings(service.specification)[one]
+        ]
+    paths = [one for one in flags if one not in (*PROGRAM_SETTINGS, VOLUME_PATHS)]
+    return replace(
+        inputs,
+        options=recall_options(replace(options, unset=unset), service, paths),
+        previous=service.specification,
+        previous_origins=replace(origins, flags=tuple(flags)),
+        stored_secrets={name: value for name, value in secrets.items() if SECRET_PREFIX + name not in unset},
+    )

@@ -1,0 +1,99 @@
+"""The starter apps: recipes that ship with colla and run without a container engine (decision 0099).
+
+A recipe is an ordinary project in `colla/recipes/NAME`, with a `colla.toml` and a `requirements.lock`. Its
+`app.toml` and `icon.svg` describe it in the app catalog. Each secret that its `colla.toml` requires is
+generated when it is installed.
+
+Invariant: a starter app believes the user header that its recipe names. No option, whether given now or kept
+from an earlier deploy, may rename that header or make the app public.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import secrets
+from collections.abc import Collection
+from pathlib import Path
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from colla.model.errors import CollaError
+from colla.model.manifest import EXCLUDED_NAMES
+from colla.project.deploy_plan import DeployOptions, DeployPlan
+from colla.project.redeploy import DeployedService, plan_redeploy
+
+RECIPES_DIRECTORY: Final = Path(__file__).parents[1] / "recipes"
+ABOUT_NAME: Final = "app.toml"
+ICON_NAME: Final = "icon.svg"
+RECIPE_SETTINGS: Final = ("command", "environment", "healthcheck.path", "public", "user_header")
+"""The settings that always come from the recipe, even if the service that it replaces had flags for them."""
+
+
+class StarterRecipe(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The content of a recipe's `app.toml`.
+
+    Attributes:
+        revision: Grows with each change, so that an older version of colla never offers a downgrade.
+        requirements: The packages from which `tools/lock_recipes.py` resolves the lock file.
+        usage: A sentence or two on how to begin, which is shown after the installation.
+    """
+
+    revision: int
+    slogan: str
+    documentation: str
+    category: str
+    tags: tuple[str, ...]
+    requirements: tuple[str, ...]
+    usage: str
+
+
+def get_recipe_directory(name: str) -> Path:
+    """Return the directory of the recipe for the starter app `name`."""
+    return RECIPES_DIRECTORY / name
+
+
+def read_recipes() -> dict[str, StarterRecipe]:
+    """Return the descriptions of all starter apps, by name."""
+    return {
+        path.parent.name: msgspec.toml.decode(path.read_bytes(), type=StarterRecipe)
+        for path in sorted(RECIPES_DIRECTORY.glob(f"*/{ABOUT_NAME}"))
+    }
+
+
+def hash_recipe(name: str) -> str:
+    """Return the hexadecimal SHA-256 of the files that decide how the starter app `name` runs."""
+    directory, files = get_recipe_directory(name), {}
+    for path in directory.rglob("*"):
+        relative = path.relative_to(directory)
+        if path.is_file() and not {ABOUT_NAME, ICON_NAME, *EXCLUDED_NAMES}.intersection(relative.parts):
+            files[relative.as_posix()] = path.read_bytes()
+    return hashlib.sha256(msgspec.msgpack.encode(files, order="sorted")).hexdigest()
+
+
+def plan_starter_app(name: str, options: DeployOptions, service: DeployedService | None) -> DeployPlan:
+    """Return the plan that installs the starter app `name`, without downloading anything.
+
+    Args:
+        service: The service that it updates, or None for a new one. Its earlier flags stay, and the update
+            has a release phase.
+    Raises:
+        CollaError: `bad_option` if `options` would weaken the app's sign-in, or an error of `plan_deploy`.
+    """
+    if options.public or options.user_header:
+        raise CollaError(
+            "bad_option",
+            f"The starter app {name} signs people in through colla, so it can have neither --public nor "
+            "--user-header.",
+            "To let someone outside the group use it, run `colla token create NAME`.",
+        )
+    earlier = [one for one in RECIPE_SETTINGS if service and one in service.origins.flags]
+    options = replace(options, unset=(*options.unset, *earlier))
+    plan = plan_redeploy(get_recipe_directory(name), options, service)
+    return replace(plan, description="a starter app", guarded=service is not None)
+
+
+def generate_secrets(plan: DeployPlan, present: Collection[str]) -> dict[str, str]:
+    """Return random values for the secrets that a starter app requires and that are not among `present`."""
+    return {name: secrets.token_urlsafe(40) for name in plan.specification.secrets if name not in present}

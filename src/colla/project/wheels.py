@@ -1,0 +1,670 @@
+"""Downloads a service's Python packages as wheels at deploy time, so that executors need no package index.
+
+uv resolves the project's requirements once per target platform, to wheels where possible. Source-only
+packages are built locally if the caller allows their code to run. A project that lists no requirements gets
+the packages of its virtual environment.
+
+Each wheel is downloaded once and verified against its SHA-256. If the project's own file pins hashes, only
+those are accepted.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import importlib.metadata
+import json
+import os
+import platform
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+import tomllib
+import urllib.error
+import urllib.parse
+import urllib.request
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from colla.host.uv_program import UV_HINT, find_uv
+from colla.model.errors import CollaError
+from colla.model.node_platform import NodePlatform
+from colla.model.wheelhouse import DIRECTORY, WHEELS_MAX, LockedWheel, WheelTarget, read_lock, write_lock
+from colla.project.build import copy_project_files
+from colla.project.grants import BUILD, request_build, require_grants
+from colla.project.requirement_sources import (
+    BUILD_BLOCKER,
+    make_resolver_environment,
+    request_package,
+    request_settings,
+    request_sources,
+    to_local_path,
+)
+
+REQUIREMENT_FILES: Final = ("uv.lock", "requirements.lock", "requirements.txt", "pyproject.toml")
+"""The files that list a project's packages, the most precise first."""
+WHEELHOUSE_BYTES_MAX: Final = 2 << 30
+BLOCK_BYTES: Final = 1 << 20
+RESOLVE_TIMEOUT_S: Final = 300.0
+DOWNLOAD_TIMEOUT_S: Final = 60.0
+"""How long a package index may stay silent during a download."""
+TARGETS_MAX: Final = 24
+PINS_NAME: Final = "pins.txt"
+LATEST_PATCH: Final = 99
+"""Stands for the latest patch release of a Python version, whose number is not known here."""
+REPRODUCIBLE_BUILD_ENV: Final = {"SOURCE_DATE_EPOCH": "315532800"}
+"""Fixes the timestamps in a built wheel at 1980, so that building it again does not change the service."""
+UV_PLATFORMS: Final = {
+    "linux-x86_64": "x86_64-manylinux_2_28",
+    "linux-aarch64": "aarch64-manylinux_2_28",
+    "darwin-aarch64": "aarch64-apple-darwin",
+    "darwin-x86_64": "x86_64-apple-darwin",
+}
+"""uv's name for each platform. glibc 2.28 is the oldest C library that colla itself supports."""
+RESOLVE_HINT: Final = (
+    "Check the package names and versions. To target other Python versions, set `[python]` in colla.toml."
+)
+BUILD_HINT: Final = (
+    "Install the package's build dependencies (a compiler, headers), or choose a version that has a wheel."
+)
+_NEEDS_BUILD: Final = re.compile(
+    rf"(?i)building .{{0,200}}disabled|no usable wheels|--no-build|{BUILD_BLOCKER}"
+)
+_VERSION: Final = re.compile(r"3\.\d{1,2}(\.\d{1,3})?")
+_HASH: Final = re.compile(r"--hash[= ]sha256:([0-9a-f]{64})")
+
+ProgressCallback = Callable[[str], None]
+
+
+class PythonSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The `[python]` section of colla.toml: the Python versions and platforms to bundle packages for.
+
+    Examples are `3.12` or `3.12.4`, and `linux-aarch64`. Both default to those of the group's nodes.
+    """
+
+    versions: tuple[str, ...] = ()
+    platforms: tuple[str, ...] = ()
+
+
+class PackageRequirements(msgspec.Struct, frozen=True):
+    """The Python packages to bundle with a service.
+
+    Attributes:
+        source: The file or virtual environment that lists the packages. May be empty.
+        targets: The Python versions and platforms to bundle them for.
+        extra_packages: The packages that colla adds, such as a WSGI server.
+        may_build: Whether source-only packages may be built locally, if the user grants that.
+        grants: The names of the project's requests that the user has granted.
+        settings: The user's choice of targets. What it leaves open follows the group's nodes.
+        optional_targets: Further targets, which are left out with a remark if a package has no wheel.
+    """
+
+    source: str
+    targets: tuple[WheelTarget, ...]
+    extra_packages: tuple[str, ...] = ()
+    may_build: bool = False
+    grants: tuple[str, ...] = ()
+    settings: PythonSettings = PythonSettings()
+    optional_targets: tuple[WheelTarget, ...] = ()
+
+    def for_group(self, group: Sequence[NodePlatform]) -> PackageRequirements:
+        """Return the requirements with targets for the nodes in `group`, where `settings` leaves them open.
+
+        The first of `group` takes the place of this machine, and the others become optional targets.
+        """
+        versions, platforms = self.settings.versions, self.settings.platforms
+        per_node = [
+            _list_targets(PythonSettings(versions or (one.python,), platforms or (one.name,)))
+            for one in group
+        ]
+        if not per_node:
+            return self
+        targets = tuple(per_node[0])
+        more = dict.fromkeys(one for found in per_node[1:] for one in found if one not in targets)
+        return msgspec.structs.replace(self, targets=targets, optional_targets=tuple(more))
+
+
+class _LockedFile(msgspec.Struct, frozen=True):
+    hashes: dict[str, str] = {}
+    url: str = ""
+    path: str = ""
+    subdirectory: str = ""
+    commit: str = msgspec.field(default="", name="commit-id")
+
+
+class _LockedPackage(msgspec.Struct, frozen=True):
+    name: str
+    version: str = ""
+    wheels: tuple[_LockedFile, ...] = ()
+    sdist: _LockedFile | None = None
+    archive: _LockedFile | None = None
+    directory: _LockedFile | None = None
+    vcs: _LockedFile | None = None
+
+
+class _PyLock(msgspec.Struct, frozen=True):
+    """The part of a `pylock.toml` (PEP 751) that colla uses."""
+
+    packages: tuple[_LockedPackage, ...] = ()
+
+
+def find_package_requirements(
+    directory: Path,
+    top_level: frozenset[str],
+    settings: PythonSettings,
+    framework: str = "",
+    server: str = "",
+) -> PackageRequirements | None:
+    """Find where a Python project lists its packages, and for which platforms they must be downloaded.
+
+    The list is a lock file, requirements.txt or pyproject.toml, or else a virtual environment. The result is
+    None if the project needs no packages or already includes its own directory of wheels.
+
+    Args:
+        top_level: The names of the entries in `directory`.
+        settings: The `[python]` section of colla.toml.
+        framework: A package that the program is known to import. If set, a missing list is an error.
+        server: A server package that the start command needs, such as gunicorn, which is added.
+
+    Raises:
+        CollaError: `bad_colla_toml` for an unknown platform, `unreadable` or `packages_missing`.
+    """
+    if DIRECTORY in top_level:
+        return None
+    named = (
+        source for source in REQUIREMENT_FILES if source in top_level and _lists_packages(directory / source)
+    )
+    source = next(named, "") or _find_virtualenv(directory, framework)
+    if framework and not source:
+        raise CollaError(
+            "packages_missing",
+            f"The project uses {framework}, but has no requirements.txt or .venv that lists its packages.",
+            "In an environment where it runs, execute: python3 -m pip freeze > requirements.txt",
+        )
+    if not source and not server:
+        return None
+    return PackageRequirements(
+        source, tuple(_list_targets(settings)), (server,) if server else (), settings=settings
+    )
+
+
+def _find_virtualenv(directory: Path, framework: str) -> str:
+    """Return the project's virtual environment, or else an active or adjacent one that has the framework."""
+    for config in sorted(directory.glob("*/pyvenv.cfg")):
+        if _list_installed(config.parent, directory).keys() - {"setuptools"}:
+            return config.parent.name
+    outside = (os.environ.get("VIRTUAL_ENV", sys.prefix), "../.venv", "../venv", "../env")
+    others = (name for name in outside if framework and name != sys.prefix)
+    return next((name for name in others if framework in _list_installed(directory / name, directory)), "")
+
+
+def _list_installed(environment: Path, directory: Path) -> dict[str, str]:
+    """Return a virtual environment's packages as name -> requirements.txt line, without running its code."""
+    found = {}
+    for path in sorted(environment.glob("lib/*/site-packages/*.dist-info")):
+        package = importlib.metadata.PathDistribution(path)
+        name, _, version = path.stem.lower().rpartition("-")
+        origin = json.loads(package.read_text("direct_url.json") or "{}")
+        url = origin.get("url", "")
+        if vcs := origin.get("vcs_info"):
+            url = f"{vcs['vcs']}+{url}@{vcs['commit_id']}"
+        if "subdirectory" in origin:
+            url += f"#subdirectory={origin['subdirectory']}"
+        if name not in ("pip", "uv", "wheel", "pkg_resources") and url != directory.resolve().as_uri():
+            found[name] = f"{name} @ {url}" if url else f"{name}=={version}"
+    return found
+
+
+def _lists_packages(path: Path) -> bool:
+    try:
+        text = path.read_text("utf-8", "replace")
+        if path.name == "uv.lock":
+            return (path.parent / "pyproject.toml").is_file()
+        if path.name == "pyproject.toml":
+            return bool(tomllib.loads(text).get("project", {}).get("dependencies"))
+    except OSError as error:
+        raise CollaError(
+            "unreadable", f"{path} cannot be read: {error.strerror}.", "Check its permissions."
+        ) from None
+    except tomllib.TOMLDecodeError as error:
+        raise CollaError("unreadable", f"{path} is invalid: {error}.", "Correct that line.") from None
+    return any(line.partition("#")[0].strip() for line in text.splitlines())
+
+
+def _local_target() -> WheelTarget:
+    return WheelTarget.from_platform(sys.version_info[:2], sys.platform, platform.machine())
+
+
+def _list_targets(settings: PythonSettings) -> Iterator[WheelTarget]:
+    local = _local_target()
+    if local.system != "linux":  # Only Linux nodes run programs.
+        local = msgspec.structs.replace(local, system="linux")
+    for version in dict.fromkeys(settings.versions or (local.python,)):
+        for name in dict.fromkeys(settings.platforms or (local.platform,)):
+            if not _VERSION.fullmatch(version) or name not in UV_PLATFORMS:
+                raise CollaError(
+                    "bad_colla_toml",
+                    f"No packages can be bundled for Python {version} on {name}.",
+                    f"Write versions like 3.12 or 3.12.4. The platforms are {', '.join(UV_PLATFORMS)}.",
+                )
+            yield WheelTarget(version, *name.split("-", 1))
+
+
+def bundle_wheels_for_group(
+    directory: Path,
+    requirements: PackageRequirements,
+    destination: Path,
+    report: ProgressCallback,
+    group: Sequence[NodePlatform],
+) -> str:
+    """Call `bundle_wheels` for the platforms in `group`. The packages must exist for at least one.
+
+    Raises:
+        CollaError: As `bundle_wheels`. If they exist for none, it is the error for the first platform.
+    """
+    failures = []
+    for first in range(len(group) or 1):
+        attempt = requirements.for_group([*group[first:], *group[:first]])
+        try:
+            return bundle_wheels(directory, attempt, destination, report)
+        except CollaError as error:
+            if error.code != "packages_missing" or not attempt.optional_targets:
+                raise
+            failures.append(error)
+        shutil.rmtree(destination / DIRECTORY, ignore_errors=True)
+    raise failures[0]
+
+
+def bundle_wheels(
+    directory: Path, requirements: PackageRequirements, destination: Path, report: ProgressCallback
+) -> str:
+    """Copy the project in `directory` to `destination`, and download its Python packages there as wheels.
+
+    The nodes that run the service then need no package index. uv resolves the packages once for each
+    requested Python version and platform.
+
+    Args:
+        report: Receives progress messages.
+
+    Returns:
+        A sentence for the user that summarizes what was bundled.
+
+    Raises:
+        CollaError: `uv_missing`, `packages_missing` (with uv's message), `fetch_failed`,
+            `packages_too_large` or `grant_required`.
+    """
+    uv = find_uv()
+    if uv is None:
+        raise CollaError("uv_missing", "The project needs Python packages, but uv is not installed.", UV_HINT)
+    if len(requirements.targets) > TARGETS_MAX:
+        raise CollaError(
+            "bad_colla_toml",
+            f"At most {TARGETS_MAX} combinations of Python version and platform are allowed.",
+            "List fewer `versions` or `platforms` under [python] in colla.toml.",
+        )
+    directory = directory.resolve()  # uv runs in this directory, so the path must be absolute.
+    if not any(destination.iterdir()):  # An earlier attempt has copied the project already.
+        copy_project_files(directory, destination)
+    require_grants("", request_settings(directory), requirements.grants)
+    wheelhouse = destination / DIRECTORY
+    wheelhouse.mkdir()
+    fetched: dict[str, int] = {}
+    with tempfile.TemporaryDirectory(prefix="colla-resolve-") as temporary:
+        source, hashes = _source(uv, directory, requirements.source, Path(temporary))
+        require_grants("", request_sources(directory, source, requirements.grants), requirements.grants)
+
+        def bundle_for(target: WheelTarget, requirements: PackageRequirements = requirements) -> str:
+            report(f"resolving {requirements.source} for {target}")
+            wheels = []
+            _pin_versions(wheelhouse, requirements, target, Path(temporary) / PINS_NAME)
+            for package in _resolve(uv, directory, source, requirements, target, Path(temporary)).packages:
+                _check_grants(package, requirements, directory, Path(temporary))
+                allowed = _list_allowed_hashes(package, requirements, source, hashes)
+                if not package.wheels and requirements.may_build:
+                    report(f"building {package.name}")
+                    package, allowed = (
+                        _build(uv, package, allowed, target.without_patch, directory, Path(temporary)),
+                        frozenset(),
+                    )
+                wheels.append(_fetch(package, allowed, wheelhouse, fetched, report))
+            return write_lock(wheels)
+
+        remarks = [_write_locks(target, bundle_for, wheelhouse) for target in requirements.targets]
+        # The user is not asked for a further grant only for the sake of an optional target.
+        optional = msgspec.structs.replace(
+            requirements, may_build=requirements.may_build and BUILD in requirements.grants
+        )
+        for target in requirements.optional_targets:
+            remarks.append(
+                _write_optional_locks(target, partial(bundle_for, requirements=optional), wheelhouse, fetched)
+            )
+    bundled = (*requirements.targets, *requirements.optional_targets)
+    where = ", ".join(str(one) for one in bundled if (wheelhouse / one.without_patch.lock).exists())
+    origin = f" from {requirements.source}" if requirements.source else ""
+    megabytes = sum(fetched.values()) / 1e6
+    summary = f"Bundled {len(fetched)} Python packages ({megabytes:.1f} MB){origin} for {where}."
+    return summary + "".join(dict.fromkeys(remarks))
+
+
+def _list_allowed_hashes(
+    package: _LockedPackage, requirements: PackageRequirements, source: Path, hashes: frozenset[str]
+) -> frozenset[str]:
+    """Return the pinned `hashes`, or none for a package that colla adds and the project's file lacks."""
+    if not hashes or not requirements.extra_packages:
+        return hashes
+    named = re.sub(r"[-_.]+", "[-_.]+", package.name)
+    return hashes if re.search(rf"(?im)^{named}\b", source.read_text("utf-8", "replace")) else frozenset()
+
+
+def _pin_versions(
+    wheelhouse: Path, requirements: PackageRequirements, target: WheelTarget, pins: Path
+) -> None:
+    """Write constraints that give an optional target the versions that its Python has on another platform.
+
+    Otherwise uv would fall back to an old release that has a wheel, and a failover would change the code.
+    """
+    same = [one for one in requirements.targets if one.without_patch.python == target.without_patch.python]
+    lines = []
+    if same and target.without_patch not in (one.without_patch for one in same):
+        locks = (msgspec.structs.replace(same[0], python=target.python), same[0].without_patch)
+        lock = next(wheelhouse / one.lock for one in locks if (wheelhouse / one.lock).exists())
+        lines = [f"{wheel.name}=={wheel.version.partition('+')[0]}" for wheel in read_lock(lock.read_text())]
+    pins.write_text("\n".join(lines))
+
+
+def _write_optional_locks(
+    target: WheelTarget, bundle_for: Callable[[WheelTarget], str], wheelhouse: Path, fetched: dict[str, int]
+) -> str:
+    """Write a target's lock files like `_write_locks`, or leave no trace of it and return why."""
+    before = set(wheelhouse.iterdir())
+    try:
+        return _write_locks(target, bundle_for, wheelhouse)
+    except CollaError as error:
+        if error.code not in ("packages_missing", "grant_required"):
+            raise
+        for path in set(wheelhouse.iterdir()) - before:
+            path.unlink()
+            fetched.pop(path.name, None)
+        return f" No packages were bundled for {target}: {error.message}"
+
+
+def _check_grants(
+    package: _LockedPackage, requirements: PackageRequirements, directory: Path, temporary: Path
+) -> None:
+    """Raise `GrantRequiredError` if the package comes from outside the project or has to be built."""
+    grants, requests = requirements.grants, []
+    file = (*package.wheels, package.vcs or package.sdist or package.archive or package.directory)[0]
+    location = to_local_path(file.url or file.path) if file else ""
+    if "://" not in location:
+        # Versions of uv differ on whether a path is relative to the lock file or to the working directory.
+        paths = [
+            base / location for base in (directory, temporary) if location and (base / location).exists()
+        ]
+        requests += [one for path in paths for one in request_package(path, directory, grants)]
+    if not package.wheels and not location.endswith(".whl") and requirements.may_build:
+        requests.append(request_build(f"the build script of the Python package {package.name}"))
+    require_grants("", requests, grants)
+
+
+def _write_locks(target: WheelTarget, bundle_for: Callable[[WheelTarget], str], wheelhouse: Path) -> str:
+    """Write the lock files for a target, and return a remark for the user, or "".
+
+    Requirements can depend on the patch release, and the nodes of a group have different ones. The packages
+    are therefore resolved for the first patch release, and again for the requested or local one.
+
+    Args:
+        bundle_for: Resolves and fetches the packages for a target, and returns the text of its lock file.
+    """
+    first = target.without_patch
+    patch = target.patch or (sys.version_info.micro if first.python == _local_target().python else 0)
+    later = msgspec.structs.replace(first, python=f"{first.python}.{patch or LATEST_PATCH}")
+    try:
+        lock = bundle_for(first)
+    except CollaError as error:
+        if error.code not in ("packages_missing", "grant_required"):
+            raise
+        (wheelhouse / first.lock).write_bytes(bundle_for(later).encode())
+        return f" Nodes with an early patch release of Python {first.python} cannot install them."
+    (wheelhouse / first.lock).write_bytes(lock.encode())
+    if patch and (later_lock := bundle_for(later)) != lock:
+        (wheelhouse / later.lock).write_bytes(later_lock.encode())
+    return ""
+
+
+def _source(uv: str, directory: Path, name: str, temporary: Path) -> tuple[Path, frozenset[str]]:
+    """Return the requirements file for uv and the hashes that it pins. An empty set allows any hash."""
+    path = directory / name
+    if path.is_dir():
+        lines = _list_installed(path, directory).values() if name else ()
+        path = temporary / "installed.txt"
+        path.write_text("\n".join(lines))
+    if name == "uv.lock":
+        path = temporary / "requirements.txt"
+        arguments = ["export", "--frozen", "--no-dev", "--no-emit-project", "--format", "requirements-txt"]
+        _run(
+            [uv, *arguments, "--python", sys.executable, "--quiet", "--output-file", str(path)],
+            directory,
+            f"resolve {name}",
+            env=make_resolver_environment(()),
+        )
+    if path.suffix == ".toml":
+        return path, frozenset()
+    return path, frozenset(_HASH.findall(path.read_text("utf-8", "replace").replace("\\\n", " ")))
+
+
+def _resolve(
+    uv: str,
+    directory: Path,
+    source: Path,
+    requirements: PackageRequirements,
+    target: WheelTarget,
+    temporary: Path,
+) -> _PyLock:
+    lock = temporary / "pylock.toml"
+    lock.unlink(missing_ok=True)
+    command = [
+        uv,
+        "pip",
+        "compile",
+        "--quiet",
+        "--format",
+        "pylock.toml",
+        "--output-file",
+        str(lock),
+    ]
+    # Any interpreter works here. If none is named, uv starts every interpreter on the machine.
+    command += ["--python", sys.executable, "--python-version", target.python]
+    command += ["--python-platform", UV_PLATFORMS[target.platform]]
+    (temporary / "more.txt").write_text("\n".join(requirements.extra_packages))
+    command += [str(source), str(temporary / "more.txt"), "--constraint", str(temporary / PINS_NAME)]
+    what = f"resolve {requirements.source or 'packages'} for {target}"
+    try:
+        _run([*command, "--no-build"], directory, what, env=make_resolver_environment(requirements.grants))
+    except CollaError as error:
+        if not requirements.may_build or not (
+            BUILD in requirements.grants or _NEEDS_BUILD.search(error.message)
+        ):
+            raise
+        require_grants("", [request_build("the build scripts of Python packages")], requirements.grants)
+        _run(command, directory, what)
+    try:
+        return msgspec.toml.decode(lock.read_bytes(), type=_PyLock)
+    except (OSError, msgspec.DecodeError) as error:
+        raise CollaError(
+            "packages_missing", f"The lock file that uv wrote cannot be read: {error}.", UV_HINT
+        ) from None
+
+
+def _run(
+    command: list[str],
+    directory: Path,
+    what: str,
+    hint: str = RESOLVE_HINT,
+    env: Mapping[str, str] = os.environ,
+) -> None:
+    cannot = f"{Path(command[0]).name} cannot {what}"
+    try:
+        done = subprocess.run(
+            command,
+            cwd=directory,
+            env={**REPRODUCIBLE_BUILD_ENV, **env},
+            capture_output=True,
+            text=True,
+            timeout=RESOLVE_TIMEOUT_S,
+            check=False,
+        )
+    except (OSError, subprocess.TimeoutExpired) as error:
+        raise CollaError("packages_missing", f"{cannot}: {error}.", hint) from None
+    if done.returncode != 0:
+        raise CollaError(
+            "packages_missing", f"{cannot}: {' '.join(done.stderr.split())[-600:].rstrip('.')}.", hint
+        )
+
+
+def _build(
+    uv: str,
+    package: _LockedPackage,
+    hashes: frozenset[str],
+    target: WheelTarget,
+    directory: Path,
+    temporary: Path,
+) -> _LockedPackage:
+    """Build a wheel from the package's source, once for all targets, and return the package with that
+    wheel.
+    """
+    work_directory = temporary / f"{package.name}-{package.version}"
+    if not work_directory.exists():
+        work_directory.mkdir()
+        source = _fetch_source(package, hashes, directory, work_directory)
+        if source.suffix != ".whl":
+            command = [
+                uv,
+                "build",
+                "--wheel",
+                "--python",
+                sys.executable,
+                "--out-dir",
+                str(work_directory),
+                str(source),
+            ]
+            _run(command, directory, f"build {package.name}", BUILD_HINT)
+    wheel = next(work_directory.glob("*.whl"))
+    if not wheel.name.endswith("-none-any.whl") and target != _local_target():
+        message = (
+            f"{package.name} has no wheel for {target}, and this machine can only compile it for "
+            f"{_local_target()}."
+        )
+        raise CollaError(
+            "packages_missing",
+            message,
+            "Deploy from a machine of that platform, or change `[python]` in colla.toml.",
+        )
+    made = _LockedFile({"sha256": hashlib.sha256(wheel.read_bytes()).hexdigest()}, wheel.as_uri())
+    return _LockedPackage(package.name, wheel.name.split("-")[1], (made,))
+
+
+def _fetch_source(
+    package: _LockedPackage, hashes: frozenset[str], directory: Path, work_directory: Path
+) -> Path:
+    """Fetch the package's source if necessary, and return the local archive or directory."""
+    if package.vcs is not None:
+        _run(
+            ["git", "clone", "--quiet", "--", package.vcs.url, "source"],
+            work_directory,
+            f"fetch {package.name}",
+        )
+        _run(
+            ["git", "checkout", "--quiet", package.vcs.commit],
+            work_directory / "source",
+            f"fetch {package.name}",
+        )
+        return work_directory / "source" / package.vcs.subdirectory
+    one = package.sdist or package.archive or package.directory or _LockedFile()
+    # Versions of uv differ on whether a path is relative to the lock file or to the working directory.
+    path = next(
+        (base / one.path for base in (directory, work_directory.parent) if (base / one.path).exists()),
+        directory,
+    )
+    if package.directory is not None:
+        return path
+    url, expected = one.url or path.resolve().as_uri(), one.hashes.get("sha256", "")
+    if hashes and expected not in hashes:
+        raise CollaError(
+            "packages_missing",
+            f"The source of {package.name} does not match the hashes that the project pins.",
+            "Check where the package comes from. If the change is expected, update the pinned hashes.",
+        )
+    archive = work_directory / urllib.parse.unquote(urllib.parse.urlparse(url).path).rpartition("/")[2]
+    _download(url, archive, expected, WHEELHOUSE_BYTES_MAX)
+    return archive
+
+
+def _fetch(
+    package: _LockedPackage,
+    hashes: frozenset[str],
+    wheelhouse: Path,
+    fetched: dict[str, int],
+    report: ProgressCallback,
+) -> LockedWheel:
+    """Download a package's wheel into the wheelhouse, unless `fetched` (file name -> bytes) already
+    has it.
+    """
+    what = f"{package.name} {package.version}".strip()
+    if not package.wheels or not package.version:
+        raise CollaError(
+            "packages_missing",
+            f"There is no wheel of {what}.",
+            "Use `colla deploy PATH`, which can build one.",
+        )
+    one = package.wheels[0]
+    expected = one.hashes.get("sha256", "")
+    if not expected or (hashes and expected not in hashes):
+        raise CollaError(
+            "packages_missing",
+            f"The wheel of {what} does not match the hashes that the project pins.",
+            "Check where the package comes from. If the change is expected, update the pinned hashes.",
+        )
+    url = one.url or (wheelhouse.parent / one.path).resolve().as_uri()
+    name = urllib.parse.unquote(urllib.parse.urlparse(url).path).rpartition("/")[2]
+    locked = LockedWheel(package.name, package.version, expected, name)
+    if name not in fetched:
+        if len(fetched) >= WHEELS_MAX:
+            raise CollaError(
+                "packages_too_large",
+                f"A service can bundle at most {WHEELS_MAX} packages.",
+                "Use fewer packages, or deploy a container image.",
+            )
+        report(f"fetching {what}")
+        fetched[name] = _download(
+            url, wheelhouse / name, expected, WHEELHOUSE_BYTES_MAX - sum(fetched.values())
+        )
+    return locked
+
+
+def _download(url: str, path: Path, expected: str, bytes_max: int) -> int:
+    """Download `url` to `path`, verify its SHA-256, and return its size in bytes. Raises `CollaError`."""
+    shown = url.rpartition("/")[2]
+    hasher, size = hashlib.sha256(), 0
+    try:
+        # The URL comes from the user's own package index, and may be http(s) or a local file.
+        with urllib.request.urlopen(url, timeout=DOWNLOAD_TIMEOUT_S) as response, path.open("wb") as file:
+            while block := response.read(BLOCK_BYTES):
+                size += len(block)
+                if size > bytes_max:
+                    raise CollaError(
+                        "packages_too_large",
+                        f"The packages exceed {WHEELHOUSE_BYTES_MAX} bytes.",
+                        "Use fewer or smaller packages, or deploy a container image.",
+                    )
+                hasher.update(block)
+                file.write(block)
+    except (OSError, urllib.error.URLError) as error:
+        raise CollaError("fetch_failed", f"{shown} could not be fetched: {error}.", "Try again.") from None
+    if expected and hasher.hexdigest() != expected:
+        raise CollaError("fetch_failed", f"{shown} does not match its SHA-256 hash.", "Try again.")
+    return size
