@@ -90,7 +90,7 @@ def pytest_configure(config: pytest.Config) -> None:
     for marker in MARKERS:
         config.addinivalue_line("markers", marker)
     if os.environ.get("COLLA_REQUIRE_PARTITION") and not hasattr(config, "workerinput"):
-        config.pluginmanager.register(PartitionSkipCheck(config.getoption("lf", False)), "partition-skips")
+        config.pluginmanager.register(PartitionSkipCheck(), "partition-skips")
     if config.getoption("--part") and not hasattr(config, "workerinput"):
         config.pluginmanager.register(UnexpectedSkipCheck(), "unexpected-skips")
 
@@ -202,9 +202,7 @@ def why_no_routers() -> str:
 class PartitionSkipCheck:
     """A plugin that fails the run if partition tests were skipped. It runs in the xdist controller."""
 
-    def __init__(self, is_rerun: bool) -> None:
-        self.is_rerun = is_rerun
-        """Whether this run only repeats failed tests, which need not include a partition test."""
+    def __init__(self) -> None:
         self.ran = 0
         self.skipped: list[str] = []
 
@@ -226,7 +224,7 @@ class PartitionSkipCheck:
             return "network namespaces work here, but partition tests were skipped:\n  " + "\n  ".join(
                 self.skipped
             )
-        return "" if self.ran or self.is_rerun else "network namespaces work here, but no partition test ran"
+        return "" if self.ran else "network namespaces work here, but no partition test ran"
 
     @pytest.hookimpl(tryfirst=True)
     def pytest_sessionfinish(self, session: pytest.Session) -> None:

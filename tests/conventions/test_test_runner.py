@@ -127,11 +127,6 @@ def test_ci_fails_when_no_partition_test_ran(project: Path) -> None:
     assert "no partition test ran" in printed and "1 passed" in printed
 
 
-def test_rerun_of_failures_needs_no_partition_test(project: Path) -> None:
-    status, printed = run_tests(project, NIGHTLY, "--tier=all", "--last-failed", COLLA_REQUIRE_PARTITION="1")
-    assert status == 0, printed
-
-
 def test_skipped_tests_are_listed_with_reasons(project: Path) -> None:
     status, printed = run_tests(project, SKIPPED_PARTITION + NIGHTLY, PATH="/nonexistent")
     assert status == 0
@@ -139,11 +134,27 @@ def test_skipped_tests_are_listed_with_reasons(project: Path) -> None:
     assert re.search(r"SKIPPED .*test_long.*--tier nightly", printed)
 
 
-def test_the_readme_names_the_command_that_ci_runs(root: Path) -> None:
-    find = re.search(r"^test_command=\$\((.*)\)$", (root / ".ci" / "run").read_text("utf-8"), re.MULTILINE)
-    assert find is not None
-    found = subprocess.run(["bash", "-c", find[1]], cwd=root, capture_output=True, text=True)
-    assert found.stdout == "make test\n"
+@pytest.mark.parametrize("flaky_target", ["none", "test-extended", "test"])
+def test_ci_runs_both_tiers_and_fails_if_either_fails_once(
+    tmp_path: Path, root: Path, flaky_target: str
+) -> None:
+    """The fake `make` fails only the first time that it is given the flaky target."""
+    files = {
+        ".ci/run": (root / ".ci/run").read_text("utf-8"),
+        ".ci/common.sh": "TEST_PACKAGES=(); install_packages() { :; }; install_test_internet() { :; }",
+        ".venv/bin/python": "#!/bin/sh",
+        ".pytest_cache/v/cache/lastfailed": '{"test_it.py::test_race": true}',
+        "README.md": (root / "README.md").read_text("utf-8"),
+        "make": f'#!/bin/sh\necho "made $1"; [ "$1" != {flaky_target} ] || ! mkdir failed',
+    }
+    for name, text in files.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(text, "utf-8")
+        (tmp_path / name).chmod(0o755)
+    environment = {"PATH": f"{tmp_path}:{os.environ['PATH']}"}
+    ended = subprocess.run([tmp_path / ".ci/run"], env=environment, capture_output=True, text=True)
+    assert ended.returncode == (0 if flaky_target == "none" else 1), ended.stderr
+    assert re.findall(r"made (test.*)", ended.stdout) == ["test-extended", "test"]
 
 
 def test_each_test_is_in_exactly_one_tier(project: Path) -> None:
