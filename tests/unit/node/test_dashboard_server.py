@@ -20,11 +20,106 @@ from colla.gateway.interface import ResolvedService
 from colla.model.service_settings import SettingChange
 from colla.node.api import ROUTES
 from colla.node.api.routes import ApiCall, ApiRoute, RouteTable
-from colla.node.dashboard.routes import ALLOWED_ROUTES, READ_ONLY_ROUTES
 from colla.node.dashboard.server import STATIC_DIRECTORY, DashboardServer
 from colla.node.ingress.service_access import GatewayListeners
 
 DASHBOARD_HEADERS = {"X-Colla-Dashboard": "1"}
+# Before you add a route to either set, check it against the rules of `DashboardAccess`.
+READ_ROUTES = {
+    "GET status",
+    "GET members",
+    "GET events",
+    "GET domains",
+    "GET fault-tolerance",
+    "GET trash",
+    "GET services/{name}/uptime",
+    "GET services/{name}/why",
+    "GET services/{name}/rollback",
+    "GET services/{name}/volume",
+    "GET services/{name}/jobs",
+}
+WRITE_ROUTES = {
+    # Services
+    "GET stats",
+    "GET services/{name}/logs",
+    "POST services/{name}/activate",
+    "POST services/{name}/deactivate",
+    "POST services/{name}/scale",
+    "POST services/{name}/rollback",
+    "POST services/{name}/restart",
+    "GET services/{name}/release",
+    "POST services/{name}/release/cancel",
+    "POST services/{name}/owner",
+    "POST services/{name}/name",
+    "DELETE services/{name}",
+    # Jobs
+    "POST services/{name}/jobs/{job}",
+    "DELETE services/{name}/jobs/{job}",
+    "POST services/{name}/jobs/{job}/runs",
+    "POST services/{name}/job-failover",
+    # Variables and secrets
+    "GET services/{name}/env",
+    "POST services/{name}/env",
+    "GET services/{name}/secrets",
+    "POST services/{name}/secrets",
+    "POST services/{name}/secret-values",
+    "DELETE services/{name}/secrets/{secret}",
+    # Domains
+    "POST domains",
+    "DELETE domains/{name}",
+    "GET domains/{name}/checks",
+    "DELETE domains/{name}/ports/{port}",
+    "POST hosts",
+    "DELETE hosts/{name}",
+    "DELETE services/{name}/domains/{domain}",
+    # Backups
+    "GET backup-schedules",
+    "POST services/{name}/backup-schedule",
+    "DELETE services/{name}/backup-schedule",
+    "POST services/{name}/backups",
+    "POST backups/list",
+    "POST backups/restore",
+    # Files and messages
+    "GET objects",
+    "DELETE objects",
+    "GET messages",
+    "POST messages",
+    "POST messages/read",
+    # Deploy keys
+    "GET services/{name}/deploy-keys",
+    "POST services/{name}/deploy-keys",
+    "DELETE services/{name}/deploy-keys/{id}",
+    # Volumes
+    "POST services/{name}/snapshots",
+    "POST services/{name}/volume/resize",
+    "POST services/{name}/volume/restore",
+    "POST services/{name}/volume/clone",
+    "POST services/{name}/volume/failover",
+    "DELETE services/{name}/snapshots/{id}",
+    # Members, invites and access tokens
+    "POST members/{name}/role",
+    "DELETE members/{name}",
+    "DELETE nodes/{name}",
+    "GET invites",
+    "POST invites",
+    "DELETE invites/{id}",
+    "POST connect-back",
+    "POST qr",
+    "GET tokens",
+    "POST tokens",
+    "DELETE tokens/{id}",
+    # Alerts
+    "GET alerts",
+    "POST alerts",
+    "POST alerts/{name}/test",
+    "DELETE alerts/{name}",
+    # This node
+    "GET node/events",
+    "GET environments",
+    "POST contribute",
+    "POST leave",
+    "POST upgrade/accept",
+}
 
 
 class EmptyResolver:
@@ -45,7 +140,7 @@ done: list[str] = []
 routes = RouteTable()
 
 
-@routes.delete("invites/{id}")
+@routes.delete("invites/{id}", dashboard="write")
 async def revoke(call: ApiCall[None]) -> types.EmptyResponse:
     """Block until the test lets the request finish."""
     done.append("begun")
@@ -117,11 +212,15 @@ async def test_api_accepts_only_same_origin_requests_to_allowed_routes(ask: Ask)
         assert (await ask(f"/api/{path}", method, headers=DASHBOARD_HEADERS))[0] == 404, path
 
 
-def test_allowed_routes_exist_and_take_no_commands_or_paths() -> None:
+def test_only_the_listed_routes_are_exposed() -> None:
+    exposed = {f"{route.method} {route.path}": route.dashboard for route in ROUTES if route.dashboard}
+    assert exposed == dict.fromkeys(READ_ROUTES, "read") | dict.fromkeys(WRITE_ROUTES, "write")
+
+
+def test_exposed_routes_take_no_commands_or_paths() -> None:
     there = {f"{route.method} {route.path}": route for route in ROUTES}
-    assert set(there) >= ALLOWED_ROUTES
     # The command of a job runs in the sandbox of its service.
-    for name in ALLOWED_ROUTES - {"POST services/{name}/jobs/{job}"}:
+    for name in (READ_ROUTES | WRITE_ROUTES) - {"POST services/{name}/jobs/{job}"}:
         fields = getattr(there[name].request_type, "__struct_fields__", ())
         assert not {"command", "path", "target"}.intersection(fields), name
 
@@ -164,12 +263,12 @@ async def test_a_read_only_session_reaches_only_the_read_only_routes(tmp_path: P
         "GET events?topics=group&subscriber=a",
         "GET services/a/why?advice=1",
     )
-    for name in (*sorted(ALLOWED_ROUTES - READ_ONLY_ROUTES), *own_paths, *queries):
+    for name in (*sorted(WRITE_ROUTES), *own_paths, *queries):
         assert await fetch_status(name) == 403, name
     for name in ("GET status", "GET events?topics=group", "GET services/a/why"):
         assert await fetch_status(name) == 200, name
     for route in ROUTES:
-        if f"{route.method} {route.path}" in READ_ONLY_ROUTES:
+        if route.dashboard == "read":
             assert route.method == "GET" and not route.is_streaming
 
 

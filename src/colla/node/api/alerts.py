@@ -35,14 +35,21 @@ URL_HINT: Final = (
 routes = RouteTable()
 
 
-@routes.get("alerts")
+@routes.get("alerts", dashboard="write")
 async def _list_subscriptions(call: ApiCall[None]) -> tuple[types.AlertSubscriptionInfo, ...]:
     """List the caller's subscriptions to alerts, with their senders and their latest alerts."""
     return tuple(describe_subscription(call.core, one) for one in call.core.subscriptions.list_own())
 
 
 @routes.post(
-    "alerts", "bad_alert_url", "bad_name", "name_taken", "not_found", "too_many_subscriptions", *WRITE_ERRORS
+    "alerts",
+    "bad_alert_url",
+    "bad_name",
+    "name_taken",
+    "not_found",
+    "too_many_subscriptions",
+    *WRITE_ERRORS,
+    dashboard="write",
 )
 async def _add_subscription(call: ApiCall[types.AlertAddRequest]) -> types.AlertSubscriptionInfo:
     """Subscribe a URL to alerts, or change the options of a URL that is subscribed already."""
@@ -65,7 +72,7 @@ async def _add_subscription(call: ApiCall[types.AlertAddRequest]) -> types.Alert
     return _describe_id(call, subscription_id)
 
 
-@routes.delete("alerts/{name}", "not_found", *WRITE_ERRORS)
+@routes.delete("alerts/{name}", "not_found", *WRITE_ERRORS, dashboard="write")
 async def _remove_subscription(call: ApiCall[None]) -> types.AlertSubscriptionInfo:
     """Remove one of the caller's subscriptions."""
     removed = describe_subscription(call.core, call.core.subscriptions.require_own(call.path["name"]))
@@ -73,7 +80,7 @@ async def _remove_subscription(call: ApiCall[None]) -> types.AlertSubscriptionIn
     return removed
 
 
-@routes.post("alerts/{name}/test", "not_found", "no_sender", *WRITE_ERRORS)
+@routes.post("alerts/{name}/test", "not_found", "no_sender", *WRITE_ERRORS, dashboard="write")
 async def _test_subscription(call: ApiCall[types.AlertTestRequest]) -> types.AlertTestResponse:
     """Send one test message, from the node that would send an alert now or from a given node."""
     core = call.core

@@ -37,13 +37,20 @@ def _make_target(repository: types.BackupRepository) -> BackupTarget:
     return BackupTarget(repository.address, repository.recovery_key, repository.credentials)
 
 
-@routes.get("backup-schedules")
+@routes.get("backup-schedules", dashboard="write")
 async def _list_schedules(call: ApiCall[None]) -> tuple[types.BackupScheduleInfo, ...]:
     """List the backup schedules of the caller's services."""
     return tuple(call.node.backups.list_schedules())
 
 
-@routes.post("services/{name}/backup-schedule", "not_owner", "no_volume", *_RESTIC_ERRORS, *WRITE_ERRORS)
+@routes.post(
+    "services/{name}/backup-schedule",
+    "not_owner",
+    "no_volume",
+    *_RESTIC_ERRORS,
+    *WRITE_ERRORS,
+    dashboard="write",
+)
 async def _enable_backups(call: ApiCall[types.BackupEnableRequest]) -> types.BackupEnableResponse:
     """Schedule backups of a service to a restic repository, which is created if it does not exist."""
     service, backups = call.resolve_service(), call.node.backups
@@ -51,7 +58,7 @@ async def _enable_backups(call: ApiCall[types.BackupEnableRequest]) -> types.Bac
     return types.BackupEnableResponse(backups.describe_schedule(service), plan.target.recovery_key)
 
 
-@routes.delete("services/{name}/backup-schedule", "not_found", "no_backup", *WRITE_ERRORS)
+@routes.delete("services/{name}/backup-schedule", "not_found", "no_backup", *WRITE_ERRORS, dashboard="write")
 async def _disable_backups(call: ApiCall[None]) -> types.BackupScheduleInfo:
     """Stop the backups of a service. The repository is not changed."""
     await call.node.backups.disable(service := call.resolve_service())
@@ -59,7 +66,13 @@ async def _disable_backups(call: ApiCall[None]) -> types.BackupScheduleInfo:
 
 
 @routes.post(
-    "services/{name}/backups", "not_owner", "no_backup", "no_primary", *_RESTIC_ERRORS, *WRITE_ERRORS
+    "services/{name}/backups",
+    "not_owner",
+    "no_backup",
+    "no_primary",
+    *_RESTIC_ERRORS,
+    *WRITE_ERRORS,
+    dashboard="write",
 )
 async def _run_backup(call: ApiCall[None]) -> types.BackupRunResponse:
     """Back up a service now, on this node."""
@@ -84,7 +97,7 @@ async def _find_backups(
     }
 
 
-@routes.post("backups/list", "no_backup", *_RESTIC_ERRORS)
+@routes.post("backups/list", "no_backup", *_RESTIC_ERRORS, dashboard="write")
 async def _list_backups(call: ApiCall[types.BackupListRequest]) -> tuple[types.BackupInfo, ...]:
     """List the backups in a repository, newest first by sequence number."""
     return tuple((await _find_backups(call, call.body))[1])
@@ -171,6 +184,7 @@ def _adapt_specification(
     *("format_too_new", "format_too_old"),
     *_RESTIC_ERRORS,
     *WRITE_ERRORS,
+    dashboard="write",
 )
 async def _restore_backup(call: ApiCall[types.BackupRestoreRequest]) -> types.BackupRestoreResponse:
     """Create and start a service from a backup, with its program, settings, secrets and volume."""

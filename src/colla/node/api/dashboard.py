@@ -21,7 +21,7 @@ async def _create_login_link(call: ApiCall[None]) -> types.LoginLinkResponse:
     return types.LoginLinkResponse("", call.node.gateway.create_login_link(), not can_identify_peers())
 
 
-@routes.post("qr", "too_long")
+@routes.post("qr", "too_long", dashboard="write")
 async def _render_qr_code(call: ApiCall[types.QrCodeRequest]) -> types.QrCodeResponse:
     """Render text as a QR code in the form of an SVG path."""
     # Imported here because the import is slow and nothing else needs it.
@@ -39,7 +39,7 @@ async def _render_qr_code(call: ApiCall[types.QrCodeRequest]) -> types.QrCodeRes
     return types.QrCodeResponse(len(rows), path)
 
 
-@routes.get("services/{name}/rollback", "not_found")
+@routes.get("services/{name}/rollback", "not_found", dashboard="read")
 async def _preview_rollback(call: ApiCall[None]) -> RollbackPreview:
     """Get the version that a rollback would restore, and the settings that it would change."""
     catalog, service = call.core.catalog, call.resolve_service()

@@ -63,7 +63,7 @@ def _describe_keys(call: ApiCall[Any]) -> dict[bytes, DeployKeyInfo]:
     }
 
 
-@routes.get("services/{name}/deploy-keys", "not_found")
+@routes.get("services/{name}/deploy-keys", "not_found", dashboard="write")
 async def _list_deploy_keys(call: ApiCall[None]) -> tuple[DeployKeyInfo, ...]:
     """List the deploy keys that the current owner of a service has created, oldest first."""
     return tuple(_describe_keys(call).values())
@@ -73,6 +73,7 @@ async def _list_deploy_keys(call: ApiCall[None]) -> tuple[DeployKeyInfo, ...]:
     "services/{name}/deploy-keys",
     *("not_found", "not_owner", "guest", "bad_name", "bad_gateway", "name_taken", "too_many_keys"),
     *WRITE_ERRORS,
+    dashboard="write",
 )
 async def _create_deploy_key(call: ApiCall[DeployKeyCreateRequest]) -> DeployKeyCreateResponse:
     """Create a key with which a CI job deploys this service, and no other, without being a member."""
@@ -90,7 +91,9 @@ async def _create_deploy_key(call: ApiCall[DeployKeyCreateRequest]) -> DeployKey
     return DeployKeyCreateResponse(info, text, gateway, written.copies)
 
 
-@routes.delete("services/{name}/deploy-keys/{id}", "not_found", "not_owner", "guest", *WRITE_ERRORS)
+@routes.delete(
+    "services/{name}/deploy-keys/{id}", "not_found", "not_owner", "guest", *WRITE_ERRORS, dashboard="write"
+)
 async def _revoke_deploy_key(call: ApiCall[None]) -> ServiceChangeResponse:
     """Revoke a deploy key, given by its ID or name. The version that it deployed keeps running."""
     service, wanted = call.resolve_service(), call.path["id"]

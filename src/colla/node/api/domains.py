@@ -38,13 +38,13 @@ _CHANGE_ERRORS = ("bad_domain", "not_found", "not_a_member", *WRITE_ERRORS)
 routes = RouteTable()
 
 
-@routes.get("domains")
+@routes.get("domains", dashboard="read")
 async def _list_domains(call: ApiCall[None]) -> tuple[types.DomainInfo, ...]:
     """List the domains that the group serves over HTTPS."""
     return tuple(describe_domain(call.core, one) for one in call.core.domains.list_all())
 
 
-@routes.post("domains", *_CHANGE_ERRORS)
+@routes.post("domains", *_CHANGE_ERRORS, dashboard="write")
 async def _add_domain(call: ApiCall[types.DomainAddRequest]) -> types.DomainChangeResponse:
     """Add a domain, or change the owner, gateways, DNS or certificate authority of an existing one."""
     body, (name,) = call.body, check_domains([call.body.name])
@@ -101,7 +101,7 @@ def _apply_dns_options(
     return replace(settings, dns=DNS_PROVIDER, provider=encrypt_secret(name, provider, secret, holders))
 
 
-@routes.delete("domains/{name}", *_CHANGE_ERRORS)
+@routes.delete("domains/{name}", *_CHANGE_ERRORS, dashboard="write")
 async def _remove_domain(call: ApiCall[None]) -> types.DomainChangeResponse:
     """Remove a domain. Its gateways stop serving it over HTTPS."""
     domain = resolve_domain(call)
@@ -109,7 +109,7 @@ async def _remove_domain(call: ApiCall[None]) -> types.DomainChangeResponse:
     return types.DomainChangeResponse(described, await call.submit(RemoveDomain(domain.name)))
 
 
-@routes.get("domains/{name}/checks", "bad_domain", "not_found")
+@routes.get("domains/{name}/checks", "bad_domain", "not_found", dashboard="write")
 async def _check_domain(call: ApiCall[None]) -> tuple[types.DoctorCheck, ...]:
     """Test a domain's delegation, gateways, records, ports, certificates and services.
 
@@ -118,7 +118,7 @@ async def _check_domain(call: ApiCall[None]) -> tuple[types.DoctorCheck, ...]:
     return tuple(await call.node.https.checker.check(_resolve_host(call, call.path["name"])[1]))
 
 
-@routes.post("hosts", "domain_taken", *_CHANGE_ERRORS)
+@routes.post("hosts", "domain_taken", *_CHANGE_ERRORS, dashboard="write")
 async def _bind_host(call: ApiCall[types.HostBindRequest]) -> types.DomainChangeResponse:
     """Make a host name in one of the group's domains lead to a service."""
     host, domain = _resolve_host(call, call.body.host)
@@ -135,7 +135,7 @@ async def _bind_host(call: ApiCall[types.HostBindRequest]) -> types.DomainChange
     return await change_domain(call, replace(domain, settings=settings))
 
 
-@routes.delete("hosts/{name}", *_CHANGE_ERRORS)
+@routes.delete("hosts/{name}", *_CHANGE_ERRORS, dashboard="write")
 async def _unbind_host(call: ApiCall[None]) -> types.DomainChangeResponse:
     """Undo the binding of a host name to a service."""
     host, domain = _resolve_host(call, call.path["name"])
@@ -170,7 +170,7 @@ async def _publish_port(call: ApiCall[types.PortPublishRequest]) -> types.Domain
     return await change_domain(call, replace(domain, settings=replace(domain.settings, ports=ports)))
 
 
-@routes.delete("domains/{name}/ports/{port}", "bad_option", *_CHANGE_ERRORS)
+@routes.delete("domains/{name}/ports/{port}", "bad_option", *_CHANGE_ERRORS, dashboard="write")
 async def _unpublish_port(call: ApiCall[None]) -> types.DomainChangeResponse:
     """Close a published port, given as `NUMBER-tcp` or `NUMBER-udp`, and end its connections."""
     domain, wanted = resolve_domain(call), _parse_port(call.path["port"].replace("-", "/"))

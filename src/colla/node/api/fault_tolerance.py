@@ -68,7 +68,7 @@ PAUSE_BLOCKERS: Final = ("capacity", "platform", "files", "secrets", "master")
 routes = RouteTable()
 
 
-@routes.get("fault-tolerance")
+@routes.get("fault-tolerance", dashboard="read")
 async def _get_fault_tolerance(call: ApiCall[None]) -> tuple[types.FaultToleranceInfo, ...]:
     """Report for each running service whether it would survive the failure of any one node."""
     return await assess_fault_tolerance(call)

@@ -28,7 +28,7 @@ routes = RouteTable()
 _JOB_WRITE_ERRORS = ("not_found", "not_owner", "guest", "no_effect", *WRITE_ERRORS)
 
 
-@routes.get("services/{name}/jobs", "not_found", "busy")
+@routes.get("services/{name}/jobs", "not_found", "busy", dashboard="read")
 async def _list_jobs(call: ApiCall[None]) -> JobListResponse:
     """List the scheduled jobs of a service, with their latest runs."""
     from colla.node.replicas.jobs.report import describe_jobs
@@ -38,7 +38,9 @@ async def _list_jobs(call: ApiCall[None]) -> JobListResponse:
     return describe_jobs(call.core, call.resolve_service())
 
 
-@routes.post("services/{name}/jobs/{job}", "bad_job", "bad_command", "too_large", *_JOB_WRITE_ERRORS)
+@routes.post(
+    "services/{name}/jobs/{job}", "bad_job", "bad_command", "too_large", *_JOB_WRITE_ERRORS, dashboard="write"
+)
 async def _set_job(call: ApiCall[SetJobRequest]) -> ServiceChangeResponse:
     """Add or replace a scheduled job. Later deploys keep it."""
     from colla.cron import check_schedule
@@ -49,7 +51,7 @@ async def _set_job(call: ApiCall[SetJobRequest]) -> ServiceChangeResponse:
     return _respond(call, service, await call.submit(SetJob(service.id, call.path["job"], job)))
 
 
-@routes.delete("services/{name}/jobs/{job}", *_JOB_WRITE_ERRORS)
+@routes.delete("services/{name}/jobs/{job}", *_JOB_WRITE_ERRORS, dashboard="write")
 async def _remove_job(call: ApiCall[None]) -> ServiceChangeResponse:
     """Remove a scheduled job. A run that is in progress continues."""
     service = _require_job(call)
@@ -68,6 +70,7 @@ async def _remove_job(call: ApiCall[None]) -> ServiceChangeResponse:
         "no_quorum",
         "unreachable",
     ),
+    dashboard="write",
 )
 async def _start_job(call: ApiCall[None]) -> JobStartedResponse:
     """Start a job now, outside its schedule. The response does not wait for the run to end."""
@@ -78,7 +81,7 @@ async def _start_job(call: ApiCall[None]) -> JobStartedResponse:
     return JobStartedResponse(f"{token:013x}", call.core.node_name(node))
 
 
-@routes.post("services/{name}/job-failover", "not_allowed", *_JOB_WRITE_ERRORS)
+@routes.post("services/{name}/job-failover", "not_allowed", *_JOB_WRITE_ERRORS, dashboard="write")
 async def _force_job_failover(call: ApiCall[None]) -> ServiceChangeResponse:
     """Let the jobs continue without the voters that are offline. If those still run, jobs can run twice."""
     service = call.resolve_service()

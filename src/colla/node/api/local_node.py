@@ -127,7 +127,7 @@ async def _run_doctor(call: ApiCall[None]) -> tuple[types.DoctorCheck, ...]:
     )
 
 
-@routes.get("node/events")
+@routes.get("node/events", dashboard="write")
 async def _stream_node_events(call: ApiCall[types.NodeEventsQuery]) -> AsyncIterator[types.NodeEventInfo]:
     """Stream this node's events after a given time, and with `follow` also new events."""
     body = call.body
@@ -144,7 +144,7 @@ async def _as_stream(reports: Sequence[types.NodeEventInfo]) -> AsyncIterator[ty
         yield report
 
 
-@routes.post("contribute", "bad_contribution")
+@routes.post("contribute", "bad_contribution", dashboard="write")
 async def _contribute(call: ApiCall[types.ContributeRequest]) -> types.ContributeResponse:
     """Change the resources that this node contributes. The change takes effect immediately."""
     done = await call.node.contribute(call.body.contribution)
@@ -165,7 +165,7 @@ async def _check_leave(call: ApiCall[None]) -> types.EmptyResponse:
     return types.EmptyResponse()
 
 
-@routes.post("leave", "last_administrator", "last_copy", "canceled")
+@routes.post("leave", "last_administrator", "last_copy", "canceled", dashboard="write")
 async def _leave_group(call: ApiCall[types.LeaveRequest]) -> types.EmptyResponse:
     """Remove this node from the group permanently and stop it."""
     await call.node.leave(skip_drain=call.body.skip_drain, force=call.body.force, operation=call.operation)
@@ -190,7 +190,7 @@ async def _shut_down(call: ApiCall[types.ShutdownRequest]) -> types.EmptyRespons
     return types.EmptyResponse()
 
 
-@routes.get("environments")
+@routes.get("environments", dashboard="write")
 async def _list_environments(call: ApiCall[None]) -> tuple[types.EnvironmentSummary, ...]:
     """List the execution environments that this node contributes or has registered."""
     programs = {program.kind: program.command for program in call.node.settings.current.custom_environments}

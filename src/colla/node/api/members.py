@@ -59,7 +59,7 @@ _REMOVAL_ERRORS = (*_CHANGE_ERRORS, "last_administrator")
 _RENAME_ERRORS = (*_CHANGE_ERRORS, "bad_name", "name_taken", "no_change")
 
 
-@routes.get("status")
+@routes.get("status", dashboard="read")
 async def _get_group_status(call: ApiCall[None]) -> types.GroupStatusResponse:
     """Get an overview of the group: this node, all nodes, services and warnings."""
     services = await list_services(call)
@@ -140,7 +140,7 @@ def _list_service_warnings(services: tuple[types.ServiceInfo, ...], *, alone: bo
     return warnings
 
 
-@routes.get("members")
+@routes.get("members", dashboard="read")
 async def _list_members(call: ApiCall[None]) -> tuple[types.MemberSummary, ...]:
     """List all members."""
     core = call.core
@@ -224,6 +224,7 @@ async def _fetch_installers(call: ApiCall[types.InstallersQuery]) -> types.Insta
     "no_address",
     "bad_external_relay",
     *WRITE_ERRORS,
+    dashboard="write",
 )
 async def _create_invite(call: ApiCall[types.InviteRequest]) -> types.InviteResponse:
     """Create an invite for new members, or for additional nodes of an existing member."""
@@ -265,7 +266,7 @@ def _parse_role(text: str) -> Role:
         raise CollaError("bad_role", f"{text!r} is not a valid role.", f"Valid roles: {roles}.") from None
 
 
-@routes.post("members/{name}/role", *_REMOVAL_ERRORS, "bad_role", "no_change")
+@routes.post("members/{name}/role", *_REMOVAL_ERRORS, "bad_role", "no_change", dashboard="write")
 async def _set_role(call: ApiCall[types.RoleRequest]) -> types.GroupChangeResponse:
     """Set a member's role to administrator, member or guest."""
     return await _submit_group_change(
@@ -281,7 +282,7 @@ async def _rename_member(call: ApiCall[types.RenameRequest]) -> types.GroupChang
     )
 
 
-@routes.delete("members/{name}", *_REMOVAL_ERRORS, "too_long")
+@routes.delete("members/{name}", *_REMOVAL_ERRORS, "too_long", dashboard="write")
 async def _remove_member(call: ApiCall[types.RemoveMemberRequest]) -> types.GroupChangeResponse:
     """Remove a member and all of the member's nodes permanently."""
     member, me = call.resolve_member(call.path["name"]), call.core.context.require_member()
@@ -334,7 +335,7 @@ async def _rename_node(call: ApiCall[types.RenameRequest]) -> types.GroupChangeR
     return await _submit_group_change(call, RenameNode(call.resolve_node(call.path["name"]), call.body.name))
 
 
-@routes.delete("nodes/{name}", *_REMOVAL_ERRORS, "too_long")
+@routes.delete("nodes/{name}", *_REMOVAL_ERRORS, "too_long", dashboard="write")
 async def _remove_node(call: ApiCall[types.ReasonRequest]) -> types.GroupChangeResponse:
     """Remove a node permanently. Its owner remains a member."""
     return await _submit_group_change(
@@ -342,7 +343,7 @@ async def _remove_node(call: ApiCall[types.ReasonRequest]) -> types.GroupChangeR
     )
 
 
-@routes.get("invites")
+@routes.get("invites", dashboard="write")
 async def _list_invites(call: ApiCall[None]) -> tuple[types.InviteInfo, ...]:
     """List all invites."""
     found = [_describe_invite(call, *entry) for entry in call.core.membership.join_tokens()]
@@ -373,7 +374,7 @@ def _describe_invite(
     )
 
 
-@routes.delete("invites/{id}", *_CHANGE_ERRORS, "no_change")
+@routes.delete("invites/{id}", *_CHANGE_ERRORS, "no_change", dashboard="write")
 async def _revoke_invite(call: ApiCall[None]) -> types.GroupChangeResponse:
     """Revoke the invite whose id starts with the given prefix."""
     prefix = call.path["id"].lower()
@@ -399,6 +400,7 @@ async def _revoke_invite(call: ApiCall[None]) -> types.GroupChangeResponse:
     "name_taken",
     "no_change",
     *WRITE_ERRORS,
+    dashboard="write",
 )
 async def _rename_service(call: ApiCall[types.RenameRequest]) -> types.GroupChangeResponse:
     """Rename a service. Its id stays the same."""
@@ -410,7 +412,7 @@ async def _rename_service(call: ApiCall[types.RenameRequest]) -> types.GroupChan
     return types.GroupChangeResponse(written.copies)
 
 
-@routes.post("services/{name}/owner", "not_found", "not_owner", "guest", *WRITE_ERRORS)
+@routes.post("services/{name}/owner", "not_found", "not_owner", "guest", *WRITE_ERRORS, dashboard="write")
 async def _transfer_service(call: ApiCall[types.TransferServiceRequest]) -> types.GroupChangeResponse:
     """Transfer the ownership of a service to the caller or to another member."""
     name = call.body.member

@@ -55,7 +55,14 @@ routes = RouteTable()
 
 
 @routes.post(
-    "messages", "not_found", "bad_usage", "empty_message", "too_large", "too_many_recipients", *WRITE_ERRORS
+    "messages",
+    "not_found",
+    "bad_usage",
+    "empty_message",
+    "too_large",
+    "too_many_recipients",
+    *WRITE_ERRORS,
+    dashboard="write",
 )
 async def _send_message(call: ApiCall[types.SendMessageRequest]) -> types.SendMessageResponse:
     """Send a message to members. Offline recipients receive it when they come back online."""
@@ -72,7 +79,7 @@ async def _send_message(call: ApiCall[types.SendMessageRequest]) -> types.SendMe
     return types.SendMessageResponse(sent.message.hex(), sent.node_count, sent.copies)
 
 
-@routes.get("messages")
+@routes.get("messages", dashboard="write")
 async def _list_messages(call: ApiCall[types.MessagesQuery]) -> types.MessagesResponse:
     """List the local member's received or sent messages, starting after a cursor."""
     body = call.body
@@ -97,7 +104,7 @@ async def _follow_messages(call: ApiCall[types.MessagesQuery]) -> AsyncIterator[
             await asyncio.sleep(EMPTY_POLL_DELAY_S)
 
 
-@routes.post("messages/read", *WRITE_ERRORS)
+@routes.post("messages/read", *WRITE_ERRORS, dashboard="write")
 async def _mark_read(call: ApiCall[types.MarkReadRequest]) -> types.MarkReadResponse:
     """Mark messages as read and send read receipts to their senders."""
     marked: MarkedRead = await call.submit(
@@ -149,7 +156,7 @@ async def _publish_event(call: ApiCall[types.PublishEventRequest]) -> types.Publ
     return types.PublishEventResponse(published.event.hex(), published.copies)
 
 
-@routes.get("events", "bad_subscriber", "busy")
+@routes.get("events", "bad_subscriber", "busy", dashboard="read")
 async def _list_events(call: ApiCall[types.EventsQuery]) -> types.EventsResponse:
     """List group and application events after a cursor, or after a subscriber's stored cursor."""
     page: EventPage = await call.submit(_build_events_request(call.body, call.body.after, 0.0))

@@ -14,7 +14,7 @@ from colla.node.runner import now
 routes = RouteTable()
 
 
-@routes.get("services/{name}/uptime", "not_found")
+@routes.get("services/{name}/uptime", "not_found", dashboard="read")
 async def _get_uptime(call: ApiCall[None]) -> monitoring.UptimeResponse:
     """Get the incidents of a service and its uptime on each of the last 90 days."""
     from colla.node.monitoring.uptime import summarize_timeline
@@ -30,7 +30,7 @@ async def _get_uptime(call: ApiCall[None]) -> monitoring.UptimeResponse:
     return replace(summary, silent_nodes=tuple(sorted(map(call.core.node_name, silent))))
 
 
-@routes.get("stats", "not_found")
+@routes.get("stats", "not_found", dashboard="write")
 async def _get_usage(call: ApiCall[monitoring.StatsQuery]) -> monitoring.StatsResponse:
     """Get the CPU, memory, disk and requests of the online nodes and the services, with their history."""
     from colla.node.monitoring.usage_report import collect_usage

@@ -126,7 +126,7 @@ def connectivity_warning(node: NodeComponents) -> str:
     )
 
 
-@routes.post("connect-back", "bad_connect_back_code", "no_route")
+@routes.post("connect-back", "bad_connect_back_code", "no_route", dashboard="write")
 async def _connect_back(call: ApiCall[types.ConnectBackRequest]) -> types.ConnectBackResponse:
     """Dial the joiner named in a connect-back code until it has joined the group."""
     joiner, addresses = parse_connect_back_code(call.body.code)

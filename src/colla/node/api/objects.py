@@ -87,7 +87,7 @@ async def _get_object(call: ApiCall[types.ObjectGetRequest]) -> types.ObjectGetR
     )
 
 
-@routes.get("objects")
+@routes.get("objects", dashboard="write")
 async def _list_objects(call: ApiCall[types.ObjectListQuery]) -> tuple[types.NamedObjectInfo, ...]:
     """List named objects with their owner, size, number of copies and modification time."""
     body = call.body
@@ -173,7 +173,7 @@ async def _list_versions(call: ApiCall[types.ObjectVersionsQuery]) -> tuple[type
     return tuple(reports)
 
 
-@routes.delete("objects", "not_found", "name_taken", "not_allowed", *WRITE_ERRORS)
+@routes.delete("objects", "not_found", "name_taken", "not_allowed", *WRITE_ERRORS, dashboard="write")
 async def _remove_object(call: ApiCall[types.ObjectRemoveQuery]) -> types.ObjectChangeResponse:
     """Remove a name. The object is garbage-collected when nothing else references it."""
     body = call.body

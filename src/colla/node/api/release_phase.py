@@ -78,13 +78,13 @@ async def _describe_phase(call: ApiCall[Any], after: int) -> ReleasePhaseInfo:
     )
 
 
-@routes.get("services/{name}/release", "not_found")
+@routes.get("services/{name}/release", "not_found", dashboard="write")
 async def _get_release_phase(call: ApiCall[ReleasePhaseQuery]) -> ReleasePhaseInfo:
     """Get the state and the output of the release phase of a service's latest deploy."""
     return await _describe_phase(call, call.body.after)
 
 
-@routes.post("services/{name}/release/cancel", "not_found", "not_owner", *WRITE_ERRORS)
+@routes.post("services/{name}/release/cancel", "not_found", "not_owner", *WRITE_ERRORS, dashboard="write")
 async def _cancel_release_phase(call: ApiCall[None]) -> ReleasePhaseInfo:
     """Fail a pending release phase, so that the service returns to the version before.
 

@@ -26,7 +26,7 @@ import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Final, Generic, Protocol, TypeVar, get_args, get_origin, get_type_hints
+from typing import Any, Final, Generic, Literal, Protocol, TypeVar, get_args, get_origin, get_type_hints
 
 import msgspec
 from aiohttp import web
@@ -76,6 +76,17 @@ B = TypeVar("B")
 A = TypeVar("A")
 H = TypeVar("H", bound=Callable[..., Any])
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
+DashboardAccess = Literal["read", "write"] | None
+"""The permission that a dashboard session needs to call a route. With None, no session may call it.
+
+- `read` admits every session, including a read-only one. Such a route changes nothing and does not stream.
+  The node that answers may belong to another member than the viewer, so the route returns only what every
+  member may know: no secret, log line, message or file. `dashboard/read_only.py` removes the rest.
+- `write` admits only a session that may make changes. It is also for GET routes that return private data.
+
+No route of either kind accepts a command that runs outside a service's sandbox, or changes the upgrade
+policy. The only path on this computer that one accepts is that of a backup repository.
+"""
 
 STATUS_OF_CODE: Final[Mapping[str, int]] = {
     "not_found": 404,
@@ -257,7 +268,8 @@ class ApiRoute(Generic[B, A]):
         summary: The one-line description in the OpenAPI document.
         handler: The function that serves it. An async generator produces a streamed response.
         request_type: The type into which the body or query string is decoded, or None if there is no input.
-        errors: The error codes that are documented for it.
+        errors: The error codes that the OpenAPI document lists for it. They are not enforced.
+        dashboard: Which dashboard sessions may call it.
     """
 
     method: str
@@ -267,6 +279,7 @@ class ApiRoute(Generic[B, A]):
     response_type: type[A]
     request_type: type[B] | None = None
     errors: tuple[str, ...] = ()
+    dashboard: DashboardAccess = None
 
     @property
     def is_streaming(self) -> bool:
@@ -283,31 +296,24 @@ class RouteTable(list[ApiRoute[Any, Any]]):
     """The routes of one API area, registered with decorators such as `@routes.get(path, *errors)`.
 
     The first line of a handler's docstring becomes the route's summary, and its annotations give the request
-    and response types.
+    and response types. The decorators' arguments become the `ApiRoute` attributes of the same names.
     """
 
-    def get(self, path: str, *errors: str) -> Callable[[H], H]:
-        """Return a decorator that adds a function to this table as the handler of GET requests for `path`.
+    def get(self, path: str, *errors: str, dashboard: DashboardAccess = None) -> Callable[[H], H]:
+        """Return a decorator that adds a function as the handler of GET requests for `path`."""
+        return self._make_decorator("GET", path, errors, dashboard)
 
-        `errors` are the error codes to list for the route in the OpenAPI document. They are not enforced.
-        """
-        return self._make_decorator("GET", path, errors)
+    def post(self, path: str, *errors: str, dashboard: DashboardAccess = None) -> Callable[[H], H]:
+        """Return a decorator that adds a function as the handler of POST requests for `path`."""
+        return self._make_decorator("POST", path, errors, dashboard)
 
-    def post(self, path: str, *errors: str) -> Callable[[H], H]:
-        """Return a decorator that adds a function to this table as the handler of POST requests for `path`.
+    def delete(self, path: str, *errors: str, dashboard: DashboardAccess = None) -> Callable[[H], H]:
+        """Return a decorator that adds a function as the handler of DELETE requests for `path`."""
+        return self._make_decorator("DELETE", path, errors, dashboard)
 
-        `errors` are the error codes to list for the route in the OpenAPI document. They are not enforced.
-        """
-        return self._make_decorator("POST", path, errors)
-
-    def delete(self, path: str, *errors: str) -> Callable[[H], H]:
-        """Return a decorator that adds a function to this table as the handler of DELETE requests for `path`.
-
-        `errors` are the error codes to list for the route in the OpenAPI document. They are not enforced.
-        """
-        return self._make_decorator("DELETE", path, errors)
-
-    def _make_decorator(self, method: str, path: str, errors: tuple[str, ...]) -> Callable[[H], H]:
+    def _make_decorator(
+        self, method: str, path: str, errors: tuple[str, ...], dashboard: DashboardAccess
+    ) -> Callable[[H], H]:
         def add(handler: H) -> H:
             hints = get_type_hints(handler)
             (request,), response_type = get_args(hints["call"]), hints["return"]
@@ -315,7 +321,7 @@ class RouteTable(list[ApiRoute[Any, Any]]):
                 (response_type,) = get_args(response_type)
             summary = (handler.__doc__ or "").partition("\n")[0]
             kind = None if request is type(None) else request
-            self.append(ApiRoute(method, path, summary, handler, response_type, kind, errors))
+            self.append(ApiRoute(method, path, summary, handler, response_type, kind, errors, dashboard))
             return handler
 
         return add

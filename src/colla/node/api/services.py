@@ -203,7 +203,7 @@ async def _get_service(call: ApiCall[None]) -> types.ServiceInfo:
     return _describe_service(call.node, call.resolve_service())
 
 
-@routes.get("services/{name}/why", "not_found", "inactive", "timeout")
+@routes.get("services/{name}/why", "not_found", "inactive", "timeout", dashboard="read")
 async def _explain_placement(call: ApiCall[types.WhyQuery]) -> types.WhyResponse:
     """Explain the placement of a service's replicas, including recent failures."""
     service = call.resolve_service()
@@ -365,7 +365,7 @@ async def check_placement(call: ApiContext, body: types.PlacementCheckRequest) -
         )
 
 
-@routes.get("services/{name}/logs", "not_found")
+@routes.get("services/{name}/logs", "not_found", dashboard="write")
 async def _stream_logs(call: ApiCall[types.LogsQuery]) -> AsyncIterator[types.ServiceLogLine]:
     """Stream the logs of all replicas of a service in chronological order."""
     service = call.resolve_service()
@@ -614,26 +614,26 @@ def _merge_volume_spec(
     return msgspec.structs.replace(requested, consistency=consistency, consistency_source=source)
 
 
-@routes.post("services/{name}/activate", "not_allowed", *_SERVICE_WRITE_ERRORS)
+@routes.post("services/{name}/activate", "not_allowed", *_SERVICE_WRITE_ERRORS, dashboard="write")
 async def _activate(call: ApiCall[None]) -> types.ServiceChangeResponse:
     """Activate a service, so that the group keeps its replicas running."""
     return _build_change_response(call, await call.submit(SetActive(call.resolve_service().id, True)))
 
 
-@routes.post("services/{name}/deactivate", *_SERVICE_WRITE_ERRORS)
+@routes.post("services/{name}/deactivate", *_SERVICE_WRITE_ERRORS, dashboard="write")
 async def _deactivate(call: ApiCall[None]) -> types.ServiceChangeResponse:
     """Deactivate a service. Its replicas stop, but the service is not removed."""
     return _build_change_response(call, await call.submit(SetActive(call.resolve_service().id, False)))
 
 
-@routes.post("services/{name}/restart", *_SERVICE_WRITE_ERRORS)
+@routes.post("services/{name}/restart", *_SERVICE_WRITE_ERRORS, dashboard="write")
 async def _restart(call: ApiCall[None]) -> types.ServiceChangeResponse:
     """Replace the replicas one by one, by publishing the same specification as a new version."""
     service = call.resolve_service()
     return _build_change_response(call, await call.submit(ModifyService(service.id, service.specification)))
 
 
-@routes.post("services/{name}/scale", *_SERVICE_WRITE_ERRORS)
+@routes.post("services/{name}/scale", *_SERVICE_WRITE_ERRORS, dashboard="write")
 async def _scale(call: ApiCall[types.ScaleRequest]) -> types.ServiceChangeResponse:
     """Set the number of replicas, or the number of volume replicas of a stateful service."""
     service = call.resolve_service()
@@ -665,7 +665,7 @@ async def _set_runs_on(call: ApiCall[types.RunsOnRequest]) -> types.ServiceChang
     )
 
 
-@routes.delete("services/{name}/domains/{domain}", "bad_domain", *_SERVICE_WRITE_ERRORS)
+@routes.delete("services/{name}/domains/{domain}", "bad_domain", *_SERVICE_WRITE_ERRORS, dashboard="write")
 async def _release_domain(call: ApiCall[None]) -> types.ServiceChangeResponse:
     """Remove a domain from a service, so that another service can take it."""
     service, (domain,) = call.resolve_service(), check_domains([call.path["domain"]])
@@ -679,7 +679,7 @@ async def _release_domain(call: ApiCall[None]) -> types.ServiceChangeResponse:
     return _build_change_response(call, await call.submit(request))
 
 
-@routes.delete("services/{name}", *_SERVICE_WRITE_ERRORS)
+@routes.delete("services/{name}", *_SERVICE_WRITE_ERRORS, dashboard="write")
 async def _remove_service(call: ApiCall[types.RemoveServiceQuery]) -> types.ServiceChangeResponse:
     """Remove a service. A stateful service moves to the trash unless `purge` is set."""
     service = call.resolve_service()
@@ -766,7 +766,7 @@ def _build_specification(body: types.DeployRequest) -> SignedSpecification:
     )
 
 
-@routes.get("services/{name}/secrets", "not_found")
+@routes.get("services/{name}/secrets", "not_found", dashboard="write")
 async def _list_secrets(call: ApiCall[None]) -> tuple[types.SecretInfo, ...]:
     """List the names of the secrets that a service has or requires."""
     service = call.resolve_service()
@@ -776,7 +776,7 @@ async def _list_secrets(call: ApiCall[None]) -> tuple[types.SecretInfo, ...]:
     return tuple(sorted(reports, key=lambda report: report.name))
 
 
-@routes.post("services/{name}/secret-values", "not_found", "not_owner")
+@routes.post("services/{name}/secret-values", "not_found", "not_owner", dashboard="write")
 async def _get_secret_values(call: ApiCall[None]) -> types.SecretValuesResponse:
     """Get the secret values that this node can decrypt. Only the service's owner may do this."""
     core, service = call.core, call.resolve_service()
@@ -796,6 +796,7 @@ async def _get_secret_values(call: ApiCall[None]) -> types.SecretValuesResponse:
     "too_many_secrets",
     "secrets_too_large",
     "not_supported",
+    dashboard="write",
 )
 async def _set_secrets(call: ApiCall[types.SetSecretsRequest]) -> types.ServiceChangeResponse:
     """Set secrets of a service. Its replicas restart with the new values."""
@@ -818,7 +819,7 @@ def _to_secret_texts(values: dict[str, str]) -> tuple[tuple[str, SecretText], ..
     return tuple((name, SecretText(value)) for name, value in sorted(values.items()))
 
 
-@routes.delete("services/{name}/secrets/{secret}", *_SECRET_WRITE_ERRORS)
+@routes.delete("services/{name}/secrets/{secret}", *_SECRET_WRITE_ERRORS, dashboard="write")
 async def _remove_secret(call: ApiCall[None]) -> types.ServiceChangeResponse:
     """Remove a secret of a service. Its replicas restart without it."""
     service = call.resolve_service()

@@ -31,13 +31,15 @@ ID_CHARS_MIN = 6
 routes = RouteTable()
 
 
-@routes.get("tokens")
+@routes.get("tokens", dashboard="write")
 async def _list_tokens(call: ApiCall[None]) -> tuple[types.AccessTokenInfo, ...]:
     """List all access tokens of the group, oldest first."""
     return tuple(_describe_token(call.core, one) for one in call.core.access_tokens.list_all(now()))
 
 
-@routes.post("tokens", "bad_token", "bad_domain", "not_found", "not_a_member", *WRITE_ERRORS)
+@routes.post(
+    "tokens", "bad_token", "bad_domain", "not_found", "not_a_member", *WRITE_ERRORS, dashboard="write"
+)
 async def _create_token(call: ApiCall[types.TokenCreateRequest]) -> types.TokenCreateResponse:
     """Create an access token that lets a phone or a visitor use services on behalf of this member."""
     services = tuple(replace(call, path={"name": name}).resolve_service().id for name in call.body.services)
@@ -76,7 +78,7 @@ def _resolve_operator_domain(call: ApiCall[types.TokenCreateRequest]) -> GroupDo
     return domain
 
 
-@routes.delete("tokens/{id}", "not_found", "bad_token", "not_a_member", *WRITE_ERRORS)
+@routes.delete("tokens/{id}", "not_found", "bad_token", "not_a_member", *WRITE_ERRORS, dashboard="write")
 async def _revoke_token(call: ApiCall[None]) -> types.TokenRevokeResponse:
     """Revoke an access token by id prefix, or one of the caller's own tokens by name."""
     found = _find_token(call.core, call.path["id"])

@@ -31,7 +31,7 @@ async def _get_upgrade(call: ApiCall[None]) -> types.UpgradeStatus:
     return describe_upgrade(call.node)
 
 
-@routes.post("upgrade/accept", "not_found", "upgrades_disabled", "disk_full")
+@routes.post("upgrade/accept", "not_found", "upgrades_disabled", "disk_full", dashboard="write")
 async def _accept_upgrade(call: ApiCall[types.AcceptUpgradeRequest]) -> types.UpgradeStatus:
     """Accept the release that is offered to this node. The node then upgrades and restarts."""
     offer = call.node.upgrader.find_offer()

@@ -14,7 +14,7 @@ from colla.node.api.routes import WRITE_ERRORS, ApiCall, RouteTable
 routes = RouteTable()
 
 
-@routes.get("services/{name}/env", "not_found")
+@routes.get("services/{name}/env", "not_found", dashboard="write")
 async def _list_variables(call: ApiCall[None]) -> tuple[ServiceVariableInfo, ...]:
     """List the environment variables of a service. The values of secrets are not included."""
     from colla.node.api.variable_changes import describe_variables
@@ -26,6 +26,7 @@ async def _list_variables(call: ApiCall[None]) -> tuple[ServiceVariableInfo, ...
     "services/{name}/env",
     *("bad_variable", "not_found", "not_owner", "guest", "no_effect", "too_large", "too_many_secrets"),
     *("secrets_too_large", *WRITE_ERRORS),
+    dashboard="write",
 )
 async def _change_variables(call: ApiCall[ChangeVariablesRequest]) -> ServiceChangeResponse:
     """Set and remove environment variables of a service. Its replicas restart, and later deploys keep them.

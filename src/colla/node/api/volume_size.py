@@ -56,6 +56,7 @@ def _measure_use(status: VolumeStatus) -> int:
 @routes.post(
     "services/{name}/volume/resize",
     *("not_found", "not_owner", "no_volume", "bad_volume", "unreachable", *WRITE_ERRORS),
+    dashboard="write",
 )
 async def _resize_volume(call: ApiCall[types.VolumeResizeRequest]) -> types.VolumeResizeResponse:
     """Set the size limit of a volume without restarting the service. Later deploys keep it."""

@@ -239,7 +239,7 @@ def list_unsent_write_warnings(core: Core) -> list[str]:
     ]
 
 
-@routes.get("services/{name}/volume", "not_found", "no_volume")
+@routes.get("services/{name}/volume", "not_found", "no_volume", dashboard="read")
 async def _get_volume(call: ApiCall[None]) -> types.VolumeStatusResponse:
     """Get the status of a volume: its replicas, replication lag, snapshots and branches."""
     core, service = call.core, call.resolve_service()
@@ -324,7 +324,7 @@ def _describe_snapshot(
     )
 
 
-@routes.get("trash")
+@routes.get("trash", dashboard="read")
 async def _list_trash(call: ApiCall[None]) -> tuple[types.TrashEntryInfo, ...]:
     """List the removed services whose volumes are still in the trash. Activating one restores it."""
     core = call.core
@@ -362,7 +362,7 @@ async def snapshot_before_change(
         return "", f"Could not take a snapshot of the volume before the change. {error}"
 
 
-@routes.post("services/{name}/snapshots", "busy", *_READ_ERRORS, *WRITE_ERRORS)
+@routes.post("services/{name}/snapshots", "busy", *_READ_ERRORS, *WRITE_ERRORS, dashboard="write")
 async def _create_snapshot(call: ApiCall[None]) -> types.SnapshotCreatedResponse:
     """Create a snapshot of the volume of a service."""
     service = _resolve_owned_service(call)
@@ -409,7 +409,7 @@ async def _replace_contents(call: ApiCall[Any], service: Service, source: Volume
     return reply.name
 
 
-@routes.post("services/{name}/volume/restore", *_RESTORE_ERRORS)
+@routes.post("services/{name}/volume/restore", *_RESTORE_ERRORS, dashboard="write")
 async def _restore_snapshot(call: ApiCall[types.VolumeRestoreRequest]) -> types.VolumeRestoreResponse:
     """Restore a volume from a snapshot or branch. The current contents are preserved."""
     service = _resolve_owned_service(call)
@@ -540,7 +540,13 @@ def _refuse_futile_rollback(call: ApiCall[types.RollbackRequest], service: Servi
 
 
 @routes.post(
-    "services/{name}/rollback", "no_version", "no_snapshot", "domain_taken", "not_owner", *_RESTORE_ERRORS
+    "services/{name}/rollback",
+    "no_version",
+    "no_snapshot",
+    "domain_taken",
+    "not_owner",
+    *_RESTORE_ERRORS,
+    dashboard="write",
 )
 async def _rollback(call: ApiCall[types.RollbackRequest]) -> types.RollbackResponse:
     """Roll a service back to the version before its last update, optionally with its volume."""
@@ -620,7 +626,7 @@ async def _export_volume(call: ApiCall[types.VolumeExportRequest]) -> types.Volu
     return types.VolumeExportResponse(str(target), files, size_bytes, tuple(secrets), missing)
 
 
-@routes.post("services/{name}/volume/clone", "name_taken", "bad_name", *_RESTORE_ERRORS)
+@routes.post("services/{name}/volume/clone", "name_taken", "bad_name", *_RESTORE_ERRORS, dashboard="write")
 async def _clone_volume(call: ApiCall[types.VolumeCloneRequest]) -> types.ServiceChangeResponse:
     """Run a snapshot or branch as a separate, private service without outbound access."""
     core, snapshot_service, service = call.core, call.node.snapshot_service, _resolve_owned_service(call)
@@ -657,7 +663,7 @@ async def _clone_volume(call: ApiCall[types.VolumeCloneRequest]) -> types.Servic
     return types.ServiceChangeResponse(clone.id.hex(), name, written.copies, created=True)
 
 
-@routes.delete("services/{name}/snapshots/{id}", *_READ_ERRORS, *WRITE_ERRORS)
+@routes.delete("services/{name}/snapshots/{id}", *_READ_ERRORS, *WRITE_ERRORS, dashboard="write")
 async def _remove_snapshot(call: ApiCall[None]) -> types.EmptyResponse:
     """Delete a snapshot or branch permanently."""
     service = _resolve_owned_service(call)
@@ -680,6 +686,7 @@ async def _remove_snapshot(call: ApiCall[None]) -> types.EmptyResponse:
     "failover_not_needed",
     "canceled",
     *WRITE_ERRORS,
+    dashboard="write",
 )
 async def _force_failover(call: ApiCall[types.VolumeFailoverRequest]) -> types.ServiceChangeResponse:
     """Force a failover to the given node, without waiting for the offline volume replicas."""

@@ -28,7 +28,7 @@ def make_read_only_error() -> CollaError:
 
 
 def restrict_route(route: ApiRoute[Any, Any]) -> ApiRoute[Any, Any]:
-    """Return one of the `READ_ONLY_ROUTES` as a read-only dashboard gets it."""
+    """Return a route that has `dashboard="read"` as a read-only dashboard gets it."""
 
     async def handle(call: ApiCall[Any]) -> Any:
         _check_query(call.body)

@@ -6,8 +6,8 @@ from another service's page.
 
 Invariants:
 
-- The routes of `routes.py` and the paths below are the only API routes. A read-only session gets only
-  `READ_ONLY_ROUTES`, as `read_only.py` restricts them.
+- The routes declared with a `dashboard` argument and the paths below are the only API routes. A read-only
+  session gets only those with `dashboard="read"`, as `read_only.py` restricts them.
 - An API request needs a custom header, which another origin cannot send without a CORS preflight, and
   preflights fail. It is also rejected if `Sec-Fetch-Site` shows that another site was involved, even by a
   link. A WebSocket cannot have that header, so its `Origin` must be exactly the dashboard's.
@@ -33,7 +33,6 @@ from colla.api import types
 from colla.api.dashboard import DashboardFileRequest, DashboardSession
 from colla.model.errors import CollaError
 from colla.node.api.routes import ApiRoute, NodeComponents, respond_or_report_error, serve_route
-from colla.node.dashboard.routes import ALLOWED_ROUTES, READ_ONLY_ROUTES
 from colla.tasks import spawn_awaited
 
 if TYPE_CHECKING:
@@ -101,11 +100,7 @@ class DashboardServer:
 
     def __init__(self, routes: Sequence[ApiRoute[Any, Any]], node: NodeComponents) -> None:
         self._node = node
-        self._routes = [
-            (route, route.path.split("/"))
-            for route in routes
-            if f"{route.method} {route.path}" in ALLOWED_ROUTES
-        ]
+        self._routes = [(route, route.path.split("/")) for route in routes if route.dashboard is not None]
         self._files = {
             f"/{path.relative_to(STATIC_DIRECTORY).as_posix()}": path
             for path in sorted(STATIC_DIRECTORY.rglob("*"))
@@ -192,7 +187,7 @@ class DashboardServer:
             route, variables = self._match_route(request.method, parts)
         except CollaError:
             raise make_read_only_error() from None
-        if f"{route.method} {route.path}" not in READ_ONLY_ROUTES:
+        if route.dashboard != "read":
             raise make_read_only_error()
         return await serve_route(self._node, restrict_route(route), request, variables)
 

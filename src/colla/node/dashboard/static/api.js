@@ -1,4 +1,4 @@
-// Client for the local node's API. `node/dashboard/routes.py` lists the routes that the dashboard may call.
+// Client for the local node's API. The dashboard may call only the routes declared with a `dashboard` argument.
 
 import { texts } from './texts.js'
 
