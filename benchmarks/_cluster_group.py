@@ -24,10 +24,14 @@ from real_nodes import RealNode
 from waiting import eventually
 
 from colla import Client
-from colla.api import types
+from colla.api.invites import InviteRequest
+from colla.api.local_node import NodeEventInfo
+from colla.api.objects import ObjectPutResponse
+from colla.api.services import DeployRequest, ServiceInfo
 from colla.model.contribution import NO_CONTRIBUTION, Contribution, full_contribution
 from colla.model.errors import CollaError
 from colla.model.ids import short_id
+from colla.model.service import Specification
 
 INTERVAL_S = 0.02
 POLL_INTERVAL_S = 0.03
@@ -167,7 +171,7 @@ class BenchmarkCluster:
         self.online: dict[str, RealNode] = {}
         self.events: list[ReceivedEvent] = []
         self.gateway = ""
-        self.object = types.ObjectPutResponse("", 0, 0, 0)
+        self.object = ObjectPutResponse("", 0, 0, 0)
         self._listening: list[asyncio.Task[None]] = []
         self._stopping: list[asyncio.Task[int]] = []
         self._event_received = asyncio.Condition()
@@ -187,7 +191,7 @@ class BenchmarkCluster:
         self.workers[0].create_group("bench", self.election, _gives())
         await self.workers[0].up()
         for node in self.all[1:]:
-            answer = await self.workers[0].ask(lambda client: client.create_invite(types.InviteRequest()))
+            answer = await self.workers[0].ask(lambda client: client.create_invite(InviteRequest()))
             gives = NO_CONTRIBUTION if node is self.gateway_node else _gives()
             node.prepare_to_join(answer.join_token, gives, member=f"member-of-{node.name}")
             await node.up()
@@ -225,7 +229,7 @@ class BenchmarkCluster:
         (directory / "index.html").write_text(f"<h1>{text}</h1>" + "<p>A page of a few kilobytes.</p>" * 150)
         return directory
 
-    async def store(self, text: str) -> types.ObjectPutResponse:
+    async def store(self, text: str) -> ObjectPutResponse:
         directory = self.create_site(text)
         return await self.gateway_node.ask(lambda client: client.put_object(directory))
 
@@ -236,13 +240,13 @@ class BenchmarkCluster:
     async def deploy(self, replicas: int) -> DeployedService:
         """Deploy a new service and wait until it has a master and all its replicas."""
         name = self.new_name()
-        request = types.DeployRequest(
-            types.Specification(name, "static"), self.object.object, self.object.size_bytes, replicas
+        request = DeployRequest(
+            Specification(name, "static"), self.object.object, self.object.size_bytes, replicas
         )
         async with self.gateway_node.client() as client:
             await client.deploy(request)
 
-            async def ready() -> types.ServiceInfo | None:
+            async def ready() -> ServiceInfo | None:
                 found = await client.get_service(name)
                 here = found.master in self.online and len(found.locations) == replicas
                 return found if here else None
@@ -346,7 +350,7 @@ class BenchmarkCluster:
                             await self._record_event(node.name, notice)
             await asyncio.sleep(RESUBSCRIBE_DELAY_S)
 
-    async def _record_event(self, name: str, notice: types.NodeEventInfo) -> None:
+    async def _record_event(self, name: str, notice: NodeEventInfo) -> None:
         moment = ReceivedEvent(time.monotonic(), name, notice.kind, notice.text, notice.service)
         self.events.append(moment)
         async with self._event_received:

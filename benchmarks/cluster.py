@@ -50,7 +50,8 @@ sys.path.insert(0, str(Path(__file__).parent))
 from _cluster_group import GATEWAY_NODE, LATE_S, BenchmarkCluster, DeployedService, LoadGenerator
 from waiting import eventually
 
-from colla.api import types
+from colla.api.services import DeployRequest
+from colla.model.service import Specification
 from demo.cluster import write_app
 
 WORKERS, REPLICAS = 5, 3
@@ -297,7 +298,7 @@ async def _by_api(cluster: BenchmarkCluster, name: str) -> None:
     async with cluster.gateway_node.client() as client:
         put = await client.put_object(directory)
         await client.deploy(
-            types.DeployRequest(types.Specification(name, "static"), put.object, put.size_bytes, REPLICAS)
+            DeployRequest(Specification(name, "static"), put.object, put.size_bytes, REPLICAS)
         )
 
 
@@ -322,8 +323,8 @@ async def _process_by_api(cluster: BenchmarkCluster, name: str) -> None:
     (directory / "name.txt").write_text(name)
     async with cluster.gateway_node.client() as client:
         put = await client.put_object(directory)
-        program = types.Specification(name, "process", command=("python3", "app.py"))
-        request = types.DeployRequest(program, put.object, put.size_bytes, REPLICAS)
+        program = Specification(name, "process", command=("python3", "app.py"))
+        request = DeployRequest(program, put.object, put.size_bytes, REPLICAS)
         await client.deploy(request)
 
 
@@ -352,7 +353,7 @@ async def two_nodes(cluster: BenchmarkCluster, results: Results) -> None:
     results.print_timeline(cluster, "one of two nodes crashed", began_s, time.monotonic())
     since_s = time.monotonic()
     put = await cluster.store("first")
-    request = types.DeployRequest(types.Specification(name, "static"), put.object, put.size_bytes, 1)
+    request = DeployRequest(Specification(name, "static"), put.object, put.size_bytes, 1)
     async with LoadGenerator(cluster.gateway, name) as generator, gateway_node.client() as client:
 
         async def step(row: str, work: Awaitable[object], good: Callable[[], bool]) -> None:

@@ -43,7 +43,7 @@ sys.path.insert(0, str(Path(__file__).parent.parent / "tests" / "support"))
 from real_nodes import RealNode, deploy, everything, fetch_front_page
 from waiting import eventually
 
-from colla.api import types
+from colla.api.invites import InviteRequest
 from colla.model.contribution import NO_CONTRIBUTION
 
 PAGE_BYTES, FILE_BYTES = 1000, 20_000_000
@@ -125,7 +125,7 @@ async def start_nodes(directory: Path, stack: contextlib.ExitStack) -> dict[str,
     stack.callback(laptop.cut_power)
     host.create_group("bench", "hashing", everything())
     await host.up()
-    invite = await host.ask(lambda client: client.create_invite(types.InviteRequest()))
+    invite = await host.ask(lambda client: client.create_invite(InviteRequest()))
     laptop.prepare_to_join(invite.join_token, NO_CONTRIBUTION)
     await laptop.up()
     await deploy(host, directory / "site", "site", 1)

@@ -23,7 +23,7 @@ from internet import DOMAIN, GATEWAY, SmallInternet
 from msgspec.structs import replace
 from waiting import eventually
 
-from colla.api import types
+from colla.api.domains import DomainAddRequest
 
 GATEWAYS, HOST = ("vps", "cloud", "attic"), f"wiki.{DOMAIN}"
 
@@ -34,7 +34,7 @@ async def measure(internet: SmallInternet, rounds: int) -> None:
     await internet.add_node("attic")
     ids = {one.name: one.node for one in await nodes["vps"].ask(lambda client: client.list_nodes())}
     internet.delegate({f"ns-{ids[name][:6]}.{DOMAIN}": internet.addresses[name] for name in GATEWAYS[:2]})
-    request = types.DomainAddRequest(DOMAIN, GATEWAYS, acme_directory=internet.acme_url, dns="zone")
+    request = DomainAddRequest(DOMAIN, GATEWAYS, acme_directory=internet.acme_url, dns="zone")
     await nodes["vps"].ask(lambda client: client.add_domain(request))
 
     async def are_all_serving() -> bool:

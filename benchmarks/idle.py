@@ -28,7 +28,7 @@ from namespaces import Network
 from real_nodes import RealNode, deploy, everything, get_replica_locations
 from waiting import eventually
 
-from colla.api import types
+from colla.api.invites import InviteRequest
 from colla.model.service import ResourceLimits
 
 QUIET_S = 30.0
@@ -73,7 +73,7 @@ async def measure(count: int, seconds: float, services: int) -> None:
             nodes[0].create_group("idle", "hashing", everything())
             await nodes[0].up()
             for number, node in enumerate(nodes[1:]):
-                answer = await nodes[0].ask(lambda client: client.create_invite(types.InviteRequest()))
+                answer = await nodes[0].ask(lambda client: client.create_invite(InviteRequest()))
                 node.prepare_to_join(answer.join_token, everything(), member=f"member{number}")
                 await node.up()
             for node in nodes:

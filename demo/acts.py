@@ -13,7 +13,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
-from colla.api.types import GroupStatusResponse, WhyResponse
+from colla.api.members import GroupStatusResponse
+from colla.api.services import WhyResponse
 from colla.model.errors import CollaError
 from demo.cluster import LAPTOP, REPAIR_TIMEOUT_S, REPLICAS, DemoCluster
 from demo.metrics import APP, SITE, ActResult, TotalOutage

@@ -19,7 +19,8 @@ from pathlib import Path
 
 import msgspec
 
-from colla.api.types import GroupStatusResponse, InviteRequest
+from colla.api.invites import InviteRequest
+from colla.api.members import GroupStatusResponse
 from colla.host import bubblewrap
 from colla.model.errors import CollaError
 from demo.hosts import DemoHost

@@ -18,7 +18,9 @@ from rich.rule import Rule
 from rich.table import Table
 from rich.text import Text
 
-from colla.api.types import GroupStatusResponse, NodeEventInfo, NodeSummary, ServiceInfo
+from colla.api.local_node import NodeEventInfo
+from colla.api.members import GroupStatusResponse, NodeSummary
+from colla.api.services import ServiceInfo
 from colla.client.client import Client
 from colla.model.errors import CollaError
 from colla.model.text import escape_controls

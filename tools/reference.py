@@ -29,7 +29,7 @@ import msgspec
 import reference_words as words
 import typer.main
 
-from colla.api import types
+from colla.api.common import API_VERSION
 from colla.cli.app import ALIASES, COMMAND_GROUPS, COMMANDS, EXIT_CODE_MEANINGS, build_cli
 from colla.cli.command import GLOBAL_OPTIONS_PANEL
 from colla.cli.context import EXIT_CODES
@@ -307,7 +307,7 @@ def api_calls() -> str:
             ) from None
         request = "–" if route.request_type is None else type_text(route.request_type)
         response = type_text(route.response_type) + (", streamed" if route.is_streaming else "")
-        path = code(f"/{types.API_VERSION}/{route.path}")
+        path = code(f"/{API_VERSION}/{route.path}")
         errors = ", ".join(map(code, route.errors)) or "–"
         rows.append((code(route.method), path, code(name), request, response, route.summary, errors))
     if calls:
@@ -316,8 +316,8 @@ def api_calls() -> str:
 
 
 def api_types() -> str:
-    names = sorted(path.stem for path in (ROOT / "src/colla/api").glob("[a-z]*.py") if path.stem != "types")
-    modules = [types, *(importlib.import_module(f"colla.api.{name}") for name in names)]
+    names = sorted(path.stem for path in (ROOT / "src/colla/api").glob("[a-z]*.py"))
+    modules = [importlib.import_module(f"colla.api.{name}") for name in names]
     return "\n".join(struct_section(struct) for module in modules for struct in structs_of(module))
 
 

@@ -17,7 +17,8 @@ from playwright.async_api import Page, Playwright, async_playwright
 from real_nodes import RealNode, deploy, everything, get_replica_locations
 from waiting import eventually
 
-from colla.api import types
+from colla.api.invites import InviteRequest
+from colla.api.tokens import TokenCreateRequest
 from colla.model.contribution import NO_CONTRIBUTION
 from colla.node.storage.settings import SettingsStore
 
@@ -73,7 +74,7 @@ async def lan(tmp_path: Path) -> AsyncIterator[LanGroup]:
             anna.create_group("circle", "hashing", everything(("process",)))
             await anna.up()
             ben.prepare_to_join(
-                (await anna.ask(lambda client: client.create_invite(types.InviteRequest()))).join_token,
+                (await anna.ask(lambda client: client.create_invite(InviteRequest()))).join_token,
                 NO_CONTRIBUTION,
             )
             SettingsStore(ben.directory).update(lan_discovery=True, gateway_port=8642)
@@ -168,7 +169,7 @@ async def test_caldav_password_works_at_any_gateway(lan: LanGroup, tmp_path: Pat
     await eventually(lambda: known_as("valid"), "Ben's node knows the token")
     await ben.ask(lambda client: client.contribute(replace(NO_CONTRIBUTION, gateway="0.0.0.0:8080")))
     # A second token keeps the calendar's port open after the first is revoked.
-    await ben.ask(lambda client: client.create_token(types.TokenCreateRequest("another")))
+    await ben.ask(lambda client: client.create_token(TokenCreateRequest("another")))
     url = given["addresses"]["calendar"].replace(network.addresses["attic"], network.addresses["hall"])
     diary = (network.prefixes["phone"], "-c", DIARY, url, given["password"])
     assert await python(*diary) == "Lunch"

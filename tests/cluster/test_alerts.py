@@ -24,7 +24,7 @@ from real_nodes import RealNode, deploy, everything, get_replica_locations, sees
 from release_bundles import write_failing_bundle
 from waiting import eventually
 
-from colla.api import types
+from colla.api.invites import InviteRequest
 from colla.model.contribution import NO_CONTRIBUTION, Contribution
 
 pytestmark = [pytest.mark.cluster, pytest.mark.nightly]
@@ -67,7 +67,7 @@ class AlertCluster:
         self.stack.callback(lambda: print(node.log_tail(25)))
         self.stack.callback(node.cut_power)
         if self.nodes:
-            request = types.InviteRequest(own_node=member == "anna")
+            request = InviteRequest(own_node=member == "anna")
             invite = await self.nodes[0].ask(lambda client: client.create_invite(request))
             node.prepare_to_join(invite.join_token, contribution, member)
         else:

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from real_nodes import NODE_MARKER_ENV, RealNode, deploy, everything, get_replica_locations
 from waiting import eventually
 
-from colla.api import types
+from colla.api.invites import InviteRequest
 
 pytestmark = [pytest.mark.extended, pytest.mark.cluster]
 
@@ -60,7 +60,7 @@ async def test_audit_log_shows_joins_key_sharing_and_exec(
     tmp_path: Path, two: tuple[RealNode, RealNode]
 ) -> None:
     attic, cellar = two
-    invited = await attic.ask(lambda client: client.create_invite(types.InviteRequest()))
+    invited = await attic.ask(lambda client: client.create_invite(InviteRequest()))
     cellar.prepare_to_join(invited.join_token, replace(everything(("process",)), exec=True))
     await cellar.up()
     (tmp_path / "app").mkdir()

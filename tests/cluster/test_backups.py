@@ -25,7 +25,9 @@ from restic_repositories import install_dated_restic, list_packs
 from s3_server import CREDENTIALS, serve_s3
 from waiting import eventually
 
-from colla.api import types
+from colla.api.backups import BackupRunResponse, BackupScheduleInfo
+from colla.api.invites import InviteRequest
+from colla.api.objects import NamedObjectInfo
 from colla.model.contribution import NO_CONTRIBUTION, Contribution
 from demo import wiki
 
@@ -74,9 +76,7 @@ class BackupCluster:
     async def join(
         self, name: str, inviter: RealNode, contribution: Contribution, member: str = ""
     ) -> RealNode:
-        invited = await inviter.ask(
-            lambda client: client.create_invite(types.InviteRequest(own_node=not member))
-        )
+        invited = await inviter.ask(lambda client: client.create_invite(InviteRequest(own_node=not member)))
         (node := self.add(name)).prepare_to_join(invited.join_token, contribution, member or "anna")
         await node.up()
         return node
@@ -101,7 +101,7 @@ class BackupCluster:
             self.acknowledged.append(text)
         return is_acknowledged
 
-    async def back_up_under_load(self, node: RealNode) -> tuple[types.BackupRunResponse, list[str]]:
+    async def back_up_under_load(self, node: RealNode) -> tuple[BackupRunResponse, list[str]]:
         """Return a backup that was made during writes, and the rows that were acknowledged before it."""
 
         async def write_until_done() -> None:
@@ -114,7 +114,7 @@ class BackupCluster:
         backup = asyncio.ensure_future(colla(node, "backup run wiki --json"))
         await write_until_done()
         assert len(self.acknowledged) > len(before), "the backup ran under write load"
-        return types.BackupRunResponse(**json.loads(await backup)), before
+        return BackupRunResponse(**json.loads(await backup)), before
 
 
 @pytest.fixture
@@ -129,13 +129,13 @@ def s3_port(tmp_path: Path) -> Iterator[int]:
         yield port
 
 
-async def get_schedule(node: RealNode) -> types.BackupScheduleInfo:
+async def get_schedule(node: RealNode) -> BackupScheduleInfo:
     found = await node.ask(lambda client: client.list_backup_schedules())
-    return found[0] if found else types.BackupScheduleInfo("", "")
+    return found[0] if found else BackupScheduleInfo("", "")
 
 
-async def wait_for_schedule(node: RealNode, condition) -> types.BackupScheduleInfo:
-    async def probe() -> types.BackupScheduleInfo | None:
+async def wait_for_schedule(node: RealNode, condition) -> BackupScheduleInfo:
+    async def probe() -> BackupScheduleInfo | None:
         return schedule if condition(schedule := await get_schedule(node)) else None
 
     return await eventually(probe, "the schedule has the expected state")
@@ -224,7 +224,7 @@ async def test_a_lost_pack_and_a_backup_dated_a_year_ahead_do_not_spoil_a_restor
     assert set(cluster.acknowledged) <= set(await eventually(lambda: cluster.request(desk, None, "copy")))
 
 
-async def list_backup_names(node: RealNode) -> tuple[types.NamedObjectInfo, ...]:
+async def list_backup_names(node: RealNode) -> tuple[NamedObjectInfo, ...]:
     return await node.ask(lambda client: client.list_objects(prefix=".backups/"))
 
 

@@ -22,7 +22,7 @@ from real_nodes import (
 )
 from waiting import eventually
 
-from colla.api import types
+from colla.api.invites import InviteRequest
 from colla.core.contract.codec import PeerMessage
 from colla.core.services import messages
 from colla.model.contribution import AgentKind
@@ -38,7 +38,7 @@ async def pair(tmp_path: Path) -> AsyncIterator[tuple[RealNode, RealNode]]:
     (owner,) = await make_group(tmp_path, "hashing", 1, ("static", "process"))
     attacker = RealNode(tmp_path, "den")
     try:
-        invited = await owner.ask(lambda client: client.create_invite(types.InviteRequest()))
+        invited = await owner.ask(lambda client: client.create_invite(InviteRequest()))
         contribution = replace(everything(("static", "process")), agents=(AgentKind.USER, AgentKind.EXECUTOR))
         attacker.prepare_to_join(invited.join_token, contribution, member="eve")
         attacker.prefix = [

@@ -12,7 +12,8 @@ from hardware_faults import flip_bit, skew_clock
 from real_nodes import RealNode, deploy, everything, fetch_front_page
 from waiting import eventually
 
-from colla.api import types
+from colla.api.invites import InviteRequest
+from colla.api.local_node import DoctorCheck
 from colla.model.errors import CollaError
 from colla.node.storage.settings import SettingsStore
 
@@ -26,7 +27,7 @@ def attic(tmp_path: Path) -> Iterator[RealNode]:
     node.cut_power()
 
 
-async def doctor_findings(node: RealNode, subject: str, status: str) -> list[types.DoctorCheck]:
+async def doctor_findings(node: RealNode, subject: str, status: str) -> list[DoctorCheck]:
     lines = await node.ask(lambda client: client.run_diagnostics())
     return [line for line in lines if (line.subject, line.status) == (subject, status)]
 
@@ -113,7 +114,7 @@ async def test_clock_skew_and_duplicate_node_key_are_reported(attic: RealNode, t
     attic.create_group("choir", "hashing", everything(()))
     await attic.up()
     try:
-        invited = await attic.ask(lambda client: client.create_invite(types.InviteRequest()))
+        invited = await attic.ask(lambda client: client.create_invite(InviteRequest()))
         cellar.prepare_to_join(invited.join_token, everything(()))
         copy.directory = Path(shutil.copytree(cellar.directory, copy.home / "choir"))
         SettingsStore(copy.directory).update(join_token="")

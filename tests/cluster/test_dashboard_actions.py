@@ -36,7 +36,8 @@ from playwright.async_api import Locator, Route
 from real_nodes import deploy, everything, fetch_front_page, get_replica_locations
 from waiting import eventually
 
-from colla.api import types
+from colla.api.backups import BackupListRequest, BackupRepository
+from colla.api.domains import DomainAddRequest
 from colla.client.client import Client
 from colla.client.jobs import list_jobs
 from colla.model.service import VolumeSpec
@@ -370,7 +371,7 @@ async def test_a_volume_is_backed_up_restored_and_rolled_back(club: DashboardGro
     await club.button("Turn on backups").click()
     await club.button("Copy").click()
     await club.button("Copied").wait_for()
-    repository = types.BackupRepository(
+    repository = BackupRepository(
         str(tmp_path / "repository"), await tab.evaluate("navigator.clipboard.readText()")
     )
     await club.button("I have saved it").click()
@@ -380,7 +381,7 @@ async def test_a_volume_is_backed_up_restored_and_rolled_back(club: DashboardGro
     await club.button("Back up now").click()
     await club.wait_for_text("Backed up ")
     await club.button("Restore").nth(1).wait_for()
-    query = types.BackupListRequest("diary", repository)
+    query = BackupListRequest("diary", repository)
     assert len(await attic.ask(lambda client: client.list_backups(query))) == 2
     await club.button("Restore").first.click()
     await club.check_accessibility("backups")
@@ -614,7 +615,7 @@ async def test_gateways_and_dns_settings_are_changed(club: DashboardGroup) -> No
     await wait_for_api(club, domains, lambda found: found[0].dns != "manual")
     assert [one.node_name for one in (await club.nodes["attic"].ask(domains))[0].gateways] == ["kitchen-pi"]
 
-    second = types.DomainAddRequest("second.example", ("attic",))
+    second = DomainAddRequest("second.example", ("attic",))
     await club.nodes["attic"].ask(lambda client: client.add_domain(second))
     await club.visit("settings/phone")
     await club.fill({"Device name": "my watch"})
@@ -932,7 +933,7 @@ async def test_roles_change_and_members_and_nodes_are_removed(club: DashboardGro
     version = (await club.nodes["cellar"].ask(lambda client: client.get_node())).version
     await club.wait_for_text(f"ben · colla {version}")
     await club.check_accessibility("nodes")
-    domain = types.DomainAddRequest("third.example", ("kitchen-pi",))
+    domain = DomainAddRequest("third.example", ("kitchen-pi",))
     await club.nodes["attic"].ask(lambda client: client.add_domain(domain))
     club.nodes["kitchen-pi"].cut_power()
     await wait_for_api(club, Client.list_domains, lambda found: found[0].gateways[0].status == "offline")

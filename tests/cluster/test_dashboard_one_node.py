@@ -40,7 +40,9 @@ from registry import registry
 from s3_server import CREDENTIALS, serve_s3
 from waiting import eventually
 
-from colla.api import types
+from colla.api.backups import BackupListRequest, BackupRepository
+from colla.api.domains import PortPublishRequest
+from colla.api.local_node import ConnectBackInfo
 from colla.client.client import Client
 from colla.client.jobs import list_jobs
 from colla.client.variables import fetch_variables
@@ -275,8 +277,8 @@ async def test_a_volume_is_backed_up_to_s3(tmp_path: Path) -> None:
             recovery_key = await tab.locator(".copyable code").inner_text()
             await club.button("I have saved it").click()
             await club.button("Restore").first.wait_for()
-            query = types.BackupListRequest(
-                GUESTBOOK, types.BackupRepository(address, recovery_key, credentials=CREDENTIALS)
+            query = BackupListRequest(
+                GUESTBOOK, BackupRepository(address, recovery_key, credentials=CREDENTIALS)
             )
             assert len(await attic.ask(lambda client: client.list_backups(query))) == 1
             assert (tmp_path / "s3" / "club" / "diary" / "config").exists()
@@ -322,7 +324,7 @@ async def test_an_unreachable_node_stores_a_plain_file_and_connects_back(tmp_pat
             shed = RealNode(tmp_path, "shed")
             shed.prepare_to_join(encode_join_token(replace(token, contacts=contacts)), NO_CONTRIBUTION)
 
-            async def find_code() -> types.ConnectBackInfo | None:
+            async def find_code() -> ConnectBackInfo | None:
                 return (await shed.ask(Client.get_node)).connect_back
 
             shed.start()
@@ -387,7 +389,7 @@ async def test_the_checks_of_a_domain_have_buttons_that_open_its_ports(tmp_path:
         await club.tab.get_by_label("DNS", exact=True).select_option("zone")
         await club.button("Add domain").click()
         await club.wait_for_text("its owner has not allowed HTTPS")
-        published = types.PortPublishRequest("2222", GUESTBOOK)
+        published = PortPublishRequest("2222", GUESTBOOK)
         await attic.ask(lambda client: client.publish_port(DOMAIN, published))
         await club.confirm("Allow HTTPS")
         await club.wait_for_text(PUBLIC_ADDRESS)

@@ -11,7 +11,8 @@ from internet import DOMAIN, GATEWAY, SmallInternet, needs_internet, open_phone
 from msgspec.structs import replace
 from waiting import eventually
 
-from colla.api import types
+from colla.api.domains import DomainAddRequest
+from colla.api.tokens import TokenCreateRequest
 
 pytestmark = [pytest.mark.cluster, pytest.mark.partition, pytest.mark.nightly, needs_internet]
 
@@ -37,16 +38,14 @@ async def test_a_phone_operates_only_through_its_members_own_gateways(tmp_path: 
         contribution = replace(GATEWAY, environments=("process",), exec=True)
         attic = (await internet.start_group(["attic"], contribution=contribution))["attic"]
         internet.set_records(f"*.{DOMAIN}. A {internet.addresses['attic']}")
-        domain = types.DomainAddRequest(DOMAIN, ("attic",), acme_directory=internet.acme_url)
+        domain = DomainAddRequest(DOMAIN, ("attic",), acme_directory=internet.acme_url)
         await attic.ask(lambda client: client.add_domain(domain))
 
         async def is_served() -> bool:
             return (await internet.fetch(LOGIN, at="attic")).returncode == 0
 
         async def create_link(name: str, operator_domain: str = "") -> str:
-            request = types.TokenCreateRequest(
-                name, personal=True, operator_domain=operator_domain, dashboard=True
-            )
+            request = TokenCreateRequest(name, personal=True, operator_domain=operator_domain, dashboard=True)
             return (await attic.ask(lambda client: client.create_token(request))).link
 
         async with open_phone(internet, tmp_path / "phone") as tab:
@@ -82,7 +81,7 @@ async def test_a_phone_operates_only_through_its_members_own_gateways(tmp_path: 
             # Another member's gateway could now copy the phone's cookie, so it must lose its power at once.
             internet.add_server("cloud")
             await internet.add_node("cloud", replace(GATEWAY, https=False, environments=()))
-            await attic.ask(lambda client: client.add_domain(types.DomainAddRequest(DOMAIN, ("cloud",))))
+            await attic.ask(lambda client: client.add_domain(DomainAddRequest(DOMAIN, ("cloud",))))
             await phone.wait_for_text("The connection to the terminal was lost.")
             assert (await tab.evaluate(SEND, ["POST", f"services/{GUESTBOOK}/deactivate"]))[0] == 403
             await attic.ask(lambda client: client.revoke_token("operator"))

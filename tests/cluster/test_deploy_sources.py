@@ -20,8 +20,8 @@ from real_nodes import RealNode, deploy, everything, fetch_front_page, sees_node
 from registry import registry
 from waiting import eventually
 
-from colla.api import types
 from colla.api.deploy_keys import DEPLOY_PATH, build_authorization, parse_credential
+from colla.api.invites import InviteRequest
 
 pytestmark = [pytest.mark.cluster, pytest.mark.nightly, pytest.mark.timeout(900)]
 
@@ -263,7 +263,7 @@ async def test_key_from_the_dashboard_updates_another_node_and_uploads_are_check
     attic, barn = nodes
     attic.create_group("club", "hashing", everything())
     await attic.up()
-    invite = await attic.ask(lambda client: client.create_invite(types.InviteRequest()))
+    invite = await attic.ask(lambda client: client.create_invite(InviteRequest()))
     barn.prepare_to_join(invite.join_token, everything(), "anna")
     await barn.up()
     await eventually(lambda: sees_nodes(attic, 2), "barn has joined")

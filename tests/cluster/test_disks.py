@@ -11,7 +11,7 @@ from hardware_faults import fill_disk, private_disk, slow_disk
 from real_nodes import RealNode, deploy, everything, fetch_front_page, get_replica_locations, sees_nodes
 from waiting import eventually
 
-from colla.api import types
+from colla.api.invites import InviteRequest
 from colla.core.contract.config import CoreConfig
 from colla.model.errors import CollaError
 
@@ -39,7 +39,7 @@ async def begin(attic: RealNode, cellar: RealNode, site: Path) -> None:
     """Start both nodes, and run `web` on `attic`, the only one that has an environment."""
     await attic.up()
     await deploy(attic, site, "web", 1)
-    invited = await attic.ask(lambda client: client.create_invite(types.InviteRequest()))
+    invited = await attic.ask(lambda client: client.create_invite(InviteRequest()))
     cellar.prepare_to_join(invited.join_token, everything(()))
     await cellar.up()
     await eventually(lambda: fetch_front_page(cellar, "web"), "the site is served")

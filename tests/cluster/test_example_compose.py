@@ -17,7 +17,7 @@ from example_apps import EXAMPLES_DIRECTORY
 from real_nodes import RealNode, everything, get_replica_locations, sees_nodes
 from waiting import eventually
 
-from colla.api import types
+from colla.api.invites import InviteRequest
 
 pytestmark = [
     pytest.mark.cluster,
@@ -53,7 +53,7 @@ async def group(
         for variable, value in engine.settings.items():
             monkeypatch.setenv(variable, value)
         if found:
-            answer = await found[0][0].ask(lambda client: client.create_invite(types.InviteRequest()))
+            answer = await found[0][0].ask(lambda client: client.create_invite(InviteRequest()))
             node.prepare_to_join(answer.join_token, everything(("container",)))
         else:
             node.create_group("circle", "hashing", everything(("container",)))

@@ -15,7 +15,7 @@ from playwright.async_api import Page, Response, async_playwright
 from real_nodes import RealNode, deploy, everything, get_replica_locations, sees_nodes
 from waiting import eventually
 
-from colla.api import types
+from colla.api.invites import InviteRequest
 
 CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
 PLAYER = EXAMPLES_DIRECTORY / "stream" / "node_modules" / "hls.js"
@@ -36,7 +36,7 @@ async def group(tmp_path: Path) -> AsyncIterator[list[RealNode]]:
     viewer.create_group("circle", "hashing", everything(()))
     await viewer.up()
     for node in serving:
-        answer = await viewer.ask(lambda client: client.create_invite(types.InviteRequest()))
+        answer = await viewer.ask(lambda client: client.create_invite(InviteRequest()))
         node.prepare_to_join(answer.join_token, everything(), member=f"member-of-{node.name}")
         await node.up()
     await eventually(lambda: sees_nodes(viewer, 3), "the viewer sees all")

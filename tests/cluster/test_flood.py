@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from real_nodes import RealNode, deploy, everything, fetch_front_page
 from waiting import eventually
 
-from colla.api import types
+from colla.api.invites import InviteRequest
 
 FLOOD_S, CONNECTIONS = 10, 3000
 pytestmark = [
@@ -38,7 +38,7 @@ async def test_members_are_served_and_nobody_suspects_the_node_during_a_flood(tm
     try:
         gateway.create_group("club", "hashing", replace(everything(()), gateway=f"127.0.0.1:{port}"))
         await gateway.up()
-        invite = await gateway.ask(lambda client: client.create_invite(types.InviteRequest()))
+        invite = await gateway.ask(lambda client: client.create_invite(InviteRequest()))
         peer.prepare_to_join(invite.join_token, everything())
         await peer.up()
         for name in ("blog", "wiki"):

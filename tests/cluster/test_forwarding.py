@@ -15,7 +15,7 @@ from real_nodes import RealNode, everything
 from waiting import eventually
 from wiki_cluster import WikiCluster, signal_all
 
-from colla.api import types
+from colla.api.invites import InviteRequest
 from colla.model.contribution import AgentKind, Contribution
 from colla.model.service import VolumeSpec
 
@@ -100,7 +100,7 @@ async def test_forwarders_behind_nat_replace_each_other_until_the_direct_path_re
         b.create_group("circle", "hashing", everything())
         await b.up()
         for node in (c, one, two):
-            invite = await b.ask(lambda client: client.create_invite(types.InviteRequest()))
+            invite = await b.ask(lambda client: client.create_invite(InviteRequest()))
             offer = Contribution() if node is c else FORWARDER
             node.prepare_to_join(invite.join_token, offer, member=f"member-of-{node.name}")
             await node.up()

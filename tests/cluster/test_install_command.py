@@ -18,7 +18,7 @@ from namespaces import INTERNET, Network
 from real_nodes import RealNode, everything
 from waiting import eventually
 
-from colla.api import types
+from colla.api.invites import InstallCommandInfo, InstallerInfo, InviteRequest
 from colla.host.bundle import build_install_command, read_installer, write_invite_file
 from colla.node.install.installer_server import PENDING_CONNECTIONS_MAX
 from colla.node.storage.group_directory import extract_join_token
@@ -47,8 +47,8 @@ async def run_in_shell(line: str, prefix: Sequence[str] = (), path: Path | None 
     return done.stdout.strip() if done.returncode == 0 else done.stderr
 
 
-async def invite(node: RealNode) -> tuple[str, types.InstallCommandInfo]:
-    answer = await node.ask(lambda client: client.create_invite(types.InviteRequest()))
+async def invite(node: RealNode) -> tuple[str, InstallCommandInfo]:
+    answer = await node.ask(lambda client: client.create_invite(InviteRequest()))
     assert answer.install is not None
     return answer.join_token, answer.install
 
@@ -151,9 +151,7 @@ async def test_reachable_node_serves_installer_for_offline_inviter(tmp_path: Pat
 
 def test_addresses_cannot_inject_shell_commands() -> None:
     addresses = ["a;reboot:1", "$(reboot):1", "a:1\nreboot", "a.example:7"]
-    line = build_install_command(
-        "colla2abc", addresses, [types.InstallerInfo("", "", "", "0", 1)], lambda _: "0"
-    )
+    line = build_install_command("colla2abc", addresses, [InstallerInfo("", "", "", "0", 1)], lambda _: "0")
     assert "for a in a.example:7;" in line
 
 

@@ -13,7 +13,8 @@ from internet import DOMAIN, SEARCH_PATH, SmallInternet, needs_internet
 from real_nodes import RealNode, deploy, everything
 from waiting import eventually
 
-from colla.api import types
+from colla.api.domains import DomainAddRequest
+from colla.api.local_node import DoctorCheck
 from colla.host.bundle import get_local_platform
 from colla.model.bundle_header import BundleHeader, format_bundle_header
 from colla.version import build_version
@@ -42,11 +43,11 @@ async def list_statuses(node: RealNode) -> dict[str, str]:
     return {one.node_name: one.status for one in domain.gateways}
 
 
-async def wait_for_finding(node: RealNode, status: str, text: str) -> types.DoctorCheck:
+async def wait_for_finding(node: RealNode, status: str, text: str) -> DoctorCheck:
     """Return the first finding with this status once it contains `text`."""
-    seen: list[types.DoctorCheck] = []
+    seen: list[DoctorCheck] = []
 
-    async def find() -> types.DoctorCheck | None:
+    async def find() -> DoctorCheck | None:
         seen[:] = [
             one for one in await node.ask(lambda client: client.check_domain(DOMAIN)) if one.status == status
         ]
@@ -230,7 +231,7 @@ async def test_a_gateway_without_caddy_gets_it_from_an_accepted_release(tmp_path
         internet.add_server("vps").append(f"PATH={programs}")
         vps = await internet.add_node("vps")
         internet.set_records(f"*.{DOMAIN}. A {internet.addresses['vps']}")
-        request = types.DomainAddRequest(DOMAIN, ("vps",), acme_directory=internet.acme_url)
+        request = DomainAddRequest(DOMAIN, ("vps",), acme_directory=internet.acme_url)
         await admin.ask(lambda client: client.add_domain(request))
         await wait_for_finding(admin, "problem", "Caddy, which terminates TLS, is not installed")
 

@@ -18,8 +18,8 @@ from real_nodes import RealNode, everything, fetch_front_page
 from waiting import eventually
 from wiki_cluster import wiki_cluster
 
+from colla.api.invites import InviteRequest
 from colla.api.jobs import JobRunInfo
-from colla.api.types import InviteRequest
 from colla.client import jobs
 
 pytestmark = [pytest.mark.cluster, pytest.mark.nightly]

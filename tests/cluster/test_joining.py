@@ -14,7 +14,8 @@ import pytest
 from real_nodes import RealNode, everything
 from waiting import eventually
 
-from colla.api import types
+from colla.api.invites import InviteRequest
+from colla.api.local_node import LocalNodeInfo
 from colla.model.contribution import NO_CONTRIBUTION
 from colla.model.errors import CollaError
 from colla.node.storage.settings import BootstrapPeer, read_settings, write_settings
@@ -46,7 +47,7 @@ async def page(gateway: str, service: str) -> tuple[int, str]:
 
 
 async def test_a_second_member_joins_and_deploys_with_one_command(tmp_path: Path, founder: RealNode) -> None:
-    join_token = (await founder.ask(lambda client: client.create_invite(types.InviteRequest()))).join_token
+    join_token = (await founder.ask(lambda client: client.create_invite(InviteRequest()))).join_token
     second = RealNode(tmp_path, "laptop")
     second.prepare_to_join(join_token, NO_CONTRIBUTION, member="ben")
     try:
@@ -71,7 +72,7 @@ async def test_a_second_member_joins_and_deploys_with_one_command(tmp_path: Path
 
 
 async def test_a_join_token_admits_one_person_only(tmp_path: Path, founder: RealNode) -> None:
-    join_token = (await founder.ask(lambda client: client.create_invite(types.InviteRequest()))).join_token
+    join_token = (await founder.ask(lambda client: client.create_invite(InviteRequest()))).join_token
     second, third = RealNode(tmp_path, "laptop"), RealNode(tmp_path, "tower")
     second.prepare_to_join(join_token, NO_CONTRIBUTION, member="ben")
     third.prepare_to_join(join_token, NO_CONTRIBUTION, member="cleo")
@@ -87,7 +88,7 @@ async def test_a_join_token_admits_one_person_only(tmp_path: Path, founder: Real
 @pytest.mark.extended
 async def test_join_survives_repeated_crashes(tmp_path: Path, founder: RealNode) -> None:
     """Whenever the power fails, the join token stays valid for this node, which joins exactly once."""
-    join_token = (await founder.ask(lambda client: client.create_invite(types.InviteRequest()))).join_token
+    join_token = (await founder.ask(lambda client: client.create_invite(InviteRequest()))).join_token
     second = RealNode(tmp_path, "laptop")
     second.prepare_to_join(join_token, everything(), member="ben")
     try:
@@ -139,7 +140,7 @@ async def test_node_without_join_token_is_refused(tmp_path: Path, founder: RealN
         names = [entry.name for entry in await founder.ask(lambda client: client.list_nodes())]
         assert names == ["attic"]
         with pytest.raises(CollaError):
-            await outsider.ask(lambda client: client.create_invite(types.InviteRequest()))
+            await outsider.ask(lambda client: client.create_invite(InviteRequest()))
     finally:
         outsider.cut_power()
 
@@ -153,14 +154,14 @@ async def test_restart_keeps_the_port_and_everything_else(tmp_path: Path, founde
 
 @pytest.mark.extended
 async def test_joining_node_retries_until_a_member_responds(tmp_path: Path, founder: RealNode) -> None:
-    join_token = (await founder.ask(lambda client: client.create_invite(types.InviteRequest()))).join_token
+    join_token = (await founder.ask(lambda client: client.create_invite(InviteRequest()))).join_token
     await founder.stop()
     second = RealNode(tmp_path, "laptop")
     second.prepare_to_join(join_token, NO_CONTRIBUTION, member="ben")
     try:
         second.start()
 
-        async def report() -> types.LocalNodeInfo:
+        async def report() -> LocalNodeInfo:
             return await second.ask(lambda client: client.get_node())
 
         async def reports_no_response() -> bool:

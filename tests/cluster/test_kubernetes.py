@@ -21,7 +21,7 @@ from kubernetes_cluster import REGISTRY, ROOT, KubernetesCluster, find_problem, 
 from real_nodes import RealNode, everything, get_replica_locations
 from waiting import eventually
 
-from colla.api import types
+from colla.api.invites import InviteRequest
 from colla.environments.conformance import CHECKS
 
 pytestmark = [
@@ -172,7 +172,7 @@ async def group(cluster: KubernetesCluster, node_image: str, tmp_path: Path) -> 
     try:
         group.gateway.create_group("lab", "hashing", everything(()))
         await group.gateway.up()
-        invite = await group.gateway.ask(lambda client: client.create_invite(types.InviteRequest()))
+        invite = await group.gateway.ask(lambda client: client.create_invite(InviteRequest()))
         # These are the commands of the how-to guide.
         cluster.run(
             "kubectl",
@@ -183,7 +183,7 @@ async def group(cluster: KubernetesCluster, node_image: str, tmp_path: Path) -> 
         )
         secret = ("secret", "generic", "colla-invite", "--from-file=invite=/dev/stdin")
         cluster.run("kubectl", "create", *secret, text=invite.join_token)
-        invite = await group.gateway.ask(lambda client: client.create_invite(types.InviteRequest()))
+        invite = await group.gateway.ask(lambda client: client.create_invite(InviteRequest()))
         group.desktop.prepare_to_join(invite.join_token, everything(("container",)))
         await group.desktop.up()
 
@@ -315,7 +315,7 @@ async def check_refusals(group: MixedGroup, web: dict[str, Any]) -> None:
 
 async def check_image_on_a_nas(group: MixedGroup) -> None:
     """Join with the node's image as the how-to guide says, and serve a site before and after a restart."""
-    invite = await group.gateway.ask(lambda client: client.create_invite(types.InviteRequest()))
+    invite = await group.gateway.ask(lambda client: client.create_invite(InviteRequest()))
     run = ["podman", "run", "--detach", "--name=nas", "--network=host", "--volume=colla:/data"]
     options = "--member carl --node-name nas --contribute all --environments static,wasm --no-lan"
     group.cluster.run(*run, f"--env=COLLA_INVITE={invite.join_token}", NODE_IMAGE, *options.split())

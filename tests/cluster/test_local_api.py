@@ -33,7 +33,7 @@ from schemathesis.checks import (
 )
 from urllib3 import HTTPResponse
 
-from colla.api import types
+from colla.api.common import SOCKET_NAME, TOKEN_FILE_NAME, TOKEN_HEADER
 from colla.node.api import ROUTES
 from colla.node.api.routes import build_openapi_document
 
@@ -128,20 +128,20 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealNode]:
 def session(node: RealNode) -> requests.Session:
     session = requests.Session()
     session.adapters.clear()
-    session.mount("http://", SocketAdapter(node.directory / types.SOCKET_NAME))
+    session.mount("http://", SocketAdapter(node.directory / SOCKET_NAME))
     return session
 
 
 @pytest.fixture(scope="module")
 def token(node: RealNode) -> dict[str, str]:
-    return {types.TOKEN_HEADER: (node.directory / types.TOKEN_FILE_NAME).read_text()}
+    return {TOKEN_HEADER: (node.directory / TOKEN_FILE_NAME).read_text()}
 
 
 def test_node_serves_its_openapi_document(session: requests.Session, token: dict[str, str]) -> None:
     assert session.get("http://colla/v1/openapi.json", headers=token).json() == DOCUMENT
 
 
-@pytest.mark.parametrize("wrong", [{}, {types.TOKEN_HEADER: "x"}, {types.TOKEN_HEADER: "\xff"}])
+@pytest.mark.parametrize("wrong", [{}, {TOKEN_HEADER: "x"}, {TOKEN_HEADER: "\xff"}])
 def test_no_route_answers_without_the_token(session: requests.Session, wrong: dict[str, str]) -> None:
     for route in ROUTES:
         path = re.sub(r"{\w+}", "1", route.path)

@@ -13,7 +13,7 @@ import pytest
 from real_nodes import RealNode, deploy, get_replica_locations, make_group
 from waiting import eventually
 
-from colla.api import types
+from colla.api.services import ServiceExecOutput, ServiceLogLine
 from colla.model.errors import CollaError
 
 pytestmark = [
@@ -42,7 +42,7 @@ async def group(tmp_path: Path) -> AsyncIterator[list[RealNode]]:
         node.cut_power()
 
 
-async def lines_of(node: RealNode, lines: int = 200) -> list[types.ServiceLogLine]:
+async def lines_of(node: RealNode, lines: int = 200) -> list[ServiceLogLine]:
     async with node.client() as client:
         return [line async for line in client.stream_logs("app", lines)]
 
@@ -89,7 +89,7 @@ async def test_logs_and_stats_of_all_replicas(group: list[RealNode], tmp_path: P
     assert all(report.memory_bytes and report.processes for report in used)
 
     # Exec only works on nodes whose owners allow it.
-    async def run_exec(node: str, *words: str) -> types.ServiceExecOutput:
+    async def run_exec(node: str, *words: str) -> ServiceExecOutput:
         async with group[0].client() as client:
             outputs = [output async for output in client.exec("app", words, node=node)]
         return msgspec.structs.replace(outputs[-1], text="".join(output.text for output in outputs))
@@ -101,7 +101,7 @@ async def test_logs_and_stats_of_all_replicas(group: list[RealNode], tmp_path: P
         allowed = msgspec.structs.replace(given, exec=True)
         await host.ask(lambda client, allowed=allowed: client.contribute(allowed))
     for node in runs:
-        assert await run_exec(node, "ls") == types.ServiceExecOutput(node, "app.py\n", 0)
+        assert await run_exec(node, "ls") == ServiceExecOutput(node, "app.py\n", 0)
     assert others and "No replica" in (await get_exec_error(group[0], "nowhere"))
 
     # Following the logs shows new lines from any node.

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from real_nodes import RealNode, deploy, everything, fetch_front_page
 from waiting import eventually
 
-from colla.api import types
+from colla.api.invites import InviteRequest
 from colla.fair_pool import STALLED_MAX
 from colla.platforms.processes import raise_open_file_limit
 
@@ -115,7 +115,7 @@ async def cluster(tmp_path: Path) -> AsyncIterator[StreamCluster]:
         )
         await gateway.up()
         made.private_port = int((await gateway.ask(lambda client: client.get_node())).gateway.split(":")[1])
-        invite = await gateway.ask(lambda client: client.create_invite(types.InviteRequest(own_node=True)))
+        invite = await gateway.ask(lambda client: client.create_invite(InviteRequest(own_node=True)))
         runner.prepare_to_join(invite.join_token, everything(("process",)), "anna")
         await runner.up()
         program = {"environment": "process", "command": ("python3", "app.py")}

@@ -18,7 +18,7 @@ from real_nodes import (
 )
 from waiting import eventually
 
-from colla.api import types
+from colla.api.invites import InviteRequest
 from colla.model.contribution import AgentKind
 
 pytestmark = [pytest.mark.cluster]
@@ -81,7 +81,7 @@ async def test_guest_node_runs_nothing_despite_its_contribution(tmp_path: Path) 
     try:
         owner.create_group("circle", "hashing", everything())
         await owner.up()
-        answer = await owner.ask(lambda client: client.create_invite(types.InviteRequest(role="guest")))
+        answer = await owner.ask(lambda client: client.create_invite(InviteRequest(role="guest")))
         guest.prepare_to_join(answer.join_token, everything())
         await guest.up()
         await eventually(lambda: sees_nodes(owner, 2), "the guest is online")
@@ -112,7 +112,7 @@ async def test_removed_members_writes_during_partition_are_discarded(tmp_path: P
             first.create_group("circle", "hashing", everything())
             await first.up()
             for node in (second, third):
-                answer = await first.ask(lambda client: client.create_invite(types.InviteRequest()))
+                answer = await first.ask(lambda client: client.create_invite(InviteRequest()))
                 node.prepare_to_join(answer.join_token, everything(), member=f"member-of-{node.name}")
                 await node.up()
             for node in nodes:
@@ -123,7 +123,7 @@ async def test_removed_members_writes_during_partition_are_discarded(tmp_path: P
 
             network.partition(["home2", "home3"])
             await deploy(third, site(tmp_path), "during", 1)
-            join_token = await third.ask(lambda client: client.create_invite(types.InviteRequest()))
+            join_token = await third.ask(lambda client: client.create_invite(InviteRequest()))
             await eventually(lambda: knows(second, "during"), "its side knows what it wrote")
             assert join_token.join_token
             await first.ask(lambda client: client.remove_member("member-of-home3"))

@@ -10,7 +10,7 @@ import pytest
 from real_nodes import RealNode, deploy, make_group
 from waiting import eventually
 
-from colla.api import types
+from colla.api.messaging import GroupEventInfo, MessageInfo
 from colla.model.errors import CollaError
 
 pytestmark = [pytest.mark.cluster]
@@ -100,7 +100,7 @@ async def check(away: RealNode) -> None:
         assert await client.mark_read([message.id for message in unread]) == MESSAGES
         assert (await client.list_messages(unread=True)).messages == ()
 
-        taken: list[types.GroupEventInfo] = []
+        taken: list[GroupEventInfo] = []
         async with client.subscribe("bookkeeping", [TOPIC]) as events:
             async for event in events:
                 taken.append(event)
@@ -123,7 +123,7 @@ async def check(away: RealNode) -> None:
 async def test_messages_arrive_live_and_streams_end_on_shutdown(tmp_path: Path) -> None:
     left, right = nodes = await make_group(tmp_path, "hashing", 2)
     try:
-        got: asyncio.Queue[types.MessageInfo] = asyncio.Queue()
+        got: asyncio.Queue[MessageInfo] = asyncio.Queue()
         following = asyncio.create_task(follow(right, got))
         async with left.client() as client:
             sent = await client.send_message("hello", to_all=True)
@@ -156,7 +156,7 @@ async def test_messages_arrive_live_and_streams_end_on_shutdown(tmp_path: Path) 
             node.cut_power()
 
 
-async def follow(node: RealNode, got: asyncio.Queue[types.MessageInfo]) -> None:
+async def follow(node: RealNode, got: asyncio.Queue[MessageInfo]) -> None:
     async with node.client() as client:
         async for message in client.follow_messages():
             got.put_nowait(message)

@@ -16,7 +16,8 @@ from namespaces import INTERNET, Network, fetch
 from real_nodes import RealNode, deploy, everything, get_replica_locations, sees_nodes
 from waiting import eventually
 
-from colla.api import types
+from colla.api.invites import InviteRequest
+from colla.api.local_node import DoctorCheck
 from colla.model.contribution import AgentKind, Contribution
 
 pytestmark = [
@@ -46,7 +47,7 @@ async def nodes_of(tmp_path: Path, places: dict[str, list[str]]) -> AsyncIterato
 
 async def join(node: RealNode, inviter: RealNode, contribution: Contribution) -> None:
     """Start a node that joins with a token from `inviter`."""
-    answer = await inviter.ask(lambda client: client.create_invite(types.InviteRequest()))
+    answer = await inviter.ask(lambda client: client.create_invite(InviteRequest()))
     node.prepare_to_join(answer.join_token, contribution, member=f"member-of-{node.name}")
     await node.up()
 
@@ -72,7 +73,7 @@ async def expect(node: RealNode, **expected: str) -> None:
         raise AssertionError(f"{error}; it is {seen}\n{node.log_tail()}") from None
 
 
-async def doctor(node: RealNode, subject: str) -> list[types.DoctorCheck]:
+async def doctor(node: RealNode, subject: str) -> list[DoctorCheck]:
     """Return the findings of `colla doctor` on one subject."""
     lines = await node.ask(lambda client: client.run_diagnostics())
     return [line for line in lines if line.subject == subject]

@@ -18,7 +18,8 @@ import pytest
 from real_nodes import RealNode, make_group, sees_nodes
 from waiting import eventually
 
-from colla.api import types
+from colla.api.invites import InviteRequest
+from colla.api.objects import NamedObjectInfo
 from colla.model.contribution import Contribution
 from colla.model.errors import CollaError
 
@@ -67,7 +68,7 @@ def trio(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[RealNode]]:
         node.cut_power()
 
 
-async def report_of(node: RealNode, name: str) -> types.NamedObjectInfo | None:
+async def report_of(node: RealNode, name: str) -> NamedObjectInfo | None:
     found = await node.ask(lambda client: client.list_objects(name))
     return next((report for report in found if report.name == name), None)
 
@@ -314,7 +315,7 @@ async def test_put_and_get_resume_after_a_crash(alone: list[RealNode], tmp_path:
     for node in alone:
         await eventually(lambda one=node: has_copies(one, "large", 3), "all have it")
     newcomer = RealNode(tmp_path, "home9")
-    answer = await anna.ask(lambda one: one.create_invite(types.InviteRequest()))
+    answer = await anna.ask(lambda one: one.create_invite(InviteRequest()))
     newcomer.prepare_to_join(answer.join_token, Contribution(), member="newcomer")
     try:
         await newcomer.up()
@@ -363,7 +364,7 @@ async def test_new_member_can_decrypt_object_encrypted_for_group(
     source = make_file(tmp_path / "source", 2)
     await anna.ask(lambda client: client.put_object(source, "for-all", encrypted_for=()))
     newcomer = RealNode(tmp_path, "home9")
-    answer = await anna.ask(lambda client: client.create_invite(types.InviteRequest()))
+    answer = await anna.ask(lambda client: client.create_invite(InviteRequest()))
     newcomer.prepare_to_join(answer.join_token, Contribution(), member="newcomer")
     try:
         await newcomer.up()

@@ -13,7 +13,7 @@ from real_nodes import RealNode, deploy, everything, sees_nodes
 from waiting import eventually
 
 from colla import Client
-from colla.api import types
+from colla.api.invites import InviteRequest
 
 pytestmark = [pytest.mark.cluster, pytest.mark.partition]
 
@@ -30,7 +30,7 @@ async def group_of(
             first.create_group("circle", election, everything())
             await first.up()
             for node in nodes[1:]:
-                answer = await first.ask(lambda client: client.create_invite(types.InviteRequest()))
+                answer = await first.ask(lambda client: client.create_invite(InviteRequest()))
                 node.prepare_to_join(answer.join_token, everything(), member=f"member-of-{node.name}")
                 await node.up()
             for node in nodes:

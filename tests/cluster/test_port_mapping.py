@@ -20,7 +20,7 @@ from namespaces import INTERNET, Network
 from real_nodes import NODE_MARKER_ENV, RealNode, everything, sees_nodes
 from waiting import eventually
 
-from colla.api import types
+from colla.api.invites import InviteRequest, InviteResponse
 from colla.model.errors import CollaError
 from colla.node.storage.settings import SettingsStore
 
@@ -104,7 +104,7 @@ class NatNetwork:
     def colla(self, node: RealNode, *words: str, typed: str = "") -> BackgroundProgram:
         return BackgroundProgram(node, self.stack, "-m", "colla", *words, typed=typed)
 
-    def join(self, node: RealNode, invited: types.InviteResponse, *words: str) -> BackgroundProgram:
+    def join(self, node: RealNode, invited: InviteResponse, *words: str) -> BackgroundProgram:
         names = ("--member", node.name, "--node-name", node.name, "--contribute", "nothing")
         return self.colla(node, "join", *names, *words, typed=invited.join_token)
 
@@ -115,10 +115,8 @@ def nat(tmp_path: Path) -> Iterator[NatNetwork]:
         yield NatNetwork(tmp_path, stack)
 
 
-async def invite(node: RealNode, external_relay: str = "") -> types.InviteResponse:
-    return await node.ask(
-        lambda client: client.create_invite(types.InviteRequest(external_relay=external_relay))
-    )
+async def invite(node: RealNode, external_relay: str = "") -> InviteResponse:
+    return await node.ask(lambda client: client.create_invite(InviteRequest(external_relay=external_relay)))
 
 
 async def doctor(node: RealNode, subject: str, text: str) -> None:

@@ -14,7 +14,7 @@ import pytest
 from real_nodes import NODE_MARKER_ENV, RealNode, deploy, get_replica_locations, make_group
 from waiting import eventually
 
-from colla.api import types
+from colla.api.invites import InviteRequest
 
 pytestmark = [pytest.mark.cluster, pytest.mark.nightly]
 
@@ -54,7 +54,7 @@ async def test_administrator_returns_on_a_new_computer(tmp_path: Path) -> None:
         assert ADVICE in await colla(anna, "status")
         assert await is_warning(ben, True)
         # This is all that an export has done if it is killed before it writes the file.
-        await anna.ask(lambda client: client.create_invite(types.InviteRequest(recovery=True)))
+        await anna.ask(lambda client: client.create_invite(InviteRequest(recovery=True)))
         assert await is_warning(anna, True)
 
         await colla(anna, "group", "recovery", "export", str(revoked))
@@ -74,7 +74,7 @@ async def test_administrator_returns_on_a_new_computer(tmp_path: Path) -> None:
 
         anna.cut_power()
         assert "refused" in await colla(laptop, *restore, str(revoked), succeeds=False)
-        invite = await cleo.ask(lambda client: client.create_invite(types.InviteRequest()))
+        invite = await cleo.ask(lambda client: client.create_invite(InviteRequest()))
         assert "member: anna" in await colla(
             laptop, *restore, str(file), "--with-invite", stdin=invite.join_token
         )

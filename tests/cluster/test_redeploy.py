@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from real_nodes import RealNode, deploy, make_group
 
-from colla.api import types
+from colla.api.services import ServiceInfo
 from colla.model.errors import CollaError
 
 pytestmark = [pytest.mark.cluster, pytest.mark.extended]
@@ -34,7 +34,7 @@ async def run_cli(node: RealNode, *words: str | Path) -> str:
     return output
 
 
-async def get_service(node: RealNode, name: str) -> types.ServiceInfo:
+async def get_service(node: RealNode, name: str) -> ServiceInfo:
     return await node.ask(lambda client: client.get_service(name))
 
 

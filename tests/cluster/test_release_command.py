@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from real_nodes import RealNode, fetch_front_page, get_replica_locations, make_group
 from waiting import eventually
 
-from colla.api.types import DeployRequest
+from colla.api.services import DeployRequest
 from colla.model.errors import CollaError
 from colla.model.service import (
     VOLUMES,

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from real_nodes import RealNode, deploy, everything, get_replica_locations, sees_nodes
 from waiting import eventually
 
-from colla.api import types
+from colla.api.invites import InviteRequest
 from colla.model.contribution import NO_CONTRIBUTION, Contribution
 from colla.model.errors import CollaError
 from colla.model.service import AllowedNodes, ResourceLimits
@@ -70,7 +70,7 @@ class QuotaGroup:
         if inviter is None:
             node.create_group("circle", "hashing", contribution, name)
         else:
-            answer = await inviter.ask(lambda client: client.create_invite(types.InviteRequest(**how)))
+            answer = await inviter.ask(lambda client: client.create_invite(InviteRequest(**how)))
             node.prepare_to_join(answer.join_token, contribution, name)
         node.prefix = [sys.executable, "-c", LOW_QUOTA_NODE_SCRIPT, str(node.directory)]
         self.nodes.append(node)

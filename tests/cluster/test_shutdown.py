@@ -12,13 +12,13 @@ from msgspec.structs import replace
 from real_nodes import RealNode, deploy, everything, fetch_front_page, make_group
 from waiting import eventually
 
-from colla.api import types
+from colla.api.local_node import NodeEventInfo
 from colla.platforms.process_identity import ProcessIdentity
 
 pytestmark = [pytest.mark.cluster]
 
 
-async def follow(node: RealNode, first: asyncio.Event) -> list[types.NodeEventInfo]:
+async def follow(node: RealNode, first: asyncio.Event) -> list[NodeEventInfo]:
     """Collect node events until the node ends the stream. Raise if the connection breaks instead."""
     found = []
     async with node.client() as client:

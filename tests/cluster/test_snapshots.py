@@ -29,7 +29,8 @@ from real_nodes import RealNode, everything, sees_nodes
 from typer.testing import CliRunner
 from waiting import eventually
 
-from colla.api import types
+from colla.api.invites import InviteRequest
+from colla.api.volumes import VolumeStatusResponse
 from colla.cli.app import build_cli
 from colla.model.contribution import NO_CONTRIBUTION
 from colla.node.daemon import VOLUMES_DIRECTORY
@@ -51,7 +52,7 @@ class SnapshotCluster:
     async def join(self, name: str, member: str, contribution=DEFAULT_CONTRIBUTION) -> RealNode:
         node = self.nodes.setdefault(name, RealNode(self.base, name))
         invited = await self.attic.ask(
-            lambda client: client.create_invite(types.InviteRequest(own_node=member == "anna"))
+            lambda client: client.create_invite(InviteRequest(own_node=member == "anna"))
         )
         node.prepare_to_join(invited.join_token, contribution, member)
         await node.up()
@@ -69,16 +70,16 @@ class SnapshotCluster:
     async def deploy(self, more: str = "") -> None:
         await self.colla(f"deploy {self.directory} {more}")
 
-    async def get_volume(self) -> types.VolumeStatusResponse:
+    async def get_volume(self) -> VolumeStatusResponse:
         return await self.laptop.ask(lambda client: client.get_volume("wiki"))
 
-    async def until(self, holds) -> types.VolumeStatusResponse:
+    async def until(self, holds) -> VolumeStatusResponse:
         async def probe():
             return report if holds(report := await self.get_volume()) else None
 
         return await eventually(probe)
 
-    async def wait_for_voters(self, count: int) -> types.VolumeStatusResponse:
+    async def wait_for_voters(self, count: int) -> VolumeStatusResponse:
         return await self.until(
             lambda now: sum(one.has_data and one.role == "voter" for one in now.replicas) == count
         )
@@ -178,7 +179,7 @@ async def test_volume_replicas_retain_snapshots_that_outlive_the_primary(cluster
     await cluster.wait_for_voters(3)
     name = json.loads(await cluster.colla("snapshot create wiki --json"))["snapshot"]
 
-    def count_copies(report: types.VolumeStatusResponse) -> int:
+    def count_copies(report: VolumeStatusResponse) -> int:
         return sum(len(one.nodes or ()) for one in report.snapshots if one.name == name)
 
     await cluster.until(lambda now: count_copies(now) == 3)

@@ -17,7 +17,7 @@ from waiting import eventually
 from zeroconf import DNSText
 from zeroconf.asyncio import AsyncServiceBrowser, AsyncZeroconf
 
-from colla.api import types
+from colla.api.invites import InviteRequest
 from colla.core.contract.codec import NO_PROOF, MessageCodec, PeerMessage
 from colla.core.members import admission
 from colla.core.members.admission import (
@@ -72,7 +72,7 @@ async def two(tmp_path: Path) -> AsyncIterator[tuple[RealNode, RealNode]]:
 
 
 async def invite(node: RealNode) -> str:
-    return (await node.ask(lambda client: client.create_invite(types.InviteRequest()))).join_token
+    return (await node.ask(lambda client: client.create_invite(InviteRequest()))).join_token
 
 
 async def test_non_member_learns_nothing_about_the_group(

@@ -19,7 +19,7 @@ from waiting import eventually
 from wiki_cluster import wiki_cluster
 
 from colla.api.paths import VOLUMES_NAME
-from colla.api.types import UpgradeStatus
+from colla.api.upgrades import UpgradeStatus
 from colla.host.bundle import read_bundle_header
 from colla.host.installation import CURRENT, PREVIOUS, Installation, read_program_state
 from colla.model.errors import CollaError

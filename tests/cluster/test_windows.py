@@ -33,7 +33,7 @@ from waiting import eventually
 from wheels import make_wheel
 from wine import WindowsNode
 
-from colla.api import types
+from colla.api.volumes import VolumeStatusResponse
 from colla.host.bundle import read_bundle_header
 from colla.model.errors import CollaError
 from colla.model.service import VolumeSpec
@@ -224,8 +224,8 @@ async def test_python_packages_for_linux_are_bundled_on_windows(group: MixedGrou
     assert await fetch_until_ok(group.laptop, "shop", "/links/note.txt") == "imported"
 
 
-async def wait_for_roles(at: RealNode, name: str, **roles: str) -> types.VolumeStatusResponse:
-    async def read() -> types.VolumeStatusResponse:
+async def wait_for_roles(at: RealNode, name: str, **roles: str) -> VolumeStatusResponse:
+    async def read() -> VolumeStatusResponse:
         status = await at.ask(lambda client: client.get_volume(name))
         found = {one.node: one.role for one in status.replicas if one.online and not one.lag_writes}
         if found != roles or not status.primary:

@@ -14,7 +14,7 @@ from real_nodes import RealNode, deploy, everything, fetch_front_page, get_repli
 from unprivileged_user import AS_NOBODY, NOBODY, unprivileged_user
 from waiting import eventually
 
-from colla.api import types
+from colla.api.invites import InviteRequest
 from colla.model.contribution import NO_CONTRIBUTION
 from colla.model.service import ResourceLimits
 
@@ -110,7 +110,7 @@ async def test_untrusted_program_is_refused_without_process_limits(tmp_path: Pat
         ]
         given = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True)
         other.prepare_to_join(
-            (await attic.ask(lambda client: client.create_invite(types.InviteRequest()))).join_token,
+            (await attic.ask(lambda client: client.create_invite(InviteRequest()))).join_token,
             NO_CONTRIBUTION,
         )
         await other.up()

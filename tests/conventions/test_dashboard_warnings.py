@@ -20,7 +20,7 @@ import playwright
 from advice import SOURCE
 from dashboard_warnings import EXAMPLES, PRODUCERS, SAMPLE_VALUES
 
-from colla.api import types
+from colla.api.services import FaultToleranceInfo
 from colla.node.dashboard.server import STATIC_DIRECTORY
 from colla.node.logs import WARNING_KINDS
 
@@ -256,7 +256,7 @@ def test_every_source_of_a_warnings_text_is_listed() -> None:
 
 
 def test_the_overview_shows_every_warning_of_the_fault_tolerance() -> None:
-    fields = {name for name in types.FaultToleranceInfo.__struct_fields__ if "warning" in name}
+    fields = {name for name in FaultToleranceInfo.__struct_fields__ if "warning" in name}
     assert (
         set(re.findall(r"one\.(\w+_warning)", (STATIC_DIRECTORY / "overview.js").read_text("utf-8")))
         == fields

@@ -22,7 +22,9 @@ from golden_values import SampleBuilder
 from real_nodes import RealNode, deploy, fetch_front_page, sees_nodes
 from waiting import eventually
 
-from colla.api import types
+from colla.api.invites import InviteRequest
+from colla.api.services import DeployRequest
+from colla.api.tokens import TokenCreateRequest
 from colla.capture import protocol
 from colla.core.members.join_tokens import JoinTokenPayload, encode_join_token
 from colla.model.contribution import ALL_AGENTS, NO_CONTRIBUTION, Contribution
@@ -32,6 +34,7 @@ from colla.model.service import (
     ContainerSpec,
     HealthCheck,
     ResourceLimits,
+    Specification,
     VolumeSpec,
 )
 from colla.node.storage.settings import NodeSettings, write_settings
@@ -150,7 +153,7 @@ async def deploy_services(node: RealNode, base: Path) -> None:
             return await fetch_front_page(node, "notes") == note
 
         await eventually(serves_note, f"notes responds with {note!r}")
-    pod = types.Specification(
+    pod = Specification(
         "pod",
         "container",
         secrets=("API_KEY",),
@@ -160,7 +163,7 @@ async def deploy_services(node: RealNode, base: Path) -> None:
     )
     async with node.client() as client:
         put = await client.put_object(base / "site")
-        await client.deploy(types.DeployRequest(pod, put.object, put.size_bytes, 2, activate=False))
+        await client.deploy(DeployRequest(pod, put.object, put.size_bytes, 2, activate=False))
         await client.set_secrets("pod", {"API_KEY": "golden secret"})
         await client.set_delegates("pod", ["ben"])
         await client.set_allowed_nodes("pod", ["ben"])
@@ -177,7 +180,7 @@ async def fill_group(node: RealNode, guest: RealNode, base: Path, target: Path) 
     """Create records of many kinds, and return the values that differ from one run to the next."""
     node.create_group("golden", "hashing", CONTRIBUTION)
     await node.up()
-    invite = await node.ask(lambda client: client.create_invite(types.InviteRequest()))
+    invite = await node.ask(lambda client: client.create_invite(InviteRequest()))
     guest.prepare_to_join(invite.join_token, NO_CONTRIBUTION, "ben")
     await guest.up()
     await eventually(lambda: sees_nodes(guest, 2))
@@ -185,8 +188,8 @@ async def fill_group(node: RealNode, guest: RealNode, base: Path, target: Path) 
     await deploy_services(node, base)
     (base / "file").write_text("golden object")
     async with node.client() as client:
-        await client.create_invite(types.InviteRequest(role="guest", uses=3))
-        await client.create_token(types.TokenCreateRequest("phone", ("site",)))
+        await client.create_invite(InviteRequest(role="guest", uses=3))
+        await client.create_token(TokenCreateRequest("phone", ("site",)))
         await client.set_role("ben", "administrator")
         await client.rename_node("laptop", "tablet")
         await client.put_object(base / "file", "plain.txt")

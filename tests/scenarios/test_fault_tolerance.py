@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from colla.api.types import FaultToleranceInfo
+from colla.api.services import FaultToleranceInfo
 from colla.core.contract.views import ElectionKind
 from colla.core.services.fault_tolerance import (
     DomainAccess,

@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from colla.api.jobs import OneOffRequest
-from colla.api.types import DeployRequest, RollbackRequest
+from colla.api.services import DeployRequest, RollbackRequest
 from colla.api.variables import ChangeVariablesRequest
 from colla.core.contract.effects import RequestRefusal
 from colla.core.contract.events import ReplicaProgressed

@@ -25,7 +25,7 @@ from registry import registry
 from unprivileged_user import unprivileged_user
 from waiting import eventually
 
-from colla.api import types
+from colla.api.invites import InviteRequest
 from colla.environments.container.jail import NAMESPACES, system_call
 from colla.environments.container.plan import REPORT_FILE, ROOT_HOST_ID, get_secrets_dir, read_report
 from colla.environments.container.processes import set_frozen
@@ -201,7 +201,7 @@ async def container_cluster(
                     node.create_group("circle", "hashing", DEFAULT_CONTRIBUTION)
                 else:
                     invited = await nodes[0].ask(
-                        lambda client: client.create_invite(types.InviteRequest(own_node=one_member))
+                        lambda client: client.create_invite(InviteRequest(own_node=one_member))
                     )
                     node.prepare_to_join(
                         invited.join_token, DEFAULT_CONTRIBUTION, "anna" if one_member else "ben"

@@ -17,7 +17,7 @@ from playwright.async_api import Page
 from real_nodes import RealNode, deploy, everything, fetch_front_page, get_replica_locations, sees_nodes
 from waiting import eventually
 
-from colla.api import types
+from colla.api.invites import InviteRequest
 
 MEMBERS = {"attic": "anna", "cellar": "ben", "kitchen-pi": "cleo"}
 SITES = ("books", "photos", "recipes")
@@ -125,7 +125,7 @@ async def dashboard_group(base: Path) -> AsyncIterator[DashboardGroup]:
         attic.create_group("book-club", "hashing", everything())
         await attic.up()
         for node in others:
-            invitation = await attic.ask(lambda client: client.create_invite(types.InviteRequest()))
+            invitation = await attic.ask(lambda client: client.create_invite(InviteRequest()))
             node.prepare_to_join(invitation.join_token, everything(), MEMBERS[node.name])
         await asyncio.gather(*(node.up() for node in others))
         async with open_browser() as browser:

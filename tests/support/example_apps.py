@@ -15,7 +15,7 @@ import msgspec
 from packaging.requirements import Requirement
 from real_nodes import RealNode
 
-from colla.api import types
+from colla.api.services import ServiceChangeResponse
 from colla.environments.runtime import RuntimeDirectory
 from colla.model.ids import ReplicaId
 from colla.project.deploy_plan import DeployOptions, plan_deploy
@@ -50,7 +50,7 @@ def vendor_packages(directory: Path, *names: str) -> None:
             shutil.copyfile(file.locate(), target)
 
 
-async def deploy_example(node: RealNode, directory: Path, replicas: int) -> types.ServiceChangeResponse:
+async def deploy_example(node: RealNode, directory: Path, replicas: int) -> ServiceChangeResponse:
     """Deploy an example with its colla.toml, as `colla deploy --replicas N` does. See `vendor_packages`."""
     plan = plan_deploy(directory, DeployOptions(replicas=replicas, env={"PYTHONPATH": "packages"}))
     async with node.client() as client:

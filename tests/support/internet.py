@@ -32,7 +32,7 @@ from playwright.async_api import Page, async_playwright
 from real_nodes import RealNode, everything, sees_nodes
 from waiting import LoadAwareDeadline, eventually
 
-from colla.api import types
+from colla.api.invites import InviteRequest
 from colla.model.contribution import Contribution
 from colla.node.storage.settings import SettingsStore
 
@@ -337,7 +337,7 @@ class SmallInternet:
             node.create_group("club", "hashing", contribution)
         else:
             founder = next(iter(self.nodes.values()))
-            invite = await founder.ask(lambda client: client.create_invite(types.InviteRequest()))
+            invite = await founder.ask(lambda client: client.create_invite(InviteRequest()))
             node.prepare_to_join(invite.join_token, contribution, member=f"member-of-{host}")
         SettingsStore(node.directory).update(port_mapping=True)
         await node.up()

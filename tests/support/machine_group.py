@@ -15,7 +15,7 @@ from virtual_machine import HOST_NAME, USER, VirtualMachine, build_bundle
 from waiting import eventually
 from wiki_cluster import WikiCluster
 
-from colla.api import types
+from colla.api.volumes import VolumeStatusResponse
 
 UNIT = "colla-circle.service"
 DIRECTORY = f"/home/{USER}/.local/share/colla/circle"
@@ -66,7 +66,7 @@ class MachineGroup(WikiCluster):
     async def move_primary_to_machine(self, name: str = "wiki") -> None:
         """Make the machine's node the primary of a volume, with all other nodes as voters."""
 
-        def is_replicated(report: types.VolumeStatusResponse) -> bool:
+        def is_replicated(report: VolumeStatusResponse) -> bool:
             voters = [one.node for one in report.replicas if one.role == "voter" and one.has_data]
             return report.primary == HOST_NAME and all(node.name in voters for node in self.nodes)
 

@@ -21,9 +21,12 @@ import psutil
 from waiting import eventually
 
 from colla import Client
-from colla.api import types
+from colla.api.invites import InviteRequest
+from colla.api.local_node import LocalNodeInfo
+from colla.api.services import DeployRequest, ServiceChangeResponse
 from colla.model.contribution import Contribution, full_contribution
 from colla.model.errors import CollaError
+from colla.model.service import Specification
 from colla.node.storage.group_directory import create_group, prepare_join
 
 NODE_MARKER_ENV = "COLLA_TEST_NODE"
@@ -73,7 +76,7 @@ class RealNode:
         )
         log.close()
 
-    async def up(self) -> types.LocalNodeInfo:
+    async def up(self) -> LocalNodeInfo:
         """Start the node and wait until it has joined. A failure includes the end of its log."""
         self.start()
         try:
@@ -81,7 +84,7 @@ class RealNode:
         except AssertionError as error:
             raise AssertionError(f"{error}\n{self.log_tail()}") from None
 
-    async def _joined(self) -> types.LocalNodeInfo | None:
+    async def _joined(self) -> LocalNodeInfo | None:
         if self.process is not None and self.process.poll() is not None:
             raise AssertionError(f"{self.name} ended with {self.process.returncode}\n{self.log_tail()}")
         try:
@@ -156,7 +159,7 @@ async def make_group(
     nodes[0].create_group("circle", election, everything(environments))
     await nodes[0].up()
     for node in nodes[1:]:
-        answer = await nodes[0].ask(lambda client: client.create_invite(types.InviteRequest()))
+        answer = await nodes[0].ask(lambda client: client.create_invite(InviteRequest()))
         node.prepare_to_join(answer.join_token, everything(environments), member=f"member-of-{node.name}")
         await node.up()
     for node in nodes:
@@ -172,12 +175,12 @@ async def sees_nodes(node: RealNode, count: int) -> bool:
 
 async def deploy(
     node: RealNode, directory: Path, name: str, replicas: int, **more: Any
-) -> types.ServiceChangeResponse:
+) -> ServiceChangeResponse:
     """Upload a directory and deploy it, as `colla deploy` does. The default environment is `static`."""
     async with node.client() as client:
         put = await client.put_object(directory)
-        wanted = types.Specification(name, more.pop("environment", "static"), **more)
-        return await client.deploy(types.DeployRequest(wanted, put.object, put.size_bytes, replicas))
+        wanted = Specification(name, more.pop("environment", "static"), **more)
+        return await client.deploy(DeployRequest(wanted, put.object, put.size_bytes, replicas))
 
 
 async def get_replica_locations(node: RealNode, name: str) -> dict[str, str]:

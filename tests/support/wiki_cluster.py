@@ -23,7 +23,8 @@ from namespaces import Network
 from real_nodes import RealNode, deploy, everything, sees_nodes
 from waiting import eventually
 
-from colla.api import types
+from colla.api.invites import InviteRequest
+from colla.api.volumes import VolumeStatusResponse
 from colla.environments.runtime import remove_tree
 from colla.model.contribution import Contribution
 from colla.model.errors import CollaError
@@ -87,7 +88,7 @@ class WikiCluster:
         self.stack.callback(node.cut_power)
         if self.nodes:
             invited = await self.running_nodes[0].ask(
-                lambda client: client.create_invite(types.InviteRequest(own_node=True))
+                lambda client: client.create_invite(InviteRequest(own_node=True))
             )
             join_token = invited.join_token
         if join_token:
@@ -138,11 +139,11 @@ class WikiCluster:
         )
 
     async def wait_for_volume(
-        self, at: RealNode, condition: Callable[[types.VolumeStatusResponse], object], name: str = "wiki"
-    ) -> types.VolumeStatusResponse:
+        self, at: RealNode, condition: Callable[[VolumeStatusResponse], object], name: str = "wiki"
+    ) -> VolumeStatusResponse:
         """Wait until the volume's status on node `at` satisfies `condition`, and return that status."""
 
-        async def found() -> types.VolumeStatusResponse:
+        async def found() -> VolumeStatusResponse:
             report = await at.ask(lambda client: client.get_volume(name))
             if not condition(report):
                 raise CollaError("not_yet", repr(report))
@@ -153,7 +154,7 @@ class WikiCluster:
     async def wait_for_primary(self, voters: int, name: str = "wiki") -> RealNode:
         """Wait until there are exactly `voters` voters, all online with data, and return the primary."""
 
-        def settled(report: types.VolumeStatusResponse) -> bool:
+        def settled(report: VolumeStatusResponse) -> bool:
             good = [
                 volume_replica.online and volume_replica.has_data
                 for volume_replica in report.replicas

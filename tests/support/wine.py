@@ -25,7 +25,7 @@ from real_nodes import NODE_MARKER_ENV, RealNode
 from waiting import eventually
 
 from colla import Client
-from colla.api import types
+from colla.api.local_node import LocalNodeInfo
 from colla.platforms.local_sockets import connect_loopback
 
 ROOT = Path(__file__).parents[2]
@@ -180,7 +180,7 @@ class WindowsNode(RealNode):
         self.directory = self.programs.parent / "colla" / "colla" / inviter.directory.name
         return result
 
-    async def up(self) -> types.LocalNodeInfo:
+    async def up(self) -> LocalNodeInfo:
         """Start the node in the background, and wait until it has joined."""
         await self.colla("up", "-d")
         return await eventually(self._joined, f"{self.name} is up")
@@ -193,7 +193,7 @@ class WindowsNode(RealNode):
         """Return a client that reaches the node's API from Linux."""
         return _LoopbackClient(self.directory)
 
-    async def _joined(self) -> types.LocalNodeInfo | None:
+    async def _joined(self) -> LocalNodeInfo | None:
         report = await self.ask(lambda client: client.get_node())
         return report if report.joined else None
 

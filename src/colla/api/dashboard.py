@@ -39,3 +39,73 @@ class DashboardFileRequest(msgspec.Struct, frozen=True):
 
     name: str
     encrypted: bool = True
+
+
+class AppVariable(msgspec.Struct, frozen=True):
+    """A variable of a Compose file that the user can set when deploying.
+
+    Attributes:
+        required: Whether the deployment fails without a value.
+        no_default: Whether the file gives no default value. If false, `default` holds it.
+        secret: Whether the value looks like a password or a key.
+    """
+
+    name: str
+    required: bool
+    no_default: bool
+    default: str
+    description: str
+    secret: bool
+
+
+class DashboardDeployRequest(msgspec.Struct, frozen=True):
+    """A request to deploy files that were uploaded through the dashboard (the node's web interface).
+
+    Attributes:
+        name: The service's name. Defaults to the name of the uploaded directory.
+        replace: Update an existing service of that name instead of failing with `name_taken`.
+        values: For a Compose file, the values of its variables.
+        internet: For a Compose file, whether the service may connect to the Internet.
+    """
+
+    name: str = ""
+    replace: bool = False
+    values: dict[str, str] = {}
+    internet: bool = False
+    memory_bytes: int = 0
+    """For a Compose file, the service's memory limit, or 0 for the default."""
+    grants: tuple[str, ...] = ()
+    """The privileges that the user grants to the uploaded project, as `colla deploy --grant` names them."""
+
+
+class LoginLinkResponse(msgspec.Struct, frozen=True):
+    """A one-time URL that logs a browser in and opens a service or the dashboard. It expires in 5 minutes.
+
+    Attributes:
+        service: The service that the link opens, or empty for the dashboard.
+    """
+
+    service: str
+    url: str
+    required: bool
+    """Whether even the member's own browser needs the link, because this operating system does not report
+    which user opened a connection.
+    """
+
+
+class QrCodeRequest(msgspec.Struct, frozen=True):
+    """A request to encode `text` as a QR code."""
+
+    text: str
+
+
+class QrCodeResponse(msgspec.Struct, frozen=True):
+    """A QR code as vector graphics.
+
+    Attributes:
+        size: The width and height in modules (squares), including the margin.
+        path: SVG path data that draws the dark modules.
+    """
+
+    size: int
+    path: str

@@ -6,7 +6,7 @@ from typing import Annotated
 
 import msgspec
 
-from colla.api.types import ServiceLogLine
+from colla.api.services import ServiceLogLine
 from colla.model.release_phase import ReleaseState
 
 

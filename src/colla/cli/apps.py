@@ -30,7 +30,7 @@ from colla.model.errors import CollaError
 from colla.model.service_settings import parse_unset
 
 if TYPE_CHECKING:
-    from colla.api.types import ServiceInfo
+    from colla.api.services import ServiceInfo
     from colla.project.app_catalog import AppCatalogStore, CatalogApp
     from colla.project.app_upgrades import AppUpgrade, AppUpgradeFinder
     from colla.project.deploy_plan import DeployOptions

@@ -12,7 +12,7 @@ from typing import Annotated
 
 import typer
 
-from colla.api.types import DoctorCheck
+from colla.api.local_node import DoctorCheck
 from colla.cli.output import CommandOutput
 from colla.host import service_units
 from colla.model.errors import CollaError

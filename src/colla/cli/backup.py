@@ -9,7 +9,16 @@ from typing import Annotated
 
 import typer
 
-from colla.api import types
+from colla.api.backups import (
+    BACKUP_CREDENTIALS,
+    BACKUP_INTERVAL_S_MAX,
+    BACKUP_INTERVAL_S_MIN,
+    BackupEnableRequest,
+    BackupListRequest,
+    BackupRepository,
+    BackupRestoreRequest,
+    BackupScheduleInfo,
+)
 from colla.cli.command import ServiceArgument, parse_option
 from colla.cli.context import CommandContext
 from colla.cli.output import format_count, format_duration, format_size, format_time, parse_duration
@@ -34,25 +43,21 @@ def _read_key(key_file: str) -> str:
     return key
 
 
-def _describe_repository(address: str, key: str) -> types.BackupRepository:
+def _describe_repository(address: str, key: str) -> BackupRepository:
     """Make a directory's path absolute, and take the credentials for S3 from the environment."""
     if not address:
         raise CollaError("bad_usage", "The address of the repository is empty.", REPOSITORY_HELP)
     if ":" not in address.partition("/")[0]:
         address = os.path.abspath(Path(address).expanduser())  # noqa: PTH100
-    names = types.BACKUP_CREDENTIALS if address.startswith("s3:") else ()
-    return types.BackupRepository(
-        address, key, {name: os.environ[name] for name in names if name in os.environ}
-    )
+    names = BACKUP_CREDENTIALS if address.startswith("s3:") else ()
+    return BackupRepository(address, key, {name: os.environ[name] for name in names if name in os.environ})
 
 
-def _select_source(
-    context: CommandContext, name: str, address: str, key_file: str
-) -> types.BackupListRequest:
+def _select_source(context: CommandContext, name: str, address: str, key_file: str) -> BackupListRequest:
     if not address:
         if key_file or not name:
             raise CollaError("bad_usage", "No repository is specified.", "Pass `--from REPOSITORY`.")
-        return types.BackupListRequest(name)
+        return BackupListRequest(name)
     if key_file:
         key = _read_key(key_file)
     elif context.out.can_ask:
@@ -61,11 +66,11 @@ def _select_source(
         key = getpass.getpass("Recovery key: ", stream=sys.stderr).strip()
     else:
         raise CollaError("bad_usage", "The recovery key is missing.", "Pass it with `--key-file FILE`.")
-    return types.BackupListRequest(name, _describe_repository(address, key))
+    return BackupListRequest(name, _describe_repository(address, key))
 
 
 def _parse_interval(text: str) -> float:
-    if not types.BACKUP_INTERVAL_S_MIN <= (interval_s := parse_duration(text)) <= types.BACKUP_INTERVAL_S_MAX:
+    if not BACKUP_INTERVAL_S_MIN <= (interval_s := parse_duration(text)) <= BACKUP_INTERVAL_S_MAX:
         raise ValueError("the interval must be between 1m and 365d")
     return interval_s
 
@@ -94,7 +99,7 @@ async def enable_backups(
     repository = _describe_repository(address, _read_key(key_file) if key_file else "")
     async with context.open_client() as client:
         with context.out.show_progress(f"{name}: opening the repository"):
-            enabled = await client.enable_backups(name, types.BackupEnableRequest(repository, interval_s))
+            enabled = await client.enable_backups(name, BackupEnableRequest(repository, interval_s))
     if enabled.schedule.warning:
         context.out.warn(enabled.schedule.warning)
     if context.out.json:
@@ -140,7 +145,7 @@ async def run_backup(context: CommandContext, name: ServiceArgument) -> None:
     )
 
 
-def _format_state(schedule: types.BackupScheduleInfo) -> str:
+def _format_state(schedule: BackupScheduleInfo) -> str:
     if schedule.running_on:
         return f"running on {schedule.running_on}"
     return "problem" if schedule.error or schedule.warning else "ok" if schedule.last_backup_s else "waiting"
@@ -226,9 +231,7 @@ async def restore_backup(
         colla backup restore --from s3:https://s3.example.org/photos
         colla backup restore wiki --id 4f9a1c07 --name wiki-old
     """
-    request = types.BackupRestoreRequest(
-        _select_source(context, name, address, key_file), backup_id, new_name
-    )
+    request = BackupRestoreRequest(_select_source(context, name, address, key_file), backup_id, new_name)
     async with context.open_client() as client:
         with context.out.show_progress("Restoring the backup"):
             restored = await client.restore_backup(request)

@@ -23,10 +23,10 @@ import typer
 from typer.core import TyperCommand, TyperGroup
 
 from colla.api import paths as directories
+from colla.api.members import GroupChangeResponse
 from colla.api.paths import IDENTITY_NAME
 from colla.api.release_phase import ReleasePhaseInfo
-from colla.api.types import (
-    GroupChangeResponse,
+from colla.api.services import (
     NodePlacementInfo,
     PlacementCheckRequest,
     ReplicaFailureInfo,

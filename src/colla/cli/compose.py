@@ -8,7 +8,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from colla.api.types import AppVariable
+from colla.api.dashboard import AppVariable
 from colla.cli.context import CommandContext
 from colla.cli.output import format_list, format_size
 from colla.client.client import Client

@@ -13,11 +13,8 @@ from urllib.parse import urlsplit
 import msgspec
 import typer
 
-from colla.api.types import (
-    ObjectPutResponse,
-    ServiceChangeResponse,
-    ServiceInfo,
-)
+from colla.api.objects import ObjectPutResponse
+from colla.api.services import ServiceChangeResponse, ServiceInfo
 from colla.cli.command import (
     FAILURE_CHECK_INTERVAL_S,
     WAIT_S,

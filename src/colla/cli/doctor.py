@@ -6,8 +6,8 @@ import os
 import shutil
 from pathlib import Path
 
+from colla.api.local_node import DoctorCheck
 from colla.api.paths import list_group_directories
-from colla.api.types import DoctorCheck
 from colla.cli.autostart import check_autostart
 from colla.cli.context import CommandContext
 from colla.cli.output import MIB, format_size

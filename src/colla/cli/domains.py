@@ -10,13 +10,8 @@ from typing import Annotated
 import typer
 from msgspec.structs import replace
 
-from colla.api.types import (
-    DoctorCheck,
-    DomainAddRequest,
-    DomainChangeResponse,
-    DomainInfo,
-    PortPublishRequest,
-)
+from colla.api.domains import DomainAddRequest, DomainChangeResponse, DomainInfo, PortPublishRequest
+from colla.api.local_node import DoctorCheck
 from colla.cli.completion import complete_services
 from colla.cli.context import CommandContext, poll_until
 from colla.cli.output import format_list, format_stored_on

@@ -11,7 +11,7 @@ from typing import Annotated
 
 import typer
 
-from colla.api.types import EnvironmentSummary
+from colla.api.environments import EnvironmentSummary
 from colla.cli.context import CommandContext
 from colla.cli.output import format_list
 from colla.model.contribution import HOST_ROOT_ISOLATION

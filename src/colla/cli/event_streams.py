@@ -9,7 +9,8 @@ from typing import Annotated, Any
 import msgspec
 import typer
 
-from colla.api.types import GroupEventInfo, NodeEventInfo
+from colla.api.local_node import NodeEventInfo
+from colla.api.messaging import GroupEventInfo
 from colla.cli.command import node_stopped_error
 from colla.cli.completion import complete_services
 from colla.cli.context import CommandContext

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from colla.api.types import FaultToleranceInfo
+from colla.api.services import FaultToleranceInfo
 from colla.cli.context import CommandContext, poll_until
 from colla.client.client import Client
 from colla.model.errors import CollaError

@@ -15,7 +15,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from colla.api.types import ServiceInfo
+from colla.api.services import ServiceInfo
 from colla.cli.context import CommandContext
 from colla.model.errors import CollaError
 from colla.model.ids import digest

@@ -6,7 +6,8 @@ import asyncio
 
 import msgspec
 
-from colla.api.types import GroupStatusResponse, NodeSummary, ServiceInfo
+from colla.api.members import GroupStatusResponse, NodeSummary
+from colla.api.services import ServiceInfo
 from colla.cli.context import CommandContext
 from colla.cli.output import format_count, format_duration, format_list, format_size
 from colla.client.client import Client

@@ -8,7 +8,7 @@ from typing import Annotated
 import msgspec
 import typer
 
-from colla.api.types import InstallersResponse, InviteInfo, InviteRequest, InviteResponse
+from colla.api.invites import InstallersResponse, InviteInfo, InviteRequest, InviteResponse
 from colla.cli.command import parse_option, report_group_change
 from colla.cli.completion import complete_members
 from colla.cli.context import CommandContext

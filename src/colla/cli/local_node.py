@@ -15,8 +15,8 @@ from typing import Annotated
 import msgspec
 import typer
 
+from colla.api.local_node import ContributeResponse, LocalNodeInfo
 from colla.api.paths import LOG_NAME, STOPPING_LOG_PREFIX
-from colla.api.types import ContributeResponse, LocalNodeInfo
 from colla.cli.command import TimeoutOption, identify_node, read_node_identity, wait_for_exit
 from colla.cli.context import POLL_INTERVAL_S, CommandContext, poll_until
 from colla.cli.contribution import (

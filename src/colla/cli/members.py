@@ -8,7 +8,8 @@ from typing import Annotated, Any
 import msgspec
 import typer
 
-from colla.api.types import MemberPresenceInfo, MemberSummary
+from colla.api.members import MemberSummary
+from colla.api.messaging import MemberPresenceInfo
 from colla.cli.command import (
     NewNameArgument,
     ReasonOption,

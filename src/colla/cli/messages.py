@@ -10,7 +10,7 @@ from typing import Annotated
 
 import typer
 
-from colla.api.types import MessageInfo
+from colla.api.messaging import MessageInfo
 from colla.cli.command import node_stopped_error
 from colla.cli.context import CommandContext
 from colla.cli.output import format_list

@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from colla.api.types import NodeSummary
+from colla.api.members import NodeSummary
 from colla.cli.command import NewNameArgument, ReasonOption, YesOption, report_group_change
 from colla.cli.completion import complete_nodes
 from colla.cli.context import CommandContext

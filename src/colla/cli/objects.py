@@ -10,7 +10,7 @@ from typing import Annotated, TypeVar
 
 import typer
 
-from colla.api.types import NamedObjectInfo, ObjectPutResponse, ObjectVersionInfo, TransferInfo
+from colla.api.objects import NamedObjectInfo, ObjectPutResponse, ObjectVersionInfo, TransferInfo
 from colla.cli.command import YesOption
 from colla.cli.completion import complete_members
 from colla.cli.context import CommandContext

@@ -1,7 +1,7 @@
 """Command output, and the formatting and parsing of values. Results go to stdout, all else to stderr.
 
 There are three modes. A terminal gets tables, colors and progress. A pipe gets one tab-separated line per
-row, without headings. `--json` prints the structs of `api/types.py`, one JSON value per line.
+row, without headings. `--json` prints the structs of `colla.api`, one JSON value per line.
 
 Control characters in untrusted text are escaped here, in one place, and text is never parsed as markup.
 """
@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any, TextIO, TypeVar
 
 import msgspec
 
-from colla.api.types import ApiError
+from colla.api.common import ApiError
 from colla.cli.advice import add_global_options
 from colla.cli.wrapping import COLUMN_GAP, fit_columns, wrap_words
 from colla.model.errors import CollaError

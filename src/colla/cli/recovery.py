@@ -12,7 +12,7 @@ from typing import Annotated
 
 import typer
 
-from colla.api.types import InviteRequest
+from colla.api.invites import InviteRequest
 from colla.cli.context import CommandContext
 from colla.cli.contribution import ContributionOptions
 from colla.cli.recovery_file import RecoveryFile, read_recovery_file

@@ -8,7 +8,7 @@ from typing import Annotated
 
 import typer
 
-from colla.api.types import ServiceChangeResponse, ServiceInfo
+from colla.api.services import ServiceChangeResponse, ServiceInfo
 from colla.cli.command import (
     WAIT_S,
     RolloutMonitor,

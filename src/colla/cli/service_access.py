@@ -11,7 +11,7 @@ from urllib.parse import urlsplit
 import msgspec
 import typer
 
-from colla.api.types import ServiceInfo
+from colla.api.services import ServiceInfo
 from colla.cli.command import ServiceArgument, node_stopped_error
 from colla.cli.completion import complete_nodes
 from colla.cli.context import CommandContext

@@ -12,14 +12,9 @@ from typing import Annotated
 import msgspec
 import typer
 
-from colla.api.types import (
-    TRASH_RETENTION_DAYS,
-    NodePlacementInfo,
-    NodeSummary,
-    ServiceChangeResponse,
-    ServiceInfo,
-    WhyResponse,
-)
+from colla.api.members import NodeSummary
+from colla.api.services import NodePlacementInfo, ServiceChangeResponse, ServiceInfo, WhyResponse
+from colla.api.volumes import TRASH_RETENTION_DAYS
 from colla.cli.command import (
     WAIT_S,
     NewNameArgument,

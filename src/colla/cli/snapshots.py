@@ -10,7 +10,8 @@ from typing import Annotated
 
 import typer
 
-from colla.api.types import ServiceInfo, SnapshotInfo, VolumeStatusResponse
+from colla.api.services import ServiceInfo
+from colla.api.volumes import SnapshotInfo, VolumeStatusResponse
 from colla.cli.command import WAIT_S, ServiceArgument, YesOption
 from colla.cli.completion import complete_services
 from colla.cli.context import CommandContext, poll_until

@@ -7,7 +7,7 @@ from typing import Annotated
 import typer
 from msgspec.structs import replace
 
-from colla.api.types import AccessTokenInfo, TokenCreateRequest, TokenCreateResponse
+from colla.api.tokens import AccessTokenInfo, TokenCreateRequest, TokenCreateResponse
 from colla.cli.command import parse_option
 from colla.cli.completion import complete_services
 from colla.cli.context import CommandContext

@@ -8,7 +8,7 @@ from typing import Annotated, Final
 
 import typer
 
-from colla.api.types import DirectoryImportProgress
+from colla.api.volumes import DirectoryImportProgress
 from colla.cli.command import ServiceArgument
 from colla.cli.context import CommandContext
 from colla.cli.output import format_count, format_duration, format_size

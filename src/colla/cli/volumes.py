@@ -9,7 +9,7 @@ from typing import Annotated
 
 import typer
 
-from colla.api.types import VolumeReplicaInfo, VolumeStatusResponse
+from colla.api.volumes import VolumeReplicaInfo, VolumeStatusResponse
 from colla.cli.command import WAIT_S, ServiceArgument, YesOption
 from colla.cli.completion import complete_nodes
 from colla.cli.context import CommandContext, poll_until

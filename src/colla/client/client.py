@@ -23,9 +23,136 @@ from urllib.parse import quote, urlencode
 
 import msgspec
 
-from colla.api import types
-from colla.api.dashboard import RollbackPreview
+from colla.api.backups import (
+    BackupEnableRequest,
+    BackupEnableResponse,
+    BackupInfo,
+    BackupListRequest,
+    BackupRestoreRequest,
+    BackupRestoreResponse,
+    BackupRunResponse,
+    BackupScheduleInfo,
+)
+from colla.api.common import (
+    API_VERSION,
+    OPERATION_HEADER,
+    SOCKET_NAME,
+    TOKEN_FILE_NAME,
+    TOKEN_HEADER,
+    ApiError,
+    EmptyResponse,
+    OperationCancelResponse,
+)
+from colla.api.dashboard import LoginLinkResponse, QrCodeRequest, QrCodeResponse, RollbackPreview
+from colla.api.domains import (
+    DomainAddRequest,
+    DomainChangeResponse,
+    DomainInfo,
+    HostBindRequest,
+    PortPublishRequest,
+)
+from colla.api.environments import AddEnvironmentRequest, EnvironmentSummary
+from colla.api.invites import InstallersResponse, InviteInfo, InviteRequest, InviteResponse
+from colla.api.local_node import (
+    ConnectBackRequest,
+    ConnectBackResponse,
+    ConnectRequest,
+    ContributeRequest,
+    ContributeResponse,
+    DoctorCheck,
+    LeaveRequest,
+    LocalNodeInfo,
+    NodeEventInfo,
+    ShutdownRequest,
+)
+from colla.api.members import (
+    AuditEntry,
+    DelegatesRequest,
+    FormerMemberInfo,
+    GroupChangeResponse,
+    GroupStatusResponse,
+    MemberSummary,
+    NodeSummary,
+    RenameRequest,
+    RoleRequest,
+    TransferServiceRequest,
+)
+from colla.api.messaging import (
+    EventsResponse,
+    GroupEventInfo,
+    MarkReadRequest,
+    MarkReadResponse,
+    MemberPresenceInfo,
+    MessageInfo,
+    MessagesResponse,
+    PublishEventRequest,
+    PublishEventResponse,
+    SendMessageRequest,
+    SendMessageResponse,
+    SubscriberAckRequest,
+    SubscriberInfo,
+)
+from colla.api.objects import (
+    OBJECTS_PER_PAGE_MAX,
+    NamedObjectInfo,
+    ObjectChangeResponse,
+    ObjectCheckRequest,
+    ObjectCheckResponse,
+    ObjectGetRequest,
+    ObjectGetResponse,
+    ObjectPutRequest,
+    ObjectPutResponse,
+    ObjectShareRequest,
+    ObjectVersionInfo,
+    TransferInfo,
+)
 from colla.api.release_phase import ReleasePhaseInfo
+from colla.api.secrets import SecretInfo, SecretValuesResponse, SetSecretsRequest
+from colla.api.services import (
+    DeployRequest,
+    FailureForecastInfo,
+    FaultToleranceInfo,
+    PlacementCheckRequest,
+    PortForwardRequest,
+    PortForwardResponse,
+    ReplicaStatsInfo,
+    RollbackRequest,
+    RollbackResponse,
+    RunsOnRequest,
+    ScaleRequest,
+    ServiceChangeResponse,
+    ServiceExecOutput,
+    ServiceExecRequest,
+    ServiceInfo,
+    ServiceLogLine,
+    WhyResponse,
+)
+from colla.api.tokens import AccessTokenInfo, TokenCreateRequest, TokenCreateResponse, TokenRevokeResponse
+from colla.api.upgrades import (
+    AcceptUpgradeRequest,
+    PublishReleaseRequest,
+    PublishReleaseResponse,
+    ReleaseSummary,
+    UpgradePolicy,
+    UpgradePolicyRequest,
+    UpgradeStatus,
+)
+from colla.api.volumes import (
+    DirectoryImportProgress,
+    DirectoryImportRequest,
+    SnapshotCreatedResponse,
+    TrashEntryInfo,
+    VolumeCloneRequest,
+    VolumeExportRequest,
+    VolumeExportResponse,
+    VolumeFailoverRequest,
+    VolumeImportRequest,
+    VolumeResizeRequest,
+    VolumeResizeResponse,
+    VolumeRestoreRequest,
+    VolumeRestoreResponse,
+    VolumeStatusResponse,
+)
 from colla.http.head import HEAD_END, HttpResponseHead, encode_head, parse_response_head
 from colla.model.contribution import Contribution
 from colla.model.errors import CollaError
@@ -88,7 +215,7 @@ class Client:
         Raises:
             CollaError: `not_running` if no node is running for this group directory.
         """
-        token, socket = self.directory / types.TOKEN_FILE_NAME, self.directory / types.SOCKET_NAME
+        token, socket = self.directory / TOKEN_FILE_NAME, self.directory / SOCKET_NAME
         if not token.exists() or not socket.exists():
             raise _not_running_error()
         self._token = token.read_text().strip()
@@ -163,11 +290,11 @@ class Client:
                 "closed", "The client is not open.", "Use `async with Client(directory) as client`."
             )
         data = b"" if body is None else msgspec.json.encode(body)
-        target = f"/{types.API_VERSION}/{path}" + (f"?{urlencode(query)}" if query else "")
-        headers = {"Host": "colla", "Connection": "close", types.TOKEN_HEADER: self._token}
+        target = f"/{API_VERSION}/{path}" + (f"?{urlencode(query)}" if query else "")
+        headers = {"Host": "colla", "Connection": "close", TOKEN_HEADER: self._token}
         headers |= {"Content-Type": "application/json", "Content-Length": str(len(data))}
         if operation:
-            headers[types.OPERATION_HEADER] = operation
+            headers[OPERATION_HEADER] = operation
         head = encode_head(f"{method} {target} HTTP/1.1", headers.items(), "utf-8")
         try:
             reader, writer = await self._connect()
@@ -177,7 +304,7 @@ class Client:
                 response = parse_response_head(await reader.readuntil(HEAD_END))
                 chunks = _read_body(reader, response)
                 if response.status >= 400:
-                    error = msgspec.json.decode(b"".join([one async for one in chunks]), type=types.ApiError)
+                    error = msgspec.json.decode(b"".join([one async for one in chunks]), type=ApiError)
                     raise CollaError(error.code, error.message, error.hint)
                 async for chunk in chunks:
                     yield chunk
@@ -190,89 +317,83 @@ class Client:
     async def _connect(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         return await open_local_connection(self._socket)
 
-    async def cancel_operation(self, operation: str) -> types.OperationCancelResponse:
+    async def cancel_operation(self, operation: str) -> OperationCancelResponse:
         """Cancel a request from `changes`, unless the node has already begun its change."""
-        return await self._call(
-            "DELETE", f"operations/{_quote_segment(operation)}", types.OperationCancelResponse
-        )
+        return await self._call("DELETE", f"operations/{_quote_segment(operation)}", OperationCancelResponse)
 
     # -- the group: members, nodes, invites and access tokens
 
-    async def get_status(self) -> types.GroupStatusResponse:
+    async def get_status(self) -> GroupStatusResponse:
         """Return an overview of the group: its nodes, its services and current warnings."""
-        return await self._call("GET", "status", types.GroupStatusResponse)
+        return await self._call("GET", "status", GroupStatusResponse)
 
-    async def list_members(self) -> tuple[types.MemberSummary, ...]:
+    async def list_members(self) -> tuple[MemberSummary, ...]:
         """Return the people who currently belong to the group, with their roles."""
-        return await self._call("GET", "members", tuple[types.MemberSummary, ...])
+        return await self._call("GET", "members", tuple[MemberSummary, ...])
 
-    async def list_nodes(self) -> tuple[types.NodeSummary, ...]:
+    async def list_nodes(self) -> tuple[NodeSummary, ...]:
         """Return all nodes of the group, whether online or not."""
-        return await self._call("GET", "nodes", tuple[types.NodeSummary, ...])
+        return await self._call("GET", "nodes", tuple[NodeSummary, ...])
 
-    async def create_invite(self, request: types.InviteRequest) -> types.InviteResponse:
+    async def create_invite(self, request: InviteRequest) -> InviteResponse:
         """Create an invite to the group.
 
         The response has the join token, a credential to pass to `colla join`.
         """
-        return await self._call("POST", "invites", types.InviteResponse, request)
+        return await self._call("POST", "invites", InviteResponse, request)
 
-    async def list_former_members(self) -> tuple[types.FormerMemberInfo, ...]:
+    async def list_former_members(self) -> tuple[FormerMemberInfo, ...]:
         """Return the people who left the group or were removed from it."""
-        return await self._call("GET", "members/former", tuple[types.FormerMemberInfo, ...])
+        return await self._call("GET", "members/former", tuple[FormerMemberInfo, ...])
 
-    async def list_domains(self) -> tuple[types.DomainInfo, ...]:
+    async def list_domains(self) -> tuple[DomainInfo, ...]:
         """Return the domains that the group serves over HTTPS, sorted by name."""
-        return await self._call("GET", "domains", tuple[types.DomainInfo, ...])
+        return await self._call("GET", "domains", tuple[DomainInfo, ...])
 
-    async def add_domain(self, request: types.DomainAddRequest) -> types.DomainChangeResponse:
+    async def add_domain(self, request: DomainAddRequest) -> DomainChangeResponse:
         """Add a domain, or change its owner, gateways or certificate authority.
 
         Raises:
             CollaError: `bad_domain`, `not_found` for an unknown node or member, or `not_allowed`.
         """
-        return await self._call("POST", "domains", types.DomainChangeResponse, request)
+        return await self._call("POST", "domains", DomainChangeResponse, request)
 
-    async def remove_domain(self, name: str) -> types.DomainChangeResponse:
+    async def remove_domain(self, name: str) -> DomainChangeResponse:
         """Stop serving a domain over HTTPS. Raises `CollaError` (`not_found` or `not_allowed`)."""
-        return await self._call("DELETE", f"domains/{_quote_segment(name)}", types.DomainChangeResponse)
+        return await self._call("DELETE", f"domains/{_quote_segment(name)}", DomainChangeResponse)
 
-    async def check_domain(self, name: str) -> tuple[types.DoctorCheck, ...]:
+    async def check_domain(self, name: str) -> tuple[DoctorCheck, ...]:
         """Test a domain, and return the findings in the order in which they should be fixed."""
         path = f"domains/{_quote_segment(name)}/checks"
-        return await self._call("GET", path, tuple[types.DoctorCheck, ...], timeout_s=2 * REQUEST_TIMEOUT_S)
+        return await self._call("GET", path, tuple[DoctorCheck, ...], timeout_s=2 * REQUEST_TIMEOUT_S)
 
-    async def bind_host(self, host: str, service: str) -> types.DomainChangeResponse:
+    async def bind_host(self, host: str, service: str) -> DomainChangeResponse:
         """Make a name in one of the group's domains lead to a service.
 
         Raises:
             CollaError: `not_found`, `not_allowed`, `bad_domain` or `domain_taken`.
         """
-        return await self._call(
-            "POST", "hosts", types.DomainChangeResponse, types.HostBindRequest(host, service)
-        )
+        return await self._call("POST", "hosts", DomainChangeResponse, HostBindRequest(host, service))
 
-    async def unbind_host(self, host: str) -> types.DomainChangeResponse:
+    async def unbind_host(self, host: str) -> DomainChangeResponse:
         """Undo `bind_host`. Raises `CollaError` (`not_found` or `not_allowed`)."""
-        return await self._call("DELETE", f"hosts/{_quote_segment(host)}", types.DomainChangeResponse)
+        return await self._call("DELETE", f"hosts/{_quote_segment(host)}", DomainChangeResponse)
 
-    async def publish_port(
-        self, domain: str, request: types.PortPublishRequest
-    ) -> types.DomainChangeResponse:
+    async def publish_port(self, domain: str, request: PortPublishRequest) -> DomainChangeResponse:
         """Forward a TCP or UDP port of a domain's gateways to a service.
 
         Raises:
             CollaError: `not_found`, `not_allowed`, `bad_option`, `not_public` or `port_in_use`.
         """
         path = f"domains/{_quote_segment(domain)}/ports"
-        return await self._call("POST", path, types.DomainChangeResponse, request)
+        return await self._call("POST", path, DomainChangeResponse, request)
 
-    async def unpublish_port(self, domain: str, port: str) -> types.DomainChangeResponse:
+    async def unpublish_port(self, domain: str, port: str) -> DomainChangeResponse:
         """Undo `publish_port` for `NUMBER[/udp]`. Raises `CollaError` (`not_found` or `not_allowed`)."""
         path = f"domains/{_quote_segment(domain)}/ports/{_quote_segment(port.replace('/', '-'))}"
-        return await self._call("DELETE", path, types.DomainChangeResponse)
+        return await self._call("DELETE", path, DomainChangeResponse)
 
-    async def create_token(self, request: types.TokenCreateRequest) -> types.TokenCreateResponse:
+    async def create_token(self, request: TokenCreateRequest) -> TokenCreateResponse:
         """Create an access token, a password with which a device without colla uses services.
 
         The device acts on behalf of the member who owns this node.
@@ -280,13 +401,13 @@ class Client:
         Raises:
             CollaError: `bad_token` if the request is invalid, or `not_found` if it names an unknown service.
         """
-        return await self._call("POST", "tokens", types.TokenCreateResponse, request)
+        return await self._call("POST", "tokens", TokenCreateResponse, request)
 
-    async def list_tokens(self) -> tuple[types.AccessTokenInfo, ...]:
+    async def list_tokens(self) -> tuple[AccessTokenInfo, ...]:
         """Return the access tokens (passwords for devices without colla) of all members, oldest first."""
-        return await self._call("GET", "tokens", tuple[types.AccessTokenInfo, ...])
+        return await self._call("GET", "tokens", tuple[AccessTokenInfo, ...])
 
-    async def revoke_token(self, id_or_name: str) -> types.TokenRevokeResponse:
+    async def revoke_token(self, id_or_name: str) -> TokenRevokeResponse:
         """Revoke an access token (a password for a device without colla), so that it no longer works.
 
         Args:
@@ -295,47 +416,45 @@ class Client:
         Raises:
             CollaError: `not_found` or `not_allowed`, among others.
         """
-        return await self._call("DELETE", f"tokens/{_quote_segment(id_or_name)}", types.TokenRevokeResponse)
+        return await self._call("DELETE", f"tokens/{_quote_segment(id_or_name)}", TokenRevokeResponse)
 
-    async def get_audit_log(self) -> tuple[types.AuditEntry, ...]:
+    async def get_audit_log(self) -> tuple[AuditEntry, ...]:
         """Return the group's audit log, oldest entry first.
 
         It records joins, role changes, removals, access tokens, `exec` commands and the sharing of secret
         keys.
         """
-        return await self._call("GET", "audit", tuple[types.AuditEntry, ...])
+        return await self._call("GET", "audit", tuple[AuditEntry, ...])
 
-    async def set_role(self, member: str, role: str) -> types.GroupChangeResponse:
+    async def set_role(self, member: str, role: str) -> GroupChangeResponse:
         """Set a member's role to `administrator`, `member` or `guest`.
 
         Raises:
             CollaError: `not_allowed` or `last_administrator`, among others.
         """
         path = f"members/{_quote_segment(member)}/role"
-        return await self._call("POST", path, types.GroupChangeResponse, types.RoleRequest(role))
+        return await self._call("POST", path, GroupChangeResponse, RoleRequest(role))
 
-    async def rename_member(self, member: str, name: str) -> types.GroupChangeResponse:
+    async def rename_member(self, member: str, name: str) -> GroupChangeResponse:
         """Change the name of `member` to `name`.
 
         Raises:
             CollaError: `not_allowed`, `bad_name` or `name_taken`, among others.
         """
         path = f"members/{_quote_segment(member)}/name"
-        return await self._call("POST", path, types.GroupChangeResponse, types.RenameRequest(name))
+        return await self._call("POST", path, GroupChangeResponse, RenameRequest(name))
 
-    async def list_invited_by(self, member: str) -> tuple[types.MemberSummary, ...]:
+    async def list_invited_by(self, member: str) -> tuple[MemberSummary, ...]:
         """Return the members whom `member` invited, directly or through a chain of invites.
 
         Raises:
             CollaError: `not_found` if there is no such member.
         """
-        return await self._call(
-            "GET", f"members/{_quote_segment(member)}/invited", tuple[types.MemberSummary, ...]
-        )
+        return await self._call("GET", f"members/{_quote_segment(member)}/invited", tuple[MemberSummary, ...])
 
     async def remove_member(
         self, member: str, reason: str = "", *, with_invited: bool = False
-    ) -> types.GroupChangeResponse:
+    ) -> GroupChangeResponse:
         """Remove a member from the group permanently.
 
         Args:
@@ -347,61 +466,61 @@ class Client:
         """
         query = {"reason": reason, "with_invited": "true" if with_invited else "false"}
         return await self._call(
-            "DELETE", f"members/{_quote_segment(member)}", types.GroupChangeResponse, query=query
+            "DELETE", f"members/{_quote_segment(member)}", GroupChangeResponse, query=query
         )
 
-    async def rename_node(self, node: str, name: str) -> types.GroupChangeResponse:
+    async def rename_node(self, node: str, name: str) -> GroupChangeResponse:
         """Change the name of `node` to `name`.
 
         Raises:
             CollaError: `not_allowed`, `bad_name` or `name_taken`, among others.
         """
         path = f"nodes/{_quote_segment(node)}/name"
-        return await self._call("POST", path, types.GroupChangeResponse, types.RenameRequest(name))
+        return await self._call("POST", path, GroupChangeResponse, RenameRequest(name))
 
-    async def remove_node(self, node: str, reason: str = "") -> types.GroupChangeResponse:
+    async def remove_node(self, node: str, reason: str = "") -> GroupChangeResponse:
         """Remove a node from the group permanently. All members can read `reason`.
 
         Raises:
             CollaError: `not_allowed` or `last_administrator`, among others.
         """
         path = f"nodes/{_quote_segment(node)}"
-        return await self._call("DELETE", path, types.GroupChangeResponse, query={"reason": reason})
+        return await self._call("DELETE", path, GroupChangeResponse, query={"reason": reason})
 
-    async def fetch_installers(self, platform: str = "") -> types.InstallersResponse:
+    async def fetch_installers(self, platform: str = "") -> InstallersResponse:
         """Return the installers for an invite file. The node first downloads those that the group stores."""
         query = {"platform": platform}
         return await self._call(
-            "GET", "installers", types.InstallersResponse, query=query, timeout_s=TRANSFER_TIMEOUT_S
+            "GET", "installers", InstallersResponse, query=query, timeout_s=TRANSFER_TIMEOUT_S
         )
 
-    async def list_invites(self) -> tuple[types.InviteInfo, ...]:
+    async def list_invites(self) -> tuple[InviteInfo, ...]:
         """Return all invites of the group, including used, expired and revoked ones."""
-        return await self._call("GET", "invites", tuple[types.InviteInfo, ...])
+        return await self._call("GET", "invites", tuple[InviteInfo, ...])
 
-    async def revoke_invite(self, invite_id: str) -> types.GroupChangeResponse:
+    async def revoke_invite(self, invite_id: str) -> GroupChangeResponse:
         """Revoke an invite, so that nobody can join with it. `invite_id` may be a prefix of the ID."""
-        return await self._call("DELETE", f"invites/{_quote_segment(invite_id)}", types.GroupChangeResponse)
+        return await self._call("DELETE", f"invites/{_quote_segment(invite_id)}", GroupChangeResponse)
 
-    async def rename_service(self, service: str, name: str) -> types.GroupChangeResponse:
+    async def rename_service(self, service: str, name: str) -> GroupChangeResponse:
         """Rename a service. It keeps its ID, and its replicas restart one at a time.
 
         Raises:
             CollaError: `not_owner`, `bad_name`, `name_taken` or `no_change`, among others.
         """
         path = f"services/{_quote_segment(service)}/name"
-        return await self._call("POST", path, types.GroupChangeResponse, types.RenameRequest(name))
+        return await self._call("POST", path, GroupChangeResponse, RenameRequest(name))
 
-    async def transfer_service(self, service: str, member: str = "") -> types.GroupChangeResponse:
+    async def transfer_service(self, service: str, member: str = "") -> GroupChangeResponse:
         """Make `member` the owner of a service. If `member` is empty, the caller becomes the owner.
 
         Raises:
             CollaError: `not_owner` or `not_found`.
         """
         path = f"services/{_quote_segment(service)}/owner"
-        return await self._call("POST", path, types.GroupChangeResponse, types.TransferServiceRequest(member))
+        return await self._call("POST", path, GroupChangeResponse, TransferServiceRequest(member))
 
-    async def set_allowed_nodes(self, service: str, allowed: Sequence[str]) -> types.ServiceChangeResponse:
+    async def set_allowed_nodes(self, service: str, allowed: Sequence[str]) -> ServiceChangeResponse:
         """Set which nodes may run a service, in addition to the nodes of its owner, which always may.
 
         Args:
@@ -412,36 +531,32 @@ class Client:
             CollaError: `not_owner`, `not_found` or `bad_runs_on`.
         """
         path = f"services/{_quote_segment(service)}/runs-on"
-        return await self._call(
-            "POST", path, types.ServiceChangeResponse, types.RunsOnRequest(tuple(allowed))
-        )
+        return await self._call("POST", path, ServiceChangeResponse, RunsOnRequest(tuple(allowed)))
 
-    async def set_delegates(self, service: str, members: Sequence[str]) -> types.GroupChangeResponse:
+    async def set_delegates(self, service: str, members: Sequence[str]) -> GroupChangeResponse:
         """Set the members who may modify a service in addition to its owner. This replaces the previous list.
 
         Raises:
             CollaError: `not_owner` or `not_found`.
         """
         path = f"services/{_quote_segment(service)}/delegates"
-        return await self._call(
-            "POST", path, types.GroupChangeResponse, types.DelegatesRequest(tuple(members))
-        )
+        return await self._call("POST", path, GroupChangeResponse, DelegatesRequest(tuple(members)))
 
     # -- services
 
-    async def list_services(self) -> tuple[types.ServiceInfo, ...]:
+    async def list_services(self) -> tuple[ServiceInfo, ...]:
         """Return all services of the group, whether active or not."""
-        return await self._call("GET", "services", tuple[types.ServiceInfo, ...])
+        return await self._call("GET", "services", tuple[ServiceInfo, ...])
 
-    async def get_service(self, name: str) -> types.ServiceInfo:
+    async def get_service(self, name: str) -> ServiceInfo:
         """Return one service, with the up-to-date locations of its replicas.
 
         Raises:
             CollaError: `not_found` if there is no such service.
         """
-        return await self._call("GET", f"services/{_quote_segment(name)}", types.ServiceInfo)
+        return await self._call("GET", f"services/{_quote_segment(name)}", ServiceInfo)
 
-    async def explain_placement(self, name: str, *, advice: bool = False) -> types.WhyResponse:
+    async def explain_placement(self, name: str, *, advice: bool = False) -> WhyResponse:
         """Explain why a service's replicas run where they do and why any are missing (`colla why`).
 
         Args:
@@ -449,36 +564,36 @@ class Client:
                 URL, in which case the service needs a domain name of its own.
         """
         query = {"advice": "true"} if advice else None
-        return await self._call("GET", f"services/{_quote_segment(name)}/why", types.WhyResponse, query=query)
+        return await self._call("GET", f"services/{_quote_segment(name)}/why", WhyResponse, query=query)
 
-    async def check_placement(self, request: types.PlacementCheckRequest) -> None:
+    async def check_placement(self, request: PlacementCheckRequest) -> None:
         """Check that at least one online node would accept the service, without deploying it.
 
         Raises:
             CollaError: `no_capacity` if none would. The message gives each node's reason.
         """
-        await self._call("POST", "placement-check", types.EmptyResponse, request)
+        await self._call("POST", "placement-check", EmptyResponse, request)
 
-    async def get_fault_tolerance(self) -> tuple[types.FaultToleranceInfo, ...]:
+    async def get_fault_tolerance(self) -> tuple[FaultToleranceInfo, ...]:
         """Return for each running service whether it would survive the failure of any one node."""
-        return await self._call("GET", "fault-tolerance", tuple[types.FaultToleranceInfo, ...])
+        return await self._call("GET", "fault-tolerance", tuple[FaultToleranceInfo, ...])
 
-    async def forecast_failure(self, node: str) -> tuple[types.FailureForecastInfo, ...]:
+    async def forecast_failure(self, node: str) -> tuple[FailureForecastInfo, ...]:
         """Return what would happen to each service that uses `node` if that node failed now."""
         return await self._call(
-            "GET", f"nodes/{_quote_segment(node)}/what-if", tuple[types.FailureForecastInfo, ...]
+            "GET", f"nodes/{_quote_segment(node)}/what-if", tuple[FailureForecastInfo, ...]
         )
 
     def stream_logs(
         self, name: str, tail: int = 200, *, follow: bool = False
-    ) -> AsyncIterator[types.ServiceLogLine]:
+    ) -> AsyncIterator[ServiceLogLine]:
         """Yield the last `tail` log lines of all replicas of a service, oldest first.
 
         With `follow`, the stream stays open and yields new lines as they are written.
         """
         query = {"tail": str(tail), "follow": "true" if follow else "false"}
         return self._stream_json_lines(
-            "GET", f"services/{_quote_segment(name)}/logs", types.ServiceLogLine, query=query
+            "GET", f"services/{_quote_segment(name)}/logs", ServiceLogLine, query=query
         )
 
     def exec(
@@ -489,7 +604,7 @@ class Client:
         node: str = "",
         timeout_s: float = 60.0,
         container: str = "",
-    ) -> AsyncIterator[types.ServiceExecOutput]:
+    ) -> AsyncIterator[ServiceExecOutput]:
         """Run a command in the environment of a running replica, like `docker exec`, and yield its output.
 
         The last item holds the exit code. Closing the iterator ends the command.
@@ -499,23 +614,21 @@ class Client:
             node: The name of the node whose replica to use. If empty, any replica is used.
             container: The container to run in. Defaults to the one that serves the service's main port.
         """
-        body = types.ServiceExecRequest(command, node, timeout_s, container)
+        body = ServiceExecRequest(command, node, timeout_s, container)
         return self._stream_json_lines(
-            "POST", f"services/{_quote_segment(name)}/exec", types.ServiceExecOutput, body
+            "POST", f"services/{_quote_segment(name)}/exec", ServiceExecOutput, body
         )
 
-    async def get_stats(self, name: str) -> tuple[types.ReplicaStatsInfo, ...]:
+    async def get_stats(self, name: str) -> tuple[ReplicaStatsInfo, ...]:
         """Return the CPU time, memory and process count of each running replica of a service."""
-        return await self._call(
-            "GET", f"services/{_quote_segment(name)}/stats", tuple[types.ReplicaStatsInfo, ...]
-        )
+        return await self._call("GET", f"services/{_quote_segment(name)}/stats", tuple[ReplicaStatsInfo, ...])
 
-    async def deploy(self, request: types.DeployRequest) -> types.ServiceChangeResponse:
+    async def deploy(self, request: DeployRequest) -> ServiceChangeResponse:
         """Create a service or update the one of the same name, without waiting for replicas to start.
 
         Store the service's files with `put_object` first, and put the resulting object ID in `request`.
         """
-        return await self._call("POST", "services", types.ServiceChangeResponse, request)
+        return await self._call("POST", "services", ServiceChangeResponse, request)
 
     async def get_release_phase(self, name: str, after: int = 0) -> ReleasePhaseInfo:
         """Return the release phase of a service's latest deploy, with its output after the line `after`."""
@@ -526,47 +639,41 @@ class Client:
         """Fail a service's pending release phase, so that the version before is in effect again."""
         return await self._call("POST", f"services/{_quote_segment(name)}/release/cancel", ReleasePhaseInfo)
 
-    async def activate(self, name: str) -> types.ServiceChangeResponse:
+    async def activate(self, name: str) -> ServiceChangeResponse:
         """Activate a service, so that the group starts its replicas and keeps them running."""
-        return await self._call(
-            "POST", f"services/{_quote_segment(name)}/activate", types.ServiceChangeResponse
-        )
+        return await self._call("POST", f"services/{_quote_segment(name)}/activate", ServiceChangeResponse)
 
-    async def deactivate(self, name: str) -> types.ServiceChangeResponse:
+    async def deactivate(self, name: str) -> ServiceChangeResponse:
         """Stop all replicas of a service. The service remains, and can be activated again."""
-        return await self._call(
-            "POST", f"services/{_quote_segment(name)}/deactivate", types.ServiceChangeResponse
-        )
+        return await self._call("POST", f"services/{_quote_segment(name)}/deactivate", ServiceChangeResponse)
 
-    async def restart(self, name: str) -> types.ServiceChangeResponse:
+    async def restart(self, name: str) -> ServiceChangeResponse:
         """Replace a service's replicas one by one with new ones that have the same files and settings.
 
         Raises:
             CollaError: `not_found`, or `not_owner` if this member may not change the service.
         """
-        return await self._call(
-            "POST", f"services/{_quote_segment(name)}/restart", types.ServiceChangeResponse
-        )
+        return await self._call("POST", f"services/{_quote_segment(name)}/restart", ServiceChangeResponse)
 
-    async def scale(self, name: str, replicas: int) -> types.ServiceChangeResponse:
+    async def scale(self, name: str, replicas: int) -> ServiceChangeResponse:
         """Set the desired number of replicas of a service."""
         return await self._call(
             "POST",
             f"services/{_quote_segment(name)}/scale",
-            types.ServiceChangeResponse,
-            types.ScaleRequest(replicas),
+            ServiceChangeResponse,
+            ScaleRequest(replicas),
         )
 
-    async def release_domain(self, name: str, domain: str) -> types.ServiceChangeResponse:
+    async def release_domain(self, name: str, domain: str) -> ServiceChangeResponse:
         """Remove a domain from a service, so that another service can take it.
 
         Raises:
             CollaError: `not_found`, `bad_domain` or `not_owner`.
         """
         path = f"services/{_quote_segment(name)}/domains/{_quote_segment(domain)}"
-        return await self._call("DELETE", path, types.ServiceChangeResponse)
+        return await self._call("DELETE", path, ServiceChangeResponse)
 
-    async def remove_service(self, name: str, *, purge: bool = False) -> types.ServiceChangeResponse:
+    async def remove_service(self, name: str, *, purge: bool = False) -> ServiceChangeResponse:
         """Stop a service's replicas and remove the service from the group.
 
         A service with a volume moves to the trash, from which `activate` can restore it for 30 days.
@@ -577,11 +684,11 @@ class Client:
         return await self._call(
             "DELETE",
             f"services/{_quote_segment(name)}",
-            types.ServiceChangeResponse,
+            ServiceChangeResponse,
             query=_build_query(purge=purge),
         )
 
-    async def create_login_link(self, name: str) -> types.LoginLinkResponse:
+    async def create_login_link(self, name: str) -> LoginLinkResponse:
         """Return a single-use URL that opens the service `name` in a browser, logged in as this node's owner.
 
         The node recognizes a browser without this link only if it can tell that the browser runs as the
@@ -590,25 +697,23 @@ class Client:
         Raises:
             CollaError: `not_found` if there is no such service.
         """
-        return await self._call(
-            "POST", f"services/{_quote_segment(name)}/login-link", types.LoginLinkResponse
-        )
+        return await self._call("POST", f"services/{_quote_segment(name)}/login-link", LoginLinkResponse)
 
-    async def create_dashboard_login_link(self) -> types.LoginLinkResponse:
+    async def create_dashboard_login_link(self) -> LoginLinkResponse:
         """Return a one-time URL that logs a browser in to the group's dashboard."""
-        return await self._call("POST", "dashboard/login-link", types.LoginLinkResponse)
+        return await self._call("POST", "dashboard/login-link", LoginLinkResponse)
 
-    async def create_qr_code(self, text: str) -> types.QrCodeResponse:
+    async def create_qr_code(self, text: str) -> QrCodeResponse:
         """Encode `text` as a QR code, returned as SVG path data.
 
         Raises:
             CollaError: `too_long` if the text does not fit.
         """
-        return await self._call("POST", "qr", types.QrCodeResponse, types.QrCodeRequest(text))
+        return await self._call("POST", "qr", QrCodeResponse, QrCodeRequest(text))
 
     async def open_port_forward(
         self, name: str, port: int = 0, to: str = "", *, shared: bool = False
-    ) -> types.PortForwardResponse:
+    ) -> PortForwardResponse:
         """Forward a local port to the running replicas of a service, like `kubectl port-forward`.
 
         Args:
@@ -618,22 +723,20 @@ class Client:
                 `to` are then ignored.
         """
         return await self._call(
-            "POST", "forwards", types.PortForwardResponse, types.PortForwardRequest(name, port, to, shared)
+            "POST", "forwards", PortForwardResponse, PortForwardRequest(name, port, to, shared)
         )
 
     async def close_port_forward(self, port: int | str) -> None:
         """Close the port forward on a local port. Give a UDP port as a string such as `8000udp`."""
-        await self._call("DELETE", f"forwards/{port}", types.EmptyResponse)
+        await self._call("DELETE", f"forwards/{port}", EmptyResponse)
 
-    async def list_secrets(self, service: str) -> tuple[types.SecretInfo, ...]:
+    async def list_secrets(self, service: str) -> tuple[SecretInfo, ...]:
         """Return the names and status of the secrets that a service has or requires, without their values.
 
         Raises:
             CollaError: `not_found` if there is no such service.
         """
-        return await self._call(
-            "GET", f"services/{_quote_segment(service)}/secrets", tuple[types.SecretInfo, ...]
-        )
+        return await self._call("GET", f"services/{_quote_segment(service)}/secrets", tuple[SecretInfo, ...])
 
     async def get_secret_values(self, service: str) -> dict[str, str]:
         """Return the plaintext secrets of a service by name. This node's owner must own the service.
@@ -644,54 +747,48 @@ class Client:
             CollaError: `not_found` or `not_owner`.
         """
         path = f"services/{_quote_segment(service)}/secret-values"
-        return (await self._call("POST", path, types.SecretValuesResponse)).secrets
+        return (await self._call("POST", path, SecretValuesResponse)).secrets
 
-    async def set_secrets(self, service: str, secrets: Mapping[str, str]) -> types.ServiceChangeResponse:
+    async def set_secrets(self, service: str, secrets: Mapping[str, str]) -> ServiceChangeResponse:
         """Add or overwrite secrets of a service, given as name -> value. Its other secrets stay as they are.
 
         Running replicas are replaced by ones that have the new values.
         """
         path = f"services/{_quote_segment(service)}/secrets"
-        return await self._call(
-            "POST", path, types.ServiceChangeResponse, types.SetSecretsRequest(dict(secrets))
-        )
+        return await self._call("POST", path, ServiceChangeResponse, SetSecretsRequest(dict(secrets)))
 
-    async def remove_secret(self, service: str, name: str) -> types.ServiceChangeResponse:
+    async def remove_secret(self, service: str, name: str) -> ServiceChangeResponse:
         """Delete the secret called `name` from a service.
 
         Raises:
             CollaError: `not_found` if there is no such secret.
         """
         path = f"services/{_quote_segment(service)}/secrets/{_quote_segment(name)}"
-        return await self._call("DELETE", path, types.ServiceChangeResponse)
+        return await self._call("DELETE", path, ServiceChangeResponse)
 
     # -- objects: the group's files
 
-    async def get_upgrade(self) -> types.UpgradeStatus:
+    async def get_upgrade(self) -> UpgradeStatus:
         """Return this node's version, its upgrade policy, and the release that is offered to it."""
-        return await self._call("GET", "upgrade", types.UpgradeStatus)
+        return await self._call("GET", "upgrade", UpgradeStatus)
 
-    async def accept_upgrade(self, offer: str) -> types.UpgradeStatus:
+    async def accept_upgrade(self, offer: str) -> UpgradeStatus:
         """Accept the release with the ID from `get_upgrade`. The node upgrades and restarts afterward."""
-        return await self._call(
-            "POST", "upgrade/accept", types.UpgradeStatus, types.AcceptUpgradeRequest(offer)
-        )
+        return await self._call("POST", "upgrade/accept", UpgradeStatus, AcceptUpgradeRequest(offer))
 
-    async def set_upgrade_policy(self, policy: types.UpgradePolicy) -> types.UpgradeStatus:
+    async def set_upgrade_policy(self, policy: UpgradePolicy) -> UpgradeStatus:
         """Set this node's policy. With `automatic`, administrators can run any code in this account."""
-        return await self._call(
-            "POST", "upgrade/policy", types.UpgradeStatus, types.UpgradePolicyRequest(policy)
-        )
+        return await self._call("POST", "upgrade/policy", UpgradeStatus, UpgradePolicyRequest(policy))
 
-    async def list_releases(self) -> tuple[types.ReleaseSummary, ...]:
+    async def list_releases(self) -> tuple[ReleaseSummary, ...]:
         """Return the group's valid releases, newest first."""
-        return await self._call("GET", "releases", tuple[types.ReleaseSummary, ...])
+        return await self._call("GET", "releases", tuple[ReleaseSummary, ...])
 
-    async def publish_release(self, paths: Sequence[Path]) -> types.PublishReleaseResponse:
+    async def publish_release(self, paths: Sequence[Path]) -> PublishReleaseResponse:
         """Publish bundles of one version, and further programs named `NAME-PLATFORM`, as an administrator."""
-        request = types.PublishReleaseRequest(tuple(map(_absolute_path, paths)))
+        request = PublishReleaseRequest(tuple(map(_absolute_path, paths)))
         return await self._call(
-            "POST", "releases", types.PublishReleaseResponse, request, timeout_s=TRANSFER_TIMEOUT_S
+            "POST", "releases", PublishReleaseResponse, request, timeout_s=TRANSFER_TIMEOUT_S
         )
 
     async def put_object(
@@ -703,7 +800,7 @@ class Client:
         replace: bool = False,
         expected: str | None = None,
         transfer: str = "",
-    ) -> types.ObjectPutResponse:
+    ) -> ObjectPutResponse:
         """Upload a local file or directory to the group's storage, which keeps copies on several nodes.
 
         The stored content is called an object, and its ID is its hash. Repeating an interrupted call resumes
@@ -720,7 +817,7 @@ class Client:
                 name is unused, and None skips the check.
             transfer: An ID of the caller's choice, under which `list_transfers` reports the progress.
         """
-        request = types.ObjectPutRequest(
+        request = ObjectPutRequest(
             _absolute_path(path),
             name,
             encrypted_for is not None,
@@ -729,13 +826,11 @@ class Client:
             expected,
             transfer,
         )
-        return await self._call(
-            "POST", "objects", types.ObjectPutResponse, request, timeout_s=TRANSFER_TIMEOUT_S
-        )
+        return await self._call("POST", "objects", ObjectPutResponse, request, timeout_s=TRANSFER_TIMEOUT_S)
 
     async def get_object(
         self, name: str, target: Path, *, version: str = "", replace: bool = False, transfer: str = ""
-    ) -> types.ObjectGetResponse:
+    ) -> ObjectGetResponse:
         """Download the file or directory that is stored in the group as `name` to the local path `target`.
 
         Repeating an interrupted call resumes the download.
@@ -749,14 +844,14 @@ class Client:
         Raises:
             CollaError: `not_found`, `target_exists`, `not_recipient` or `fetch_failed`, among others.
         """
-        request = types.ObjectGetRequest(name, _absolute_path(target), version, replace, transfer)
+        request = ObjectGetRequest(name, _absolute_path(target), version, replace, transfer)
         return await self._call(
-            "POST", "objects/get", types.ObjectGetResponse, request, timeout_s=TRANSFER_TIMEOUT_S
+            "POST", "objects/get", ObjectGetResponse, request, timeout_s=TRANSFER_TIMEOUT_S
         )
 
     async def list_objects(
-        self, prefix: str = "", *, after: str = "", limit: int = types.OBJECTS_PER_PAGE_MAX
-    ) -> tuple[types.NamedObjectInfo, ...]:
+        self, prefix: str = "", *, after: str = "", limit: int = OBJECTS_PER_PAGE_MAX
+    ) -> tuple[NamedObjectInfo, ...]:
         """Return one page of the named objects (files and directories stored in the group), sorted by name.
 
         Args:
@@ -765,9 +860,9 @@ class Client:
             limit: The most objects to return.
         """
         query = {"prefix": prefix, "after": after, "limit": str(limit)}
-        return await self._call("GET", "objects", tuple[types.NamedObjectInfo, ...], query=query)
+        return await self._call("GET", "objects", tuple[NamedObjectInfo, ...], query=query)
 
-    async def iter_objects(self, prefix: str = "") -> AsyncIterator[types.NamedObjectInfo]:
+    async def iter_objects(self, prefix: str = "") -> AsyncIterator[NamedObjectInfo]:
         """Yield all objects (files and directories stored in the group) whose names start with `prefix`.
 
         They are sorted by name. This calls `list_objects` for one page at a time.
@@ -777,11 +872,11 @@ class Client:
             page = await self.list_objects(prefix, after=after)
             for report in page:
                 yield report
-            if len(page) < types.OBJECTS_PER_PAGE_MAX:
+            if len(page) < OBJECTS_PER_PAGE_MAX:
                 return
             after = page[-1].name
 
-    async def list_object_versions(self, name: str) -> tuple[types.ObjectVersionInfo, ...]:
+    async def list_object_versions(self, name: str) -> tuple[ObjectVersionInfo, ...]:
         """Return the versions of the file or directory that is stored in the group as `name`.
 
         They include the current version, earlier ones, and any that were written concurrently and conflict
@@ -791,12 +886,12 @@ class Client:
             CollaError: `not_found` if the name is unknown.
         """
         return await self._call(
-            "GET", "objects/versions", tuple[types.ObjectVersionInfo, ...], query={"name": name}
+            "GET", "objects/versions", tuple[ObjectVersionInfo, ...], query={"name": name}
         )
 
     async def remove_object(
         self, name: str, *, replace: bool = False, expected: str | None = None
-    ) -> types.ObjectChangeResponse:
+    ) -> ObjectChangeResponse:
         """Remove the name of a file or directory that was stored in the group with `put_object`.
 
         Args:
@@ -807,18 +902,18 @@ class Client:
         query = {"name": name, "replace": "true" if replace else "false"}
         if expected is not None:
             query["expected"] = expected
-        return await self._call("DELETE", "objects", types.ObjectChangeResponse, query=query)
+        return await self._call("DELETE", "objects", ObjectChangeResponse, query=query)
 
-    async def share_object(self, name: str, members: tuple[str, ...] = ()) -> types.ObjectChangeResponse:
+    async def share_object(self, name: str, members: tuple[str, ...] = ()) -> ObjectChangeResponse:
         """Let more members decrypt the encrypted file or directory that is stored in the group as `name`.
 
         If `members` is empty, it is shared with the whole group.
         """
         return await self._call(
-            "POST", "objects/share", types.ObjectChangeResponse, types.ObjectShareRequest(name, members)
+            "POST", "objects/share", ObjectChangeResponse, ObjectShareRequest(name, members)
         )
 
-    async def check_objects(self, transfer: str = "") -> types.ObjectCheckResponse:
+    async def check_objects(self, transfer: str = "") -> ObjectCheckResponse:
         """Verify this node's copies of the group's stored files against their hashes, and repair them.
 
         Corrupt chunks are fetched again from other nodes.
@@ -826,18 +921,18 @@ class Client:
         Args:
             transfer: An ID of the caller's choice, under which `list_transfers` reports the progress.
         """
-        request = types.ObjectCheckRequest(transfer)
+        request = ObjectCheckRequest(transfer)
         return await self._call(
-            "POST", "objects/check", types.ObjectCheckResponse, request, timeout_s=TRANSFER_TIMEOUT_S
+            "POST", "objects/check", ObjectCheckResponse, request, timeout_s=TRANSFER_TIMEOUT_S
         )
 
-    async def list_transfers(self) -> tuple[types.TransferInfo, ...]:
+    async def list_transfers(self) -> tuple[TransferInfo, ...]:
         """Return the progress of the object uploads, downloads and checks that are running on this node.
 
         Each has the ID that the caller passed as `transfer` to `put_object`, `get_object` or
         `check_objects`.
         """
-        return await self._call("GET", "transfers", tuple[types.TransferInfo, ...])
+        return await self._call("GET", "transfers", tuple[TransferInfo, ...])
 
     async def stop_transfer(self, transfer: str) -> None:
         """Cancel a running `put_object`, `get_object` or `check_objects` call.
@@ -854,7 +949,7 @@ class Client:
 
     # -- volumes and snapshots
 
-    async def get_volume(self, name: str) -> types.VolumeStatusResponse:
+    async def get_volume(self, name: str) -> VolumeStatusResponse:
         """Return the status of a service's volume: its primary, volume replicas, snapshots and branches.
 
         A volume replica is one node's stored copy of the volume, and the primary is the node that may
@@ -863,9 +958,9 @@ class Client:
         Raises:
             CollaError: `not_found`, or `no_volume` if the service is stateless.
         """
-        return await self._call("GET", f"services/{_quote_segment(name)}/volume", types.VolumeStatusResponse)
+        return await self._call("GET", f"services/{_quote_segment(name)}/volume", VolumeStatusResponse)
 
-    async def create_snapshot(self, name: str) -> types.SnapshotCreatedResponse:
+    async def create_snapshot(self, name: str) -> SnapshotCreatedResponse:
         """Create a snapshot of the service's volume. A large snapshot is completed in the background.
 
         Raises:
@@ -873,9 +968,9 @@ class Client:
                 has the volume.
         """
         path = f"services/{_quote_segment(name)}/snapshots"
-        return await self._call("POST", path, types.SnapshotCreatedResponse, timeout_s=TRANSFER_TIMEOUT_S)
+        return await self._call("POST", path, SnapshotCreatedResponse, timeout_s=TRANSFER_TIMEOUT_S)
 
-    async def restore_volume(self, name: str, snapshot: str) -> types.VolumeRestoreResponse:
+    async def restore_volume(self, name: str, snapshot: str) -> VolumeRestoreResponse:
         """Replace the content of a service's volume with the named snapshot or branch.
 
         A branch preserves writes that diverged from the volume's history. `get_volume` lists snapshots and
@@ -885,20 +980,20 @@ class Client:
             CollaError: `not_found`, `not_allowed` or `no_primary`, among others.
         """
         path = f"services/{_quote_segment(name)}/volume/restore"
-        body = types.VolumeRestoreRequest(snapshot)
-        return await self._call("POST", path, types.VolumeRestoreResponse, body, timeout_s=TRANSFER_TIMEOUT_S)
+        body = VolumeRestoreRequest(snapshot)
+        return await self._call("POST", path, VolumeRestoreResponse, body, timeout_s=TRANSFER_TIMEOUT_S)
 
-    async def import_volume(self, name: str, archive: Path) -> types.VolumeRestoreResponse:
+    async def import_volume(self, name: str, archive: Path) -> VolumeRestoreResponse:
         """Replace the content of a service's volume with a tar archive, and set the secrets that it contains.
 
         Raises:
             CollaError: `bad_archive`, or any error of `restore_volume`.
         """
         path = f"services/{_quote_segment(name)}/volume/import"
-        body = types.VolumeImportRequest(_absolute_path(archive))
-        return await self._call("POST", path, types.VolumeRestoreResponse, body, timeout_s=TRANSFER_TIMEOUT_S)
+        body = VolumeImportRequest(_absolute_path(archive))
+        return await self._call("POST", path, VolumeRestoreResponse, body, timeout_s=TRANSFER_TIMEOUT_S)
 
-    async def export_volume(self, name: str, target: Path, snapshot: str = "") -> types.VolumeExportResponse:
+    async def export_volume(self, name: str, target: Path, snapshot: str = "") -> VolumeExportResponse:
         """Write the volume and the secrets of the service `name` to the new local tar archive `target`.
 
         Args:
@@ -909,68 +1004,62 @@ class Client:
             CollaError: `target_exists`, among others.
         """
         path = f"services/{_quote_segment(name)}/volume/export"
-        body = types.VolumeExportRequest(_absolute_path(target), snapshot)
-        return await self._call("POST", path, types.VolumeExportResponse, body, timeout_s=TRANSFER_TIMEOUT_S)
+        body = VolumeExportRequest(_absolute_path(target), snapshot)
+        return await self._call("POST", path, VolumeExportResponse, body, timeout_s=TRANSFER_TIMEOUT_S)
 
-    async def enable_backups(
-        self, name: str, request: types.BackupEnableRequest
-    ) -> types.BackupEnableResponse:
+    async def enable_backups(self, name: str, request: BackupEnableRequest) -> BackupEnableResponse:
         """Schedule backups of the service `name` to a restic repository, which is created if necessary.
 
         Raises:
             CollaError: `not_owner`, `restic_missing`, `wrong_key` or `backup_failed`, among others.
         """
         path = f"services/{_quote_segment(name)}/backup-schedule"
-        return await self._call(
-            "POST", path, types.BackupEnableResponse, request, timeout_s=TRANSFER_TIMEOUT_S
-        )
+        return await self._call("POST", path, BackupEnableResponse, request, timeout_s=TRANSFER_TIMEOUT_S)
 
-    async def disable_backups(self, name: str) -> types.BackupScheduleInfo:
+    async def disable_backups(self, name: str) -> BackupScheduleInfo:
         """Stop the backups of the service `name`. The repository is not changed."""
         path = f"services/{_quote_segment(name)}/backup-schedule"
-        return await self._call("DELETE", path, types.BackupScheduleInfo, timeout_s=TRANSFER_TIMEOUT_S)
+        return await self._call("DELETE", path, BackupScheduleInfo, timeout_s=TRANSFER_TIMEOUT_S)
 
-    async def list_backup_schedules(self) -> tuple[types.BackupScheduleInfo, ...]:
+    async def list_backup_schedules(self) -> tuple[BackupScheduleInfo, ...]:
         """Return the backup schedules of the local member's services."""
-        return await self._call("GET", "backup-schedules", tuple[types.BackupScheduleInfo, ...])
+        return await self._call("GET", "backup-schedules", tuple[BackupScheduleInfo, ...])
 
-    async def run_backup(self, name: str) -> types.BackupRunResponse:
+    async def run_backup(self, name: str) -> BackupRunResponse:
         """Back up the service `name` now, with every write that has been acknowledged so far.
 
         Raises:
             CollaError: `no_backup` if backups are not enabled, or `backup_failed`, among others.
         """
         path = f"services/{_quote_segment(name)}/backups"
-        return await self._call("POST", path, types.BackupRunResponse, timeout_s=BACKUP_TIMEOUT_S)
+        return await self._call("POST", path, BackupRunResponse, timeout_s=BACKUP_TIMEOUT_S)
 
-    async def list_backups(self, request: types.BackupListRequest) -> tuple[types.BackupInfo, ...]:
+    async def list_backups(self, request: BackupListRequest) -> tuple[BackupInfo, ...]:
         """Return the backups of a service or in a repository, newest first."""
-        kind = tuple[types.BackupInfo, ...]
+        kind = tuple[BackupInfo, ...]
         return await self._call("POST", "backups/list", kind, request, timeout_s=TRANSFER_TIMEOUT_S)
 
-    async def restore_backup(self, request: types.BackupRestoreRequest) -> types.BackupRestoreResponse:
+    async def restore_backup(self, request: BackupRestoreRequest) -> BackupRestoreResponse:
         """Create and start a service from a backup.
 
         Raises:
             CollaError: `name_taken`, `wrong_key`, `no_repository` or `bad_backup`, among others.
         """
-        kind = types.BackupRestoreResponse
+        kind = BackupRestoreResponse
         return await self._call("POST", "backups/restore", kind, request, timeout_s=BACKUP_TIMEOUT_S)
 
-    async def resize_volume(self, name: str, size_bytes: int) -> types.VolumeResizeResponse:
+    async def resize_volume(self, name: str, size_bytes: int) -> VolumeResizeResponse:
         """Set the size limit of the volume of the service `name`, without restarting the service.
 
         Raises:
             CollaError: `bad_volume` if the volume holds more than that, among others.
         """
         path = f"services/{_quote_segment(name)}/volume/resize"
-        return await self._call(
-            "POST", path, types.VolumeResizeResponse, types.VolumeResizeRequest(size_bytes)
-        )
+        return await self._call("POST", path, VolumeResizeResponse, VolumeResizeRequest(size_bytes))
 
     async def import_directory(
         self, name: str, directory: Path, target: str, *, overwrite: bool = False
-    ) -> AsyncIterator[types.DirectoryImportProgress]:
+    ) -> AsyncIterator[DirectoryImportProgress]:
         """Add a local directory's files to the volume of the running service `name`, and yield the progress.
 
         The iteration ends only after the phase `done`, when a quorum has the files. Leaving it stops the
@@ -980,8 +1069,8 @@ class Client:
             CollaError: `not_running`, `bad_path`, `too_large` or `import_failed`, among others.
         """
         path = f"services/{_quote_segment(name)}/volume/files"
-        body, phase = types.DirectoryImportRequest(_absolute_path(directory), target, overwrite), ""
-        async for line in self._stream_json_lines("POST", path, types.DirectoryImportProgress, body):
+        body, phase = DirectoryImportRequest(_absolute_path(directory), target, overwrite), ""
+        async for line in self._stream_json_lines("POST", path, DirectoryImportProgress, body):
             if line.error is not None:
                 raise CollaError(line.error.code, line.error.message, line.error.hint)
             phase = line.phase
@@ -990,7 +1079,7 @@ class Client:
             text = "The import stopped, because this node ended its response."
             raise CollaError("import_failed", text, "Run the command again to resume.")
 
-    async def clone_volume(self, name: str, snapshot: str, new_name: str = "") -> types.ServiceChangeResponse:
+    async def clone_volume(self, name: str, snapshot: str, new_name: str = "") -> ServiceChangeResponse:
         """Start a copy of the service `name` as a new service, with an earlier state of its volume.
 
         The original service is not changed.
@@ -1004,8 +1093,8 @@ class Client:
             CollaError: Any error of `restore_volume`.
         """
         path = f"services/{_quote_segment(name)}/volume/clone"
-        body = types.VolumeCloneRequest(snapshot, new_name)
-        return await self._call("POST", path, types.ServiceChangeResponse, body, timeout_s=TRANSFER_TIMEOUT_S)
+        body = VolumeCloneRequest(snapshot, new_name)
+        return await self._call("POST", path, ServiceChangeResponse, body, timeout_s=TRANSFER_TIMEOUT_S)
 
     async def remove_snapshot(self, name: str, snapshot: str) -> None:
         """Permanently delete a snapshot of the volume of the service `name`.
@@ -1018,10 +1107,10 @@ class Client:
         await self._call(
             "DELETE",
             f"services/{_quote_segment(name)}/snapshots/{_quote_segment(snapshot)}",
-            types.EmptyResponse,
+            EmptyResponse,
         )
 
-    async def force_failover(self, name: str, node: str) -> types.ServiceChangeResponse:
+    async def force_failover(self, name: str, node: str) -> ServiceChangeResponse:
         """Make a service's volume writable again from the copy on `node`, although too few copies are online.
 
         Use this when the nodes needed for a quorum will not return soon. Writes that reached only the offline
@@ -1031,9 +1120,9 @@ class Client:
             CollaError: `failover_not_needed`, among others.
         """
         path = f"services/{_quote_segment(name)}/volume/failover"
-        return await self._call("POST", path, types.ServiceChangeResponse, types.VolumeFailoverRequest(node))
+        return await self._call("POST", path, ServiceChangeResponse, VolumeFailoverRequest(node))
 
-    async def rollback(self, name: str, *, restore_volume: bool = False) -> types.RollbackResponse:
+    async def rollback(self, name: str, *, restore_volume: bool = False) -> RollbackResponse:
         """Roll a service back to the version before its last update.
 
         Args:
@@ -1042,22 +1131,22 @@ class Client:
             CollaError: `no_version` or `no_snapshot`, among others.
         """
         path = f"services/{_quote_segment(name)}/rollback"
-        body = types.RollbackRequest(restore_volume)
-        return await self._call("POST", path, types.RollbackResponse, body, timeout_s=TRANSFER_TIMEOUT_S)
+        body = RollbackRequest(restore_volume)
+        return await self._call("POST", path, RollbackResponse, body, timeout_s=TRANSFER_TIMEOUT_S)
 
     async def preview_rollback(self, name: str) -> RollbackPreview:
         """Return the version that `rollback` would restore, and the settings that it would change."""
         return await self._call("GET", f"services/{_quote_segment(name)}/rollback", RollbackPreview)
 
-    async def list_trash(self) -> tuple[types.TrashEntryInfo, ...]:
+    async def list_trash(self) -> tuple[TrashEntryInfo, ...]:
         """Return the removed services whose volumes are still in the trash and can be restored."""
-        return await self._call("GET", "trash", tuple[types.TrashEntryInfo, ...])
+        return await self._call("GET", "trash", tuple[TrashEntryInfo, ...])
 
     # -- messages, events and presence
 
     async def send_message(
         self, text: str, to: Sequence[str] = (), *, to_all: bool = False, reply_to: str = ""
-    ) -> types.SendMessageResponse:
+    ) -> SendMessageResponse:
         """Send a text message to members. Offline members receive it when they are next online.
 
         Args:
@@ -1065,12 +1154,12 @@ class Client:
             to_all: Send the message to all other members.
             reply_to: The ID of the message that this one replies to.
         """
-        request = types.SendMessageRequest(text, tuple(to), to_all, reply_to)
-        return await self._call("POST", "messages", types.SendMessageResponse, request)
+        request = SendMessageRequest(text, tuple(to), to_all, reply_to)
+        return await self._call("POST", "messages", SendMessageResponse, request)
 
     async def list_messages(
         self, *, after: int = 0, sent: bool = False, unread: bool = False, limit: int = 64
-    ) -> types.MessagesResponse:
+    ) -> MessagesResponse:
         """Return one page of the text messages that this node's owner has received, oldest first.
 
         Args:
@@ -1080,16 +1169,16 @@ class Client:
             limit: The most messages to return.
         """
         query = _build_query(after=after, sent=sent, unread=unread, limit=limit)
-        return await self._call("GET", "messages", types.MessagesResponse, query=query)
+        return await self._call("GET", "messages", MessagesResponse, query=query)
 
-    def follow_messages(self, *, after: int = 0, unread: bool = False) -> AsyncIterator[types.MessageInfo]:
+    def follow_messages(self, *, after: int = 0, unread: bool = False) -> AsyncIterator[MessageInfo]:
         """Yield this member's received messages after the cursor `after`, then each new one as it arrives.
 
         A cursor of 0 starts at the oldest message. With `unread`, messages that are marked as read are
         skipped.
         """
         query = _build_query(after=after, unread=unread)
-        return self._stream_json_lines("GET", "messages/follow", types.MessageInfo, query=query)
+        return self._stream_json_lines("GET", "messages/follow", MessageInfo, query=query)
 
     async def mark_read(self, messages: Sequence[str]) -> int:
         """Mark the messages with these IDs as read, and notify their senders.
@@ -1097,18 +1186,18 @@ class Client:
         Returns:
             The number of these messages that were unread.
         """
-        request = types.MarkReadRequest(tuple(messages))
-        return (await self._call("POST", "messages/read", types.MarkReadResponse, request)).count
+        request = MarkReadRequest(tuple(messages))
+        return (await self._call("POST", "messages/read", MarkReadResponse, request)).count
 
-    async def publish(self, topic: str, data: Any = None) -> types.PublishEventResponse:
+    async def publish(self, topic: str, data: Any = None) -> PublishEventResponse:
         """Publish an event to all nodes of the group, where programs can receive it with `subscribe`.
 
         Args:
             topic: A dotted name such as `shop.orders`.
             data: Any JSON value of at most 16 KiB.
         """
-        request = types.PublishEventRequest(topic, data)
-        return await self._call("POST", "events", types.PublishEventResponse, request)
+        request = PublishEventRequest(topic, data)
+        return await self._call("POST", "events", PublishEventResponse, request)
 
     async def list_events(
         self,
@@ -1118,7 +1207,7 @@ class Client:
         subscriber: str = "",
         past: bool = False,
         limit: int = 256,
-    ) -> types.EventsResponse:
+    ) -> EventsResponse:
         """Return one page of group events (notifications that are replicated to all nodes), oldest first.
 
         Args:
@@ -1132,11 +1221,11 @@ class Client:
         query = _build_query(
             after=after, topics=",".join(topics), subscriber=subscriber, past=past, limit=limit
         )
-        return await self._call("GET", "events", types.EventsResponse, query=query)
+        return await self._call("GET", "events", EventsResponse, query=query)
 
     def follow_events(
         self, *, after: int = 0, topics: Sequence[str] = (), subscriber: str = "", past: bool = False
-    ) -> AsyncIterator[types.GroupEventInfo]:
+    ) -> AsyncIterator[GroupEventInfo]:
         """Yield existing group events (notifications replicated to all nodes), then each new one.
 
         Args:
@@ -1147,7 +1236,7 @@ class Client:
             past: Start a new subscriber at the oldest retained event, instead of at the present.
         """
         query = _build_query(after=after, topics=",".join(topics), subscriber=subscriber, past=past)
-        return self._stream_json_lines("GET", "events/follow", types.GroupEventInfo, query=query)
+        return self._stream_json_lines("GET", "events/follow", GroupEventInfo, query=query)
 
     def subscribe(self, name: str, topics: Sequence[str] = (), *, past: bool = False) -> Subscription:
         """Return an iterator over the group's events that resumes where the same subscriber last stopped.
@@ -1162,7 +1251,7 @@ class Client:
         """
         return Subscription(self, name, topics, past)
 
-    async def ack_events(self, subscriber: str, cursor: int) -> types.SubscriberInfo:
+    async def ack_events(self, subscriber: str, cursor: int) -> SubscriberInfo:
         """Store how far the event consumer called `subscriber` has read, so that it later resumes from there.
 
         Args:
@@ -1171,65 +1260,63 @@ class Client:
         Raises:
             CollaError: `not_found` if there is no such subscriber.
         """
-        request = types.SubscriberAckRequest(cursor)
+        request = SubscriberAckRequest(cursor)
         return await self._call(
-            "POST", f"subscribers/{_quote_segment(subscriber)}/ack", types.SubscriberInfo, request
+            "POST", f"subscribers/{_quote_segment(subscriber)}/ack", SubscriberInfo, request
         )
 
-    async def list_subscribers(self) -> tuple[types.SubscriberInfo, ...]:
+    async def list_subscribers(self) -> tuple[SubscriberInfo, ...]:
         """Return the named consumers of group events on this node, and how far each has read."""
-        return await self._call("GET", "subscribers", tuple[types.SubscriberInfo, ...])
+        return await self._call("GET", "subscribers", tuple[SubscriberInfo, ...])
 
-    async def remove_subscriber(self, name: str) -> types.SubscriberInfo:
+    async def remove_subscriber(self, name: str) -> SubscriberInfo:
         """Delete the event consumer `name` from this node, together with its stored read position.
 
         Raises:
             CollaError: `not_found` if there is no such subscriber.
         """
-        return await self._call("DELETE", f"subscribers/{_quote_segment(name)}", types.SubscriberInfo)
+        return await self._call("DELETE", f"subscribers/{_quote_segment(name)}", SubscriberInfo)
 
-    async def list_presence(self) -> tuple[types.MemberPresenceInfo, ...]:
+    async def list_presence(self) -> tuple[MemberPresenceInfo, ...]:
         """Return for each member whether they are online, on which nodes, and when last seen.
 
         Sorted by name.
         """
-        return await self._call("GET", "presence", tuple[types.MemberPresenceInfo, ...])
+        return await self._call("GET", "presence", tuple[MemberPresenceInfo, ...])
 
-    def follow_presence(self) -> AsyncIterator[types.MemberPresenceInfo]:
+    def follow_presence(self) -> AsyncIterator[MemberPresenceInfo]:
         """Yield the current presence of every member, then an update whenever a member's presence changes."""
-        return self._stream_json_lines("GET", "presence/follow", types.MemberPresenceInfo)
+        return self._stream_json_lines("GET", "presence/follow", MemberPresenceInfo)
 
     # -- the local node
 
-    async def get_node(self) -> types.LocalNodeInfo:
+    async def get_node(self) -> LocalNodeInfo:
         """Return the identity, configuration and current load of the local node."""
-        return await self._call("GET", "node", types.LocalNodeInfo)
+        return await self._call("GET", "node", LocalNodeInfo)
 
-    async def run_diagnostics(self) -> tuple[types.DoctorCheck, ...]:
+    async def run_diagnostics(self) -> tuple[DoctorCheck, ...]:
         """Run the node's checks of its own health and connectivity, as `colla doctor` does."""
-        return await self._call("GET", "doctor", tuple[types.DoctorCheck, ...])
+        return await self._call("GET", "doctor", tuple[DoctorCheck, ...])
 
-    def follow_node_events(self) -> AsyncIterator[types.NodeEventInfo]:
+    def follow_node_events(self) -> AsyncIterator[NodeEventInfo]:
         """Yield recent notifications about the local node, then each new one (`colla node events`).
 
         Unlike the group events of `follow_events`, these are not replicated to other nodes.
         """
-        return self._stream_json_lines("GET", "node/events", types.NodeEventInfo)
+        return self._stream_json_lines("GET", "node/events", NodeEventInfo)
 
-    async def contribute(self, contribution: Contribution) -> types.ContributeResponse:
+    async def contribute(self, contribution: Contribution) -> ContributeResponse:
         """Set which resources, such as memory and disk space, this node makes available to the group.
 
         `contribution` replaces all previous settings, and takes effect at once.
         """
-        return await self._call(
-            "POST", "contribute", types.ContributeResponse, types.ContributeRequest(contribution)
-        )
+        return await self._call("POST", "contribute", ContributeResponse, ContributeRequest(contribution))
 
     async def connect(self, address: str) -> None:
         """Make the local node dial `address` (`host:port`), where another node of the group may listen."""
-        await self._call("POST", "connect", types.EmptyResponse, types.ConnectRequest(address))
+        await self._call("POST", "connect", EmptyResponse, ConnectRequest(address))
 
-    async def connect_back(self, code: str) -> types.ConnectBackResponse:
+    async def connect_back(self, code: str) -> ConnectBackResponse:
         """Connect to a node that is trying to join but cannot reach the group, and wait until it has joined.
 
         When both sides dial, the connection can pass through NAT routers and firewalls.
@@ -1241,9 +1328,7 @@ class Client:
         Raises:
             CollaError: `bad_connect_back_code` or `no_route`.
         """
-        return await self._call(
-            "POST", "connect-back", types.ConnectBackResponse, types.ConnectBackRequest(code)
-        )
+        return await self._call("POST", "connect-back", ConnectBackResponse, ConnectBackRequest(code))
 
     async def leave(self, *, skip_drain: bool = False, force: bool = False) -> None:
         """Hand over this node's replicas and data, leave the group permanently, and stop the node.
@@ -1254,12 +1339,12 @@ class Client:
         Raises:
             CollaError: `last_administrator` or `last_copy`. The node then stays.
         """
-        request = types.LeaveRequest(skip_drain, force)
-        await self._call("POST", "leave", types.EmptyResponse, request, timeout_s=TRANSFER_TIMEOUT_S)
+        request = LeaveRequest(skip_drain, force)
+        await self._call("POST", "leave", EmptyResponse, request, timeout_s=TRANSFER_TIMEOUT_S)
 
     async def check_leave(self) -> None:
         """Raise the error with which `leave` would be refused before any handover. Nothing changes."""
-        await self._call("GET", "leave-check", types.EmptyResponse, timeout_s=TRANSFER_TIMEOUT_S)
+        await self._call("GET", "leave-check", EmptyResponse, timeout_s=TRANSFER_TIMEOUT_S)
 
     async def shut_down(self, *, keep_replicas: bool = False, force: bool = False) -> None:
         """Begin to stop the local node until the next `colla up`.
@@ -1267,25 +1352,25 @@ class Client:
         Its replicas stop too, unless `keep_replicas` is true. Without `force`, the node keeps running while
         it sends their last writes.
         """
-        await self._call("POST", "shutdown", types.EmptyResponse, types.ShutdownRequest(keep_replicas, force))
+        await self._call("POST", "shutdown", EmptyResponse, ShutdownRequest(keep_replicas, force))
 
     async def describe_absence(self, *, stays_online: bool = False) -> tuple[str, ...]:
         """Return a sentence for each service that suffers if this node stops, or only pauses."""
         query = {"stays_online": str(stays_online).lower()}
         return await self._call("GET", "node/absence", tuple[str, ...], query=query)
 
-    async def list_environments(self) -> tuple[types.EnvironmentSummary, ...]:
+    async def list_environments(self) -> tuple[EnvironmentSummary, ...]:
         """Return the status of this node's execution environments: its runtimes, such as `container`."""
-        return await self._call("GET", "environments", tuple[types.EnvironmentSummary, ...])
+        return await self._call("GET", "environments", tuple[EnvironmentSummary, ...])
 
-    async def add_environment(self, command: Sequence[str]) -> types.EnvironmentSummary:
+    async def add_environment(self, command: Sequence[str]) -> EnvironmentSummary:
         """Add a custom execution environment (a runtime for replicas), and offer it to the group.
 
         `command` starts the environment's server. The node remembers it across restarts.
         """
-        request = types.AddEnvironmentRequest(tuple(command))
+        request = AddEnvironmentRequest(tuple(command))
         return await self._call(
-            "POST", "environments", types.EnvironmentSummary, request, timeout_s=ADD_ENVIRONMENT_TIMEOUT_S
+            "POST", "environments", EnvironmentSummary, request, timeout_s=ADD_ENVIRONMENT_TIMEOUT_S
         )
 
     async def remove_environment(self, kind: str) -> None:
@@ -1293,7 +1378,7 @@ class Client:
 
         The node also forgets the command that starts it, so this undoes `add_environment`.
         """
-        await self._call("DELETE", f"environments/{_quote_segment(kind)}", types.EmptyResponse)
+        await self._call("DELETE", f"environments/{_quote_segment(kind)}", EmptyResponse)
 
 
 class Subscription:
@@ -1334,7 +1419,7 @@ class Subscription:
         if kind is None:
             await self._ack(self._delivered_cursor)
 
-    async def __aiter__(self) -> AsyncIterator[types.GroupEventInfo]:
+    async def __aiter__(self) -> AsyncIterator[GroupEventInfo]:
         lines = self._client.follow_events(subscriber=self._name, topics=self._topics, past=self._past)
         async for event in lines:
             if self._unacked_count >= ACK_EVERY_EVENTS:

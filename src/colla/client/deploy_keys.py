@@ -5,7 +5,7 @@ from __future__ import annotations
 from urllib.parse import quote
 
 from colla.api.deploy_keys import DeployKeyCreateRequest, DeployKeyCreateResponse, DeployKeyInfo
-from colla.api.types import ServiceChangeResponse
+from colla.api.services import ServiceChangeResponse
 from colla.client.client import Client
 
 

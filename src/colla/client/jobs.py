@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 from urllib.parse import quote
 
 from colla.api.jobs import JobListResponse, JobStartedResponse, OneOffInput, OneOffRequest, SetJobRequest
-from colla.api.types import ServiceChangeResponse, ServiceExecOutput
+from colla.api.services import ServiceChangeResponse, ServiceExecOutput
 from colla.client.client import Client
 
 

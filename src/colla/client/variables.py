@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from urllib.parse import quote
 
-from colla.api.types import ServiceChangeResponse
+from colla.api.services import ServiceChangeResponse
 from colla.api.variables import ChangeVariablesRequest, ServiceVariableInfo
 from colla.client.client import Client
 

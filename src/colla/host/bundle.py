@@ -18,7 +18,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import BinaryIO
 
-from colla.api.types import InstallerInfo
+from colla.api.invites import InstallerInfo
 from colla.model.bundle_header import (
     BUNDLE_PLATFORMS,
     HEADER_BYTES_MAX,

@@ -16,8 +16,8 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
+from colla.api.local_node import NodeEventInfo
 from colla.api.paths import LOG_NAME
-from colla.api.types import NodeEventInfo
 from colla.core.contract.effects import LocalEvent
 from colla.model.text import escape_controls
 from colla.tasks import format_traceback

@@ -29,8 +29,8 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from colla.api.dashboard import AppVariable
 from colla.api.paths import CATALOGS_NAME
-from colla.api.types import AppVariable
 from colla.files.atomic_file import write_atomically
 from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.formats import FORMAT_VERSION_KEY, FormatHeader, check_format_version

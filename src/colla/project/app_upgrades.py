@@ -15,7 +15,7 @@ from functools import partial
 
 import msgspec
 
-from colla.api.types import ServiceInfo
+from colla.api.services import ServiceInfo
 from colla.model.errors import CollaError
 from colla.model.node_platform import NodePlatform
 from colla.model.service import AppOrigin, Specification

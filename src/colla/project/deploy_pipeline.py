@@ -14,7 +14,9 @@ from typing import NamedTuple, Protocol, TypeVar
 
 from msgspec.structs import replace
 
-from colla.api import types
+from colla.api.members import NodeSummary
+from colla.api.objects import ObjectPutResponse
+from colla.api.services import DeployRequest, PlacementCheckRequest, ServiceChangeResponse
 from colla.model.node_platform import NodePlatform
 from colla.project.compose.project import ComposeProject, stage_project
 from colla.project.deploy_plan import DeployPlan, StagedDirectory, stage_plan
@@ -80,17 +82,17 @@ async def deploy_project(
 class DeployApi(Protocol):
     """The methods of `Client` that a deploy needs. A node implements them for its own dashboard."""
 
-    async def list_nodes(self) -> tuple[types.NodeSummary, ...]: ...
-    async def check_placement(self, request: types.PlacementCheckRequest) -> None: ...
-    async def put_object(self, path: Path) -> types.ObjectPutResponse: ...
-    async def deploy(self, request: types.DeployRequest) -> types.ServiceChangeResponse: ...
+    async def list_nodes(self) -> tuple[NodeSummary, ...]: ...
+    async def check_placement(self, request: PlacementCheckRequest) -> None: ...
+    async def put_object(self, path: Path) -> ObjectPutResponse: ...
+    async def deploy(self, request: DeployRequest) -> ServiceChangeResponse: ...
 
 
 class PublishedVersion(NamedTuple):
     """What a member's deploy has changed, and how its files are stored."""
 
-    change: types.ServiceChangeResponse
-    stored: types.ObjectPutResponse
+    change: ServiceChangeResponse
+    stored: ObjectPutResponse
 
 
 class MemberDestination:
@@ -107,7 +109,7 @@ class MemberDestination:
     async def check(self, plan: DeployPlan, staged: StagedDirectory | None) -> None:
         if self._needs_capacity:
             size_bytes = await asyncio.to_thread(staged.measure_size_bytes) if staged else 0
-            await self._api.check_placement(types.PlacementCheckRequest(plan.specification, size_bytes))
+            await self._api.check_placement(PlacementCheckRequest(plan.specification, size_bytes))
 
     async def list_platforms(self, environment: str) -> Sequence[NodePlatform]:
         return list_group_platforms(await self._api.list_nodes(), environment)

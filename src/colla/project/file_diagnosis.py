@@ -12,7 +12,7 @@ from typing import Final
 import msgspec
 from msgspec import inspect
 
-from colla.api.types import ReplicaFailureInfo
+from colla.api.services import ReplicaFailureInfo
 from colla.project.diagnosis import NAME_PATTERN
 
 HEAD_BYTES: Final = 256

@@ -24,7 +24,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from colla.api.types import ServiceInfo
+from colla.api.services import ServiceInfo
 from colla.model.errors import CollaError
 
 BUILD: Final = "build"

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
 from colla.api.release_phase import ReleasePhaseInfo
-from colla.api.types import PlacementCheckRequest, ServiceChangeResponse
+from colla.api.services import PlacementCheckRequest, ServiceChangeResponse
 from colla.model.errors import CollaError
 
 if TYPE_CHECKING:

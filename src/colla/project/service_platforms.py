@@ -16,7 +16,7 @@ from typing import Final
 
 import msgspec
 
-from colla.api.types import NodeSummary
+from colla.api.members import NodeSummary
 from colla.files.bounded_tar import BoundedTarInfo
 from colla.host.bundle import get_node_platform
 from colla.model.bundle_header import LINUX_AARCH64, LINUX_X86_64

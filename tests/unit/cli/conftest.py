@@ -17,7 +17,7 @@ from aiohttp import web
 from api_samples import Samples
 from typer.testing import CliRunner, Result
 
-from colla.api import types
+from colla.api.common import API_VERSION, SOCKET_NAME, TOKEN_FILE_NAME, TOKEN_HEADER, ApiError, EmptyResponse
 from colla.cli.app import build_cli
 from colla.node.storage.settings import write_directory_version
 
@@ -36,7 +36,7 @@ class FakeNode:
             ("GET", "environments"): [()],
             ("GET", "node/absence"): [()],
             ("GET", "fault-tolerance"): [()],
-            ("POST", "placement-check"): [types.EmptyResponse()],
+            ("POST", "placement-check"): [EmptyResponse()],
         }
         self._started = threading.Event()
         self._thread = threading.Thread(target=lambda: asyncio.run(self._serve()), daemon=True)
@@ -66,22 +66,22 @@ class FakeNode:
         application.router.add_route("*", "/{path:.*}", self._handle)
         runner = web.AppRunner(application, shutdown_timeout=0.1)
         await runner.setup()
-        (self.directory / types.TOKEN_FILE_NAME).write_text(TOKEN)
-        await web.UnixSite(runner, str(self.directory / types.SOCKET_NAME)).start()
+        (self.directory / TOKEN_FILE_NAME).write_text(TOKEN)
+        await web.UnixSite(runner, str(self.directory / SOCKET_NAME)).start()
         self._started.set()
         await self._stopping.wait()
         await runner.cleanup()
 
     async def _handle(self, request: web.Request) -> web.StreamResponse:
-        assert request.headers[types.TOKEN_HEADER] == TOKEN
-        path = request.path.removeprefix(f"/{types.API_VERSION}/")
+        assert request.headers[TOKEN_HEADER] == TOKEN
+        path = request.path.removeprefix(f"/{API_VERSION}/")
         raw = await request.read()
         self.requests.append((request.method, path, json.loads(raw) if raw else None))
         responses = self._responses.get((request.method, path))
         if not responses:
-            return _json(types.ApiError("not_found", f"Nothing is at {path}.", "A hint."), 404)
+            return _json(ApiError("not_found", f"Nothing is at {path}.", "A hint."), 404)
         response = responses.pop(0) if len(responses) > 1 else responses[0]
-        if isinstance(response, types.ApiError):
+        if isinstance(response, ApiError):
             return _json(response, 400)
         if path == "node/events" or path.endswith(("/follow", "/logs")):
             lines = b"".join(msgspec.json.encode(each) + b"\n" for each in response)

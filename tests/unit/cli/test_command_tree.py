@@ -18,17 +18,21 @@ import typer.main
 from typer.testing import Result
 
 import colla as colla_package
-from colla.api import types
+from colla.api.invites import InviteResponse
+from colla.api.members import GroupStatusResponse
+from colla.api.secrets import SecretValuesResponse
+from colla.api.services import ServiceChangeResponse, ServiceInfo
+from colla.api.volumes import SnapshotInfo, VolumeReplicaInfo, VolumeStatusResponse
 from colla.cli import FIRST_HELP, main
 from colla.cli.app import ALIASES, COMMAND_GROUPS, COMMANDS, DEFAULT_SUBCOMMANDS, build_cli
 from colla.cli.wrapping import wrap_words
-from colla.model.service import VolumeSpec
+from colla.model.service import Specification, VolumeSpec
 from colla.version import build_version, hash_sources
 
 RunColla = Callable[..., Result]
-WRITTEN = types.ServiceChangeResponse("11" * 16, "wiki", 2)
-SNAPSHOT = types.SnapshotInfo("cut-abc123", 1e9, "manual", 1, 2048, 0)
-VOLUME = types.VolumeStatusResponse(
+WRITTEN = ServiceChangeResponse("11" * 16, "wiki", 2)
+SNAPSHOT = SnapshotInfo("cut-abc123", 1e9, "manual", 1, 2048, 0)
+VOLUME = VolumeStatusResponse(
     "wiki",
     "consistent",
     ("/data",),
@@ -36,9 +40,9 @@ VOLUME = types.VolumeStatusResponse(
     2048,
     1 << 30,
     (
-        types.VolumeReplicaInfo("nas", "voter", True, True, True),
-        types.VolumeReplicaInfo("old", "voter", False),
-        types.VolumeReplicaInfo("vps", "witness", True),
+        VolumeReplicaInfo("nas", "voter", True, True, True),
+        VolumeReplicaInfo("old", "voter", False),
+        VolumeReplicaInfo("vps", "witness", True),
     ),
     (SNAPSHOT,),
 )
@@ -54,8 +58,8 @@ def resolve(words: list[str]) -> tuple[Any, list[str]]:
     return found, words
 
 
-def stateful_service(samples: Any, *nodes: str, **changes: Any) -> types.ServiceInfo:
-    specification = types.Specification("wiki", "process", volume=VolumeSpec(("/data",)))
+def stateful_service(samples: Any, *nodes: str, **changes: Any) -> ServiceInfo:
+    specification = Specification("wiki", "process", volume=VolumeSpec(("/data",)))
     return samples.service("wiki", *nodes, specification=specification, desired_replicas=1, **changes)
 
 
@@ -132,7 +136,7 @@ def test_tables_warnings_and_errors_wrap(
 ) -> None:
     warning = "The gateway cannot bind its well-known port, because another process already listens there."
     node.respond(
-        "GET status", types.GroupStatusResponse(samples.node, samples.nodes, (samples.service(),), (warning,))
+        "GET status", GroupStatusResponse(samples.node, samples.nodes, (samples.service(),), (warning,))
     )
     node.respond("GET services/wiki/volume", VOLUME)
     narrow, wide = (colla(*line.split(), terminal=True, columns=columns) for columns in (width, 200))
@@ -141,8 +145,8 @@ def test_tables_warnings_and_errors_wrap(
 
 def test_text_to_copy_is_not_wrapped(colla: RunColla, node: Any) -> None:
     token, secret = "colla2" + "a" * 60, "correct horse battery staple and more"
-    node.respond("POST invites", types.InviteResponse(token, "club", 2e9, 1))
-    node.respond("POST services/shop/secret-values", types.SecretValuesResponse({"KEY": secret}))
+    node.respond("POST invites", InviteResponse(token, "club", 2e9, 1))
+    node.respond("POST services/shop/secret-values", SecretValuesResponse({"KEY": secret}))
     node.respond("GET services/shop/secrets", ())
     assert f"echo {token} | colla join\n" in colla("invite", terminal=True, columns=30).stdout
     assert colla("secret", "show", "shop", "KEY", terminal=True, columns=30).stdout == f"{secret}\n"

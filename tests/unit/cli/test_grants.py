@@ -12,7 +12,9 @@ import wheels
 from msgspec.structs import replace
 from typer.testing import Result
 
-from colla.api import types
+from colla.api.common import ApiError
+from colla.api.objects import ObjectPutResponse
+from colla.api.services import ServiceChangeResponse
 from colla.cli import grant_prompt
 from colla.cli.output import CommandOutput
 from colla.host.uv_program import find_uv
@@ -24,7 +26,7 @@ from colla.project.deploy_plan import DeployOptions, plan_deploy, stage_plan
 from colla.project.grants import GrantRequiredError
 
 RunColla = Callable[..., Result]
-NOT_FOUND = types.ApiError("not_found", "No such service.", "")
+NOT_FOUND = ApiError("not_found", "No such service.", "")
 PRIVILEGES = """
 public = true
 domains = ["a.example"]
@@ -59,8 +61,8 @@ def group(node: Any, samples: Any, monkeypatch: pytest.MonkeyPatch) -> Any:
 
     monkeypatch.setattr(engine, "pull_image", pull)
     blog = samples.service("blog", "aa")
-    node.respond("POST objects", types.ObjectPutResponse("22" * 32, 5, 3, 3))
-    node.respond("POST services", types.ServiceChangeResponse(blog.id, "blog", 2))
+    node.respond("POST objects", ObjectPutResponse("22" * 32, 5, 3, 3))
+    node.respond("POST services", ServiceChangeResponse(blog.id, "blog", 2))
     return node.respond("GET services/blog", blog).respond("GET services", (blog,))
 
 

@@ -14,15 +14,16 @@ import psutil
 import pytest
 from waiting import eventually
 
-from colla.api import types
+from colla.api.services import DeployRequest, RollbackRequest
 from colla.cli.interruption import CHANGES, describe_change, report_interruption
 from colla.cli.output import CommandOutput
 from colla.client.client import ChangeRequest, Client
 from colla.model.errors import CollaError
+from colla.model.service import Specification
 from colla.node.api import ROUTES
 from colla.node.operations import OperationRegistry
 
-DEPLOY = types.DeployRequest(types.Specification("blog", "static"), "", 0, 1)
+DEPLOY = DeployRequest(Specification("blog", "static"), "", 0, 1)
 PROMPT = """
 import pathlib, sys
 from colla.cli.context import CommandContext, run_command
@@ -44,7 +45,7 @@ def test_every_described_change_is_a_route() -> None:
     [
         ("POST services", DEPLOY, "`colla rollback blog`"),
         ("DELETE services/wiki", None, "`colla trash restore wiki`"),
-        ("POST services/wiki/rollback", types.RollbackRequest(True), "`colla snapshot ls wiki`"),
+        ("POST services/wiki/rollback", RollbackRequest(True), "`colla snapshot ls wiki`"),
         ("POST contribute", None, "`colla node drain --undo`"),
         ("POST members/ben/role", None, "`colla status`"),
     ],

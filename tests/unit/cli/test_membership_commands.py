@@ -8,10 +8,12 @@ from typing import Any
 import pytest
 from typer.testing import Result
 
-from colla.api import types
+from colla.api.common import ApiError
+from colla.api.invites import InviteInfo
+from colla.api.members import FormerMemberInfo, GroupChangeResponse
 
 RunColla = Callable[..., Result]
-CHANGED = types.GroupChangeResponse(2)
+CHANGED = GroupChangeResponse(2)
 
 
 @pytest.mark.parametrize(
@@ -67,15 +69,15 @@ def test_permanent_removals_need_confirmation(colla: RunColla, node: Any, words:
 
 
 def test_a_refusal_prints_its_hint(colla: RunColla, node: Any) -> None:
-    node.respond("DELETE members/ben", types.ApiError("not_allowed", "Only administrators can.", "Ask anna."))
+    node.respond("DELETE members/ben", ApiError("not_allowed", "Only administrators can.", "Ask anna."))
     result = colla("member", "rm", "ben", "--yes")
     assert result.exit_code == 1 and "Ask anna." in result.stderr
 
 
 def test_invite_ls_shows_open_invites(colla: RunColla, node: Any) -> None:
-    def join_token(start: str, status: str, **more: Any) -> types.InviteInfo:
+    def join_token(start: str, status: str, **more: Any) -> InviteInfo:
         fields = {"role": "guest", "member": "", "uses": 3, "used_by": ("phone",), "mine": True} | more
-        return types.InviteInfo(start * 4, "anna", "attic", expires_at_s=2e9, status=status, **fields)
+        return InviteInfo(start * 4, "anna", "attic", expires_at_s=2e9, status=status, **fields)
 
     further = join_token("cdef", "open", role="", member="ben", uses=1, used_by=(), mine=False)
     node.respond("GET invites", (join_token("abcd", "open"), join_token("ef01", "revoked"), further))
@@ -89,7 +91,7 @@ def test_invite_ls_shows_open_invites(colla: RunColla, node: Any) -> None:
 
 
 def test_former_members_are_listed_with_the_reason(colla: RunColla, node: Any) -> None:
-    gone = types.FormerMemberInfo("1", "ben", "removed", "anna removed ben from the group: moved away.", 1e9)
+    gone = FormerMemberInfo("1", "ben", "removed", "anna removed ben from the group: moved away.", 1e9)
     node.respond("GET members", ())
     node.respond("GET members/former", (gone,))
     (row,) = colla("member", "ls", "--former").stdout.splitlines()

@@ -8,14 +8,24 @@ from typing import Any
 
 from typer.testing import Result
 
-from colla.api import types
+from colla.api.messaging import (
+    EventsResponse,
+    GroupEventInfo,
+    MarkReadResponse,
+    MemberPresenceInfo,
+    MessageInfo,
+    MessagesResponse,
+    PublishEventResponse,
+    SendMessageResponse,
+    SubscriberInfo,
+)
 
 RunColla = Callable[..., Result]
 
 ID = "ab" * 16
 
 
-def message(cursor: int, text: str = "hello", **more: Any) -> types.MessageInfo:
+def message(cursor: int, text: str = "hello", **more: Any) -> MessageInfo:
     at = {
         "id": f"{cursor:02x}" * 16,
         "sender": "ben",
@@ -23,25 +33,25 @@ def message(cursor: int, text: str = "hello", **more: Any) -> types.MessageInfo:
         "to": ("ana",),
         "at_s": 1000.0,
     } | more
-    return types.MessageInfo(cursor=cursor, text=text, **at)
+    return MessageInfo(cursor=cursor, text=text, **at)
 
 
-def page(*messages: types.MessageInfo) -> types.MessagesResponse:
-    return types.MessagesResponse(messages, messages[-1].cursor if messages else 0, True)
+def page(*messages: MessageInfo) -> MessagesResponse:
+    return MessagesResponse(messages, messages[-1].cursor if messages else 0, True)
 
 
-def presence(member: str, online: bool = True, **more: Any) -> types.MemberPresenceInfo:
+def presence(member: str, online: bool = True, **more: Any) -> MemberPresenceInfo:
     values = {
         "role": "member", "me": False, "since_s": 1000.0, "last_seen_s": 1000.0,
         "online_nodes": ("vps",) if online else (), "offline_nodes": () if online else ("old",),
         "cpus": 2.0 if online else 0.0, "memory_bytes": 0, "disk_bytes": 0,
         "environments": (),
     }  # fmt: skip
-    return types.MemberPresenceInfo(member=member, online=online, **(values | more))
+    return MemberPresenceInfo(member=member, online=online, **(values | more))
 
 
 def accept_messages(node: Any) -> Any:
-    node.respond("POST messages", types.SendMessageResponse(ID, 2, 2))
+    node.respond("POST messages", SendMessageResponse(ID, 2, 2))
     return node.respond("GET presence", (presence("ben"), presence("carla", online=False)))
 
 
@@ -80,7 +90,7 @@ def test_a_reply_goes_to_the_sender(colla: RunColla, node: Any) -> None:
 
 def test_unread_messages_are_shown_once_and_marked(colla: RunColla, node: Any) -> None:
     node.respond("GET messages", page(message(1), message(2, "line one\nline two", to=())), page())
-    node.respond("POST messages/read", types.MarkReadResponse(2))
+    node.respond("POST messages/read", MarkReadResponse(2))
     lines = colla("message", "ls").stdout.splitlines()
     assert [line.split("\t")[1:] for line in lines] == [
         ["01010101", "ben", "ana", "hello"],
@@ -111,7 +121,7 @@ def test_sent_messages_show_their_receipts(colla: RunColla, node: Any) -> None:
 
 def test_control_characters_in_messages_are_escaped(colla: RunColla, node: Any) -> None:
     node.respond("GET messages", page(message(1, "evil\x1b[2J\x07", sender="x\x1b]0;y\x07")))
-    node.respond("POST messages/read", types.MarkReadResponse(1))
+    node.respond("POST messages/read", MarkReadResponse(1))
     for options in ({}, {"terminal": True}):
         text = (
             colla("message", "ls", **options)
@@ -124,13 +134,13 @@ def test_control_characters_in_messages_are_escaped(colla: RunColla, node: Any) 
 
 def test_following_the_inbox(colla: RunColla, node: Any) -> None:
     node.respond("GET messages", page(message(1))).respond("GET messages/follow", [message(2, "later")])
-    node.respond("POST messages/read", types.MarkReadResponse(1))
+    node.respond("POST messages/read", MarkReadResponse(1))
     result = colla("message", "ls", "--follow", "--json")
     assert [json.loads(line)["text"] for line in result.stdout.splitlines()] == ["hello", "later"]
     assert result.exit_code == 3 and len(node.bodies("POST messages/read")) == 2
 
 
-def event(cursor: int, **more: Any) -> types.GroupEventInfo:
+def event(cursor: int, **more: Any) -> GroupEventInfo:
     values = {
         "topic": "shop.orders",
         "data": {"n": cursor},
@@ -138,12 +148,12 @@ def event(cursor: int, **more: Any) -> types.GroupEventInfo:
         "node": "vps",
         "at_s": 1000.0,
     }
-    return types.GroupEventInfo(id=f"{cursor:02x}" * 16, cursor=cursor, **(values | more))
+    return GroupEventInfo(id=f"{cursor:02x}" * 16, cursor=cursor, **(values | more))
 
 
 def test_events_newest_last(colla: RunColla, node: Any) -> None:
     joined = event(3, topic="group", data=None, kind="joined", text="eve joined with pi")
-    node.respond("GET events", types.EventsResponse((event(1), event(2), joined), 3, True))
+    node.respond("GET events", EventsResponse((event(1), event(2), joined), 3, True))
     lines = [line.split("\t")[1:] for line in colla("events", "-n", "2").stdout.splitlines()]
     assert lines == [["shop.orders", "ben", '{"n":2}'], ["joined", "ben", "eve joined with pi"]]
     node.respond("GET events/follow", [event(4)])
@@ -156,15 +166,15 @@ def test_events_newest_last(colla: RunColla, node: Any) -> None:
 def test_a_subscriber_acknowledges_the_events_it_prints(colla: RunColla, node: Any) -> None:
     node.respond(
         "GET events",
-        types.EventsResponse((event(1),), 1, False),
-        types.EventsResponse((event(2),), 9, True),
-    ).respond("POST subscribers/books/ack", types.SubscriberInfo("books", 9))
+        EventsResponse((event(1),), 1, False),
+        EventsResponse((event(2),), 9, True),
+    ).respond("POST subscribers/books/ack", SubscriberInfo("books", 9))
     assert len(colla("events", "--subscriber", "books").stdout.splitlines()) == 2
     assert [body["cursor"] for body in node.bodies("POST subscribers/books/ack")] == [1, 9]
 
 
 def test_publishing(colla: RunColla, node: Any) -> None:
-    node.respond("POST events", types.PublishEventResponse(ID, 3))
+    node.respond("POST events", PublishEventResponse(ID, 3))
     result = colla("events", "--topic", "shop.orders", "--publish", '{"n": 1}')
     assert result.exit_code == 0 and "stored on 3 nodes" in result.stderr
     colla("events", "--topic", "shop.orders", "--publish", "just text")

@@ -10,15 +10,23 @@ from typing import Any
 import pytest
 from typer.testing import Result
 
-from colla.api import types
+from colla.api.objects import (
+    NamedObjectInfo,
+    ObjectChangeResponse,
+    ObjectCheckResponse,
+    ObjectGetResponse,
+    ObjectPutResponse,
+    ObjectVersionInfo,
+)
+from colla.api.services import ServiceChangeResponse
 
 RunColla = Callable[..., Result]
 ID = "ab" * 32
-PUT = types.ObjectPutResponse(ID, 3_000_000, 3, 3, (), "albums/2026", 12, 2)
+PUT = ObjectPutResponse(ID, 3_000_000, 3, 3, (), "albums/2026", 12, 2)
 
 
-def make_object(name: str, **more: Any) -> types.NamedObjectInfo:
-    return types.NamedObjectInfo(
+def make_object(name: str, **more: Any) -> NamedObjectInfo:
+    return NamedObjectInfo(
         name, ID, 2048, 2, more.pop("is_directory", False), "ana", 1_700_000_000.0, 3, 3, **more
     )
 
@@ -53,11 +61,11 @@ def test_put_chooses_a_name_and_reports_the_copies(colla: RunColla, node: Any, p
 
 
 def test_put_warns_about_too_few_copies(colla: RunColla, node: Any, photo: Path) -> None:
-    node.respond("POST objects", types.ObjectPutResponse(ID, 5, 1, 3, ("the disk is full",), "x", 1, 2))
+    node.respond("POST objects", ObjectPutResponse(ID, 5, 1, 3, ("the disk is full",), "x", 1, 2))
     result = colla("object", "put", str(photo))
     assert "on 1 node" in result.stdout
     assert "Only 1 of 3 copies are stored: the disk is full" in result.stderr
-    node.respond("POST objects", types.ObjectPutResponse(ID, 5, 1, 1, (), "x", 1, 1))
+    node.respond("POST objects", ObjectPutResponse(ID, 5, 1, 1, (), "x", 1, 1))
     assert "while this node is offline" in colla("object", "put", str(photo)).stderr
 
 
@@ -72,7 +80,7 @@ def test_get_chooses_the_destination(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     (tmp_path / "there").mkdir()
-    node.respond("POST objects/get", types.ObjectGetResponse("a/lake.jpg", ID, "", 4, 1, False, "ana", 1.0))
+    node.respond("POST objects/get", ObjectGetResponse("a/lake.jpg", ID, "", 4, 1, False, "ana", 1.0))
     assert colla("object", "get", "a/lake.jpg").stdout == "lake.jpg: 4 B in 1 file, from ana\n"
     colla("object", "get", "a/lake.jpg", "there")
     colla("object", "get", "a/lake.jpg", "other.jpg", "--replace")
@@ -83,11 +91,11 @@ def test_get_chooses_the_destination(
 
 def test_get_accepts_a_version_id_prefix(colla: RunColla, node: Any) -> None:
     versions = (
-        types.ObjectVersionInfo("current", ID, "ana", "nas", 1.0),
-        types.ObjectVersionInfo("conflict", "cd" * 32, "ben", "vps", 1.0),
+        ObjectVersionInfo("current", ID, "ana", "nas", 1.0),
+        ObjectVersionInfo("conflict", "cd" * 32, "ben", "vps", 1.0),
     )
     node.respond("GET objects/versions", versions)
-    node.respond("POST objects/get", types.ObjectGetResponse("plan", ID, "", 4, 1, False, "ben", 1.0))
+    node.respond("POST objects/get", ObjectGetResponse("plan", ID, "", 4, 1, False, "ben", 1.0))
     colla("object", "get", "plan", "--version", "cdcd")
     assert node.bodies("POST objects/get")[0]["object"] == "cd" * 32
     result = colla("object", "get", "plan", "--version", "ff")
@@ -127,8 +135,8 @@ def test_inspect_shows_removals_and_conflicts(colla: RunColla, node: Any) -> Non
     node.respond(
         "GET objects/versions",
         (
-            types.ObjectVersionInfo("current", "", "ana", "nas", 1.0),
-            types.ObjectVersionInfo("conflict", ID, "ben", "vps", 1.0, 2048, 1, False, True, True, 3),
+            ObjectVersionInfo("current", "", "ana", "nas", 1.0),
+            ObjectVersionInfo("conflict", ID, "ben", "vps", 1.0, 2048, 1, False, True, True, 3),
         ),
     )
     result = colla("object", "inspect", "plan")
@@ -139,20 +147,20 @@ def test_inspect_shows_removals_and_conflicts(colla: RunColla, node: Any) -> Non
 
 
 def test_rm_reports_the_removal(colla: RunColla, node: Any) -> None:
-    node.respond("DELETE objects", types.ObjectChangeResponse("plan", 2))
+    node.respond("DELETE objects", ObjectChangeResponse("plan", 2))
     assert "Removed plan" in colla("object", "rm", "plan", "--yes").stdout
     assert "2 nodes" in colla("object", "rm", "plan", "--replace").stdout
 
 
 def test_sharing_and_checking(colla: RunColla, node: Any) -> None:
-    node.respond("POST objects/share", types.ObjectChangeResponse("plan", 2))
+    node.respond("POST objects/share", ObjectChangeResponse("plan", 2))
     assert "ben, carla" in colla("object", "share", "plan", "ben", "carla").stdout
     assert "the whole group" in colla("object", "share", "plan").stdout
     assert [body["members"] for body in node.bodies("POST objects/share")] == [["ben", "carla"], []]
     node.respond(
         "POST objects/check",
-        types.ObjectCheckResponse(10, 5_000_000, 0),
-        types.ObjectCheckResponse(10, 5_000_000, 2),
+        ObjectCheckResponse(10, 5_000_000, 0),
+        ObjectCheckResponse(10, 5_000_000, 2),
     )
     assert colla("object", "check").stdout == "10 chunks, 4.77 MiB: no corruption found\n"
     assert "2 corrupt. Run `colla doctor`" in colla("object", "check").stdout
@@ -160,6 +168,6 @@ def test_sharing_and_checking(colla: RunColla, node: Any) -> None:
 
 def test_top_level_rm_removes_a_service(colla: RunColla, node: Any, samples: Any) -> None:
     node.respond("GET services/plan", samples.service("plan", "vps"))
-    node.respond("DELETE services/plan", types.ServiceChangeResponse("1", "plan", 2))
+    node.respond("DELETE services/plan", ServiceChangeResponse("1", "plan", 2))
     colla("rm", "plan", "--yes")
     assert [path for method, path, _ in node.requests if method == "DELETE"] == ["services/plan"]

@@ -15,14 +15,17 @@ import msgspec
 import pytest
 from typer.testing import Result
 
-from colla.api import types
-from colla.model.service import EGRESS_USE, VolumeSpec
+from colla.api.common import ApiError
+from colla.api.local_node import DoctorCheck, NodeEventInfo
+from colla.api.members import GroupStatusResponse, MemberSummary
+from colla.api.services import NodePlacementInfo, PortForwardResponse, WhyResponse
+from colla.model.service import EGRESS_USE, Specification, VolumeSpec
 
 RunColla = Callable[..., Result]
 
 
 def test_members_in_a_pipe(colla: RunColla, node: Any) -> None:
-    node.respond("GET members", (types.MemberSummary("1", "ana", "administrator", ("nas", "vps"), True),))
+    node.respond("GET members", (MemberSummary("1", "ana", "administrator", ("nas", "vps"), True),))
     result = colla("member", "ls")
     assert (result.exit_code, result.stdout) == (0, "ana\tadministrator\tonline\tnas, vps\n")
 
@@ -42,7 +45,7 @@ def test_node_ls_in_all_output_modes(colla: RunColla, node: Any) -> None:
 
 def test_control_characters_in_names_are_escaped(colla: RunColla, node: Any) -> None:
     evil = "x\x1b]0;owned\x07\x9b2J\r\n[red]y"
-    node.respond("GET members", (types.MemberSummary("1", evil, "member", (), False),))
+    node.respond("GET members", (MemberSummary("1", evil, "member", (), False),))
     for options in ((), ("--json",)):
         text = colla("member", "ls", *options).stdout
         assert "\x1b" not in text and "\x9b" not in text and text.count("\n") == 1
@@ -54,7 +57,7 @@ def test_status_reports_missing_nodes_and_replicas(colla: RunColla, node: Any, s
     services = (samples.service("blog", "vps"), samples.service("shop", active=False))
     gone = msgspec.structs.replace(samples.nodes[2], name="sold", status="left")
     nodes = (*samples.nodes, gone)
-    report = types.GroupStatusResponse(samples.node, nodes, services, ("blog: 1 of 3 copies answer",))
+    report = GroupStatusResponse(samples.node, nodes, services, ("blog: 1 of 3 copies answer",))
     node.respond("GET status", report)
     result = colla("status")
     assert (
@@ -68,9 +71,9 @@ def test_status_reports_missing_nodes_and_replicas(colla: RunColla, node: Any, s
 def test_status_fails_when_a_service_is_down_or_the_node_has_not_joined(
     colla: RunColla, node: Any, samples: Any
 ) -> None:
-    down = types.GroupStatusResponse(samples.node, (), (samples.service("blog"),))
+    down = GroupStatusResponse(samples.node, (), (samples.service("blog"),))
     outside = msgspec.structs.replace(samples.node, joined=False, join_error="The join token was used.")
-    node.respond("GET status", down, types.GroupStatusResponse(outside, (), ()))
+    node.respond("GET status", down, GroupStatusResponse(outside, (), ()))
     result = colla("status")
     assert (
         result.exit_code == 1
@@ -84,11 +87,11 @@ def test_status_fails_when_a_service_is_down_or_the_node_has_not_joined(
 
 def test_why_is_a_table_with_its_history(colla: RunColla, node: Any) -> None:
     lines = (
-        types.NodePlacementInfo("vps", "running", "since 12:00", 0.9),
-        types.NodePlacementInfo("old", "refused", "own only", 0),
+        NodePlacementInfo("vps", "running", "since 12:00", 0.9),
+        NodePlacementInfo("old", "refused", "own only", 0),
     )
     node.respond(
-        "GET services/blog/why", types.WhyResponse("blog", "vps", 3, 2, 1, lines, ("12:00 vps took over",))
+        "GET services/blog/why", WhyResponse("blog", "vps", 3, 2, 1, lines, ("12:00 vps took over",))
     )
     assert colla("why", "blog").stdout == "vps\trunning\tsince 12:00\t0.90\nold\trefused\town only\t0.00\n"
     shown = colla("why", "blog", "--verbose", terminal=True).stdout
@@ -103,12 +106,12 @@ def test_a_terminal_shows_internal_details_only_with_verbose(
     colla: RunColla, node: Any, samples: Any, line: str, plain: str, inner: str
 ) -> None:
     blog = samples.service("blog", "vps")
-    refusal = types.NodePlacementInfo(
+    refusal = NodePlacementInfo(
         "old", "refused", "replicas_max: the owner allows 1 replicas, all are taken", 0
     )
     node.respond("GET services/blog", blog)
     node.respond(
-        "GET services/blog/why", types.WhyResponse("blog", "vps", 3, 2, 1, (refusal,), ("vps masters it",))
+        "GET services/blog/why", WhyResponse("blog", "vps", 3, 2, 1, (refusal,), ("vps masters it",))
     )
     shown = colla(*line.split(), terminal=True).stdout
     assert plain in shown and inner not in shown
@@ -140,7 +143,7 @@ def test_open_prints_the_address(
     colla: RunColla, node: Any, samples: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node.respond("GET services/blog", samples.service("blog", "vps"))
-    node.respond("POST forwards", types.PortForwardResponse("blog", 20123))
+    node.respond("POST forwards", PortForwardResponse("blog", 20123))
     monkeypatch.setattr("colla.cli.service_access._can_resolve", lambda url: False)
     result = colla("open", "blog")
     assert result.stdout == "http://blog.localhost:8642/\n" and "http://127.0.0.1:20123/" in result.stderr
@@ -151,8 +154,8 @@ def test_open_prints_the_address(
 
 def test_node_events_are_followed_until_the_node_stops(colla: RunColla, node: Any, samples: Any) -> None:
     events = [
-        types.NodeEventInfo(1.0, "master_elected", "vps is master\x1b[2J", "11" * 16),
-        types.NodeEventInfo(2.0, "replica_ready", "of another", "33" * 16),
+        NodeEventInfo(1.0, "master_elected", "vps is master\x1b[2J", "11" * 16),
+        NodeEventInfo(2.0, "replica_ready", "of another", "33" * 16),
     ]
     node.respond("GET node/events", events).respond("GET services/blog", samples.service("blog"))
     result = colla("node", "events", "--service", "blog")
@@ -177,7 +180,7 @@ def test_doctor_without_a_node(colla: RunColla, home: Path) -> None:
 
 
 def test_doctor_with_a_node(colla: RunColla, node: Any) -> None:
-    node.respond("GET doctor", (types.DoctorCheck("warning", "nat", "No way in.", "Forward a port."),))
+    node.respond("GET doctor", (DoctorCheck("warning", "nat", "No way in.", "Forward a port."),))
     result = colla("doctor")
     assert result.exit_code == 0 and "warning\tnat\tNo way in.\tForward a port." in result.stdout
 
@@ -218,7 +221,7 @@ def test_errors_of_the_node_are_shown_with_their_hint(colla: RunColla, node: Any
 
 
 def test_a_name_cannot_reach_another_path(colla: RunColla, node: Any) -> None:
-    node.respond("GET node", types.ApiError("wrong", "reached"))
+    node.respond("GET node", ApiError("wrong", "reached"))
     assert colla("inspect", "../node").exit_code == 4
 
 
@@ -259,17 +262,17 @@ def test_network_error_of_a_service_without_egress_is_explained_once(
     colla: RunColla, node: Any, samples: Any, command: str, uses: tuple[str, ...], hints: int
 ) -> None:
     line = samples.line("vps", "URLError: <urlopen error [Errno 101] Network is unreachable>")
-    specification = types.Specification("blog", "container", uses=uses)
+    specification = Specification("blog", "container", uses=uses)
     node.respond("GET services/blog", samples.service("blog", "vps", specification=specification))
     node.respond("GET services/blog/logs", [line, line])
-    why = types.WhyResponse("blog", "vps", 3, 1, 1, (), (), serving_versions=(1,))
+    why = WhyResponse("blog", "vps", 3, 1, 1, (), (), serving_versions=(1,))
     node.respond("GET services/blog/why", why)
     result = colla(command, "blog")
     assert (result.exit_code, result.stderr.count("deploy it with --internet")) == (0, hints)
 
 
 def test_logs_of_one_process(colla: RunColla, node: Any, samples: Any) -> None:
-    specification = types.Specification("blog", "process", workers={"mail": ("send",), "idle": ("true",)})
+    specification = Specification("blog", "process", workers={"mail": ("send",), "idle": ("true",)})
     node.respond("GET services/blog", samples.service("blog", "vps", specification=specification))
     texts = ("GET | 200", "mail | sent", "job.tick | done", "run | 5")
     node.respond("GET services/blog/logs", [samples.line("vps", one) for one in texts])
@@ -280,15 +283,13 @@ def test_logs_of_one_process(colla: RunColla, node: Any, samples: Any) -> None:
 
 
 def test_inspect_shows_the_release_command(colla: RunColla, node: Any, samples: Any) -> None:
-    specification = types.Specification("blog", "process", release_command=("./migrate", "--all"))
+    specification = Specification("blog", "process", release_command=("./migrate", "--all"))
     node.respond("GET services/blog", samples.service("blog", "vps", specification=specification))
     assert "release command\t./migrate --all\n" in colla("inspect", "blog").stdout
 
 
 def test_inspect_shows_the_volume_and_internet_access(colla: RunColla, node: Any, samples: Any) -> None:
-    specification = types.Specification(
-        "blog", "process", volume=VolumeSpec(("/a", "/b")), uses=(EGRESS_USE,)
-    )
+    specification = Specification("blog", "process", volume=VolumeSpec(("/a", "/b")), uses=(EGRESS_USE,))
     node.respond("GET services/blog", samples.service("blog", specification=specification), samples.service())
     assert "volume\t/a, /b (at most 10 GiB)\ninternet\tyes\n" in colla("inspect", "blog").stdout
     assert "volume\tnone\ninternet\tno\n" in colla("inspect", "blog").stdout
@@ -335,7 +336,7 @@ def test_options_after_a_remote_command_belong_to_it(
 
 
 def test_exec_refuses_a_container_for_a_program(colla: RunColla, node: Any, samples: Any) -> None:
-    specification = types.Specification("blog", "process")
+    specification = Specification("blog", "process")
     node.respond("GET services/blog", samples.service("blog", "vps", specification=specification))
     result = colla("exec", "blog", "-c", "db", "date")
     assert result.exit_code == 2 and "has no containers" in result.stderr

@@ -8,12 +8,13 @@ from typing import Any
 
 import pytest
 
-from colla.api import types
+from colla.api.invites import InviteResponse
+from colla.api.members import GroupChangeResponse
 
 
 def prepare_invite(node: Any, durable_nodes: int) -> None:
-    node.respond("POST invites", types.InviteResponse("colla2qq", "club", 0.0, durable_nodes, id="abcdef"))
-    node.respond("DELETE invites/abcdef", types.GroupChangeResponse(1))
+    node.respond("POST invites", InviteResponse("colla2qq", "club", 0.0, durable_nodes, id="abcdef"))
+    node.respond("DELETE invites/abcdef", GroupChangeResponse(1))
 
 
 def test_export_writes_a_private_versioned_file(colla: Any, node: Any, tmp_path: Path) -> None:

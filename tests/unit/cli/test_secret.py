@@ -9,7 +9,10 @@ from typing import Any
 import pytest
 from typer.testing import Result
 
-from colla.api import types
+from colla.api.common import ApiError
+from colla.api.objects import ObjectPutResponse
+from colla.api.secrets import SecretInfo, SecretValuesResponse
+from colla.api.services import ServiceChangeResponse
 from colla.cli.secret import read_secret_values
 from colla.model.errors import CollaError
 
@@ -54,7 +57,7 @@ def test_set_sends_the_value_without_printing_it(
 ) -> None:
     (tmp_path / "key").write_text("hush\n")
     node.respond("GET services/shop", samples.service("shop", "aa"))
-    node.respond("POST services/shop/secrets", types.ServiceChangeResponse("11" * 16, "shop", 2))
+    node.respond("POST services/shop/secrets", ServiceChangeResponse("11" * 16, "shop", 2))
     result = colla("secret", "set", "shop", "KEY", "--file", tmp_path / "key", "--no-wait")
     assert result.exit_code == 0 and "Set KEY for shop. The change is stored on 2 nodes." in result.stdout
     assert "hush" not in result.output
@@ -62,8 +65,8 @@ def test_set_sends_the_value_without_printing_it(
 
 
 def test_show_prints_one_value_or_all(colla: RunColla, node: Any) -> None:
-    node.respond("POST services/shop/secret-values", types.SecretValuesResponse({"KEY": "hush"}))
-    node.respond("GET services/shop/secrets", (types.SecretInfo("FAR", is_set=True, required=True),))
+    node.respond("POST services/shop/secret-values", SecretValuesResponse({"KEY": "hush"}))
+    node.respond("GET services/shop/secrets", (SecretInfo("FAR", is_set=True, required=True),))
     assert colla("secret", "show", "shop", "KEY").stdout == "hush\n"
     assert colla("secret", "show", "shop", "FAR").exit_code == 4
     result = colla("secret", "show", "shop")
@@ -72,7 +75,7 @@ def test_show_prints_one_value_or_all(colla: RunColla, node: Any) -> None:
 
 def test_set_for_an_unknown_service_suggests_deploying(colla: RunColla, node: Any, tmp_path: Path) -> None:
     (tmp_path / "key").write_text("hush")
-    node.respond("GET services/shop", types.ApiError("not_found", "There is no service called 'shop'."))
+    node.respond("GET services/shop", ApiError("not_found", "There is no service called 'shop'."))
     result = colla("secret", "set", "shop", "KEY", "--file", tmp_path / "key")
     assert (
         result.exit_code == 4 and "Deploy the service first" in result.stderr and "hush" not in result.output
@@ -80,12 +83,8 @@ def test_set_for_an_unknown_service_suggests_deploying(colla: RunColla, node: An
 
 
 def test_list_shows_what_is_missing(colla: RunColla, node: Any) -> None:
-    set_one = types.SecretInfo(
-        "KEY", is_set=True, required=True, set_at_s=0.0, set_by="ana", nodes=("attic",)
-    )
-    node.respond(
-        "GET services/shop/secrets", [set_one, types.SecretInfo("MAIL", is_set=False, required=True)]
-    )
+    set_one = SecretInfo("KEY", is_set=True, required=True, set_at_s=0.0, set_by="ana", nodes=("attic",))
+    node.respond("GET services/shop/secrets", [set_one, SecretInfo("MAIL", is_set=False, required=True)])
     result = colla("secret", "ls", "shop")
     rows = [line.split("\t") for line in result.stdout.splitlines()]
     assert [row[:2] for row in rows] == [["KEY", "required"], ["MAIL", "missing"]] and rows[0][3:] == [
@@ -101,11 +100,9 @@ def test_deploy_sends_its_secrets_with_the_request(
     (tmp_path / "colla.toml").write_text('name = "shop"\nsecrets = ["KEY"]\n')
     values = tmp_path.with_name(tmp_path.name + ".env")
     values.write_text("KEY=hush\n")
-    written = types.ServiceChangeResponse("11" * 16, "shop", 2, created=True)
-    node.respond("POST objects", types.ObjectPutResponse("22" * 32, 5, 3, 3)).respond(
-        "POST services", written
-    )
-    node.respond("GET services/shop", types.ApiError("not_found", "no"), samples.service("shop"))
+    written = ServiceChangeResponse("11" * 16, "shop", 2, created=True)
+    node.respond("POST objects", ObjectPutResponse("22" * 32, 5, 3, 3)).respond("POST services", written)
+    node.respond("GET services/shop", ApiError("not_found", "no"), samples.service("shop"))
     result = colla("deploy", tmp_path, "--secrets", values, "--no-wait")
     assert result.exit_code == 0, result.output
     (body,) = node.bodies("POST services")

@@ -6,7 +6,7 @@ from datetime import datetime
 
 import pytest
 
-from colla.api.types import SnapshotInfo, VolumeStatusResponse
+from colla.api.volumes import SnapshotInfo, VolumeStatusResponse
 from colla.cli.snapshots import parse_time, resolve_state
 from colla.model.errors import CollaError
 

@@ -13,13 +13,28 @@ import msgspec
 import pytest
 from typer.testing import Result
 
-from colla.api import types
+from colla.api.common import ApiError
+from colla.api.invites import InviteResponse
+from colla.api.local_node import ContributeResponse, LocalNodeInfo, LocalVolumeInfo
+from colla.api.members import MemberSummary
+from colla.api.objects import ObjectPutResponse
 from colla.api.release_phase import ReleasePhaseInfo
+from colla.api.services import (
+    FailureForecastInfo,
+    FaultToleranceInfo,
+    NodePlacementInfo,
+    ReplicaFailureInfo,
+    ReplicaLocationInfo,
+    ServiceChangeResponse,
+    ServiceInfo,
+    WhyResponse,
+)
+from colla.api.tokens import AccessLink, AccessTokenInfo, TokenCreateResponse
 from colla.cli import command, fault_tolerance
 from colla.model.contribution import NO_CONTRIBUTION
 
 RunColla = Callable[..., Result]
-NOT_FOUND = types.ApiError("not_found", "no")
+NOT_FOUND = ApiError("not_found", "no")
 
 
 @pytest.fixture
@@ -30,8 +45,8 @@ def site(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def prepared(node: Any) -> Any:
-    node.respond("POST objects", types.ObjectPutResponse("22" * 32, 5, 3, 3))
-    node.respond("POST services", types.ServiceChangeResponse("11" * 16, "blog", 2, created=True))
+    node.respond("POST objects", ObjectPutResponse("22" * 32, 5, 3, 3))
+    node.respond("POST services", ServiceChangeResponse("11" * 16, "blog", 2, created=True))
     return node
 
 
@@ -60,7 +75,7 @@ def test_an_update_waits_until_no_old_replica_is_left(
     colla: RunColla, prepared: Any, samples: Any, site: Path
 ) -> None:
     new = samples.service("blog", "dd", "ee", "ff", version=2)
-    prepared.respond("POST services", types.ServiceChangeResponse("11" * 16, "blog", 2))
+    prepared.respond("POST services", ServiceChangeResponse("11" * 16, "blog", 2))
     prepared.respond(
         "GET services/blog",
         samples.service("blog", "aa", "bb", "cc"),
@@ -69,7 +84,7 @@ def test_an_update_waits_until_no_old_replica_is_left(
         new,
     )
     result = colla("deploy", site, "--name", "blog", "--json")
-    assert result.exit_code == 0 and msgspec.json.decode(result.stdout, type=types.ServiceInfo) == new
+    assert result.exit_code == 0 and msgspec.json.decode(result.stdout, type=ServiceInfo) == new
 
 
 @pytest.mark.parametrize(("asked", "replicas"), [((), None), (("--replicas", "2"), 2)])
@@ -105,8 +120,8 @@ def test_failed_deploy_says_whether_the_old_version_is_back(
     colla: RunColla, prepared: Any, samples: Any, site: Path, has_release: bool, returns: bool
 ) -> None:
     restored = 1
-    failure = types.ReplicaFailureInfo("aa", 2, 0.0, "It exited.", "It crashed.", "Fix it.")
-    down = types.WhyResponse("blog", "aa", 1, 1, 0, (types.NodePlacementInfo("aa", "chosen", "", 0),), ())
+    failure = ReplicaFailureInfo("aa", 2, 0.0, "It exited.", "It crashed.", "Fix it.")
+    down = WhyResponse("blog", "aa", 1, 1, 0, (NodePlacementInfo("aa", "chosen", "", 0),), ())
     up = msgspec.structs.replace(down, serving_versions=(restored,))
     failing = [] if has_release else [msgspec.structs.replace(down, failures=(failure,))]
     prepared.respond("GET services/blog/why", *failing, down, down, up if returns else down)
@@ -114,7 +129,7 @@ def test_failed_deploy_says_whether_the_old_version_is_back(
         "GET services/blog/release",
         ReleasePhaseInfo(7, "failed", 2, restored_version=1, crashes=int(not has_release)),
     )
-    prepared.respond("POST services", types.ServiceChangeResponse("11" * 16, "blog", 2, release=7))
+    prepared.respond("POST services", ServiceChangeResponse("11" * 16, "blog", 2, release=7))
     # The local node still lists the stopped replica, so only the master knows whether the service is back.
     versions = (1, 1, 2, restored)
     prepared.respond("GET services/blog", *(samples.service("blog", "aa", version=one) for one in versions))
@@ -142,12 +157,12 @@ def test_first_deploy_waits_for_the_other_nodes_before_it_warns(
     expected: str,
 ) -> None:
     monkeypatch.setattr(fault_tolerance, "SETTLE_S", 30.0 if settles else 0.0)
-    forecasts = {"aa": types.FailureForecastInfo("blog", blocked_by="data", outcome="stops")}
-    early = types.FaultToleranceInfo("blog", "stops", "It stops.", ("aa",), (), forecasts)
-    late = types.FaultToleranceInfo("blog", "survives", "It survives.") if settles else early
-    lines = (types.NodePlacementInfo("aa", "running", "", 0), types.NodePlacementInfo("bb", status, "", 0))
+    forecasts = {"aa": FailureForecastInfo("blog", blocked_by="data", outcome="stops")}
+    early = FaultToleranceInfo("blog", "stops", "It stops.", ("aa",), (), forecasts)
+    late = FaultToleranceInfo("blog", "survives", "It survives.") if settles else early
+    lines = (NodePlacementInfo("aa", "running", "", 0), NodePlacementInfo("bb", status, "", 0))
     prepared.respond("GET fault-tolerance", (early,), (late,))
-    prepared.respond("GET services/blog/why", types.WhyResponse("blog", "aa", 1, 1, 1, lines, ()))
+    prepared.respond("GET services/blog/why", WhyResponse("blog", "aa", 1, 1, 1, lines, ()))
     prepared.respond("GET services/blog", NOT_FOUND, samples.service("blog", "aa", desired_replicas=1))
     assert expected in " ".join(colla("deploy", site, "--name", "blog", "--watch", "0").stderr.split())
 
@@ -164,7 +179,7 @@ def test_deploy_without_waiting(
 def test_deploy_warns_about_missing_object_copies(
     colla: RunColla, prepared: Any, samples: Any, site: Path
 ) -> None:
-    prepared.respond("POST objects", types.ObjectPutResponse("22" * 32, 5, 1, 3, ("vps: the disk is full",)))
+    prepared.respond("POST objects", ObjectPutResponse("22" * 32, 5, 1, 3, ("vps: the disk is full",)))
     prepared.respond("GET services/blog", NOT_FOUND, samples.service("blog", "aa", "bb", "cc"))
     assert "1 of 3 copies" in colla("deploy", site, "--name", "blog").stderr
 
@@ -177,7 +192,7 @@ def test_a_missing_directory_fails_before_any_request(colla: RunColla, prepared:
 
 def test_scale_activate_and_deactivate(colla: RunColla, node: Any, samples: Any) -> None:
     for verb in ("scale", "activate", "deactivate"):
-        node.respond(f"POST services/blog/{verb}", types.ServiceChangeResponse("11" * 16, "blog", 2))
+        node.respond(f"POST services/blog/{verb}", ServiceChangeResponse("11" * 16, "blog", 2))
     node.respond("GET services/blog", samples.service("blog", "aa", "bb", "cc"))
     result = colla("scale", "blog", 3)
     assert result.stdout == "Scaled blog to 3 replicas. It runs on aa, bb, cc.\n"
@@ -191,13 +206,13 @@ def test_removal_is_confirmed(
     colla: RunColla, node: Any, samples: Any, words: tuple[str, ...], code: int
 ) -> None:
     node.respond("GET services/blog", samples.service("blog"))
-    node.respond("DELETE services/blog", types.ServiceChangeResponse("11" * 16, "blog", 2))
+    node.respond("DELETE services/blog", ServiceChangeResponse("11" * 16, "blog", 2))
     assert colla(*words).exit_code == code
     assert len(node.bodies("DELETE services/blog")) == (1 if code == 0 else 0)
 
 
 def test_an_invite_prints_two_lines(colla: RunColla, node: Any) -> None:
-    node.respond("POST invites", types.InviteResponse("colla2abc", "club", 2e9, 1))
+    node.respond("POST invites", InviteResponse("colla2abc", "club", 2e9, 1))
     result = colla("invite", "--expires", "12h", "--my-node")
     install, join = result.stdout.splitlines()
     assert "source code" in install and join == "echo colla2abc | colla join"
@@ -221,10 +236,10 @@ def test_an_invite_prints_two_lines(colla: RunColla, node: Any) -> None:
 
 def test_contribute_shows_and_changes(colla: RunColla, node: Any, samples: Any) -> None:
     for_ana = msgspec.structs.replace(NO_CONTRIBUTION, allowed_members=("ab" * 32,))
-    node.respond("POST contribute", types.ContributeResponse(for_ana, 2))
+    node.respond("POST contribute", ContributeResponse(for_ana, 2))
     assert "agents\tuser" in colla("node", "contribute").stdout
     assert not node.bodies("POST contribute")
-    node.respond("GET members", (types.MemberSummary("ab" * 32, "ana", "member", (), True),))
+    node.respond("GET members", (MemberSummary("ab" * 32, "ana", "member", (), True),))
     result = colla(
         "node",
         "contribute",
@@ -250,7 +265,7 @@ def test_contribute_shows_and_changes(colla: RunColla, node: Any, samples: Any) 
 
 def test_drain_waits_until_the_node_is_empty(colla: RunColla, node: Any, samples: Any) -> None:
     full = msgspec.structs.replace(samples.node, replicas=2)
-    node.respond("POST contribute", types.ContributeResponse(NO_CONTRIBUTION, 2))
+    node.respond("POST contribute", ContributeResponse(NO_CONTRIBUTION, 2))
     node.respond("GET node", full, full, samples.node)
     node.respond("GET nodes", samples.nodes)
     assert "drained" in colla("node", "drain").stdout
@@ -266,17 +281,17 @@ def test_drain_waits_until_the_node_is_empty(colla: RunColla, node: Any, samples
     assert node.bodies("POST contribute")[-1]["contribution"]["draining"] is False
 
 
-def with_volume(samples: Any, state: Any) -> types.LocalNodeInfo:
-    volume = types.LocalVolumeInfo("wiki", 12 << 20, state != "stored", state)
-    info: types.LocalNodeInfo = msgspec.structs.replace(samples.node, replicas=0, volumes=(volume,))
+def with_volume(samples: Any, state: Any) -> LocalNodeInfo:
+    volume = LocalVolumeInfo("wiki", 12 << 20, state != "stored", state)
+    info: LocalNodeInfo = msgspec.structs.replace(samples.node, replicas=0, volumes=(volume,))
     return info
 
 
 def test_drain_waits_for_the_last_writes_and_the_successor(colla: RunColla, node: Any, samples: Any) -> None:
     sending, stored, unsent = (with_volume(samples, one) for one in ("sending", "stored", "unsent"))
-    elsewhere = (types.ReplicaLocationInfo("ab", "cd", "attic"),)
+    elsewhere = (ReplicaLocationInfo("ab", "cd", "attic"),)
     moved = msgspec.structs.replace(samples.service("wiki"), active=True, locations=elsewhere)
-    node.respond("POST contribute", types.ContributeResponse(NO_CONTRIBUTION, 0))
+    node.respond("POST contribute", ContributeResponse(NO_CONTRIBUTION, 0))
     node.respond("GET services/wiki", moved).respond("GET node", *[sending] * 4, stored)
     result = colla("node", "drain", "--timeout", "0")
     assert result.exit_code == 0 and "sending the last writes of wiki" in result.stderr
@@ -291,7 +306,7 @@ def test_drain_waits_for_the_last_writes_and_the_successor(colla: RunColla, node
 
 
 def test_forced_pause_says_what_it_does_and_what_is_unsent(colla: RunColla, node: Any, samples: Any) -> None:
-    node.respond("POST contribute", types.ContributeResponse(NO_CONTRIBUTION, 0))
+    node.respond("POST contribute", ContributeResponse(NO_CONTRIBUTION, 0))
     node.respond("GET node", with_volume(samples, "sending")).respond("GET node/absence", ("wiki stops.",))
     result = colla("node", "pause", "--force")
     assert result.exit_code == 0 and "wiki stops." in result.stderr
@@ -299,7 +314,7 @@ def test_forced_pause_says_what_it_does_and_what_is_unsent(colla: RunColla, node
 
 
 def test_pause_and_resume(colla: RunColla, node: Any) -> None:
-    node.respond("POST contribute", types.ContributeResponse(NO_CONTRIBUTION, 0))
+    node.respond("POST contribute", ContributeResponse(NO_CONTRIBUTION, 0))
     assert colla("node", "pause").exit_code == 0 and colla("node", "resume").exit_code == 0
     paused = [body["contribution"]["paused"] for body in node.bodies("POST contribute")]
     assert paused == [True, False]
@@ -362,10 +377,10 @@ def test_connect(colla: RunColla, node: Any) -> None:
 
 def test_a_token_opens_the_dashboard_only_on_request(colla: RunColla, node: Any) -> None:
     link = "https://login.own.example/.colla/token#sesame"
-    links = (types.AccessLink("internet", link, {}, ""),)
-    viewer = types.AccessTokenInfo("ab" * 32, "phone", "ana", (), 2e9, "valid", dashboard=True)
+    links = (AccessLink("internet", link, {}, ""),)
+    viewer = AccessTokenInfo("ab" * 32, "phone", "ana", (), 2e9, "valid", dashboard=True)
     operator = msgspec.structs.replace(viewer, operator_domain="own.example")
-    answers = (types.TokenCreateResponse(one, "sesame", link, {}, links) for one in (viewer, operator))
+    answers = (TokenCreateResponse(one, "sesame", link, {}, links) for one in (viewer, operator))
     node.respond("POST tokens", *answers).respond("GET tokens", (viewer, operator))
     assert "read-only" in colla("token", "create", "phone", "--dashboard").output
     shown = colla("token", "create", "phone", "--operate", "own.example").output

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from colla.api.types import ReplicaFailureInfo
+from colla.api.services import ReplicaFailureInfo
 from colla.model.errors import CollaError
 from colla.model.service import EGRESS_USE, ContainerSpec, Specification, VolumeSpec
 from colla.project.deploy_plan import plan_deploy

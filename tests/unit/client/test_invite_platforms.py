@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from colla.api.types import InstallerInfo
+from colla.api.invites import InstallerInfo
 from colla.host.bundle import build_install_command, read_installer, write_invite_file
 from colla.model.bundle_header import BundleHeader, format_bundle_header
 

@@ -10,7 +10,7 @@ import pytest
 import records_lab
 from msgspec.structs import replace
 
-from colla.api.types import DeployRequest
+from colla.api.services import DeployRequest
 from colla.api.variables import ChangeVariablesRequest
 from colla.core.contract.config import RecordConfig
 from colla.core.contract.effects import DurableState

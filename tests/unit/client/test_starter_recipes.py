@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from colla.api.types import ServiceInfo
+from colla.api.services import ServiceInfo
 from colla.model.errors import CollaError
 from colla.model.service import AppOrigin
 from colla.project import app_catalog, starter_apps

@@ -7,12 +7,12 @@ from typing import Any
 
 import pytest
 
-from colla.api import types
+from colla.api.messaging import EventsResponse, GroupEventInfo, SubscriberInfo
 from colla.client.client import ACK_EVERY_EVENTS, Client, Subscription
 
 
-def event(place: int) -> types.GroupEventInfo:
-    return types.GroupEventInfo(f"{place:032x}", place, "shop", 0.0, "ben", "vps")
+def event(place: int) -> GroupEventInfo:
+    return GroupEventInfo(f"{place:032x}", place, "shop", 0.0, "ben", "vps")
 
 
 class FakeEventClient(Client):
@@ -22,18 +22,16 @@ class FakeEventClient(Client):
         self.count = count
         self.acknowledged: list[int] = []
 
-    async def list_events(self, **asked: Any) -> types.EventsResponse:
-        return (
-            types.EventsResponse((event(1),), 1, False) if self.count else types.EventsResponse((), 7, True)
-        )
+    async def list_events(self, **asked: Any) -> EventsResponse:
+        return EventsResponse((event(1),), 1, False) if self.count else EventsResponse((), 7, True)
 
-    async def follow_events(self, **asked: Any) -> AsyncIterator[types.GroupEventInfo]:
+    async def follow_events(self, **asked: Any) -> AsyncIterator[GroupEventInfo]:
         for place in range(1, self.count + 1):
             yield event(place)
 
-    async def ack_events(self, subscriber: str, cursor: int) -> types.SubscriberInfo:
+    async def ack_events(self, subscriber: str, cursor: int) -> SubscriberInfo:
         self.acknowledged.append(cursor)
-        return types.SubscriberInfo(subscriber, cursor)
+        return SubscriberInfo(subscriber, cursor)
 
 
 async def read(calls: FakeEventClient, until: int, *, fail: bool = False) -> None:

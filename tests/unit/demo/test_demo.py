@@ -17,7 +17,8 @@ import pytest
 from aiohttp import web
 from api_samples import Samples
 
-from colla.api import types
+from colla.api.local_node import NodeEventInfo
+from colla.api.members import GroupStatusResponse
 from colla.model.errors import CollaError
 from demo import cluster, metrics, observer
 from demo.host_process import HostRequest
@@ -116,10 +117,10 @@ def test_a_replica_on_a_killed_node_is_not_running(tmp_path: Path, samples: Any)
 
 def test_status_changes_become_events(tmp_path: Path, samples: Any) -> None:
     hosts = make_hosts(tmp_path, "nas", "vps", "old")
-    before = types.GroupStatusResponse(samples.node, samples.nodes, (samples.service("site", "nas", "vps"),))
+    before = GroupStatusResponse(samples.node, samples.nodes, (samples.service("site", "nas", "vps"),))
     gone = msgspec.structs.replace(samples.nodes[1], status="offline")
     site = samples.service("site", "nas", master="nas")
-    now = types.GroupStatusResponse(samples.node, (samples.nodes[0], gone), (site,))
+    now = GroupStatusResponse(samples.node, (samples.nodes[0], gone), (site,))
     moments = diff_status(before, now, hosts, 7.0)
     assert [(item.kind, item.about, item.service) for item in moments] == [
         ("offline", "vps", ""),
@@ -137,7 +138,7 @@ async def test_a_timeout_reports_the_last_status(tmp_path: Path, samples: Any) -
         await watcher.wait_for("all replicas", lambda view: True, 0.01)
     assert "does not respond" in raised.value.hint
     await watcher._update_status(
-        types.GroupStatusResponse(samples.node, samples.nodes, (samples.service("site", "nas"),))
+        GroupStatusResponse(samples.node, samples.nodes, (samples.service("site", "nas"),))
     )
     await watcher.wait_for("anything", lambda view: True, 1)
     with pytest.raises(CollaError) as raised:
@@ -150,7 +151,7 @@ def test_node_events_are_deduplicated_and_name_their_service(tmp_path: Path, sam
     watcher = observer.GroupObserver(hosts["nas"], hosts, timeline)
     watcher._names = {"11" * 16: "site"}
     for at_s in (1.0, 2.0, 2.0, 1.0, 3.0):
-        watcher._on_node_event("vps", types.NodeEventInfo(at_s, "master_elected", "masters", "11" * 16))
+        watcher._on_node_event("vps", NodeEventInfo(at_s, "master_elected", "masters", "11" * 16))
     assert [item.at_s for item in timeline.events] == [1.0, 2.0, 3.0]
     assert timeline.events[0].service == "site" and timeline.events[0].seen_by == "vps"
 

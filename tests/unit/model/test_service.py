@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from colla.api.types import DeployRequest
+from colla.api.services import DeployRequest
 from colla.environments.protocol import ReplicaSpec
 from colla.model.contribution import Contribution, check_policy
 from colla.model.ids import MemberId, NodeId, ObjectId, ServiceId

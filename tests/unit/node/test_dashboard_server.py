@@ -14,7 +14,7 @@ import pytest
 from aiohttp.test_utils import make_mocked_request
 from waiting import eventually
 
-from colla.api import types
+from colla.api.common import EmptyResponse
 from colla.api.dashboard import RollbackPreview
 from colla.gateway.interface import ResolvedService
 from colla.model.service_settings import SettingChange
@@ -141,12 +141,12 @@ routes = RouteTable()
 
 
 @routes.delete("invites/{id}", dashboard="write")
-async def revoke(call: ApiCall[None]) -> types.EmptyResponse:
+async def revoke(call: ApiCall[None]) -> EmptyResponse:
     """Block until the test lets the request finish."""
     done.append("begun")
     await eventually(lambda: "go on" in done)
     done.append(call.path["id"])
-    return types.EmptyResponse()
+    return EmptyResponse()
 
 
 @pytest.fixture
@@ -245,8 +245,8 @@ async def test_a_terminal_needs_exactly_the_dashboards_origin(ask: Ask) -> None:
 
 
 async def test_a_read_only_session_reaches_only_the_read_only_routes(tmp_path: Path) -> None:
-    async def answer(call: ApiCall[Any]) -> types.EmptyResponse:
-        return types.EmptyResponse()
+    async def answer(call: ApiCall[Any]) -> EmptyResponse:
+        return EmptyResponse()
 
     node: Any = SimpleNamespace(directory=tmp_path)
     server = DashboardServer([dataclasses.replace(one, handler=answer) for one in ROUTES], node)

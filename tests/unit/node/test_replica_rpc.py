@@ -12,7 +12,7 @@ import msgspec
 import pytest
 from link_streams import MemoryStream, stream_pair
 
-from colla.api.types import ReplicaStatsInfo, ServiceExecOutput
+from colla.api.services import ReplicaStatsInfo, ServiceExecOutput
 from colla.core.contract.roles import Role
 from colla.core.contract.views import MemberInfo
 from colla.environments.protocol import ReplicaExecOutput, ReplicaExecRequest, ReplicaLogLine, ReplicaStats

@@ -7,7 +7,15 @@ import contextlib
 import re
 from typing import Any, Final
 
-from colla.api import alerts as types
+from colla.api.alerts import (
+    AlertAddRequest,
+    AlertSenderInfo,
+    AlertSubscriptionInfo,
+    AlertTestAttempt,
+    AlertTestRequest,
+    AlertTestResponse,
+    SentAlertInfo,
+)
 from colla.core.alerts.notification_log import TOLERANT_MS
 from colla.core.alerts.notifier import NO_EGRESS, SendTestAlert
 from colla.core.alerts.subscriptions import (
@@ -36,7 +44,7 @@ routes = RouteTable()
 
 
 @routes.get("alerts", dashboard="write")
-async def _list_subscriptions(call: ApiCall[None]) -> tuple[types.AlertSubscriptionInfo, ...]:
+async def _list_subscriptions(call: ApiCall[None]) -> tuple[AlertSubscriptionInfo, ...]:
     """List the caller's subscriptions to alerts, with their senders and their latest alerts."""
     return tuple(describe_subscription(call.core, one) for one in call.core.subscriptions.list_own())
 
@@ -51,7 +59,7 @@ async def _list_subscriptions(call: ApiCall[None]) -> tuple[types.AlertSubscript
     *WRITE_ERRORS,
     dashboard="write",
 )
-async def _add_subscription(call: ApiCall[types.AlertAddRequest]) -> types.AlertSubscriptionInfo:
+async def _add_subscription(call: ApiCall[AlertAddRequest]) -> AlertSubscriptionInfo:
     """Subscribe a URL to alerts, or change the options of a URL that is subscribed already."""
     from colla.node.alerts.delivery import DeliveryJob, run_delivery
 
@@ -73,7 +81,7 @@ async def _add_subscription(call: ApiCall[types.AlertAddRequest]) -> types.Alert
 
 
 @routes.delete("alerts/{name}", "not_found", *WRITE_ERRORS, dashboard="write")
-async def _remove_subscription(call: ApiCall[None]) -> types.AlertSubscriptionInfo:
+async def _remove_subscription(call: ApiCall[None]) -> AlertSubscriptionInfo:
     """Remove one of the caller's subscriptions."""
     removed = describe_subscription(call.core, call.core.subscriptions.require_own(call.path["name"]))
     await call.submit(RemoveSubscription(removed.name))
@@ -81,7 +89,7 @@ async def _remove_subscription(call: ApiCall[None]) -> types.AlertSubscriptionIn
 
 
 @routes.post("alerts/{name}/test", "not_found", "no_sender", *WRITE_ERRORS, dashboard="write")
-async def _test_subscription(call: ApiCall[types.AlertTestRequest]) -> types.AlertTestResponse:
+async def _test_subscription(call: ApiCall[AlertTestRequest]) -> AlertTestResponse:
     """Send one test message, from the node that would send an alert now or from a given node."""
     core = call.core
     subscription = core.subscriptions.require_own(call.path["name"])
@@ -100,13 +108,13 @@ async def _test_subscription(call: ApiCall[types.AlertTestRequest]) -> types.Ale
     attempts, timeout_s = [], core.config.alerts.test_timeout_s + CONFIRM_WAIT_S
     for node in nodes:
         error: str = await call.node.core_client.submit(SendTestAlert(subscription.id, node), timeout_s)
-        attempts.append(types.AlertTestAttempt(core.node_name(node), escape_controls(error)))
+        attempts.append(AlertTestAttempt(core.node_name(node), escape_controls(error)))
         if not error:
             break
-    return types.AlertTestResponse(subscription.options.name, not attempts[-1].error, tuple(attempts))
+    return AlertTestResponse(subscription.options.name, not attempts[-1].error, tuple(attempts))
 
 
-def _resolve_senders(call: ApiCall[types.AlertAddRequest]) -> AllowedNodes:
+def _resolve_senders(call: ApiCall[AlertAddRequest]) -> AllowedNodes:
     membership, members, nodes = call.core.membership, set(), set()
     for name in call.body.via:
         node = [one.id.hex() for one in membership.nodes() if name in (one.name, one.id.hex())]
@@ -120,24 +128,24 @@ def _resolve_senders(call: ApiCall[types.AlertAddRequest]) -> AllowedNodes:
     return AllowedNodes(tuple(sorted(members)), tuple(sorted(nodes)))
 
 
-def _describe_id(call: ApiCall[Any], subscription_id: bytes) -> types.AlertSubscriptionInfo:
+def _describe_id(call: ApiCall[Any], subscription_id: bytes) -> AlertSubscriptionInfo:
     if (subscription := call.core.subscriptions.get(subscription_id)) is None:
         raise CollaError("not_found", "The subscription was removed meanwhile.", "Add it again.")
     return describe_subscription(call.core, subscription)
 
 
-def _describe_sender(core: Core, subscription: AlertSubscription, node: NodeId) -> types.AlertSenderInfo:
+def _describe_sender(core: Core, subscription: AlertSubscription, node: NodeId) -> AlertSenderInfo:
     name, status = core.node_name(node), core.alerts.get_statuses(subscription).get(node)
     if status is not None and status.refusal:
-        return types.AlertSenderInfo(name, "refusing", escape_controls(status.refusal))
+        return AlertSenderInfo(name, "refusing", escape_controls(status.refusal))
     if status is not None and status.error:
-        return types.AlertSenderInfo(name, "failing", escape_controls(status.error))
+        return AlertSenderInfo(name, "failing", escape_controls(status.error))
     if not core.presence.is_present(node):
-        return types.AlertSenderInfo(name, "offline")
-    return types.AlertSenderInfo(name, "unconfirmed" if status is None else "ready")
+        return AlertSenderInfo(name, "offline")
+    return AlertSenderInfo(name, "unconfirmed" if status is None else "ready")
 
 
-def describe_subscription(core: Core, subscription: AlertSubscription) -> types.AlertSubscriptionInfo:
+def describe_subscription(core: Core, subscription: AlertSubscription) -> AlertSubscriptionInfo:
     """Return one of the local member's subscriptions with its senders, latest alerts and warning."""
     options = subscription.options
     senders = sorted(
@@ -146,7 +154,7 @@ def describe_subscription(core: Core, subscription: AlertSubscription) -> types.
     entries = [one for one in core.alerts.read_log(subscription).values() if one.at_ms > TOLERANT_MS]
     entries.sort(key=lambda one: (one.is_firing, one.at_ms), reverse=True)
     alerts = [
-        types.SentAlertInfo(
+        SentAlertInfo(
             one.cause,
             one.title,
             one.is_firing,
@@ -160,7 +168,7 @@ def describe_subscription(core: Core, subscription: AlertSubscription) -> types.
         *(core.member_name(MemberId(bytes.fromhex(one))) for one in options.senders.members),
         *(core.node_name(NodeId(bytes.fromhex(one))) for one in options.senders.nodes),
     )
-    return types.AlertSubscriptionInfo(
+    return AlertSubscriptionInfo(
         options.name,
         options.kind,
         options.is_heartbeat,
@@ -173,7 +181,7 @@ def describe_subscription(core: Core, subscription: AlertSubscription) -> types.
     )
 
 
-def _describe_failure(name: str, senders: list[types.AlertSenderInfo]) -> str:
+def _describe_failure(name: str, senders: list[AlertSenderInfo]) -> str:
     failing = [one for one in senders if one.state == "failing"]
     if not failing or any(one.state == "ready" for one in senders):
         return ""
@@ -184,7 +192,7 @@ def _describe_failure(name: str, senders: list[types.AlertSenderInfo]) -> str:
 
 
 def _describe_single_sender(
-    core: Core, subscription: AlertSubscription, senders: list[types.AlertSenderInfo]
+    core: Core, subscription: AlertSubscription, senders: list[AlertSenderInfo]
 ) -> str:
     options, ready = subscription.options, [one.node for one in senders if one.state == "ready"]
     has_heartbeat = any(one.options.is_heartbeat for one in core.subscriptions.list_own())

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from colla.api import types
+from colla.api.members import AuditEntry
 from colla.core.members.audit import audit_entries, removed_nodes_with_secret
 from colla.core.node import Core
 from colla.core.services.catalog import may_change
@@ -18,7 +18,7 @@ routes = RouteTable()
 
 
 @routes.get("audit")
-async def _get_audit_log(call: ApiCall[None]) -> tuple[types.AuditEntry, ...]:
+async def _get_audit_log(call: ApiCall[None]) -> tuple[AuditEntry, ...]:
     """List the audit log, oldest entry first.
 
     The log covers joins, role changes, removals, access tokens, releases, exec commands and the sharing of
@@ -26,9 +26,9 @@ async def _get_audit_log(call: ApiCall[None]) -> tuple[types.AuditEntry, ...]:
     """
     roster = call.core.membership.roster
 
-    def make_entry(at_ms: int, author: NodeId, kind: str, text: str) -> types.AuditEntry:
+    def make_entry(at_ms: int, author: NodeId, kind: str, text: str) -> AuditEntry:
         node_name = roster.unique_names.get(author) or call.core.node_name(author)
-        return types.AuditEntry(min(max(at_ms, 0), TIMESTAMP_MS_MAX) / 1000, kind, text, node_name)
+        return AuditEntry(min(max(at_ms, 0), TIMESTAMP_MS_MAX) / 1000, kind, text, node_name)
 
     entries = [
         make_entry(fact.record.stamp.wall_ms, fact.author, *details)

@@ -9,7 +9,17 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from colla.api import types
+from colla.api.backups import (
+    BackupEnableRequest,
+    BackupEnableResponse,
+    BackupInfo,
+    BackupListRequest,
+    BackupRepository,
+    BackupRestoreRequest,
+    BackupRestoreResponse,
+    BackupRunResponse,
+    BackupScheduleInfo,
+)
 from colla.capture.protocol import FileEntry
 from colla.core.services.requests import CreateService, RemoveService, ServiceWritten, SetActive, SetSecrets
 from colla.model.errors import CollaError
@@ -33,12 +43,12 @@ routes = RouteTable()
 _RESTIC_ERRORS = ("restic_missing", "no_repository", "wrong_key", "backup_failed", "bad_option", "not_found")
 
 
-def _make_target(repository: types.BackupRepository) -> BackupTarget:
+def _make_target(repository: BackupRepository) -> BackupTarget:
     return BackupTarget(repository.address, repository.recovery_key, repository.credentials)
 
 
 @routes.get("backup-schedules", dashboard="write")
-async def _list_schedules(call: ApiCall[None]) -> tuple[types.BackupScheduleInfo, ...]:
+async def _list_schedules(call: ApiCall[None]) -> tuple[BackupScheduleInfo, ...]:
     """List the backup schedules of the caller's services."""
     return tuple(call.node.backups.list_schedules())
 
@@ -51,15 +61,15 @@ async def _list_schedules(call: ApiCall[None]) -> tuple[types.BackupScheduleInfo
     *WRITE_ERRORS,
     dashboard="write",
 )
-async def _enable_backups(call: ApiCall[types.BackupEnableRequest]) -> types.BackupEnableResponse:
+async def _enable_backups(call: ApiCall[BackupEnableRequest]) -> BackupEnableResponse:
     """Schedule backups of a service to a restic repository, which is created if it does not exist."""
     service, backups = call.resolve_service(), call.node.backups
     plan = await backups.enable(service, _make_target(call.body.repository), call.body.interval_s)
-    return types.BackupEnableResponse(backups.describe_schedule(service), plan.target.recovery_key)
+    return BackupEnableResponse(backups.describe_schedule(service), plan.target.recovery_key)
 
 
 @routes.delete("services/{name}/backup-schedule", "not_found", "no_backup", *WRITE_ERRORS, dashboard="write")
-async def _disable_backups(call: ApiCall[None]) -> types.BackupScheduleInfo:
+async def _disable_backups(call: ApiCall[None]) -> BackupScheduleInfo:
     """Stop the backups of a service. The repository is not changed."""
     await call.node.backups.disable(service := call.resolve_service())
     return call.node.backups.describe_schedule(service)
@@ -74,14 +84,14 @@ async def _disable_backups(call: ApiCall[None]) -> types.BackupScheduleInfo:
     *WRITE_ERRORS,
     dashboard="write",
 )
-async def _run_backup(call: ApiCall[None]) -> types.BackupRunResponse:
+async def _run_backup(call: ApiCall[None]) -> BackupRunResponse:
     """Back up a service now, on this node."""
     return await call.node.backups.back_up_now(call.resolve_service())
 
 
 async def _find_backups(
-    call: ApiCall[Any], query: types.BackupListRequest
-) -> tuple[ResticRepository, dict[types.BackupInfo, str]]:
+    call: ApiCall[Any], query: BackupListRequest
+) -> tuple[ResticRepository, dict[BackupInfo, str]]:
     """Return the repository and the selected backups, newest first, each with the ID of its snapshot."""
     backups = call.node.backups
     if query.repository is not None:
@@ -98,12 +108,12 @@ async def _find_backups(
 
 
 @routes.post("backups/list", "no_backup", *_RESTIC_ERRORS, dashboard="write")
-async def _list_backups(call: ApiCall[types.BackupListRequest]) -> tuple[types.BackupInfo, ...]:
+async def _list_backups(call: ApiCall[BackupListRequest]) -> tuple[BackupInfo, ...]:
     """List the backups in a repository, newest first by sequence number."""
     return tuple((await _find_backups(call, call.body))[1])
 
 
-def _select_backup(backups: list[types.BackupInfo], prefix: str) -> tuple[types.BackupInfo, list[str]]:
+def _select_backup(backups: list[BackupInfo], prefix: str) -> tuple[BackupInfo, list[str]]:
     """Return the backup to restore, and a warning for each other backup that may have been expected."""
     found = [one for one in backups if one.id.startswith(prefix)]
     hint = "Run `colla backup ls` to list the backups."
@@ -124,7 +134,7 @@ def _select_backup(backups: list[types.BackupInfo], prefix: str) -> tuple[types.
 
 
 @contextlib.contextmanager
-def _explain_unreadable(backup: types.BackupInfo) -> Iterator[None]:
+def _explain_unreadable(backup: BackupInfo) -> Iterator[None]:
     try:
         yield
     except CollaError as error:
@@ -186,7 +196,7 @@ def _adapt_specification(
     *WRITE_ERRORS,
     dashboard="write",
 )
-async def _restore_backup(call: ApiCall[types.BackupRestoreRequest]) -> types.BackupRestoreResponse:
+async def _restore_backup(call: ApiCall[BackupRestoreRequest]) -> BackupRestoreResponse:
     """Create and start a service from a backup, with its program, settings, secrets and volume."""
     repository, backups = await _find_backups(call, call.body.source)
     backup, notes = _select_backup(list(backups), call.body.id)
@@ -203,7 +213,7 @@ async def _restore_backup(call: ApiCall[types.BackupRestoreRequest]) -> types.Ba
         specification, warnings = _adapt_specification(call, manifest, name, sum(one.size for one in entries))
         service = await _create_service(call, specification, manifest, files, entries)
     written: ServiceWritten = await call.submit(SetActive(service, True))
-    return types.BackupRestoreResponse(name, backup, written.copies, (*notes, *warnings))
+    return BackupRestoreResponse(name, backup, written.copies, (*notes, *warnings))
 
 
 async def _create_service(

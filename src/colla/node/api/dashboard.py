@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from colla.api import types
-from colla.api.dashboard import RollbackPreview
+from colla.api.dashboard import LoginLinkResponse, QrCodeRequest, QrCodeResponse, RollbackPreview
 from colla.gateway.local_auth import can_identify_peers
 from colla.model.errors import CollaError
 from colla.model.service_settings import ServiceSettings, list_changes
@@ -16,13 +15,13 @@ routes = RouteTable()
 
 
 @routes.post("dashboard/login-link")
-async def _create_login_link(call: ApiCall[None]) -> types.LoginLinkResponse:
+async def _create_login_link(call: ApiCall[None]) -> LoginLinkResponse:
     """Create a one-time dashboard login link for a browser that runs as another OS user."""
-    return types.LoginLinkResponse("", call.node.gateway.create_login_link(), not can_identify_peers())
+    return LoginLinkResponse("", call.node.gateway.create_login_link(), not can_identify_peers())
 
 
 @routes.post("qr", "too_long", dashboard="write")
-async def _render_qr_code(call: ApiCall[types.QrCodeRequest]) -> types.QrCodeResponse:
+async def _render_qr_code(call: ApiCall[QrCodeRequest]) -> QrCodeResponse:
     """Render text as a QR code in the form of an SVG path."""
     # Imported here because the import is slow and nothing else needs it.
     import segno
@@ -36,7 +35,7 @@ async def _render_qr_code(call: ApiCall[types.QrCodeRequest]) -> types.QrCodeRes
         )
     rows = [bytes(row) for row in segno.make(text, micro=False, error="l").matrix_iter(border=4)]
     path = "".join(f"M{x} {y}h1v1h-1z" for y, row in enumerate(rows) for x, dark in enumerate(row) if dark)
-    return types.QrCodeResponse(len(rows), path)
+    return QrCodeResponse(len(rows), path)
 
 
 @routes.get("services/{name}/rollback", "not_found", dashboard="read")

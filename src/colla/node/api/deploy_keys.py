@@ -17,7 +17,7 @@ from colla.api.deploy_keys import (
     format_credential,
     format_service_kind,
 )
-from colla.api.types import ServiceChangeResponse
+from colla.api.services import ServiceChangeResponse
 from colla.core.services.key_deployments import CreateDeployKey, RevokeDeployKey
 from colla.core.services.requests import ServiceWritten
 from colla.gateway.server import DashboardHandler

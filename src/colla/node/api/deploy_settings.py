@@ -6,7 +6,7 @@ import time
 
 from msgspec.structs import replace
 
-from colla.api import types
+from colla.api.services import DeployRequest
 from colla.core.services.discovery import ExplainService
 from colla.core.services.mastership import SERVING
 from colla.core.services.messages import PlacementExplanation
@@ -37,7 +37,7 @@ ANY, MINE, MEMBER_PREFIX, NODE_PREFIX = "any", "mine", "member:", "node:"
 
 
 def merge_request(
-    body: types.DeployRequest, requested: SignedSpecification, current: ServiceSettings | None
+    body: DeployRequest, requested: SignedSpecification, current: ServiceSettings | None
 ) -> tuple[ServiceSettings, list[str]]:
     """Return the settings that a service has after a deploy, and the paths of those kept from earlier flags.
 

@@ -11,7 +11,7 @@ import time
 from collections import deque
 from collections.abc import Callable
 
-from colla.api.types import DoctorCheck
+from colla.api.local_node import DoctorCheck
 from colla.core.contract.effects import LocalEvent
 from colla.core.members.administrators import find_irreplaceable_node
 from colla.core.node import Core

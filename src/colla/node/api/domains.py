@@ -8,7 +8,15 @@ from urllib.parse import urlsplit
 
 from msgspec.structs import replace
 
-from colla.api import types
+from colla.api.domains import (
+    DomainAddRequest,
+    DomainChangeResponse,
+    DomainGatewayInfo,
+    DomainInfo,
+    HostBindRequest,
+    PortPublishRequest,
+)
+from colla.api.local_node import DoctorCheck
 from colla.core.domains.registry import RemoveDomain, SetDomain
 from colla.core.node import Core
 from colla.model.domains import (
@@ -39,13 +47,13 @@ routes = RouteTable()
 
 
 @routes.get("domains", dashboard="read")
-async def _list_domains(call: ApiCall[None]) -> tuple[types.DomainInfo, ...]:
+async def _list_domains(call: ApiCall[None]) -> tuple[DomainInfo, ...]:
     """List the domains that the group serves over HTTPS."""
     return tuple(describe_domain(call.core, one) for one in call.core.domains.list_all())
 
 
 @routes.post("domains", *_CHANGE_ERRORS, dashboard="write")
-async def _add_domain(call: ApiCall[types.DomainAddRequest]) -> types.DomainChangeResponse:
+async def _add_domain(call: ApiCall[DomainAddRequest]) -> DomainChangeResponse:
     """Add a domain, or change the owner, gateways, DNS or certificate authority of an existing one."""
     body, (name,) = call.body, check_domains([call.body.name])
     if (suffix := name.rpartition(".")[2]).isdigit() or suffix in LOCAL_SUFFIXES:
@@ -69,7 +77,7 @@ async def _add_domain(call: ApiCall[types.DomainAddRequest]) -> types.DomainChan
 
 
 def _apply_dns_options(
-    call: ApiCall[types.DomainAddRequest], name: str, settings: DomainSettings
+    call: ApiCall[DomainAddRequest], name: str, settings: DomainSettings
 ) -> DomainSettings:
     """Return `settings` with the requested DNS mode, and with the secret encrypted for all gateways."""
     body, core, provider = call.body, call.core, settings.provider
@@ -102,15 +110,15 @@ def _apply_dns_options(
 
 
 @routes.delete("domains/{name}", *_CHANGE_ERRORS, dashboard="write")
-async def _remove_domain(call: ApiCall[None]) -> types.DomainChangeResponse:
+async def _remove_domain(call: ApiCall[None]) -> DomainChangeResponse:
     """Remove a domain. Its gateways stop serving it over HTTPS."""
     domain = resolve_domain(call)
     described = describe_domain(call.core, domain)
-    return types.DomainChangeResponse(described, await call.submit(RemoveDomain(domain.name)))
+    return DomainChangeResponse(described, await call.submit(RemoveDomain(domain.name)))
 
 
 @routes.get("domains/{name}/checks", "bad_domain", "not_found", dashboard="write")
-async def _check_domain(call: ApiCall[None]) -> tuple[types.DoctorCheck, ...]:
+async def _check_domain(call: ApiCall[None]) -> tuple[DoctorCheck, ...]:
     """Test a domain's delegation, gateways, records, ports, certificates and services.
 
     The name may also be that of a host in the domain.
@@ -119,7 +127,7 @@ async def _check_domain(call: ApiCall[None]) -> tuple[types.DoctorCheck, ...]:
 
 
 @routes.post("hosts", "domain_taken", *_CHANGE_ERRORS, dashboard="write")
-async def _bind_host(call: ApiCall[types.HostBindRequest]) -> types.DomainChangeResponse:
+async def _bind_host(call: ApiCall[HostBindRequest]) -> DomainChangeResponse:
     """Make a host name in one of the group's domains lead to a service."""
     host, domain = _resolve_host(call, call.body.host)
     service = dataclasses.replace(call, path={"name": call.body.service}).resolve_service()
@@ -136,7 +144,7 @@ async def _bind_host(call: ApiCall[types.HostBindRequest]) -> types.DomainChange
 
 
 @routes.delete("hosts/{name}", *_CHANGE_ERRORS, dashboard="write")
-async def _unbind_host(call: ApiCall[None]) -> types.DomainChangeResponse:
+async def _unbind_host(call: ApiCall[None]) -> DomainChangeResponse:
     """Undo the binding of a host name to a service."""
     host, domain = _resolve_host(call, call.path["name"])
     others = tuple(one for one in domain.settings.hosts if one.host != host)
@@ -149,7 +157,7 @@ async def _unbind_host(call: ApiCall[None]) -> types.DomainChangeResponse:
 
 
 @routes.post("domains/{name}/ports", "bad_option", "not_public", "port_in_use", *_CHANGE_ERRORS)
-async def _publish_port(call: ApiCall[types.PortPublishRequest]) -> types.DomainChangeResponse:
+async def _publish_port(call: ApiCall[PortPublishRequest]) -> DomainChangeResponse:
     """Forward a TCP or UDP port of a domain's gateways to a public port of a service."""
     domain, (number, protocol) = resolve_domain(call), _parse_port(call.body.port)
     service = dataclasses.replace(call, path={"name": call.body.service}).resolve_service()
@@ -171,7 +179,7 @@ async def _publish_port(call: ApiCall[types.PortPublishRequest]) -> types.Domain
 
 
 @routes.delete("domains/{name}/ports/{port}", "bad_option", *_CHANGE_ERRORS, dashboard="write")
-async def _unpublish_port(call: ApiCall[None]) -> types.DomainChangeResponse:
+async def _unpublish_port(call: ApiCall[None]) -> DomainChangeResponse:
     """Close a published port, given as `NUMBER-tcp` or `NUMBER-udp`, and end its connections."""
     domain, wanted = resolve_domain(call), _parse_port(call.path["port"].replace("-", "/"))
     ports = tuple(one for one in domain.settings.ports if (one.number, one.protocol) != wanted)
@@ -187,10 +195,10 @@ def _parse_port(text: str) -> tuple[int, str]:
     return port
 
 
-async def change_domain(call: ApiCall[Any], domain: GroupDomain) -> types.DomainChangeResponse:
+async def change_domain(call: ApiCall[Any], domain: GroupDomain) -> DomainChangeResponse:
     """Write a domain's new owner and settings, and return the response. Raises the errors of `SetDomain`."""
     durable_nodes = await call.submit(SetDomain(domain))
-    return types.DomainChangeResponse(
+    return DomainChangeResponse(
         describe_domain(call.core, call.core.domains.find(domain.name) or domain), durable_nodes
     )
 
@@ -229,7 +237,7 @@ def _check_directory(url: str) -> str:
     return url
 
 
-def describe_domain(core: Core, domain: GroupDomain) -> types.DomainInfo:
+def describe_domain(core: Core, domain: GroupDomain) -> DomainInfo:
     """Return what this node knows about a domain, without any network request."""
     registry = core.domains
     serving = [one.node for one in registry.list_serving(domain, now())]
@@ -243,8 +251,8 @@ def describe_domain(core: Core, domain: GroupDomain) -> types.DomainInfo:
             (one.node in serving, "no-certificate"),
         )
         status = next((status for is_done, status in steps if not is_done), "serving")
-        gateways.append(types.DomainGatewayInfo(core.node_name(one.node), status, one.addresses))
-    return types.DomainInfo(
+        gateways.append(DomainGatewayInfo(core.node_name(one.node), status, one.addresses))
+    return DomainInfo(
         domain.name,
         core.member_name(domain.owner),
         domain.settings.dns,

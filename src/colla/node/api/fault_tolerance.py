@@ -9,7 +9,8 @@ import asyncio
 import contextlib
 from typing import Any, Final
 
-from colla.api import types
+from colla.api.local_node import AbsenceQuery
+from colla.api.services import FailureForecastInfo, FaultToleranceInfo
 from colla.core.domains.address_records import list_writers
 from colla.core.node import Core
 from colla.core.services.discovery import LocateService
@@ -69,19 +70,19 @@ routes = RouteTable()
 
 
 @routes.get("fault-tolerance", dashboard="read")
-async def _get_fault_tolerance(call: ApiCall[None]) -> tuple[types.FaultToleranceInfo, ...]:
+async def _get_fault_tolerance(call: ApiCall[None]) -> tuple[FaultToleranceInfo, ...]:
     """Report for each running service whether it would survive the failure of any one node."""
     return await assess_fault_tolerance(call)
 
 
-async def assess_fault_tolerance(call: ApiCall[Any]) -> tuple[types.FaultToleranceInfo, ...]:
+async def assess_fault_tolerance(call: ApiCall[Any]) -> tuple[FaultToleranceInfo, ...]:
     """Ask the online nodes, and return the fault tolerance of each running service, sorted by name."""
     return await describe_fault_tolerance(call, await observe_group(call))
 
 
 async def describe_fault_tolerance(
     call: ApiContext, observed: GroupObservation
-) -> tuple[types.FaultToleranceInfo, ...]:
+) -> tuple[FaultToleranceInfo, ...]:
     """Return the fault tolerance of each service that is running in `observed`, sorted by name."""
     core = call.core
     by_service: dict[bytes, dict[NodeId, ServiceForecast]] = {}
@@ -101,14 +102,14 @@ async def describe_fault_tolerance(
 
 
 @routes.get("nodes/{name}/what-if", "not_found")
-async def _forecast_node_failure(call: ApiCall[None]) -> tuple[types.FailureForecastInfo, ...]:
+async def _forecast_node_failure(call: ApiCall[None]) -> tuple[FailureForecastInfo, ...]:
     """Predict what would happen to the services that depend on a node if that node failed now."""
     name = call.core.node_name(call.resolve_node(call.path["name"]))
     return tuple(one.forecasts[name] for one in await assess_fault_tolerance(call) if name in one.forecasts)
 
 
 @routes.get("node/absence")
-async def _describe_absence(call: ApiCall[types.AbsenceQuery]) -> tuple[str, ...]:
+async def _describe_absence(call: ApiCall[AbsenceQuery]) -> tuple[str, ...]:
     """Say what stopping or pausing this node would do to the running services, one sentence for each."""
     core, observed = call.core, await observe_group(call)
     effects = (
@@ -203,13 +204,13 @@ async def _describe_tolerance(
     service: Service,
     forecasts: dict[NodeId, ServiceForecast],
     without_unstable: Blocker,
-) -> types.FaultToleranceInfo:
+) -> FaultToleranceInfo:
     name, node_name = call.core.display_name(service), call.core.node_name
     volume = observed.volumes.get(service.id)
     involved = [*observed.locations[service.id]]
     involved += [one.node for one in volume.replicas if one.role != "former"] if volume else []
     infos = {
-        node_name(node): types.FailureForecastInfo(
+        node_name(node): FailureForecastInfo(
             name,
             tuple(sorted(map(node_name, one.remaining))),
             tuple(sorted(map(node_name, one.candidates))),
@@ -238,7 +239,7 @@ async def _describe_tolerance(
     platform_warning = _describe_unsupported(name, service, unsupported) if unsupported else ""
     unstable = sorted(map(node_name, list_unstable_nodes(call.core.context))) if without_unstable else []
     offline_warning = _describe_unstable(name, unstable, without_unstable) if unstable else ""
-    return types.FaultToleranceInfo(
+    return FaultToleranceInfo(
         name,
         "stops" if critical else "unknown" if uncertain else "survives",
         " ".join(

@@ -10,7 +10,21 @@ from functools import partial
 import msgspec
 import psutil
 
-from colla.api import types
+from colla.api.common import EmptyResponse, OperationCancelResponse
+from colla.api.environments import AddEnvironmentRequest, EnvironmentSummary
+from colla.api.local_node import (
+    ConnectRequest,
+    ContributeRequest,
+    ContributeResponse,
+    DoctorCheck,
+    LeaveRequest,
+    LocalNodeInfo,
+    LocalVolumeInfo,
+    NodeEventInfo,
+    NodeEventsQuery,
+    NodeResources,
+    ShutdownRequest,
+)
 from colla.core.node import Core
 from colla.core.presence.messages import Reconnect
 from colla.core.services.replicas import ProgramPhase
@@ -46,7 +60,7 @@ routes = RouteTable()
 
 
 @routes.get("node")
-async def get_local_node(call: ApiCall[None]) -> types.LocalNodeInfo:
+async def get_local_node(call: ApiCall[None]) -> LocalNodeInfo:
     """Get the status of the local node."""
     node = call.node
     core, settings = node.core, node.settings.current
@@ -54,7 +68,7 @@ async def get_local_node(call: ApiCall[None]) -> types.LocalNodeInfo:
     info = core.membership.node(me.node)
     member = core.membership.member(info.member) if info is not None else None
     stored_objects = node.objects.list_objects()
-    return types.LocalNodeInfo(
+    return LocalNodeInfo(
         node=me.node.hex(),
         name=info.name if info is not None else settings.node_name,
         group=me.group.hex(),
@@ -85,13 +99,13 @@ async def get_local_node(call: ApiCall[None]) -> types.LocalNodeInfo:
     )
 
 
-def _describe_volumes(core: Core) -> Iterator[types.LocalVolumeInfo]:
+def _describe_volumes(core: Core) -> Iterator[LocalVolumeInfo]:
     for service in core.catalog.services():
         controller = core.volumes.controllers.get(service.id)
         if controller is None or not (disk_bytes := controller.voter.contents.disk_bytes):
             continue
         info = partial(
-            types.LocalVolumeInfo,
+            LocalVolumeInfo,
             core.display_name(service),
             disk_bytes,
             controller.primary_state is not None,
@@ -104,8 +118,8 @@ def _describe_volumes(core: Core) -> Iterator[types.LocalVolumeInfo]:
             yield info("unsent" if controller.voter.has_unsent_writes else "stored")
 
 
-def _measure_resources(node: NodeComponents) -> types.NodeResources:
-    return types.NodeResources(
+def _measure_resources(node: NodeComponents) -> NodeResources:
+    return NodeResources(
         cpus=psutil.cpu_count() or 1,
         memory_bytes=psutil.virtual_memory().total,
         disk_free_bytes=psutil.disk_usage(str(node.directory)).free,
@@ -113,7 +127,7 @@ def _measure_resources(node: NodeComponents) -> types.NodeResources:
 
 
 @routes.get("doctor")
-async def _run_doctor(call: ApiCall[None]) -> tuple[types.DoctorCheck, ...]:
+async def _run_doctor(call: ApiCall[None]) -> tuple[DoctorCheck, ...]:
     """Run the node's health and connectivity checks."""
     from colla.node.replicas.egress_check import diagnose_egress
 
@@ -128,7 +142,7 @@ async def _run_doctor(call: ApiCall[None]) -> tuple[types.DoctorCheck, ...]:
 
 
 @routes.get("node/events", dashboard="write")
-async def _stream_node_events(call: ApiCall[types.NodeEventsQuery]) -> AsyncIterator[types.NodeEventInfo]:
+async def _stream_node_events(call: ApiCall[NodeEventsQuery]) -> AsyncIterator[NodeEventInfo]:
     """Stream this node's events after a given time, and with `follow` also new events."""
     body = call.body
     events = (
@@ -139,59 +153,59 @@ async def _stream_node_events(call: ApiCall[types.NodeEventsQuery]) -> AsyncIter
             yield report
 
 
-async def _as_stream(reports: Sequence[types.NodeEventInfo]) -> AsyncIterator[types.NodeEventInfo]:
+async def _as_stream(reports: Sequence[NodeEventInfo]) -> AsyncIterator[NodeEventInfo]:
     for report in reports:
         yield report
 
 
 @routes.post("contribute", "bad_contribution", dashboard="write")
-async def _contribute(call: ApiCall[types.ContributeRequest]) -> types.ContributeResponse:
+async def _contribute(call: ApiCall[ContributeRequest]) -> ContributeResponse:
     """Change the resources that this node contributes. The change takes effect immediately."""
     done = await call.node.contribute(call.body.contribution)
-    return types.ContributeResponse(done.contribution, done.replicas_left)
+    return ContributeResponse(done.contribution, done.replicas_left)
 
 
 @routes.post("connect")
-async def _connect_to_address(call: ApiCall[types.ConnectRequest]) -> types.EmptyResponse:
+async def _connect_to_address(call: ApiCall[ConnectRequest]) -> EmptyResponse:
     """Try to connect to a node of the group at the given address."""
     await call.submit(Reconnect(call.body.address))
-    return types.EmptyResponse()
+    return EmptyResponse()
 
 
 @routes.get("leave-check", "last_administrator", "last_copy")
-async def _check_leave(call: ApiCall[None]) -> types.EmptyResponse:
+async def _check_leave(call: ApiCall[None]) -> EmptyResponse:
     """Fail if this node is the last administrator, or has data that no online node could take over."""
     await call.node.check_leave()
-    return types.EmptyResponse()
+    return EmptyResponse()
 
 
 @routes.post("leave", "last_administrator", "last_copy", "canceled", dashboard="write")
-async def _leave_group(call: ApiCall[types.LeaveRequest]) -> types.EmptyResponse:
+async def _leave_group(call: ApiCall[LeaveRequest]) -> EmptyResponse:
     """Remove this node from the group permanently and stop it."""
     await call.node.leave(skip_drain=call.body.skip_drain, force=call.body.force, operation=call.operation)
     call.node.archive_on_exit = call.body.archive_directory
-    return types.EmptyResponse()
+    return EmptyResponse()
 
 
 @routes.delete("operations/{id}")
-async def _cancel_operation(call: ApiCall[None]) -> types.OperationCancelResponse:
+async def _cancel_operation(call: ApiCall[None]) -> OperationCancelResponse:
     """Cancel the request that has this `X-Colla-Operation` header, unless it has begun its change."""
-    return types.OperationCancelResponse(call.node.operations.find_or_create(call.path["id"]).cancel())
+    return OperationCancelResponse(call.node.operations.find_or_create(call.path["id"]).cancel())
 
 
 @routes.post("shutdown")
-async def _shut_down(call: ApiCall[types.ShutdownRequest]) -> types.EmptyResponse:
+async def _shut_down(call: ApiCall[ShutdownRequest]) -> EmptyResponse:
     """Begin to stop the node. `colla up` starts it again."""
     call.node.keep_replicas = call.body.keep_replicas
     if call.body.keep_replicas or call.body.force:
         call.node.request_stop()
     else:
         call.node.stop_after_last_writes()
-    return types.EmptyResponse()
+    return EmptyResponse()
 
 
 @routes.get("environments", dashboard="write")
-async def _list_environments(call: ApiCall[None]) -> tuple[types.EnvironmentSummary, ...]:
+async def _list_environments(call: ApiCall[None]) -> tuple[EnvironmentSummary, ...]:
     """List the execution environments that this node contributes or has registered."""
     programs = {program.kind: program.command for program in call.node.settings.current.custom_environments}
     kinds = sorted({*programs, *call.core.contribution.environments})
@@ -199,26 +213,24 @@ async def _list_environments(call: ApiCall[None]) -> tuple[types.EnvironmentSumm
 
 
 @routes.post("environments", "bad_program", "kind_taken", "too_many_environments")
-async def _add_environment(call: ApiCall[types.AddEnvironmentRequest]) -> types.EnvironmentSummary:
+async def _add_environment(call: ApiCall[AddEnvironmentRequest]) -> EnvironmentSummary:
     """Register the custom execution environment that a command starts, and contribute it."""
     command = tuple(call.body.command)
     return _describe_environment(call.node, await call.node.custom_environments.add(command), command)
 
 
 @routes.delete("environments/{kind}", "not_found")
-async def _remove_environment(call: ApiCall[None]) -> types.EmptyResponse:
+async def _remove_environment(call: ApiCall[None]) -> EmptyResponse:
     """Remove a custom execution environment and stop its replicas on this node."""
     await call.node.custom_environments.remove(call.path["kind"])
-    return types.EmptyResponse()
+    return EmptyResponse()
 
 
 # -- reports -------------------------------------------------------------------------------------------------
 
 
-def _describe_environment(
-    node: NodeComponents, kind: str, command: tuple[str, ...]
-) -> types.EnvironmentSummary:
-    report = types.EnvironmentSummary(
+def _describe_environment(node: NodeComponents, kind: str, command: tuple[str, ...]) -> EnvironmentSummary:
+    report = EnvironmentSummary(
         kind=kind,
         command=command,
         contributed=kind in node.core.contribution.environments,
@@ -251,7 +263,7 @@ def _describe_environment(
     )
 
 
-def _collect_doctor_checks(node: NodeComponents) -> list[types.DoctorCheck]:
+def _collect_doctor_checks(node: NodeComponents) -> list[DoctorCheck]:
     """Return the results of all health and connectivity checks of this node."""
     core = node.core
     checks = (
@@ -263,11 +275,11 @@ def _collect_doctor_checks(node: NodeComponents) -> list[types.DoctorCheck]:
     )
     for kind in core.contribution.environments:
         if (info := node.replicas.get_environment_info(kind)) is not None:
-            checks.append(types.DoctorCheck("ok", f"environment {kind}", "The environment is running."))
+            checks.append(DoctorCheck("ok", f"environment {kind}", "The environment is running."))
             checks += diagnose_root_containers(info, core.contribution)
         else:
             checks.append(
-                types.DoctorCheck(
+                DoctorCheck(
                     "problem",
                     f"environment {kind}",
                     escape_controls(node.replicas.get_environment_error(kind))
@@ -276,12 +288,12 @@ def _collect_doctor_checks(node: NodeComponents) -> list[types.DoctorCheck]:
                 )
             )
     if (last_error := node.runner.recent_error) is not None and not core.own.disk_full:
-        checks.append(types.DoctorCheck("problem", "agents", last_error.message, last_error.hint))
+        checks.append(DoctorCheck("problem", "agents", last_error.message, last_error.hint))
     drops = node.links.counters().drops
     if drops:
         summary = ", ".join(f"{why} {count}" for why, count in sorted(drops.items()))
         checks.append(
-            types.DoctorCheck(
+            DoctorCheck(
                 "ok",
                 "dropped",
                 f"Connections and messages refused or dropped since the node started: {summary}.",
@@ -290,7 +302,7 @@ def _collect_doctor_checks(node: NodeComponents) -> list[types.DoctorCheck]:
     return checks
 
 
-def _check_connections(node: NodeComponents) -> list[types.DoctorCheck]:
+def _check_connections(node: NodeComponents) -> list[DoctorCheck]:
     """Check which nodes are online and how this node is connected to them."""
     core, links = node.core, node.links
     others = [info for info in core.membership.nodes() if info.id != core.identity.node]
@@ -298,28 +310,28 @@ def _check_connections(node: NodeComponents) -> list[types.DoctorCheck]:
     checks = []
     text = f"{len(online)} of {len(others)} other nodes are online."
     if online or not others:
-        checks.append(types.DoctorCheck("ok", "group", text))
+        checks.append(DoctorCheck("ok", "group", text))
     else:
         hint = (
             "Check this node's network connection, or try another address with `colla node connect ADDRESS`."
         )
-        checks.append(types.DoctorCheck("warning", "group", text, hint))
+        checks.append(DoctorCheck("warning", "group", text, hint))
     paths = {info.name: path for info in online if (path := links.path(info.id)) is not None}
     relayed = [name for name, path in paths.items() if not path.direct and not path.forwarded]
     forwarded = sorted(name for name, path in paths.items() if path.forwarded)
     if forwarded:
         text = f"Connected through a forwarding node instead of directly: {', '.join(forwarded)}."
-        checks.append(types.DoctorCheck("ok", "links", text))
+        checks.append(DoctorCheck("ok", "links", text))
     if relayed:
         text = f"Connected through a relay instead of directly: {', '.join(sorted(relayed))}."
-        checks.append(types.DoctorCheck("ok", "links", text))
+        checks.append(DoctorCheck("ok", "links", text))
     unreached = dict.fromkeys(links.unreachable_peers())
     unreachable = sorted(info.name for info in online if info.id in unreached)
     if unreachable:
         text = f"These nodes are online, but this node cannot connect to them: {', '.join(unreachable)}."
-        checks.append(types.DoctorCheck("warning", "links", text, f"{FORWARDING_HINT} {_relay_hint(node)}"))
+        checks.append(DoctorCheck("warning", "links", text, f"{FORWARDING_HINT} {_relay_hint(node)}"))
     if not relayed and not forwarded and not unreachable:
-        checks.append(types.DoctorCheck("ok", "links", "All open connections are direct."))
+        checks.append(DoctorCheck("ok", "links", "All open connections are direct."))
     return checks
 
 
@@ -331,7 +343,7 @@ def warn_about_missing_links(core: Core) -> list[str]:
     return [f"There is no link between {', or '.join(pairs)}{more}. {FORWARDING_HINT}"] if links else []
 
 
-def _check_reachability(node: NodeComponents) -> list[types.DoctorCheck]:
+def _check_reachability(node: NodeComponents) -> list[DoctorCheck]:
     """Check whether other nodes can connect to this node."""
     checks = [check_reachability(node), *check_external_relay(node)]
     for url in node.relaying.rejected_urls:
@@ -340,13 +352,13 @@ def _check_reachability(node: NodeComponents) -> list[types.DoctorCheck]:
             "node's networks."
         )
         checks.append(
-            types.DoctorCheck(
+            DoctorCheck(
                 "warning", "relay", text, f"Ask its owner to set a public address with {RELAY_COMMAND}."
             )
         )
     if node.relaying.problem:
         checks.append(
-            types.DoctorCheck("problem", "relay", node.relaying.problem, "The node retries automatically.")
+            DoctorCheck("problem", "relay", node.relaying.problem, "The node retries automatically.")
         )
     return checks
 

@@ -10,7 +10,21 @@ from typing import Any
 
 import msgspec
 
-from colla.api import types
+from colla.api.invites import InstallersQuery, InstallersResponse, InviteInfo, InviteRequest, InviteResponse
+from colla.api.members import (
+    DelegatesRequest,
+    FormerMemberInfo,
+    GroupChangeResponse,
+    GroupStatusResponse,
+    MemberSummary,
+    NodeSummary,
+    ReasonRequest,
+    RemoveMemberRequest,
+    RenameRequest,
+    RoleRequest,
+    TransferServiceRequest,
+)
+from colla.api.services import ServiceInfo
 from colla.core.contract.events import CoreRequest
 from colla.core.contract.roles import Role
 from colla.core.contract.views import NodeInfo, PresencePhase
@@ -60,7 +74,7 @@ _RENAME_ERRORS = (*_CHANGE_ERRORS, "bad_name", "name_taken", "no_change")
 
 
 @routes.get("status", dashboard="read")
-async def _get_group_status(call: ApiCall[None]) -> types.GroupStatusResponse:
+async def _get_group_status(call: ApiCall[None]) -> GroupStatusResponse:
     """Get an overview of the group: this node, all nodes, services and warnings."""
     services = await list_services(call)
     node, core = call.node, call.core
@@ -109,7 +123,7 @@ async def _get_group_status(call: ApiCall[None]) -> types.GroupStatusResponse:
     upgrade = describe_upgrade(node)
     warnings += list_upgrade_warnings(core, upgrade) + list_alert_warnings(core)
     recovery_warning = "".join(f"{line.text} {line.hint}" for line in check_administrators(core))
-    return types.GroupStatusResponse(
+    return GroupStatusResponse(
         await get_local_node(call),
         list_nodes(call.node),
         services,
@@ -119,7 +133,7 @@ async def _get_group_status(call: ApiCall[None]) -> types.GroupStatusResponse:
     )
 
 
-def _list_service_warnings(services: tuple[types.ServiceInfo, ...], *, alone: bool) -> list[str]:
+def _list_service_warnings(services: tuple[ServiceInfo, ...], *, alone: bool) -> list[str]:
     warnings = []
     for service in services:
         running = len(service.locations)
@@ -141,7 +155,7 @@ def _list_service_warnings(services: tuple[types.ServiceInfo, ...], *, alone: bo
 
 
 @routes.get("members", dashboard="read")
-async def _list_members(call: ApiCall[None]) -> tuple[types.MemberSummary, ...]:
+async def _list_members(call: ApiCall[None]) -> tuple[MemberSummary, ...]:
     """List all members."""
     core = call.core
     reports = []
@@ -150,23 +164,23 @@ async def _list_members(call: ApiCall[None]) -> tuple[types.MemberSummary, ...]:
         online = any(core.presence.is_present(info.id) for info in nodes)
         names = tuple(sorted(info.name for info in nodes))
         me = any(info.id == core.identity.node for info in nodes)
-        reports.append(types.MemberSummary(member.id.hex(), member.name, member.role, names, online, me))
+        reports.append(MemberSummary(member.id.hex(), member.name, member.role, names, online, me))
     return tuple(sorted(reports, key=lambda report: report.name))
 
 
 @routes.get("nodes")
-async def _list_nodes(call: ApiCall[None]) -> tuple[types.NodeSummary, ...]:
+async def _list_nodes(call: ApiCall[None]) -> tuple[NodeSummary, ...]:
     """List all nodes of the group."""
     return list_nodes(call.node)
 
 
-def list_nodes(node: NodeComponents) -> tuple[types.NodeSummary, ...]:
+def list_nodes(node: NodeComponents) -> tuple[NodeSummary, ...]:
     """Describe all nodes of the group, sorted by name."""
     reports = [_describe_node(node, info) for info in node.core.membership.nodes()]
     return tuple(sorted(reports, key=lambda report: report.name))
 
 
-def _describe_node(node: NodeComponents, info: NodeInfo) -> types.NodeSummary:
+def _describe_node(node: NodeComponents, info: NodeInfo) -> NodeSummary:
     core = node.core
     entry = core.presence.entry(info.id)
     owner = core.membership.member(info.member)
@@ -175,7 +189,7 @@ def _describe_node(node: NodeComponents, info: NodeInfo) -> types.NodeSummary:
     me = info.id == core.identity.node
     phase = entry.phase if entry is not None else PresencePhase.OFFLINE
     since_s = boot_to_unix_s(entry.since_s) if entry is not None else 0.0
-    return types.NodeSummary(
+    return NodeSummary(
         node=info.id.hex(),
         name=info.name,
         member=owner.name if owner is not None else "",
@@ -209,7 +223,7 @@ def _describe_node(node: NodeComponents, info: NodeInfo) -> types.NodeSummary:
 
 
 @routes.get("installers", "no_bundle", "fetch_failed", "object_lost", "bad_release")
-async def _fetch_installers(call: ApiCall[types.InstallersQuery]) -> types.InstallersResponse:
+async def _fetch_installers(call: ApiCall[InstallersQuery]) -> InstallersResponse:
     """Get the installers for an invite file, after downloading those that only the group stores."""
     return await call.node.installer_server.fetch_installers(call.body.platform)
 
@@ -226,7 +240,7 @@ async def _fetch_installers(call: ApiCall[types.InstallersQuery]) -> types.Insta
     *WRITE_ERRORS,
     dashboard="write",
 )
-async def _create_invite(call: ApiCall[types.InviteRequest]) -> types.InviteResponse:
+async def _create_invite(call: ApiCall[InviteRequest]) -> InviteResponse:
     """Create an invite for new members, or for additional nodes of an existing member."""
     body = call.body
     member = call.resolve_member(body.member) if body.member else MemberId(b"")
@@ -239,7 +253,7 @@ async def _create_invite(call: ApiCall[types.InviteRequest]) -> types.InviteResp
     issued = msgspec.structs.replace(issued, text=add_reachability(call.node, issued.text))
     join_token = decode_join_token(issued.text)
     install = None if body.recovery else await call.node.installer_server.build_install_command(issued.text)
-    return types.InviteResponse(
+    return InviteResponse(
         issued.text,
         join_token.group_name,
         join_token.expires_s,
@@ -250,12 +264,10 @@ async def _create_invite(call: ApiCall[types.InviteRequest]) -> types.InviteResp
     )
 
 
-async def _submit_group_change(call: ApiCall[Any], request: CoreRequest) -> types.GroupChangeResponse:
+async def _submit_group_change(call: ApiCall[Any], request: CoreRequest) -> GroupChangeResponse:
     changed: GroupChanged = await call.submit(request)
     is_removal = isinstance(request, RemoveMember | RemoveNode)
-    return types.GroupChangeResponse(
-        changed.copies, secret_rotation_warnings(call.core) if is_removal else ()
-    )
+    return GroupChangeResponse(changed.copies, secret_rotation_warnings(call.core) if is_removal else ())
 
 
 def _parse_role(text: str) -> Role:
@@ -267,7 +279,7 @@ def _parse_role(text: str) -> Role:
 
 
 @routes.post("members/{name}/role", *_REMOVAL_ERRORS, "bad_role", "no_change", dashboard="write")
-async def _set_role(call: ApiCall[types.RoleRequest]) -> types.GroupChangeResponse:
+async def _set_role(call: ApiCall[RoleRequest]) -> GroupChangeResponse:
     """Set a member's role to administrator, member or guest."""
     return await _submit_group_change(
         call, SetMemberRole(call.resolve_member(call.path["name"]), _parse_role(call.body.role))
@@ -275,7 +287,7 @@ async def _set_role(call: ApiCall[types.RoleRequest]) -> types.GroupChangeRespon
 
 
 @routes.post("members/{name}/name", *_RENAME_ERRORS)
-async def _rename_member(call: ApiCall[types.RenameRequest]) -> types.GroupChangeResponse:
+async def _rename_member(call: ApiCall[RenameRequest]) -> GroupChangeResponse:
     """Rename a member."""
     return await _submit_group_change(
         call, RenameMember(call.resolve_member(call.path["name"]), call.body.name)
@@ -283,7 +295,7 @@ async def _rename_member(call: ApiCall[types.RenameRequest]) -> types.GroupChang
 
 
 @routes.delete("members/{name}", *_REMOVAL_ERRORS, "too_long", dashboard="write")
-async def _remove_member(call: ApiCall[types.RemoveMemberRequest]) -> types.GroupChangeResponse:
+async def _remove_member(call: ApiCall[RemoveMemberRequest]) -> GroupChangeResponse:
     """Remove a member and all of the member's nodes permanently."""
     member, me = call.resolve_member(call.path["name"]), call.core.context.require_member()
 
@@ -307,7 +319,7 @@ async def _remove_member(call: ApiCall[types.RemoveMemberRequest]) -> types.Grou
 
 
 @routes.get("members/{name}/invited", "not_found")
-async def _list_invited_members(call: ApiCall[None]) -> tuple[types.MemberSummary, ...]:
+async def _list_invited_members(call: ApiCall[None]) -> tuple[MemberSummary, ...]:
     """List the members whom a member invited, directly or indirectly.
 
     The caller and those who joined through the caller are excluded.
@@ -319,10 +331,10 @@ async def _list_invited_members(call: ApiCall[None]) -> tuple[types.MemberSummar
 
 
 @routes.get("members/former")
-async def _list_former_members(call: ApiCall[None]) -> tuple[types.FormerMemberInfo, ...]:
+async def _list_former_members(call: ApiCall[None]) -> tuple[FormerMemberInfo, ...]:
     """List the members who left or were removed."""
     return tuple(
-        types.FormerMemberInfo(
+        FormerMemberInfo(
             member.hex(), former_member.name, former_member.code, former_member.text, former_member.at_s
         )
         for member, former_member in call.core.membership.former_members()
@@ -330,13 +342,13 @@ async def _list_former_members(call: ApiCall[None]) -> tuple[types.FormerMemberI
 
 
 @routes.post("nodes/{name}/name", *_RENAME_ERRORS)
-async def _rename_node(call: ApiCall[types.RenameRequest]) -> types.GroupChangeResponse:
+async def _rename_node(call: ApiCall[RenameRequest]) -> GroupChangeResponse:
     """Rename a node."""
     return await _submit_group_change(call, RenameNode(call.resolve_node(call.path["name"]), call.body.name))
 
 
 @routes.delete("nodes/{name}", *_REMOVAL_ERRORS, "too_long", dashboard="write")
-async def _remove_node(call: ApiCall[types.ReasonRequest]) -> types.GroupChangeResponse:
+async def _remove_node(call: ApiCall[ReasonRequest]) -> GroupChangeResponse:
     """Remove a node permanently. Its owner remains a member."""
     return await _submit_group_change(
         call, RemoveNode(call.resolve_node(call.path["name"]), call.body.reason)
@@ -344,7 +356,7 @@ async def _remove_node(call: ApiCall[types.ReasonRequest]) -> types.GroupChangeR
 
 
 @routes.get("invites", dashboard="write")
-async def _list_invites(call: ApiCall[None]) -> tuple[types.InviteInfo, ...]:
+async def _list_invites(call: ApiCall[None]) -> tuple[InviteInfo, ...]:
     """List all invites."""
     found = [_describe_invite(call, *entry) for entry in call.core.membership.join_tokens()]
     return tuple(sorted(found, key=lambda report: (report.expires_at_s, report.id)))
@@ -352,14 +364,14 @@ async def _list_invites(call: ApiCall[None]) -> tuple[types.InviteInfo, ...]:
 
 def _describe_invite(
     call: ApiCall[Any], author: NodeId, join_token: bytes, token_state: JoinTokenStatus
-) -> types.InviteInfo:
+) -> InviteInfo:
     core = call.core
     (offer, *_) = [fact.body for fact in token_state.token_facts if isinstance(fact.body, JoinTokenBody)]
     inviter = core.membership.member(offer.inviter)
     node_owner = core.membership.member(offer.member or offer.inviter) if offer.own_node else None
     issuing_node = core.membership.node(author)
     names = [core.node_name(node) for node in token_state.admitted]
-    return types.InviteInfo(
+    return InviteInfo(
         id=join_token.hex()[:JOIN_TOKEN_ID_HEX],
         inviter=inviter.name if inviter is not None else "",
         node=issuing_node.name if issuing_node is not None else "",
@@ -375,7 +387,7 @@ def _describe_invite(
 
 
 @routes.delete("invites/{id}", *_CHANGE_ERRORS, "no_change", dashboard="write")
-async def _revoke_invite(call: ApiCall[None]) -> types.GroupChangeResponse:
+async def _revoke_invite(call: ApiCall[None]) -> GroupChangeResponse:
     """Revoke the invite whose id starts with the given prefix."""
     prefix = call.path["id"].lower()
     found = [
@@ -402,18 +414,18 @@ async def _revoke_invite(call: ApiCall[None]) -> types.GroupChangeResponse:
     *WRITE_ERRORS,
     dashboard="write",
 )
-async def _rename_service(call: ApiCall[types.RenameRequest]) -> types.GroupChangeResponse:
+async def _rename_service(call: ApiCall[RenameRequest]) -> GroupChangeResponse:
     """Rename a service. Its id stays the same."""
     service, name = call.resolve_service(), call.body.name
     if service.name == name:
         raise CollaError("no_change", f"The service is already named {name}.", "Choose a different name.")
     specification = msgspec.structs.replace(service.specification, name=name)
     written: ServiceWritten = await call.submit(ModifyService(service.id, specification))
-    return types.GroupChangeResponse(written.copies)
+    return GroupChangeResponse(written.copies)
 
 
 @routes.post("services/{name}/owner", "not_found", "not_owner", "guest", *WRITE_ERRORS, dashboard="write")
-async def _transfer_service(call: ApiCall[types.TransferServiceRequest]) -> types.GroupChangeResponse:
+async def _transfer_service(call: ApiCall[TransferServiceRequest]) -> GroupChangeResponse:
     """Transfer the ownership of a service to the caller or to another member."""
     name = call.body.member
     mine = call.core.membership.owner_of(call.core.identity.node) or MemberId(b"")
@@ -423,19 +435,19 @@ async def _transfer_service(call: ApiCall[types.TransferServiceRequest]) -> type
     transferred = core.catalog.service(service.id) or service
     before, after = (core.problems.find_backup_deadline(one, now()) for one in (service, transferred))
     if not (before and before.interval_s) or (after and after.interval_s):
-        return types.GroupChangeResponse(changed.copies)
+        return GroupChangeResponse(changed.copies)
     name = core.display_name(transferred)
     warning = (
         f"The scheduled backups of {name} have stopped, because only its owner's nodes make them. To resume "
         f"them, {core.member_name(owner)} must run `colla backup enable {name} --to REPOSITORY`."
     )
-    return types.GroupChangeResponse(changed.copies, (warning,))
+    return GroupChangeResponse(changed.copies, (warning,))
 
 
 @routes.post(
     "services/{name}/delegates", "not_found", "not_owner", "guest", "too_many_delegates", *WRITE_ERRORS
 )
-async def _set_delegates(call: ApiCall[types.DelegatesRequest]) -> types.GroupChangeResponse:
+async def _set_delegates(call: ApiCall[DelegatesRequest]) -> GroupChangeResponse:
     """Set the members who may modify a service in addition to its owner."""
     members = tuple(call.resolve_member(name) for name in call.body.members)
     return await _submit_group_change(call, SetDelegates(call.resolve_service().id, members))

@@ -9,7 +9,23 @@ from typing import Any, Final
 
 import msgspec
 
-from colla.api import types
+from colla.api.messaging import (
+    EventsQuery,
+    EventsResponse,
+    GroupEventInfo,
+    MarkReadRequest,
+    MarkReadResponse,
+    MemberPresenceInfo,
+    MessageInfo,
+    MessagesQuery,
+    MessagesResponse,
+    PublishEventRequest,
+    PublishEventResponse,
+    SendMessageRequest,
+    SendMessageResponse,
+    SubscriberAckRequest,
+    SubscriberInfo,
+)
 from colla.core.contract.events import CoreRequest
 from colla.core.contract.views import MemberInfo, NodeInfo
 from colla.core.messaging.group_events import (
@@ -64,7 +80,7 @@ routes = RouteTable()
     *WRITE_ERRORS,
     dashboard="write",
 )
-async def _send_message(call: ApiCall[types.SendMessageRequest]) -> types.SendMessageResponse:
+async def _send_message(call: ApiCall[SendMessageRequest]) -> SendMessageResponse:
     """Send a message to members. Offline recipients receive it when they come back online."""
     body = call.body
     if body.to_all == bool(body.to):
@@ -76,20 +92,20 @@ async def _send_message(call: ApiCall[types.SendMessageRequest]) -> types.SendMe
     to = tuple(call.resolve_member(name) for name in body.to)
     reply_to = _parse_message_id(body.reply_to) if body.reply_to else b""
     sent: MessageSent = await call.submit(SendMessage(to, body.text, reply_to))
-    return types.SendMessageResponse(sent.message.hex(), sent.node_count, sent.copies)
+    return SendMessageResponse(sent.message.hex(), sent.node_count, sent.copies)
 
 
 @routes.get("messages", dashboard="write")
-async def _list_messages(call: ApiCall[types.MessagesQuery]) -> types.MessagesResponse:
+async def _list_messages(call: ApiCall[MessagesQuery]) -> MessagesResponse:
     """List the local member's received or sent messages, starting after a cursor."""
     body = call.body
     page: MessagePage = await call.submit(ListMessages(body.after, body.sent, body.unread, body.limit))
     message_infos = tuple(_describe_messages(call, page.messages, sent=body.sent))
-    return types.MessagesResponse(message_infos, page.position, page.last)
+    return MessagesResponse(message_infos, page.position, page.last)
 
 
 @routes.get("messages/follow")
-async def _follow_messages(call: ApiCall[types.MessagesQuery]) -> AsyncIterator[types.MessageInfo]:
+async def _follow_messages(call: ApiCall[MessagesQuery]) -> AsyncIterator[MessageInfo]:
     """Stream the messages after a cursor, followed by new messages as they arrive."""
     body, after = call.body, call.body.after
     while not call.node.stop_requested.is_set():
@@ -105,17 +121,17 @@ async def _follow_messages(call: ApiCall[types.MessagesQuery]) -> AsyncIterator[
 
 
 @routes.post("messages/read", *WRITE_ERRORS, dashboard="write")
-async def _mark_read(call: ApiCall[types.MarkReadRequest]) -> types.MarkReadResponse:
+async def _mark_read(call: ApiCall[MarkReadRequest]) -> MarkReadResponse:
     """Mark messages as read and send read receipts to their senders."""
     marked: MarkedRead = await call.submit(
         MarkRead(tuple(_parse_message_id(one) for one in call.body.messages))
     )
-    return types.MarkReadResponse(marked.count)
+    return MarkReadResponse(marked.count)
 
 
 def _describe_messages(
     call: ApiCall[Any], messages: tuple[ListedMessage, ...], *, sent: bool
-) -> Iterator[types.MessageInfo]:
+) -> Iterator[MessageInfo]:
     core = call.core
     receipts = core.mailbox.receipts() if sent else {}
     for message in messages:
@@ -128,7 +144,7 @@ def _describe_messages(
             }
             for wanted in (KIND_DELIVERED, KIND_READ)
         )
-        yield types.MessageInfo(
+        yield MessageInfo(
             id=message.id.hex(),
             cursor=message.position,
             sender=core.member_name(message.member),
@@ -149,24 +165,24 @@ def _describe_messages(
 
 
 @routes.post("events", "bad_topic", "too_large", *WRITE_ERRORS)
-async def _publish_event(call: ApiCall[types.PublishEventRequest]) -> types.PublishEventResponse:
+async def _publish_event(call: ApiCall[PublishEventRequest]) -> PublishEventResponse:
     """Publish an application event to the group."""
     data = msgspec.json.encode(call.body.data)
     published: EventPublished = await call.submit(PublishEvent(call.body.topic, data))
-    return types.PublishEventResponse(published.event.hex(), published.copies)
+    return PublishEventResponse(published.event.hex(), published.copies)
 
 
 @routes.get("events", "bad_subscriber", "busy", dashboard="read")
-async def _list_events(call: ApiCall[types.EventsQuery]) -> types.EventsResponse:
+async def _list_events(call: ApiCall[EventsQuery]) -> EventsResponse:
     """List group and application events after a cursor, or after a subscriber's stored cursor."""
     page: EventPage = await call.submit(_build_events_request(call.body, call.body.after, 0.0))
-    return types.EventsResponse(
+    return EventsResponse(
         tuple(_describe_event(call, found_event) for found_event in page.events), page.position, page.last
     )
 
 
 @routes.get("events/follow", "bad_subscriber", "busy")
-async def _follow_events(call: ApiCall[types.EventsQuery]) -> AsyncIterator[types.GroupEventInfo]:
+async def _follow_events(call: ApiCall[EventsQuery]) -> AsyncIterator[GroupEventInfo]:
     """Stream the events after a cursor or a subscriber's stored cursor, followed by new events."""
     body, after = call.body, call.body.after
     while not call.node.stop_requested.is_set():
@@ -183,15 +199,15 @@ async def _follow_events(call: ApiCall[types.EventsQuery]) -> AsyncIterator[type
             await asyncio.sleep(EMPTY_POLL_DELAY_S)
 
 
-def _build_events_request(body: types.EventsQuery, after: int, wait_s: float) -> ListEvents:
+def _build_events_request(body: EventsQuery, after: int, wait_s: float) -> ListEvents:
     topics = tuple(topic for topic in body.topics.split(",") if topic)
     return ListEvents(after, body.subscriber, topics, body.past, body.limit, wait_s)
 
 
-def _describe_event(call: ApiCall[Any], found_event: ListedEvent) -> types.GroupEventInfo:
+def _describe_event(call: ApiCall[Any], found_event: ListedEvent) -> GroupEventInfo:
     core = call.core
     service = core.catalog.service(found_event.service) if found_event.service else None
-    return types.GroupEventInfo(
+    return GroupEventInfo(
         id=found_event.id.hex(),
         cursor=found_event.position,
         topic=found_event.topic,
@@ -208,30 +224,30 @@ def _describe_event(call: ApiCall[Any], found_event: ListedEvent) -> types.Group
 
 
 @routes.post("subscribers/{name}/ack", "not_found")
-async def _ack_events(call: ApiCall[types.SubscriberAckRequest]) -> types.SubscriberInfo:
+async def _ack_events(call: ApiCall[SubscriberAckRequest]) -> SubscriberInfo:
     """Acknowledge all events up to a cursor on behalf of a subscriber."""
     subscriber: SubscriberPosition = await call.submit(AckEvents(call.path["name"], call.body.cursor))
-    return types.SubscriberInfo(subscriber.name, subscriber.position)
+    return SubscriberInfo(subscriber.name, subscriber.position)
 
 
 @routes.get("subscribers")
-async def _list_subscribers(call: ApiCall[None]) -> tuple[types.SubscriberInfo, ...]:
+async def _list_subscribers(call: ApiCall[None]) -> tuple[SubscriberInfo, ...]:
     """List this node's event subscribers and the cursor that each has acknowledged."""
     cursors = call.core.group_events.subscribers.all()
-    return tuple(types.SubscriberInfo(name, place) for name, place in sorted(cursors.items()))
+    return tuple(SubscriberInfo(name, place) for name, place in sorted(cursors.items()))
 
 
 @routes.delete("subscribers/{name}", "not_found")
-async def _remove_subscriber(call: ApiCall[None]) -> types.SubscriberInfo:
+async def _remove_subscriber(call: ApiCall[None]) -> SubscriberInfo:
     """Remove a subscriber and its stored cursor."""
     subscriber: SubscriberPosition = await call.submit(RemoveSubscriber(call.path["name"]))
-    return types.SubscriberInfo(subscriber.name, subscriber.position)
+    return SubscriberInfo(subscriber.name, subscriber.position)
 
 
 # -- presence -----------------------------------------------------------------------------------------------
 
 
-def _describe_presence(node: NodeComponents) -> tuple[types.MemberPresenceInfo, ...]:
+def _describe_presence(node: NodeComponents) -> tuple[MemberPresenceInfo, ...]:
     """Return the presence of all members, sorted by name."""
     nodes = node.core.membership.nodes()
     infos = [
@@ -243,7 +259,7 @@ def _describe_presence(node: NodeComponents) -> tuple[types.MemberPresenceInfo, 
 
 def _describe_member_presence(
     node: NodeComponents, member: MemberInfo, member_nodes: list[NodeInfo]
-) -> types.MemberPresenceInfo:
+) -> MemberPresenceInfo:
     core, me = node.core, node.core.identity.node
     online = [info for info in member_nodes if info.id == me or core.presence.is_present(info.id)]
     entries = [entry for info in online if (entry := core.presence.entry(info.id)) is not None]
@@ -251,7 +267,7 @@ def _describe_member_presence(
     kinds = [kind for entry in entries for kind in entry.announcement.environments]
     seen_s = max((core.group.last_seen.at_s(info.id) for info in member_nodes), default=0.0)
     since_s = min((boot_to_unix_s(entry.since_s) for entry in entries), default=0.0)
-    return types.MemberPresenceInfo(
+    return MemberPresenceInfo(
         member=member.name,
         role=member.role,
         online=bool(online),
@@ -268,15 +284,15 @@ def _describe_member_presence(
 
 
 @routes.get("presence")
-async def _list_presence(call: ApiCall[None]) -> tuple[types.MemberPresenceInfo, ...]:
+async def _list_presence(call: ApiCall[None]) -> tuple[MemberPresenceInfo, ...]:
     """List each member's online status, nodes and the time when the member was last seen."""
     return _describe_presence(call.node)
 
 
 @routes.get("presence/follow")
-async def _follow_presence(call: ApiCall[None]) -> AsyncIterator[types.MemberPresenceInfo]:
+async def _follow_presence(call: ApiCall[None]) -> AsyncIterator[MemberPresenceInfo]:
     """Stream the presence of every member, followed by an update whenever it changes."""
-    last_sent: dict[str, types.MemberPresenceInfo] = {}
+    last_sent: dict[str, MemberPresenceInfo] = {}
     while not call.node.stop_requested.is_set():
         for report in _describe_presence(call.node):
             # A change of the timestamps alone is not worth an update.

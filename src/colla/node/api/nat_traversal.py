@@ -19,7 +19,7 @@ from collections.abc import Iterable
 
 import msgspec
 
-from colla.api import types
+from colla.api.local_node import ConnectBackInfo, ConnectBackRequest, ConnectBackResponse, DoctorCheck
 from colla.core.members.join_tokens import (
     ADDRESS_CHARS_MAX,
     JoinTokenPayload,
@@ -127,7 +127,7 @@ def connectivity_warning(node: NodeComponents) -> str:
 
 
 @routes.post("connect-back", "bad_connect_back_code", "no_route", dashboard="write")
-async def _connect_back(call: ApiCall[types.ConnectBackRequest]) -> types.ConnectBackResponse:
+async def _connect_back(call: ApiCall[ConnectBackRequest]) -> ConnectBackResponse:
     """Dial the joiner named in a connect-back code until it has joined the group."""
     joiner, addresses = parse_connect_back_code(call.body.code)
     deadline_s, linked = time.monotonic() + DIAL_BACK_S, False
@@ -144,7 +144,7 @@ async def _connect_back(call: ApiCall[types.ConnectBackRequest]) -> types.Connec
                 f"PCP on one of them, or create a new invite with {EXTERNAL_RELAY_COMMAND}."
             )
             raise CollaError("no_route", f"No response from {', '.join(addresses)}.", hint)
-    return types.ConnectBackResponse(info.name)
+    return ConnectBackResponse(info.name)
 
 
 def parse_connect_back_code(code: str) -> tuple[NodeId, tuple[str, ...]]:
@@ -169,7 +169,7 @@ def parse_connect_back_code(code: str) -> tuple[NodeId, tuple[str, ...]]:
 # -- joiner --------------------------------------------------------------------------------------------------
 
 
-def build_connect_back_info(node: NodeComponents) -> types.ConnectBackInfo | None:
+def build_connect_back_info(node: NodeComponents) -> ConnectBackInfo | None:
     """Return why this joining node gets no response, and a code with which the inviter can dial it instead.
 
     Returns None if the node has joined, has reached a node of the group, or has only just started to try.
@@ -194,7 +194,7 @@ def build_connect_back_info(node: NodeComponents) -> types.ConnectBackInfo | Non
     elif join_token.external_relay:
         reason += " This invite offers an external relay. Run `colla join --external-relay` to use it."
     # Shells treat the brackets of an IPv6 address as a glob pattern.
-    return types.ConnectBackInfo(
+    return ConnectBackInfo(
         reason, f"colla node connect '{target}'" if "[" in target else f"colla node connect {target}"
     )
 
@@ -238,7 +238,7 @@ def explain_no_response(
 # -- doctor checks -------------------------------------------------------------------------------------------
 
 
-def check_reachability(node: NodeComponents) -> types.DoctorCheck:
+def check_reachability(node: NodeComponents) -> DoctorCheck:
     """Return the `colla doctor` result on whether new nodes can connect to the group from the Internet.
 
     It is `ok` if this node or another online node accepts such connections, or if this node uses a relay
@@ -273,13 +273,13 @@ def check_reachability(node: NodeComponents) -> types.DoctorCheck:
         )
         command = RELAY_COMMAND.replace("ITS-ADDRESS", own_address.rpartition(":")[0] or "ITS-ADDRESS")
         hint = f"This node could relay traffic between nodes behind NAT: {command}."
-        return types.DoctorCheck("ok", "reachable", text, "" if list_member_relays(node) else hint)
+        return DoctorCheck("ok", "reachable", text, "" if list_member_relays(node) else hint)
     if others := _list_reachable_peers(node):
         outside = f" with the public address {', '.join(public_addresses)}" if public_addresses else ""
         text = f"This node is behind a router{outside}. New nodes can join through: {', '.join(others)}."
-        return types.DoctorCheck("ok", "reachable", text)
+        return DoctorCheck("ok", "reachable", text)
     if _is_registered_at_external_relay(node):
-        return types.DoctorCheck(
+        return DoctorCheck(
             "ok", "reachable", f"{_explain_unreachable(node)} Other nodes connect through the external relay."
         )
     text = f"{_explain_unreachable(node)} Invitees in other networks must send you a connect-back code."
@@ -293,10 +293,10 @@ def check_reachability(node: NodeComponents) -> types.DoctorCheck:
             "The only reliable fixes are a node with a public address, IPv6, or an external relay "
             f"({EXTERNAL_RELAY_COMMAND})."
         )
-    return types.DoctorCheck("warning", "reachable", text, hint)
+    return DoctorCheck("warning", "reachable", text, hint)
 
 
-def check_external_relay(node: NodeComponents) -> list[types.DoctorCheck]:
+def check_external_relay(node: NodeComponents) -> list[DoctorCheck]:
     """Return the `colla doctor` result for the third-party relay server that forwards this node's packets.
 
     The list is empty if no such relay is configured. Otherwise its one item is a warning if the relay does
@@ -309,14 +309,12 @@ def check_external_relay(node: NodeComponents) -> list[types.DoctorCheck]:
     relayed_count = sum(path.address == node.relaying.external_relay_address for path in paths)
     hint = "Run `colla invite --external-relay none` to stop using it."
     if not relayed_count and not _is_registered_at_external_relay(node):
-        return [
-            types.DoctorCheck("warning", "external relay", f"This node is not reachable through {url}.", hint)
-        ]
+        return [DoctorCheck("warning", "external relay", f"This node is not reachable through {url}.", hint)]
     text = (
         f"{url} is outside the group and sees {EXTERNAL_RELAY_METADATA}. Connections through it: "
         f"{relayed_count} of {len(paths)}."
     )
-    return [types.DoctorCheck("ok", "external relay", text, hint)]
+    return [DoctorCheck("ok", "external relay", text, hint)]
 
 
 def list_member_relays(node: NodeComponents) -> list[str]:

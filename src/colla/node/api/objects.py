@@ -7,7 +7,22 @@ from typing import Any
 
 import msgspec
 
-from colla.api import types
+from colla.api.objects import (
+    NamedObjectInfo,
+    ObjectChangeResponse,
+    ObjectCheckRequest,
+    ObjectCheckResponse,
+    ObjectGetRequest,
+    ObjectGetResponse,
+    ObjectListQuery,
+    ObjectPutRequest,
+    ObjectPutResponse,
+    ObjectRemoveQuery,
+    ObjectShareRequest,
+    ObjectVersionInfo,
+    ObjectVersionsQuery,
+    TransferInfo,
+)
 from colla.core.objects.names import (
     NO_OBJECT,
     ObjectNameEntry,
@@ -27,12 +42,12 @@ routes = RouteTable()
 
 
 @routes.post("objects", "not_found", "disk_full", "name_taken", "not_allowed", "canceled", *WRITE_ERRORS)
-async def _put_object(call: ApiCall[types.ObjectPutRequest]) -> types.ObjectPutResponse:
+async def _put_object(call: ApiCall[ObjectPutRequest]) -> ObjectPutResponse:
     """Store a local file or directory as an object, with copies on repository agents."""
     return await put_object(call, call.body)
 
 
-async def put_object(call: ApiContext, body: types.ObjectPutRequest) -> types.ObjectPutResponse:
+async def put_object(call: ApiContext, body: ObjectPutRequest) -> ObjectPutResponse:
     """Store the file or directory that `body` names. Raises `CollaError` like `ObjectService.put`."""
     _check_may_modify_key(call, body.name)
     order = PutOptions(
@@ -53,7 +68,7 @@ async def put_object(call: ApiContext, body: types.ObjectPutRequest) -> types.Ob
             "Specify a name, or store the files unencrypted.",
         )
     result = await call.node.files.put(order)
-    return types.ObjectPutResponse(
+    return ObjectPutResponse(
         result.stored.object.hex(),
         result.stored.content_bytes,
         result.placed.copies,
@@ -66,7 +81,7 @@ async def put_object(call: ApiContext, body: types.ObjectPutRequest) -> types.Ob
 
 
 @routes.post("objects/get", "not_found", "object_lost", "disk_full", "canceled")
-async def _get_object(call: ApiCall[types.ObjectGetRequest]) -> types.ObjectGetResponse:
+async def _get_object(call: ApiCall[ObjectGetRequest]) -> ObjectGetResponse:
     """Download a named object to a local file or directory."""
     body = call.body
     target = parse_absolute_path(body.target)
@@ -75,7 +90,7 @@ async def _get_object(call: ApiCall[types.ObjectGetRequest]) -> types.ObjectGetR
         GetOptions(body.name, target, wanted, body.replace, body.transfer, call.operation)
     )
     assert version.binding is not None
-    return types.ObjectGetResponse(
+    return ObjectGetResponse(
         body.name,
         version.object.hex(),
         str(target),
@@ -88,7 +103,7 @@ async def _get_object(call: ApiCall[types.ObjectGetRequest]) -> types.ObjectGetR
 
 
 @routes.get("objects", dashboard="write")
-async def _list_objects(call: ApiCall[types.ObjectListQuery]) -> tuple[types.NamedObjectInfo, ...]:
+async def _list_objects(call: ApiCall[ObjectListQuery]) -> tuple[NamedObjectInfo, ...]:
     """List named objects with their owner, size, number of copies and modification time."""
     body = call.body
     entries: list[ObjectNameEntry] = []
@@ -113,13 +128,13 @@ def _describe_object(
     entry: ObjectNameEntry,
     version: ObjectNameVersion,
     holders_by_object: dict[ObjectId, Any],
-) -> types.NamedObjectInfo:
+) -> NamedObjectInfo:
     named = version.binding
     assert named is not None
     repositories = call.core.context.repositories_for(version.object)
     holders = holders_by_object.get(version.object, ())
     encryption = named.encryption
-    return types.NamedObjectInfo(
+    return NamedObjectInfo(
         name=entry.path,
         object=version.object.hex(),
         size_bytes=named.size_bytes,
@@ -139,7 +154,7 @@ def _describe_object(
 
 
 @routes.get("objects/versions", "not_found")
-async def _list_versions(call: ApiCall[types.ObjectVersionsQuery]) -> tuple[types.ObjectVersionInfo, ...]:
+async def _list_versions(call: ApiCall[ObjectVersionsQuery]) -> tuple[ObjectVersionInfo, ...]:
     """List all versions of a name: the current one, conflicting ones, and earlier ones from other nodes."""
     entry = call.node.files.get_entry(call.body.name)
     labeled_versions = [
@@ -152,7 +167,7 @@ async def _list_versions(call: ApiCall[types.ObjectVersionsQuery]) -> tuple[type
     )
     reports = []
     for status, version in labeled_versions:
-        version_info = types.ObjectVersionInfo(
+        version_info = ObjectVersionInfo(
             status=status,
             object=version.object.hex(),
             owner=call.core.member_name(version.member),
@@ -174,40 +189,40 @@ async def _list_versions(call: ApiCall[types.ObjectVersionsQuery]) -> tuple[type
 
 
 @routes.delete("objects", "not_found", "name_taken", "not_allowed", *WRITE_ERRORS, dashboard="write")
-async def _remove_object(call: ApiCall[types.ObjectRemoveQuery]) -> types.ObjectChangeResponse:
+async def _remove_object(call: ApiCall[ObjectRemoveQuery]) -> ObjectChangeResponse:
     """Remove a name. The object is garbage-collected when nothing else references it."""
     body = call.body
     _check_may_modify_key(call, body.name)
     result = await call.node.files.remove(
         body.name, replace=body.replace, expected=_parse_expected_object(body.expected)
     )
-    return types.ObjectChangeResponse(result.path, result.copies)
+    return ObjectChangeResponse(result.path, result.copies)
 
 
 @routes.post("objects/share", "not_found", *WRITE_ERRORS)
-async def _share_object(call: ApiCall[types.ObjectShareRequest]) -> types.ObjectChangeResponse:
+async def _share_object(call: ApiCall[ObjectShareRequest]) -> ObjectChangeResponse:
     """Give additional members access to an encrypted object."""
     result = await call.node.files.share(call.body.name, call.body.members)
-    return types.ObjectChangeResponse(result.path, result.copies)
+    return ObjectChangeResponse(result.path, result.copies)
 
 
 @routes.post("objects/check")
-async def _check_objects(call: ApiCall[types.ObjectCheckRequest]) -> types.ObjectCheckResponse:
+async def _check_objects(call: ApiCall[ObjectCheckRequest]) -> ObjectCheckResponse:
     """Verify all objects and replica files on this node, and repair corruption from other nodes."""
     checked = await call.node.files.check(call.body.transfer)
     served = await call.node.corruption.verify_replica_files(call.node.replicas)
-    return types.ObjectCheckResponse(checked.chunks, checked.size, checked.corrupt_chunks + served)
+    return ObjectCheckResponse(checked.chunks, checked.size, checked.corrupt_chunks + served)
 
 
 @routes.get("transfers")
-async def _list_transfers(call: ApiCall[None]) -> tuple[types.TransferInfo, ...]:
+async def _list_transfers(call: ApiCall[None]) -> tuple[TransferInfo, ...]:
     """List the uploads, downloads and checks in progress on this node."""
     running = call.node.files.transfers.running()
     return tuple(_describe_transfer(call, one, name) for one in running for name in (one.id, *one.alias_ids))
 
 
-def _describe_transfer(call: ApiCall[Any], active: ObjectTransfer, name: str) -> types.TransferInfo:
-    transfer_info = types.TransferInfo(
+def _describe_transfer(call: ApiCall[Any], active: ObjectTransfer, name: str) -> TransferInfo:
+    transfer_info = TransferInfo(
         name, active.kind, active.name, active.phase, active.done_bytes, active.total_bytes
     )
     progress = call.core.objects.progress(active.object) if active.object else None

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from colla.api.release_phase import ReleasePhaseInfo, ReleasePhaseQuery
-from colla.api.types import DeployRequest
+from colla.api.services import DeployRequest
 from colla.core.services.catalog import is_update
 from colla.core.services.release_phase import ReportReleasePhase
 from colla.model.errors import CollaError

@@ -32,7 +32,14 @@ import msgspec
 from aiohttp import web
 
 import colla
-from colla.api import types
+from colla.api.common import (
+    API_VERSION,
+    OPERATION_HEADER,
+    SOCKET_NAME,
+    TOKEN_FILE_NAME,
+    TOKEN_HEADER,
+    ApiError,
+)
 from colla.core.contract.events import CoreRequest, WriteRequest
 from colla.core.node import ContributionApplied, Core
 from colla.gateway.port_forward import PortForwardManager
@@ -344,13 +351,13 @@ class LocalApiServer:
         safe because the database lock excludes a second node process.
         """
         application = web.Application(middlewares=[self._auth_middleware], client_max_size=BODY_BYTES_MAX)
-        base = f"/{types.API_VERSION}"
+        base = f"/{API_VERSION}"
         for route in self._routes:
             application.router.add_route(route.method, f"{base}/{route.path}", self._make_handler(route))
         application.router.add_get(f"{base}/{OPENAPI_PATH}", self._serve_openapi)
         self._app_runner = RedactingAppRunner(application, access_log=None, shutdown_timeout=1.0)
         await self._app_runner.setup()
-        token = self._directory / types.TOKEN_FILE_NAME
+        token = self._directory / TOKEN_FILE_NAME
         try:
             replace_file(token, self._token.encode())
         except CollaError as error:
@@ -359,14 +366,14 @@ class LocalApiServer:
             if len(previous_token) != len(self._token):
                 raise
             self._token = previous_token
-        await LocalSocketSite(self._app_runner, self._directory / types.SOCKET_NAME).start()
+        await LocalSocketSite(self._app_runner, self._directory / SOCKET_NAME).start()
 
     async def close(self) -> None:
         """Stop listening and remove the socket."""
         serving, self._app_runner = self._app_runner, None
         if serving is not None:
             await serving.cleanup()
-            (self._directory / types.SOCKET_NAME).unlink(missing_ok=True)
+            (self._directory / SOCKET_NAME).unlink(missing_ok=True)
 
     @web.middleware
     async def _auth_middleware(self, request: web.Request, handler: Handler) -> web.StreamResponse:
@@ -377,12 +384,12 @@ class LocalApiServer:
         return await respond_or_report_error(request, authorize_and_handle())
 
     def _authorize(self, request: web.Request) -> None:
-        presented = request.headers.get(types.TOKEN_HEADER, "").encode("utf-8", "surrogateescape")
+        presented = request.headers.get(TOKEN_HEADER, "").encode("utf-8", "surrogateescape")
         if not hmac.compare_digest(presented, self._token.encode()):
             raise CollaError(
                 "not_allowed",
                 "The API token is missing or wrong.",
-                f"Send the contents of {types.TOKEN_FILE_NAME} in the {types.TOKEN_HEADER} header. It "
+                f"Send the contents of {TOKEN_FILE_NAME} in the {TOKEN_HEADER} header. It "
                 "changes when the node restarts.",
             )
         if request.host.partition(":")[0] not in ALLOWED_HOSTS or "Origin" in request.headers:
@@ -413,7 +420,7 @@ async def serve_route(
         CollaError: Whatever the handler raises.
     """
     body = await _parse_request(route, request)
-    operation_id = request.headers.get(types.OPERATION_HEADER, "") if route.method != "GET" else ""
+    operation_id = request.headers.get(OPERATION_HEADER, "") if route.method != "GET" else ""
     operation = node.operations.find_or_create(operation_id) if operation_id else ApiOperation()
     if "canceled" in route.errors:
         operation.is_connected = functools.partial(_is_connected, request.protocol)
@@ -437,15 +444,15 @@ async def respond_or_report_error(
         return await work
     except CollaError as error:
         status = STATUS_OF_CODE.get(error.code, 400)
-        return _json_response(types.ApiError(error.code, error.message, error.hint), status)
+        return _json_response(ApiError(error.code, error.message, error.hint), status)
     except DECODE_ERRORS as error:
-        return _json_response(types.ApiError("bad_request", f"Invalid request: {error}."), 400)
+        return _json_response(ApiError("bad_request", f"Invalid request: {error}."), 400)
     except web.HTTPException as error:
-        return _json_response(types.ApiError("bad_request", error.reason), error.status, error.headers)
+        return _json_response(ApiError("bad_request", error.reason), error.status, error.headers)
     except Exception as error:
         log.error("an API request failed\n%s", format_traceback(error))
         return _json_response(
-            types.ApiError(
+            ApiError(
                 "internal",
                 f"Internal error in colla: {describe_error(error)}.",
                 "Run `colla node logs` to see the traceback.",
@@ -510,7 +517,7 @@ def _json_response(value: Any, status: int = 200, headers: Any = None) -> web.Re
 
 def build_openapi_document(routes: Sequence[ApiRoute[Any, Any]]) -> dict[str, Any]:
     """Return the OpenAPI 3.1 document for `routes` as a JSON-compatible dict."""
-    kinds: list[Any] = [types.ApiError]
+    kinds: list[Any] = [ApiError]
     for route in routes:
         kinds += (
             [route.response_type] if route.request_type is None else [route.response_type, route.request_type]
@@ -519,7 +526,7 @@ def build_openapi_document(routes: Sequence[ApiRoute[Any, Any]]) -> dict[str, An
     schema_of = {str(kind): schema for kind, schema in zip(kinds, schemas, strict=True)}
     paths: dict[str, dict[str, Any]] = {}
     for route in routes:
-        path = f"/{types.API_VERSION}/{route.path}"
+        path = f"/{API_VERSION}/{route.path}"
         paths.setdefault(path, {})[route.method.lower()] = _describe_operation(route, schema_of, components)
     return {
         "openapi": "3.1.0",
@@ -536,7 +543,7 @@ def build_openapi_document(routes: Sequence[ApiRoute[Any, Any]]) -> dict[str, An
         "paths": paths,
         "components": {
             "schemas": dict(sorted(components.items())),
-            "securitySchemes": {"token": {"type": "apiKey", "in": "header", "name": types.TOKEN_HEADER}},
+            "securitySchemes": {"token": {"type": "apiKey", "in": "header", "name": TOKEN_HEADER}},
         },
     }
 
@@ -553,7 +560,7 @@ def _describe_operation(
                 "description": "Done",
                 "content": {media: {"schema": schema_of[str(route.response_type)]}},
             },
-            **_describe_errors(route, schema_of[str(types.ApiError)]),
+            **_describe_errors(route, schema_of[str(ApiError)]),
         },
     }
     parameters: list[dict[str, Any]] = [

@@ -12,7 +12,30 @@ from typing import Any, Final
 
 import msgspec
 
-from colla.api import types
+from colla.api.common import EmptyResponse
+from colla.api.dashboard import LoginLinkResponse
+from colla.api.secrets import SecretInfo, SecretValuesResponse, SetSecretsRequest
+from colla.api.services import (
+    DeployRequest,
+    LogsQuery,
+    NodePlacementInfo,
+    PlacementCheckRequest,
+    PortForwardRequest,
+    PortForwardResponse,
+    RemoveServiceQuery,
+    ReplicaFailureInfo,
+    ReplicaLocationInfo,
+    ReplicaStatsInfo,
+    RunsOnRequest,
+    ScaleRequest,
+    ServiceChangeResponse,
+    ServiceExecOutput,
+    ServiceExecRequest,
+    ServiceInfo,
+    ServiceLogLine,
+    WhyQuery,
+    WhyResponse,
+)
 from colla.core.services.catalog import may_change
 from colla.core.services.discovery import ExplainService, LocateService
 from colla.core.services.mastership import SERVING
@@ -105,7 +128,7 @@ async def _refresh_locations(call: ApiContext, service: Service) -> None:
 
 
 @routes.get("services")
-async def _list_services(call: ApiCall[None]) -> tuple[types.ServiceInfo, ...]:
+async def _list_services(call: ApiCall[None]) -> tuple[ServiceInfo, ...]:
     """List all services, except those in the trash.
 
     The trash holds removed services that can still be restored. The result is sorted by name. For active
@@ -114,7 +137,7 @@ async def _list_services(call: ApiCall[None]) -> tuple[types.ServiceInfo, ...]:
     return await list_services(call)
 
 
-async def list_services(call: ApiContext) -> tuple[types.ServiceInfo, ...]:
+async def list_services(call: ApiContext) -> tuple[ServiceInfo, ...]:
     """Describe all services outside the trash, sorted by name."""
     core = call.core
     for service in core.catalog.services():
@@ -125,7 +148,7 @@ async def list_services(call: ApiContext) -> tuple[types.ServiceInfo, ...]:
     return tuple(sorted(reports, key=lambda report: report.name))
 
 
-def _describe_service(node: NodeComponents, service: Service) -> types.ServiceInfo:
+def _describe_service(node: NodeComponents, service: Service) -> ServiceInfo:
     """Describe a service, using the cached replica locations."""
     core = node.core
     if service.active:
@@ -136,10 +159,10 @@ def _describe_service(node: NodeComponents, service: Service) -> types.ServiceIn
     master = core.user.master_of(service.id)
     me = core.membership.owner_of(core.identity.node)
     locations = tuple(
-        types.ReplicaLocationInfo(item.replica.hex(), item.node.hex(), core.node_name(item.node))
+        ReplicaLocationInfo(item.replica.hex(), item.node.hex(), core.node_name(item.node))
         for item in core.user.locations(service.id)
     )
-    return types.ServiceInfo(
+    return ServiceInfo(
         id=service.id.hex(),
         name=name,
         owner=core.member_name(service.owner),
@@ -197,14 +220,14 @@ def _parse_runs_on(call: ApiContext, selectors: tuple[str, ...]) -> AllowedNodes
 
 
 @routes.get("services/{name}", "not_found")
-async def _get_service(call: ApiCall[None]) -> types.ServiceInfo:
+async def _get_service(call: ApiCall[None]) -> ServiceInfo:
     """Get a service with its current replica locations."""
     await _refresh_locations(call, call.resolve_service())
     return _describe_service(call.node, call.resolve_service())
 
 
 @routes.get("services/{name}/why", "not_found", "inactive", "timeout", dashboard="read")
-async def _explain_placement(call: ApiCall[types.WhyQuery]) -> types.WhyResponse:
+async def _explain_placement(call: ApiCall[WhyQuery]) -> WhyResponse:
     """Explain the placement of a service's replicas, including recent failures."""
     service = call.resolve_service()
     if not service.active:
@@ -230,7 +253,7 @@ async def _explain_placement(call: ApiCall[types.WhyQuery]) -> types.WhyResponse
             error.code, text, "Try again in a few seconds. `colla status` shows which nodes are online."
         ) from error
     lines = tuple(
-        types.NodePlacementInfo(
+        NodePlacementInfo(
             core.node_name(NodeId(line.node)),
             line.verdict,
             line.reason,
@@ -240,7 +263,7 @@ async def _explain_placement(call: ApiCall[types.WhyQuery]) -> types.WhyResponse
     )
     assessed = await assess_fault_tolerance(call) if call.body.advice else ()
     capture_problem = (await fetch_capture_report(call, service, status.primary)).problem if status else ""
-    return types.WhyResponse(
+    return WhyResponse(
         service=core.display_name(service),
         master=core.node_name(found.master),
         term=found.term,
@@ -286,7 +309,7 @@ async def _address_advice(call: ApiCall[Any], service: Service) -> tuple[str, ..
 
 async def _collect_failures(
     call: ApiCall[Any], service: Service, found: PlacementExplanation
-) -> tuple[types.ReplicaFailureInfo, ...]:
+) -> tuple[ReplicaFailureInfo, ...]:
     """Ask the nodes on which the master saw replicas fail for the details of those failures."""
     nodes = [one.node for one, _ in found.failed if call.core.context.may_run(one.node, service.id)]
     exits = await call.node.replica_rpc.fetch_failures(service.id, nodes) if nodes else {}
@@ -298,15 +321,13 @@ async def _collect_failures(
         for ago_s, text, lines in failures or [(age_s, replica.detail, ())]:
             cause = await asyncio.to_thread(diagnose_failure, text, lines, service.specification)
             reports.append(
-                types.ReplicaFailureInfo(
-                    call.core.node_name(replica.node), replica.version, ago_s, text, *cause
-                )
+                ReplicaFailureInfo(call.core.node_name(replica.node), replica.version, ago_s, text, *cause)
             )
     return tuple(sorted(reports, key=lambda report: -report.age_s))
 
 
 @routes.post("placement-check", "no_capacity")
-async def _check_placement(call: ApiCall[types.PlacementCheckRequest]) -> types.EmptyResponse:
+async def _check_placement(call: ApiCall[PlacementCheckRequest]) -> EmptyResponse:
     """Check whether any online node could run a service, before its files are uploaded.
 
     An empty response means that some node could, or that the check was skipped because more than 32 online
@@ -316,10 +337,10 @@ async def _check_placement(call: ApiCall[types.PlacementCheckRequest]) -> types.
         CollaError: `no_capacity`, with the reason why each node is unsuitable.
     """
     await check_placement(call, call.body)
-    return types.EmptyResponse()
+    return EmptyResponse()
 
 
-async def check_placement(call: ApiContext, body: types.PlacementCheckRequest) -> None:
+async def check_placement(call: ApiContext, body: PlacementCheckRequest) -> None:
     """Raise `CollaError` (`no_capacity`) if no online node could run a service."""
     core, context, me = call.core, call.core.context, call.core.context.require_member()
     fields = msgspec.structs.asdict(body.specification)
@@ -366,7 +387,7 @@ async def check_placement(call: ApiContext, body: types.PlacementCheckRequest) -
 
 
 @routes.get("services/{name}/logs", "not_found", dashboard="write")
-async def _stream_logs(call: ApiCall[types.LogsQuery]) -> AsyncIterator[types.ServiceLogLine]:
+async def _stream_logs(call: ApiCall[LogsQuery]) -> AsyncIterator[ServiceLogLine]:
     """Stream the logs of all replicas of a service in chronological order."""
     service = call.resolve_service()
     await _refresh_locations(call, service)
@@ -412,7 +433,7 @@ async def choose_command_node(call: ApiCall[Any], service: Service, node_name: s
 
 
 @routes.post("services/{name}/exec", "not_found", "inactive", "service_down", "not_running", "bad_command")
-async def _exec(call: ApiCall[types.ServiceExecRequest]) -> AsyncIterator[types.ServiceExecOutput]:
+async def _exec(call: ApiCall[ServiceExecRequest]) -> AsyncIterator[ServiceExecOutput]:
     """Run a command in a replica of a service and stream its output."""
     service, body = call.resolve_service(), call.body
     await choose_command_node(call, service, body.node)
@@ -423,7 +444,7 @@ async def _exec(call: ApiCall[types.ServiceExecRequest]) -> AsyncIterator[types.
 
 
 @routes.get("services/{name}/stats", "not_found")
-async def _get_stats(call: ApiCall[None]) -> tuple[types.ReplicaStatsInfo, ...]:
+async def _get_stats(call: ApiCall[None]) -> tuple[ReplicaStatsInfo, ...]:
     """Get the current resource usage of each replica of a service."""
     service = call.resolve_service()
     await _refresh_locations(call, service)
@@ -446,7 +467,7 @@ async def _get_stats(call: ApiCall[None]) -> tuple[types.ReplicaStatsInfo, ...]:
     "canceled",
     *_SERVICE_WRITE_ERRORS,
 )
-async def _deploy(call: ApiCall[types.DeployRequest]) -> types.ServiceChangeResponse:
+async def _deploy(call: ApiCall[DeployRequest]) -> ServiceChangeResponse:
     """Create a service, or update the caller's service of the same name.
 
     The service's files must already be uploaded. The request also sets the number of replicas, and may start
@@ -461,7 +482,7 @@ async def _deploy(call: ApiCall[types.DeployRequest]) -> types.ServiceChangeResp
     return await deploy_service(call, call.body)
 
 
-async def deploy_service(call: ApiContext, body: types.DeployRequest) -> types.ServiceChangeResponse:
+async def deploy_service(call: ApiContext, body: DeployRequest) -> ServiceChangeResponse:
     """Create a service, or update this member's service of the same name. Raises `CollaError`."""
     if body.replicas is not None and not 1 <= body.replicas <= REPLICAS_MAX:
         raise CollaError(
@@ -516,7 +537,7 @@ def _get_release_id(call: ApiContext, written: ServiceWritten, release: ReleaseA
 
 
 async def _add_single_sign_on_secrets(
-    body: types.DeployRequest, settings: ServiceSettings, existing: Service | None
+    body: DeployRequest, settings: ServiceSettings, existing: Service | None
 ) -> dict[str, str]:
     """Return the deploy's secrets, with those that single sign-on needs."""
     values = body.secrets
@@ -529,13 +550,13 @@ async def _add_single_sign_on_secrets(
 
 async def _update_service(
     call: ApiContext,
-    body: types.DeployRequest,
+    body: DeployRequest,
     existing: Service,
     settings: ServiceSettings,
     secrets: dict[str, str],
     kept_paths: list[str],
     release: ReleaseAction,
-) -> types.ServiceChangeResponse:
+) -> ServiceChangeResponse:
     """Write those settings and secrets of a deploy that differ from the service's, and report them."""
     core, name, kept = call.core, existing.name, tuple(map(format_setting, kept_paths))
     if existing.trashed_ms:
@@ -583,7 +604,7 @@ async def _update_service(
 
 
 def _merge_volume_spec(
-    call: ApiContext, body: types.DeployRequest, specification: SignedSpecification, existing: Service | None
+    call: ApiContext, body: DeployRequest, specification: SignedSpecification, existing: Service | None
 ) -> VolumeSpec | None:
     """Merge the requested volume settings with the existing ones.
 
@@ -615,26 +636,26 @@ def _merge_volume_spec(
 
 
 @routes.post("services/{name}/activate", "not_allowed", *_SERVICE_WRITE_ERRORS, dashboard="write")
-async def _activate(call: ApiCall[None]) -> types.ServiceChangeResponse:
+async def _activate(call: ApiCall[None]) -> ServiceChangeResponse:
     """Activate a service, so that the group keeps its replicas running."""
     return _build_change_response(call, await call.submit(SetActive(call.resolve_service().id, True)))
 
 
 @routes.post("services/{name}/deactivate", *_SERVICE_WRITE_ERRORS, dashboard="write")
-async def _deactivate(call: ApiCall[None]) -> types.ServiceChangeResponse:
+async def _deactivate(call: ApiCall[None]) -> ServiceChangeResponse:
     """Deactivate a service. Its replicas stop, but the service is not removed."""
     return _build_change_response(call, await call.submit(SetActive(call.resolve_service().id, False)))
 
 
 @routes.post("services/{name}/restart", *_SERVICE_WRITE_ERRORS, dashboard="write")
-async def _restart(call: ApiCall[None]) -> types.ServiceChangeResponse:
+async def _restart(call: ApiCall[None]) -> ServiceChangeResponse:
     """Replace the replicas one by one, by publishing the same specification as a new version."""
     service = call.resolve_service()
     return _build_change_response(call, await call.submit(ModifyService(service.id, service.specification)))
 
 
 @routes.post("services/{name}/scale", *_SERVICE_WRITE_ERRORS, dashboard="write")
-async def _scale(call: ApiCall[types.ScaleRequest]) -> types.ServiceChangeResponse:
+async def _scale(call: ApiCall[ScaleRequest]) -> ServiceChangeResponse:
     """Set the number of replicas, or the number of volume replicas of a stateful service."""
     service = call.resolve_service()
     if volume := service.specification.volume:
@@ -657,7 +678,7 @@ async def _scale(call: ApiCall[types.ScaleRequest]) -> types.ServiceChangeRespon
 
 
 @routes.post("services/{name}/runs-on", "bad_runs_on", *_SERVICE_WRITE_ERRORS)
-async def _set_runs_on(call: ApiCall[types.RunsOnRequest]) -> types.ServiceChangeResponse:
+async def _set_runs_on(call: ApiCall[RunsOnRequest]) -> ServiceChangeResponse:
     """Set which nodes may run a service, act as its master and receive its secrets."""
     runs_on = _parse_runs_on(call, call.body.runs_on)
     return _build_change_response(
@@ -666,7 +687,7 @@ async def _set_runs_on(call: ApiCall[types.RunsOnRequest]) -> types.ServiceChang
 
 
 @routes.delete("services/{name}/domains/{domain}", "bad_domain", *_SERVICE_WRITE_ERRORS, dashboard="write")
-async def _release_domain(call: ApiCall[None]) -> types.ServiceChangeResponse:
+async def _release_domain(call: ApiCall[None]) -> ServiceChangeResponse:
     """Remove a domain from a service, so that another service can take it."""
     service, (domain,) = call.resolve_service(), check_domains([call.path["domain"]])
     others = tuple(one for one in service.specification.domains if canonicalize_domain(one) != domain)
@@ -680,41 +701,41 @@ async def _release_domain(call: ApiCall[None]) -> types.ServiceChangeResponse:
 
 
 @routes.delete("services/{name}", *_SERVICE_WRITE_ERRORS, dashboard="write")
-async def _remove_service(call: ApiCall[types.RemoveServiceQuery]) -> types.ServiceChangeResponse:
+async def _remove_service(call: ApiCall[RemoveServiceQuery]) -> ServiceChangeResponse:
     """Remove a service. A stateful service moves to the trash unless `purge` is set."""
     service = call.resolve_service()
     if service.specification.volume and not call.body.purge:
         return _build_change_response(call, await call.submit(SetActive(service.id, False, now().wall_ms)))
     name = call.core.display_name(service)
     written: ServiceWritten = await call.submit(RemoveService(service.id))
-    return types.ServiceChangeResponse(service.id.hex(), name, written.copies)
+    return ServiceChangeResponse(service.id.hex(), name, written.copies)
 
 
 @routes.post("services/{name}/login-link", "not_found")
-async def _create_login_link(call: ApiCall[None]) -> types.LoginLinkResponse:
+async def _create_login_link(call: ApiCall[None]) -> LoginLinkResponse:
     """Create a one-time login link to a service for a browser that runs as another OS user."""
     name = call.core.display_name(call.resolve_service())
-    return types.LoginLinkResponse(name, call.node.gateway.create_login_link(name), not can_identify_peers())
+    return LoginLinkResponse(name, call.node.gateway.create_login_link(name), not can_identify_peers())
 
 
 @routes.post("forwards", "service_unknown", "port_unknown", "port_in_use", "too_many_forwards")
-async def _open_forward(call: ApiCall[types.PortForwardRequest]) -> types.PortForwardResponse:
+async def _open_forward(call: ApiCall[PortForwardRequest]) -> PortForwardResponse:
     """Forward a local port to the running replicas of a service."""
     if call.body.shared:
         forward = await call.node.forwards.open_shared(call.body.service)
     else:
         forward = await call.node.forwards.open(call.body.service, call.body.port or None, to=call.body.to)
-    return types.PortForwardResponse(call.body.service, forward.port, forward.udp)
+    return PortForwardResponse(call.body.service, forward.port, forward.udp)
 
 
 @routes.delete("forwards/{port}", "not_found")
-async def _close_forward(call: ApiCall[None]) -> types.EmptyResponse:
+async def _close_forward(call: ApiCall[None]) -> EmptyResponse:
     """Close a port forward, identified by its local port: `8000` or `8000udp`."""
     text = call.path["port"]
     for forward in call.node.forwards.all:
         if str(forward.port) + ("udp" if forward.udp else "") == text:
             await forward.close()
-            return types.EmptyResponse()
+            return EmptyResponse()
     raise CollaError(
         "not_found",
         f"There is no port forward on port {text}.",
@@ -745,14 +766,14 @@ def _resolve_used_by(call: ApiContext, name: str) -> str:
 
 def _build_change_response(
     call: ApiContext, written: ServiceWritten, *, created: bool = False
-) -> types.ServiceChangeResponse:
+) -> ServiceChangeResponse:
     core = call.core
     service = core.catalog.service(written.service)
     name = core.display_name(service) if service is not None else ""
-    return types.ServiceChangeResponse(written.service.hex(), name, written.copies, created)
+    return ServiceChangeResponse(written.service.hex(), name, written.copies, created)
 
 
-def _build_specification(body: types.DeployRequest) -> SignedSpecification:
+def _build_specification(body: DeployRequest) -> SignedSpecification:
     """Build the specification from a request. The user agent sets the owner and version later."""
     fields = msgspec.structs.asdict(body.specification)
     fields["secrets"] = check_secret_names(body.specification.secrets)
@@ -767,25 +788,23 @@ def _build_specification(body: types.DeployRequest) -> SignedSpecification:
 
 
 @routes.get("services/{name}/secrets", "not_found", dashboard="write")
-async def _list_secrets(call: ApiCall[None]) -> tuple[types.SecretInfo, ...]:
+async def _list_secrets(call: ApiCall[None]) -> tuple[SecretInfo, ...]:
     """List the names of the secrets that a service has or requires."""
     service = call.resolve_service()
     needed = service.specification.secrets
     reports = [_describe_secret(call, secret, needed) for secret in service.secrets]
-    reports += [types.SecretInfo(name, is_set=False, required=True) for name in service.unset_secrets]
+    reports += [SecretInfo(name, is_set=False, required=True) for name in service.unset_secrets]
     return tuple(sorted(reports, key=lambda report: report.name))
 
 
 @routes.post("services/{name}/secret-values", "not_found", "not_owner", dashboard="write")
-async def _get_secret_values(call: ApiCall[None]) -> types.SecretValuesResponse:
+async def _get_secret_values(call: ApiCall[None]) -> SecretValuesResponse:
     """Get the secret values that this node can decrypt. Only the service's owner may do this."""
     core, service = call.core, call.resolve_service()
     if service.owner != core.membership.owner_of(core.identity.node):
         text = f"Only the owner of {service.name} can read its secrets."
         raise CollaError("not_owner", text, f"Ask {core.member_name(service.owner)}.")
-    return types.SecretValuesResponse(
-        {name: value.text for name, value in core.keyring.decrypt_all(service.id)}
-    )
+    return SecretValuesResponse({name: value.text for name, value in core.keyring.decrypt_all(service.id)})
 
 
 @routes.post(
@@ -798,7 +817,7 @@ async def _get_secret_values(call: ApiCall[None]) -> types.SecretValuesResponse:
     "not_supported",
     dashboard="write",
 )
-async def _set_secrets(call: ApiCall[types.SetSecretsRequest]) -> types.ServiceChangeResponse:
+async def _set_secrets(call: ApiCall[SetSecretsRequest]) -> ServiceChangeResponse:
     """Set secrets of a service. Its replicas restart with the new values."""
     service = call.resolve_service()
     _refuse_static_site(service.specification)
@@ -820,18 +839,16 @@ def _to_secret_texts(values: dict[str, str]) -> tuple[tuple[str, SecretText], ..
 
 
 @routes.delete("services/{name}/secrets/{secret}", *_SECRET_WRITE_ERRORS, dashboard="write")
-async def _remove_secret(call: ApiCall[None]) -> types.ServiceChangeResponse:
+async def _remove_secret(call: ApiCall[None]) -> ServiceChangeResponse:
     """Remove a secret of a service. Its replicas restart without it."""
     service = call.resolve_service()
     return _build_change_response(call, await call.submit(RemoveSecrets(service.id, (call.path["secret"],))))
 
 
-def _describe_secret(
-    call: ApiCall[Any], secret: EncryptedSecret, needed: tuple[str, ...]
-) -> types.SecretInfo:
+def _describe_secret(call: ApiCall[Any], secret: EncryptedSecret, needed: tuple[str, ...]) -> SecretInfo:
     core = call.core
     owner = core.membership.owner_of(secret.author)
-    return types.SecretInfo(
+    return SecretInfo(
         name=secret.name,
         is_set=True,
         required=secret.name in needed,

@@ -6,7 +6,7 @@ import secrets
 from collections.abc import Iterator
 from dataclasses import replace
 
-from colla.api import types
+from colla.api.tokens import AccessTokenInfo, TokenCreateRequest, TokenCreateResponse, TokenRevokeResponse
 from colla.core.members.access_tokens import (
     AccessToken,
     CreateAccessToken,
@@ -32,7 +32,7 @@ routes = RouteTable()
 
 
 @routes.get("tokens", dashboard="write")
-async def _list_tokens(call: ApiCall[None]) -> tuple[types.AccessTokenInfo, ...]:
+async def _list_tokens(call: ApiCall[None]) -> tuple[AccessTokenInfo, ...]:
     """List all access tokens of the group, oldest first."""
     return tuple(_describe_token(call.core, one) for one in call.core.access_tokens.list_all(now()))
 
@@ -40,7 +40,7 @@ async def _list_tokens(call: ApiCall[None]) -> tuple[types.AccessTokenInfo, ...]
 @routes.post(
     "tokens", "bad_token", "bad_domain", "not_found", "not_a_member", *WRITE_ERRORS, dashboard="write"
 )
-async def _create_token(call: ApiCall[types.TokenCreateRequest]) -> types.TokenCreateResponse:
+async def _create_token(call: ApiCall[TokenCreateRequest]) -> TokenCreateResponse:
     """Create an access token that lets a phone or a visitor use services on behalf of this member."""
     services = tuple(replace(call, path={"name": name}).resolve_service().id for name in call.body.services)
     password = make_password(secrets.token_bytes(16))
@@ -65,10 +65,10 @@ async def _create_token(call: ApiCall[types.TokenCreateRequest]) -> types.TokenC
     best = min(links, key=lambda one: (not one.link, bool(one.warning), one.network == "lan"), default=None)
     token = _describe_token(call.core, _find_token(call.core, key.public.hex()))
     link, addresses = (best.link, best.addresses) if best else ("", {})
-    return types.TokenCreateResponse(token, password, link, addresses, tuple(links))
+    return TokenCreateResponse(token, password, link, addresses, tuple(links))
 
 
-def _resolve_operator_domain(call: ApiCall[types.TokenCreateRequest]) -> GroupDomain | None:
+def _resolve_operator_domain(call: ApiCall[TokenCreateRequest]) -> GroupDomain | None:
     if not call.body.operator_domain:
         return None
     domain = resolve_domain(replace(call, path={"name": call.body.operator_domain}))
@@ -79,10 +79,10 @@ def _resolve_operator_domain(call: ApiCall[types.TokenCreateRequest]) -> GroupDo
 
 
 @routes.delete("tokens/{id}", "not_found", "bad_token", "not_a_member", *WRITE_ERRORS, dashboard="write")
-async def _revoke_token(call: ApiCall[None]) -> types.TokenRevokeResponse:
+async def _revoke_token(call: ApiCall[None]) -> TokenRevokeResponse:
     """Revoke an access token by id prefix, or one of the caller's own tokens by name."""
     found = _find_token(call.core, call.path["id"])
-    return types.TokenRevokeResponse(found.grant.name, await call.submit(RevokeAccessToken(found.id)))
+    return TokenRevokeResponse(found.grant.name, await call.submit(RevokeAccessToken(found.id)))
 
 
 def _find_token(core: Core, text: str) -> AccessToken:
@@ -100,11 +100,11 @@ def _find_token(core: Core, text: str) -> AccessToken:
     return found[0]
 
 
-def _describe_token(core: Core, one: AccessToken) -> types.AccessTokenInfo:
+def _describe_token(core: Core, one: AccessToken) -> AccessTokenInfo:
     known = [(service, core.catalog.service(service)) for service in one.grant.services]
     names = tuple(core.display_name(found) if found else short_id(service) for service, found in known)
     issuer, user = core.member_name(one.member), describe_token_user(core, one).name
-    return types.AccessTokenInfo(
+    return AccessTokenInfo(
         one.id.hex(),
         one.grant.name,
         issuer,

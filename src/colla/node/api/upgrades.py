@@ -9,7 +9,14 @@ from __future__ import annotations
 from collections.abc import Iterator
 from pathlib import Path
 
-from colla.api import types
+from colla.api.upgrades import (
+    AcceptUpgradeRequest,
+    PublishReleaseRequest,
+    PublishReleaseResponse,
+    ReleaseSummary,
+    UpgradePolicyRequest,
+    UpgradeStatus,
+)
 from colla.core.members.releases import PublishedRelease
 from colla.core.node import Core
 from colla.host.bundle import get_local_platform
@@ -26,13 +33,13 @@ routes = RouteTable()
 
 
 @routes.get("upgrade")
-async def _get_upgrade(call: ApiCall[None]) -> types.UpgradeStatus:
+async def _get_upgrade(call: ApiCall[None]) -> UpgradeStatus:
     """Get this node's version, its upgrade policy, and the state of its upgrade."""
     return describe_upgrade(call.node)
 
 
 @routes.post("upgrade/accept", "not_found", "upgrades_disabled", "disk_full", dashboard="write")
-async def _accept_upgrade(call: ApiCall[types.AcceptUpgradeRequest]) -> types.UpgradeStatus:
+async def _accept_upgrade(call: ApiCall[AcceptUpgradeRequest]) -> UpgradeStatus:
     """Accept the release that is offered to this node. The node then upgrades and restarts."""
     offer = call.node.upgrader.find_offer()
     if offer is None or offer.id != call.body.offer:
@@ -43,14 +50,14 @@ async def _accept_upgrade(call: ApiCall[types.AcceptUpgradeRequest]) -> types.Up
 
 
 @routes.post("upgrade/policy", "disk_full")
-async def _set_upgrade_policy(call: ApiCall[types.UpgradePolicyRequest]) -> types.UpgradeStatus:
+async def _set_upgrade_policy(call: ApiCall[UpgradePolicyRequest]) -> UpgradeStatus:
     """Set the upgrade policy. With `automatic`, administrators can run any code in the owner's account."""
     call.node.upgrader.set_policy(call.body.policy)
     return describe_upgrade(call.node)
 
 
 @routes.get("releases")
-async def _list_releases(call: ApiCall[None]) -> tuple[types.ReleaseSummary, ...]:
+async def _list_releases(call: ApiCall[None]) -> tuple[ReleaseSummary, ...]:
     """List the group's valid releases, newest first."""
     return tuple(_describe_release(call.core, one) for one in call.core.releases.list_valid())
 
@@ -64,7 +71,7 @@ async def _list_releases(call: ApiCall[None]) -> tuple[types.ReleaseSummary, ...
     "release_exists",
     *WRITE_ERRORS,
 )
-async def _publish_release(call: ApiCall[types.PublishReleaseRequest]) -> types.PublishReleaseResponse:
+async def _publish_release(call: ApiCall[PublishReleaseRequest]) -> PublishReleaseResponse:
     """Publish local bundles as a release, and accept it for this node unless its policy is `never`."""
     paths = [Path(text) for text in dict.fromkeys(call.body.paths)]
     if not all(path.is_absolute() for path in paths):
@@ -74,12 +81,12 @@ async def _publish_release(call: ApiCall[types.PublishReleaseRequest]) -> types.
         if body.platform == get_local_platform() and call.node.releases.consent.current.policy != "never":
             call.node.upgrader.accept(UpgradeOffer(body.version, body))
     releases = tuple(_describe_release(call.core, one) for one in published)
-    return types.PublishReleaseResponse(releases, copies, describe_upgrade(call.node))
+    return PublishReleaseResponse(releases, copies, describe_upgrade(call.node))
 
 
-def _describe_release(core: Core, release: PublishedRelease) -> types.ReleaseSummary:
+def _describe_release(core: Core, release: PublishedRelease) -> ReleaseSummary:
     body = release.body
-    return types.ReleaseSummary(
+    return ReleaseSummary(
         body.version,
         body.platform,
         core.member_name(release.publisher),
@@ -89,7 +96,7 @@ def _describe_release(core: Core, release: PublishedRelease) -> types.ReleaseSum
     )
 
 
-def describe_upgrade(node: NodeComponents) -> types.UpgradeStatus:
+def describe_upgrade(node: NodeComponents) -> UpgradeStatus:
     """Return the state of this node's upgrade, with a description for its owner."""
     core, upgrader, policy = node.core, node.upgrader, node.releases.consent.current.policy
     phase, offer = upgrader.get_phase()
@@ -98,7 +105,7 @@ def describe_upgrade(node: NodeComponents) -> types.UpgradeStatus:
         text = "No newer release has been published in this group."
         if is_newer(newest, build_version()):
             text = f"The release {newest} has no bundle for {get_local_platform()}. Ask an administrator."
-        return types.UpgradeStatus(build_version(), policy, phase, text)
+        return UpgradeStatus(build_version(), policy, phase, text)
     published = core.releases.find(get_local_platform(), offer.version) if offer.release else None
     release = _describe_release(core, published) if published else None
     offered = f"colla {offer.version} is already installed on this computer."
@@ -124,12 +131,12 @@ def describe_upgrade(node: NodeComponents) -> types.UpgradeStatus:
         sent_mib = (node.volumes.sent_bytes - upgrader.sent_before_bytes) / 2**20
         texts["draining"] += f" It is sending the last writes of its programs: {sent_mib:.1f} MiB so far."
     is_stalled = phase == "downloading" and bool(upgrader.error)
-    return types.UpgradeStatus(
+    return UpgradeStatus(
         build_version(), policy, phase, texts[phase], offer.version, offer.id, release, is_stalled
     )
 
 
-def list_upgrade_warnings(core: Core, status: types.UpgradeStatus) -> list[str]:
+def list_upgrade_warnings(core: Core, status: UpgradeStatus) -> list[str]:
     """Return the warnings of `colla status` about releases and about nodes with incompatible versions."""
     warnings = [describe_incompatibility(core, node) for node in sorted(core.admission.incompatible)]
     if status.phase == "offered" and status.offered_version != status.version:

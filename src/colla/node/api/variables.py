@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from colla.api.types import ServiceChangeResponse
+from colla.api.services import ServiceChangeResponse
 from colla.api.variables import ChangeVariablesRequest, ServiceVariableInfo
 from colla.core.services.requests import ServiceWritten
 from colla.model.service_settings import ServiceSettings, SettingChange

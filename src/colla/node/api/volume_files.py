@@ -5,7 +5,8 @@ from __future__ import annotations
 import os
 from collections.abc import AsyncIterator
 
-from colla.api import types
+from colla.api.common import ApiError
+from colla.api.volumes import DirectoryImportProgress, DirectoryImportRequest
 from colla.capture.protocol import is_valid_path, to_volume_path
 from colla.core.volumes.requests import DescribeVolume
 from colla.model.errors import CollaError
@@ -26,8 +27,8 @@ routes = RouteTable()
     "not_supported",
 )
 async def _import_directory(
-    call: ApiCall[types.DirectoryImportRequest],
-) -> AsyncIterator[types.DirectoryImportProgress]:
+    call: ApiCall[DirectoryImportRequest],
+) -> AsyncIterator[DirectoryImportProgress]:
     """Add the files of a local directory to a running service's volume, and stream the progress.
 
     Disconnecting stops the import, and repeating the request resumes it.
@@ -50,9 +51,7 @@ async def _import_directory(
                 yield progress
     except CollaError as error:
         # The response may have started, so the error has to be one of its lines.
-        yield types.DirectoryImportProgress(
-            "failed", error=types.ApiError(error.code, error.message, error.hint)
-        )
+        yield DirectoryImportProgress("failed", error=ApiError(error.code, error.message, error.hint))
 
 
 def _resolve_target(service: Service, directory: str) -> bytes:

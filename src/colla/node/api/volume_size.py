@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 from typing import Final
 
-from colla.api import types
+from colla.api.volumes import VolumeResizeRequest, VolumeResizeResponse
 from colla.capture.protocol import OVER_LIMIT_ERROR
 from colla.core.services.requests import ResizeVolume
 from colla.core.volumes.requests import DescribeVolume
@@ -58,7 +58,7 @@ def _measure_use(status: VolumeStatus) -> int:
     *("not_found", "not_owner", "no_volume", "bad_volume", "unreachable", *WRITE_ERRORS),
     dashboard="write",
 )
-async def _resize_volume(call: ApiCall[types.VolumeResizeRequest]) -> types.VolumeResizeResponse:
+async def _resize_volume(call: ApiCall[VolumeResizeRequest]) -> VolumeResizeResponse:
     """Set the size limit of a volume without restarting the service. Later deploys keep it."""
     core, service, size_bytes = call.core, call.resolve_service(), call.body.size_bytes
     volume, name = service.specification.volume, core.display_name(service)
@@ -86,12 +86,10 @@ async def _resize_volume(call: ApiCall[types.VolumeResizeRequest]) -> types.Volu
             f"The replica on {core.node_name(status.primary)} has not confirmed the new size. If that "
             f"persists, run `colla restart {name}`."
         )
-    return types.VolumeResizeResponse(name, size_bytes, tuple(warnings))
+    return VolumeResizeResponse(name, size_bytes, tuple(warnings))
 
 
-async def _check_shrink(
-    call: ApiCall[types.VolumeResizeRequest], service: Service, status: VolumeStatus
-) -> None:
+async def _check_shrink(call: ApiCall[VolumeResizeRequest], service: Service, status: VolumeStatus) -> None:
     if not status.primary and not all(one.contents for one in status.replicas):
         text = f"The volume of {service.name} cannot shrink, because some of its nodes are offline."
         raise CollaError("unreachable", text, f"`colla volume inspect {service.name}` shows which.")
@@ -103,7 +101,7 @@ async def _check_shrink(
 
 
 async def _wait_until_enforced(
-    call: ApiCall[types.VolumeResizeRequest], service: Service, status: VolumeStatus
+    call: ApiCall[VolumeResizeRequest], service: Service, status: VolumeStatus
 ) -> bool:
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(CONFIRM_WAIT_S):

@@ -16,7 +16,23 @@ from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
-from colla.api import types
+from colla.api.common import EmptyResponse
+from colla.api.services import RollbackRequest, RollbackResponse, ServiceChangeResponse
+from colla.api.volumes import (
+    BranchInfo,
+    SnapshotCreatedResponse,
+    SnapshotInfo,
+    TrashEntryInfo,
+    VolumeCloneRequest,
+    VolumeExportRequest,
+    VolumeExportResponse,
+    VolumeFailoverRequest,
+    VolumeImportRequest,
+    VolumeReplicaInfo,
+    VolumeRestoreRequest,
+    VolumeRestoreResponse,
+    VolumeStatusResponse,
+)
 from colla.capture.protocol import OVER_LIMIT_ERROR, FileChange
 from colla.core.contract.effects import LocalEvent
 from colla.core.node import Core
@@ -240,7 +256,7 @@ def list_unsent_write_warnings(core: Core) -> list[str]:
 
 
 @routes.get("services/{name}/volume", "not_found", "no_volume", dashboard="read")
-async def _get_volume(call: ApiCall[None]) -> types.VolumeStatusResponse:
+async def _get_volume(call: ApiCall[None]) -> VolumeStatusResponse:
     """Get the status of a volume: its replicas, replication lag, snapshots and branches."""
     core, service = call.core, call.resolve_service()
     volume, volume_status = _require_volume(service), await _fetch_volume_status(call, service)
@@ -256,7 +272,7 @@ async def _get_volume(call: ApiCall[None]) -> types.VolumeStatusResponse:
         core.catalog.previous_specification(service.id, with_volume=True),
         _find_rollback_snapshot(call, service),
     )
-    return types.VolumeStatusResponse(
+    return VolumeStatusResponse(
         service=core.display_name(service),
         consistency=volume_status.consistency,
         paths=volume.paths,
@@ -271,7 +287,7 @@ async def _get_volume(call: ApiCall[None]) -> types.VolumeStatusResponse:
         snapshots_bytes=stored_bytes(snapshots)
         + is_any_retained * max(0, newest.disk_bytes - newest.size_bytes),
         branches=tuple(
-            types.BranchInfo(
+            BranchInfo(
                 name,
                 tuple(map(core.node_name, nodes)),
                 one.made_ms / 1000,
@@ -297,9 +313,9 @@ async def _get_volume(call: ApiCall[None]) -> types.VolumeStatusResponse:
 
 def _describe_volume_replica(
     call: ApiCall[Any], status: VolumeStatus, volume_replica: VolumeReplicaStatus
-) -> types.VolumeReplicaInfo:
+) -> VolumeReplicaInfo:
     contents = volume_replica.contents or VolumeContents()
-    return types.VolumeReplicaInfo(
+    return VolumeReplicaInfo(
         node=call.core.node_name(volume_replica.node),
         role=volume_replica.role,
         online=volume_replica.contents is not None,
@@ -315,22 +331,22 @@ def _describe_volume_replica(
 
 def _describe_snapshot(
     call: ApiCall[Any], snapshot: VolumeSnapshot, number: int, holders: SnapshotHolders
-) -> types.SnapshotInfo:
+) -> SnapshotInfo:
     note = snapshot.metadata
     since = max(0, number - note.position.number)
     nodes = tuple(map(call.core.node_name, holders.get_nodes(note.digest))) if note.digest else None
-    return types.SnapshotInfo(
+    return SnapshotInfo(
         snapshot.name, note.at_s, note.trigger, note.version, snapshot.binding.size_bytes, since, nodes
     )
 
 
 @routes.get("trash", dashboard="read")
-async def _list_trash(call: ApiCall[None]) -> tuple[types.TrashEntryInfo, ...]:
+async def _list_trash(call: ApiCall[None]) -> tuple[TrashEntryInfo, ...]:
     """List the removed services whose volumes are still in the trash. Activating one restores it."""
     core = call.core
     trashed = sorted((one for one in core.catalog.services() if one.trashed_ms), key=core.display_name)
     return tuple(
-        types.TrashEntryInfo(core.display_name(one), core.member_name(one.owner), purge_at_s(one))
+        TrashEntryInfo(core.display_name(one), core.member_name(one.owner), purge_at_s(one))
         for one in trashed
     )
 
@@ -363,13 +379,13 @@ async def snapshot_before_change(
 
 
 @routes.post("services/{name}/snapshots", "busy", *_READ_ERRORS, *WRITE_ERRORS, dashboard="write")
-async def _create_snapshot(call: ApiCall[None]) -> types.SnapshotCreatedResponse:
+async def _create_snapshot(call: ApiCall[None]) -> SnapshotCreatedResponse:
     """Create a snapshot of the volume of a service."""
     service = _resolve_owned_service(call)
     node = _find_most_recent_node(service, await _fetch_volume_status(call, service))
     request = SnapshotRequest(service.id, "snapshot", trigger="manual", version=service.specification.version)
     response = await call.node.snapshot_service.call(node, request)
-    return types.SnapshotCreatedResponse(call.core.display_name(service), response.name)
+    return SnapshotCreatedResponse(call.core.display_name(service), response.name)
 
 
 async def _wait_for_primary(call: ApiCall[Any], service: Service) -> NodeId:
@@ -410,7 +426,7 @@ async def _replace_contents(call: ApiCall[Any], service: Service, source: Volume
 
 
 @routes.post("services/{name}/volume/restore", *_RESTORE_ERRORS, dashboard="write")
-async def _restore_snapshot(call: ApiCall[types.VolumeRestoreRequest]) -> types.VolumeRestoreResponse:
+async def _restore_snapshot(call: ApiCall[VolumeRestoreRequest]) -> VolumeRestoreResponse:
     """Restore a volume from a snapshot or branch. The current contents are preserved."""
     service = _resolve_owned_service(call)
     found = await _find_source(call, service, call.body.snapshot)
@@ -422,7 +438,7 @@ async def _restore_snapshot(call: ApiCall[types.VolumeRestoreRequest]) -> types.
 
 
 @routes.post("services/{name}/volume/import", "bad_archive", "too_large", *_RESTORE_ERRORS)
-async def _import_archive(call: ApiCall[types.VolumeImportRequest]) -> types.VolumeRestoreResponse:
+async def _import_archive(call: ApiCall[VolumeImportRequest]) -> VolumeRestoreResponse:
     """Restore a volume and its secrets from a local tar archive. The current contents are preserved."""
     from colla.node.volumes.snapshots.tar import VolumeArchive
 
@@ -473,7 +489,7 @@ def _make_unconfirmed_error(name: str, cause: CollaError) -> CollaError:
 
 async def _restore_from(
     call: ApiCall[Any], service: Service, source: VolumeSource | TreeStream, new_secrets: Mapping[str, str]
-) -> types.VolumeRestoreResponse:
+) -> VolumeRestoreResponse:
     await _wait_for_primary(call, service)
     current, missing = await _read_secrets(call, service, None)
     changed = {name: value for name, value in new_secrets.items() if current.get(name) != value}
@@ -505,7 +521,7 @@ async def _restore_from(
             f"To undo this, run `colla snapshot restore {name}@{undo}`."
         )
         call.node.node_events.publish(LocalEvent("restore_continued", text, service.id))
-    return types.VolumeRestoreResponse(name, undo, tuple(sorted(changed)), warning)
+    return VolumeRestoreResponse(name, undo, tuple(sorted(changed)), warning)
 
 
 def _find_rollback_snapshot(call: ApiCall[Any], service: Service) -> VolumeSnapshot | None:
@@ -522,7 +538,7 @@ def _find_rollback_snapshot(call: ApiCall[Any], service: Service) -> VolumeSnaps
     )
 
 
-def _refuse_futile_rollback(call: ApiCall[types.RollbackRequest], service: Service, version: int) -> None:
+def _refuse_futile_rollback(call: ApiCall[RollbackRequest], service: Service, version: int) -> None:
     """Raise `CollaError` (`no_version`) if a failed update has already been undone as far as requested."""
     name, with_volume = call.core.display_name(service), call.body.restore_volume
     is_empty = call.core.catalog.rollback_settings(service.id) == ServiceSettings.from_service(service)
@@ -548,7 +564,7 @@ def _refuse_futile_rollback(call: ApiCall[types.RollbackRequest], service: Servi
     *_RESTORE_ERRORS,
     dashboard="write",
 )
-async def _rollback(call: ApiCall[types.RollbackRequest]) -> types.RollbackResponse:
+async def _rollback(call: ApiCall[RollbackRequest]) -> RollbackResponse:
     """Roll a service back to the version before its last update, optionally with its volume."""
     core, with_volume = call.core, call.body.restore_volume
     has_not_started = await is_update_unstarted(call, call.resolve_service())
@@ -588,7 +604,7 @@ async def _rollback(call: ApiCall[types.RollbackRequest]) -> types.RollbackRespo
         await call.submit(UpdateService(service.id, settings, has_not_started, release="skip"))
     changes = tuple(describe_changes(call, service))
     if snapshot is None:
-        return types.RollbackResponse(name, before.version, warning=warning, changes=changes)
+        return RollbackResponse(name, before.version, warning=warning, changes=changes)
     try:
         undo_branch = await _replace_contents(call, service, await _locate_snapshot(call, service, snapshot))
     except CollaError as error:
@@ -596,7 +612,7 @@ async def _rollback(call: ApiCall[types.RollbackRequest]) -> types.RollbackRespo
         raise CollaError(
             error.code, f"The version was rolled back, but the restore did not complete. {error}", hint
         ) from None
-    return types.RollbackResponse(name, before.version, undo_branch, warning, changes)
+    return RollbackResponse(name, before.version, undo_branch, warning, changes)
 
 
 # -- export, clone, removal and failover ---------------------------------------------------------------------
@@ -610,7 +626,7 @@ async def _rollback(call: ApiCall[types.RollbackRequest]) -> types.RollbackRespo
     "canceled",
     *_READ_ERRORS,
 )
-async def _export_volume(call: ApiCall[types.VolumeExportRequest]) -> types.VolumeExportResponse:
+async def _export_volume(call: ApiCall[VolumeExportRequest]) -> VolumeExportResponse:
     """Export a volume and the service's secrets to an unencrypted tar archive on this node."""
     from colla.node.volumes.snapshots.tar import write_archive
 
@@ -623,11 +639,11 @@ async def _export_volume(call: ApiCall[types.VolumeExportRequest]) -> types.Volu
         secrets,
         _require_volume(service).paths,
     )
-    return types.VolumeExportResponse(str(target), files, size_bytes, tuple(secrets), missing)
+    return VolumeExportResponse(str(target), files, size_bytes, tuple(secrets), missing)
 
 
 @routes.post("services/{name}/volume/clone", "name_taken", "bad_name", *_RESTORE_ERRORS, dashboard="write")
-async def _clone_volume(call: ApiCall[types.VolumeCloneRequest]) -> types.ServiceChangeResponse:
+async def _clone_volume(call: ApiCall[VolumeCloneRequest]) -> ServiceChangeResponse:
     """Run a snapshot or branch as a separate, private service without outbound access."""
     core, snapshot_service, service = call.core, call.node.snapshot_service, _resolve_owned_service(call)
     found = await _find_source(call, service, call.body.snapshot)
@@ -660,22 +676,22 @@ async def _clone_volume(call: ApiCall[types.VolumeCloneRequest]) -> types.Servic
     except CollaError:
         await call.submit(RemoveService(clone.id))
         raise
-    return types.ServiceChangeResponse(clone.id.hex(), name, written.copies, created=True)
+    return ServiceChangeResponse(clone.id.hex(), name, written.copies, created=True)
 
 
 @routes.delete("services/{name}/snapshots/{id}", *_READ_ERRORS, *WRITE_ERRORS, dashboard="write")
-async def _remove_snapshot(call: ApiCall[None]) -> types.EmptyResponse:
+async def _remove_snapshot(call: ApiCall[None]) -> EmptyResponse:
     """Delete a snapshot or branch permanently."""
     service = _resolve_owned_service(call)
     for snapshot in call.node.snapshot_service.list_snapshots(service.id):
         if snapshot.name == call.path["id"]:
             await call.node.files.remove(snapshot.binding.path, replace=True)
-            return types.EmptyResponse()
+            return EmptyResponse()
     found = await _find_source(call, service, call.path["id"])
     if branch := _collect_branches(await _fetch_volume_status(call, service)).get(found.name):
         for node in branch[0]:
             await call.node.snapshot_service.call(node, SnapshotRequest(service.id, "drop", found.name))
-    return types.EmptyResponse()
+    return EmptyResponse()
 
 
 @routes.post(
@@ -688,7 +704,7 @@ async def _remove_snapshot(call: ApiCall[None]) -> types.EmptyResponse:
     *WRITE_ERRORS,
     dashboard="write",
 )
-async def _force_failover(call: ApiCall[types.VolumeFailoverRequest]) -> types.ServiceChangeResponse:
+async def _force_failover(call: ApiCall[VolumeFailoverRequest]) -> ServiceChangeResponse:
     """Force a failover to the given node, without waiting for the offline volume replicas."""
     core, service, node = call.core, call.resolve_service(), call.resolve_node(call.body.node)
     _require_volume(service)
@@ -705,4 +721,4 @@ async def _force_failover(call: ApiCall[types.VolumeFailoverRequest]) -> types.S
             "not_found", text, f"Run `colla volume inspect {name}` to see which nodes have its volume."
         )
     written: ServiceWritten = await call.submit(ForceFailover(service.id, node))
-    return types.ServiceChangeResponse(service.id.hex(), name, written.copies)
+    return ServiceChangeResponse(service.id.hex(), name, written.copies)

@@ -26,7 +26,7 @@ from typing import Final
 import msgspec
 import psutil
 
-from colla.api.types import BACKUP_CREDENTIALS, BackupInfo
+from colla.api.backups import BACKUP_CREDENTIALS, BackupInfo
 from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.ids import ServiceId
 from colla.model.text import escape_controls

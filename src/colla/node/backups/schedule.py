@@ -12,7 +12,7 @@ from typing import Annotated, Final
 
 import msgspec
 
-from colla.api.types import BackupInfo
+from colla.api.backups import BackupInfo
 from colla.model.encryption import CONTENT_KEY_BYTES
 from colla.model.ids import NodeId
 from colla.node.volumes.retention import DAY_S, WEEK_S, has_recent_clock_jump, select_retained

@@ -23,7 +23,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from colla.api import types
+from colla.api.backups import BackupInfo, BackupRunResponse, BackupScheduleInfo
 from colla.core.contract.effects import LocalEvent
 from colla.core.contract.events import BackupOutcomeReported, BackupScheduled
 from colla.core.node import Core
@@ -62,7 +62,7 @@ RESTORE_PREFIX: Final = "restore-"
 ATTEMPTS_MAX: Final = 2
 """A backup that its check finds damaged is made again after the repair."""
 
-RunOutcome = types.BackupRunResponse | CollaError
+RunOutcome = BackupRunResponse | CollaError
 
 
 def _is_inside(repository: str, directory: Path) -> bool:
@@ -284,7 +284,7 @@ class BackupService:
 
     # -- runs -----------------------------------------------------------------------------------------------
 
-    async def back_up_now(self, service: Service) -> types.BackupRunResponse:
+    async def back_up_now(self, service: Service) -> BackupRunResponse:
         """Make a backup that holds every write acknowledged so far, after any run that is under way."""
         self._require_owner(service)
         await self.load_plan(service)
@@ -337,7 +337,7 @@ class BackupService:
         hint = "The service's owner can see why with `colla backup ls`."
         self._report(BackupOutcomeReported(service.id, hint if status.problem else ""))
         await self._synchronize(service.id)
-        return outcome or types.BackupRunResponse(
+        return outcome or BackupRunResponse(
             self._core().display_name(service),
             summary.snapshot_id,
             summary.files_new + summary.files_changed + summary.files_unmodified,
@@ -451,7 +451,7 @@ class BackupService:
 
     # -- status ---------------------------------------------------------------------------------------------
 
-    def list_schedules(self) -> list[types.BackupScheduleInfo]:
+    def list_schedules(self) -> list[BackupScheduleInfo]:
         """Describe the member's backups that are enabled or that a transfer stopped, except in the trash."""
         found = [self.describe_schedule(one) for one in self._list_planned_services() if not one.trashed_ms]
         for service in self._core().catalog.services():
@@ -461,15 +461,15 @@ class BackupService:
                     "Its backups have stopped, because it was transferred to you. Run `colla backup enable "
                     f"{name} --to REPOSITORY`, or `colla backup disable {name}` to do without them."
                 )
-                found.append(types.BackupScheduleInfo(name, "", warning=warning))
+                found.append(BackupScheduleInfo(name, "", warning=warning))
         return sorted((one for one in found if one.interval_s or one.warning), key=lambda one: one.service)
 
-    def describe_schedule(self, service: Service) -> types.BackupScheduleInfo:
+    def describe_schedule(self, service: Service) -> BackupScheduleInfo:
         """Describe the backups of a service for which the local member has set a plan."""
         core, now_s, plan = self._core(), time.time(), self._store.plans.get(service.id)
         name, warning = core.display_name(service), self._sharing_errors.get(service.id, "")
         if plan is None or not plan.interval_s:
-            return types.BackupScheduleInfo(name, plan.target.repository if plan else "", warning=warning)
+            return BackupScheduleInfo(name, plan.target.repository if plan else "", warning=warning)
         runs = self._store.list_runs(service.id)
         succeeded_s, node = schedule.find_last_success(runs, now_s)
         running = [one for one, status in runs.items() if status.is_running and core.presence.is_present(one)]
@@ -486,7 +486,7 @@ class BackupService:
         elif problem and not (succeeded_s and problem[1].failed_s):
             # A single failure can wait for the retry, unless there is no backup at all.
             warning = f"Its backup {'failed' if problem[1].failed_s else 'has a problem'}. {error}"
-        return types.BackupScheduleInfo(
+        return BackupScheduleInfo(
             name,
             plan.target.repository,
             plan.interval_s if is_owned else 0.0,
@@ -500,7 +500,7 @@ class BackupService:
             schedule.find_last_verification(runs)[1],
         )
 
-    def add_verification(self, service: ServiceId, backup: types.BackupInfo) -> types.BackupInfo:
+    def add_verification(self, service: ServiceId, backup: BackupInfo) -> BackupInfo:
         """Return a backup in the service's repository with the time at which a run last verified it."""
         sequence, at_s = schedule.find_last_verification(self._store.list_runs(service))
         return backup if backup.is_damaged or backup.sequence > sequence else replace(backup, verified_s=at_s)

@@ -18,7 +18,11 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from colla.api import types
+from colla.api.common import EmptyResponse
+from colla.api.dashboard import DashboardDeployRequest
+from colla.api.members import NodeSummary
+from colla.api.objects import ObjectPutRequest, ObjectPutResponse
+from colla.api.services import DeployRequest, PlacementCheckRequest, ServiceChangeResponse, ServiceInfo
 from colla.model.errors import CollaError
 from colla.model.service import AppOrigin, Service
 from colla.node.api.members import list_nodes
@@ -81,7 +85,7 @@ class AppUpgradeRequest(msgspec.Struct, frozen=True):
     definition: str
 
 
-def deploy_options_from(body: types.DashboardDeployRequest) -> DeployOptions:
+def deploy_options_from(body: DashboardDeployRequest) -> DeployOptions:
     """Convert the web dashboard's deploy form into the options that `colla deploy` would take as flags.
 
     The name is normalized to a valid DNS label, and the form's `values` become environment variables. An
@@ -102,17 +106,17 @@ class LocalDeployApi:
     def __init__(self, node: NodeComponents) -> None:
         self._context = ApiContext(node)
 
-    async def list_nodes(self) -> tuple[types.NodeSummary, ...]:
+    async def list_nodes(self) -> tuple[NodeSummary, ...]:
         return list_nodes(self._context.node)
 
-    async def check_placement(self, request: types.PlacementCheckRequest) -> None:
+    async def check_placement(self, request: PlacementCheckRequest) -> None:
         await check_placement(self._context, request)
 
-    async def put_object(self, path: Path) -> types.ObjectPutResponse:
-        request = types.ObjectPutRequest(str(await asyncio.to_thread(path.absolute)))
+    async def put_object(self, path: Path) -> ObjectPutResponse:
+        request = ObjectPutRequest(str(await asyncio.to_thread(path.absolute)))
         return await put_object(self._context, request)
 
-    async def deploy(self, request: types.DeployRequest) -> types.ServiceChangeResponse:
+    async def deploy(self, request: DeployRequest) -> ServiceChangeResponse:
         return await deploy_service(self._context, request)
 
 
@@ -121,7 +125,7 @@ async def deploy_from_dashboard(
     project: DeployPlan | ComposeProject,
     secrets: Mapping[str, str],
     report: Callable[[str], None] = lambda text: None,
-) -> tuple[types.ServiceChangeResponse, tuple[str, ...]]:
+) -> tuple[ServiceChangeResponse, tuple[str, ...]]:
     """Deploy a project, and return the response and its warnings and notes. Raises like `deploy_project`."""
     remarks: list[str] = []
     published = await deploy_project(
@@ -182,9 +186,9 @@ class AppInstaller:
                     )
                 async with self._adding_catalog:
                     await asyncio.to_thread(self._app_catalog.add, source)
-                return types.EmptyResponse()
+                return EmptyResponse()
             case "POST", ["apps", name]:
-                body = msgspec.json.decode(raw_body, type=types.DashboardDeployRequest)
+                body = msgspec.json.decode(raw_body, type=DashboardDeployRequest)
                 options = deploy_options_from(body)
                 return await self._install_app(await self._find_app(name), options, replacing=body.replace)
             case "POST", ["upgrades", name, "check"]:
@@ -217,7 +221,7 @@ class AppInstaller:
         # The secrets of a starter app are internal keys, which nobody needs to see.
         return self._describe_result(written, {}, (app.usage,))
 
-    async def _find_installed(self, name: str) -> tuple[types.ServiceInfo, AppOrigin]:
+    async def _find_installed(self, name: str) -> tuple[ServiceInfo, AppOrigin]:
         call = ApiContext(self._node)
         wanted = call.require_service(name).id.hex()
         service = next((one for one in await list_services(call) if one.id == wanted), None)
@@ -323,7 +327,7 @@ class AppInstaller:
         return recall_compose_inputs(compose_context, existing, self._read_secrets(existing))
 
     def _describe_result(
-        self, written: types.ServiceChangeResponse, generated: dict[str, str], notes: tuple[str, ...]
+        self, written: ServiceChangeResponse, generated: dict[str, str], notes: tuple[str, ...]
     ) -> AppInstallResult:
         version = ApiContext(self._node).require_service(written.name).specification.version
         notes = tuple(filter(None, (*notes, written.warning)))

@@ -13,10 +13,14 @@ from typing import Any, cast
 
 from msgspec.structs import replace
 
-from colla.api import types
 from colla.api.dashboard import RollbackPreview
 from colla.api.jobs import JobListResponse
+from colla.api.members import GroupStatusResponse
+from colla.api.messaging import EventsQuery
+from colla.api.services import ServiceInfo, WhyQuery, WhyResponse
+from colla.api.volumes import VolumeStatusResponse
 from colla.model.errors import CollaError
+from colla.model.service import Specification
 from colla.node.api.routes import ApiCall, ApiRoute
 
 
@@ -40,10 +44,10 @@ def restrict_route(route: ApiRoute[Any, Any]) -> ApiRoute[Any, Any]:
 def _check_query(query: object) -> None:
     match query:
         # A subscriber would be stored, and other topics carry the data of applications.
-        case types.EventsQuery() if query.subscriber or query.topics != "group":
+        case EventsQuery() if query.subscriber or query.topics != "group":
             raise make_read_only_error()
         # The advice is based on a request to the service in the name of the node's owner.
-        case types.WhyQuery(advice=True):
+        case WhyQuery(advice=True):
             raise make_read_only_error()
         case _:
             pass
@@ -51,13 +55,13 @@ def _check_query(query: object) -> None:
 
 def _redact(response: object) -> object:
     match response:
-        case types.GroupStatusResponse():
-            return types.GroupStatusResponse(
+        case GroupStatusResponse():
+            return GroupStatusResponse(
                 replace(response.node, addresses=(), connect_back=None, pid=0),
                 response.nodes,
                 tuple(map(_redact_service, response.services)),
             )
-        case types.WhyResponse():
+        case WhyResponse():
             # Failures quote the service's logs, and warnings name files in its volume.
             return replace(response, failures=(), volume_warnings=())
         case JobListResponse():
@@ -70,16 +74,16 @@ def _redact(response: object) -> object:
                 for one in response.changes
             )
             return replace(response, changes=tuple(changes))
-        case types.VolumeStatusResponse():
+        case VolumeStatusResponse():
             return replace(response, capture_mode="", capture_reason="", advice=())
         case _:
             return response
 
 
-def _redact_service(service: types.ServiceInfo) -> types.ServiceInfo:
+def _redact_service(service: ServiceInfo) -> ServiceInfo:
     """Leave out the variables and commands, in which people put passwords although they should not."""
     full = service.specification
-    kept = types.Specification(
+    kept = Specification(
         full.name, full.environment, public=full.public, domains=full.domains, volume=full.volume
     )
     return replace(service, specification=kept, can_modify=False, release_notice="")

@@ -29,8 +29,7 @@ from urllib.parse import unquote
 import msgspec
 from aiohttp import web
 
-from colla.api import types
-from colla.api.dashboard import DashboardFileRequest, DashboardSession
+from colla.api.dashboard import DashboardDeployRequest, DashboardFileRequest, DashboardSession
 from colla.model.errors import CollaError
 from colla.node.api.routes import ApiRoute, NodeComponents, respond_or_report_error, serve_route
 from colla.tasks import spawn_awaited
@@ -204,7 +203,7 @@ class DashboardServer:
         return self._uploads
 
     async def _deploy_upload(self, request: web.BaseRequest, upload_id: str) -> web.StreamResponse:
-        body = msgspec.json.decode(await request.read(), type=types.DashboardDeployRequest)
+        body = msgspec.json.decode(await request.read(), type=DashboardDeployRequest)
         return _json_response(await self._get_upload_manager().deploy(upload_id, body))
 
     async def _serve_app_catalog(self, request: web.BaseRequest, parts: list[str]) -> web.StreamResponse:

@@ -22,8 +22,10 @@ from typing import Final
 
 import msgspec
 
-from colla.api import types
-from colla.api.dashboard import DashboardFileRequest
+from colla.api.common import EmptyResponse
+from colla.api.dashboard import DashboardDeployRequest, DashboardFileRequest
+from colla.api.objects import ObjectPutRequest, ObjectPutResponse
+from colla.api.services import ServiceChangeResponse, ServiceInfo
 from colla.model.errors import CollaError
 from colla.node.api.objects import put_object
 from colla.node.api.routes import ApiContext, NodeComponents
@@ -90,7 +92,7 @@ class UploadManager:
 
     async def receive_file(
         self, upload_id: str, parts: list[str], chunks: AsyncIterator[bytes]
-    ) -> types.EmptyResponse:
+    ) -> EmptyResponse:
         """Save one file from the browser in the temporary directory of an upload, until `deploy` is called.
 
         The first file with a new `upload_id` starts the upload, and also deletes uploads that were abandoned.
@@ -131,11 +133,11 @@ class UploadManager:
                     await asyncio.to_thread(file.write, chunk)
             await asyncio.to_thread(_restore_executable_bit, path)
         upload.incomplete.discard(path)
-        return types.EmptyResponse()
+        return EmptyResponse()
 
     async def deploy(
-        self, upload_id: str, body: types.DashboardDeployRequest
-    ) -> types.ServiceChangeResponse | AppInstallResult:
+        self, upload_id: str, body: DashboardDeployRequest
+    ) -> ServiceChangeResponse | AppInstallResult:
         """Deploy the files received for `upload_id` as a service, then delete them even if that failed.
 
         Args:
@@ -152,7 +154,7 @@ class UploadManager:
         async with self._take_upload(upload_id) as directory:
             return await self._deploy_with_grants(directory, body)
 
-    async def store_file(self, upload_id: str, body: DashboardFileRequest) -> types.ObjectPutResponse:
+    async def store_file(self, upload_id: str, body: DashboardFileRequest) -> ObjectPutResponse:
         """Store the one file or directory received for `upload_id` as a file of the group.
 
         Raises:
@@ -162,7 +164,7 @@ class UploadManager:
             entries = await asyncio.to_thread(lambda: list(directory.iterdir()))
             if len(entries) != 1 or not body.name:
                 raise CollaError("bad_request", "Upload one file or directory, and give it a name.")
-            request = types.ObjectPutRequest(str(entries[0].absolute()), body.name, body.encrypted)
+            request = ObjectPutRequest(str(entries[0].absolute()), body.name, body.encrypted)
             return await put_object(ApiContext(self._node), request)
 
     @contextlib.asynccontextmanager
@@ -180,11 +182,11 @@ class UploadManager:
             await asyncio.to_thread(shutil.rmtree, upload.directory, ignore_errors=True)
 
     async def _deploy_with_grants(
-        self, directory: Path, body: types.DashboardDeployRequest
-    ) -> types.ServiceChangeResponse | AppInstallResult:
+        self, directory: Path, body: DashboardDeployRequest
+    ) -> ServiceChangeResponse | AppInstallResult:
         """Deploy with the user's grants and with the privileges that the service already has."""
 
-        async def find_service(name: str) -> types.ServiceInfo | None:
+        async def find_service(name: str) -> ServiceInfo | None:
             services = await list_services(ApiContext(self._node))
             return next((one for one in services if one.name == name), None)
 
@@ -238,9 +240,7 @@ class UploadManager:
         if shutil.disk_usage(self._node.directory).free < FREE_BYTES_MIN:
             raise CollaError("disk_full", "This node's disk is almost full.", "Free some disk space.")
 
-    async def _deploy(
-        self, directory: Path, body: types.DashboardDeployRequest
-    ) -> types.ServiceChangeResponse:
+    async def _deploy(self, directory: Path, body: DashboardDeployRequest) -> ServiceChangeResponse:
         core = self._node.core
         deployed = {one.name: one for one in core.catalog.services() if one.has_short_name}
         plan = await asyncio.to_thread(

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Protocol
 
 import msgspec
 
-from colla.api.types import DoctorCheck
+from colla.api.local_node import DoctorCheck
 from colla.core.contract.roles import Permission
 from colla.core.domains.registry import GatewayState
 from colla.core.domains.renewal import DAY_S

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping, Sequence
 
-from colla.api.types import DoctorCheck
+from colla.api.local_node import DoctorCheck
 from colla.core.domains.registry import GatewayState
 from colla.core.node import Core
 from colla.model.domains import DNS_PROVIDER, GroupDomain

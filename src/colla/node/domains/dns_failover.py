@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Protocol
 
-from colla.api.types import DoctorCheck
+from colla.api.local_node import DoctorCheck
 from colla.core.contract.effects import LocalEvent
 from colla.core.domains.address_records import ProviderSchedule, choose_addresses, list_writers
 from colla.core.domains.registry import GatewayState

@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from colla.api.types import DoctorCheck
+from colla.api.local_node import DoctorCheck
 from colla.core.contract.effects import LocalEvent
 from colla.core.node import Core
 from colla.gateway.interface import BACKLOG

@@ -16,7 +16,7 @@ from ipaddress import ip_address, ip_network
 from zeroconf import Error as ZeroconfError
 from zeroconf.asyncio import AsyncServiceInfo, AsyncZeroconf
 
-from colla.api.types import AccessLink
+from colla.api.tokens import AccessLink
 from colla.core.contract.effects import LocalEvent
 from colla.gateway.lan import LOCAL_NAME, LanGateway, format_origin
 from colla.gateway.sign_in_pages import TOKEN_PATH

@@ -17,7 +17,7 @@ from functools import lru_cache, partial
 import msgspec
 from blake3 import blake3
 
-from colla.api.types import AccessLink
+from colla.api.tokens import AccessLink
 from colla.core.members.access_tokens import (
     PROOF_CACHE_SIZE,
     AccessToken,

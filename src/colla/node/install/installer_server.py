@@ -19,7 +19,7 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from colla.api.types import InstallCommandInfo, InstallerInfo, InstallersResponse
+from colla.api.invites import InstallCommandInfo, InstallerInfo, InstallersResponse
 from colla.core.members.administrators import is_recovery_token
 from colla.core.members.join_tokens import decode_join_token, join_token_state
 from colla.core.node import Core

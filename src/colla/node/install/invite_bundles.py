@@ -15,7 +15,7 @@ import logging
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from colla.api.types import InstallerInfo
+from colla.api.invites import InstallerInfo
 from colla.core.members.releases import ReleaseBody
 from colla.core.node import Core
 from colla.host.bundle import find_bundles, get_local_platform, read_installer

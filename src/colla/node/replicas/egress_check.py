@@ -10,7 +10,7 @@ import socket
 import subprocess
 from typing import Final
 
-from colla.api.types import DoctorCheck
+from colla.api.local_node import DoctorCheck
 from colla.host import bubblewrap
 from colla.model.contribution import Contribution
 from colla.model.text import escape_controls

@@ -15,7 +15,7 @@ from typing import Final
 
 import msgspec
 
-from colla.api.types import ServiceLogLine
+from colla.api.services import ServiceLogLine
 from colla.environments.protocol import ReplicaLogLine
 from colla.files.atomic_file import write_atomically
 from colla.model.errors import DECODE_ERRORS, CollaError

@@ -21,7 +21,7 @@ from typing import Final, Literal
 
 import msgspec
 
-from colla.api.types import ReplicaStatsInfo, ServiceExecOutput, ServiceLogLine
+from colla.api.services import ReplicaStatsInfo, ServiceExecOutput, ServiceLogLine
 from colla.core.members.join_tokens import RELAY_PREFIX
 from colla.core.messaging.group_events import AuditExec
 from colla.core.node import Core

@@ -27,7 +27,7 @@ from weakref import WeakValueDictionary
 import msgspec
 from aiohttp import web
 
-from colla.api.types import NodeEventInfo
+from colla.api.local_node import NodeEventInfo
 from colla.core.messaging.group_events import EventPublished, PublishEvent
 from colla.core.node import Core
 from colla.core.objects.names import NO_OBJECT, SERVICES_DIRECTORY, SNAPSHOTS_DIRECTORY

@@ -17,7 +17,7 @@ from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Final
 
-from colla.api.types import DirectoryImportProgress, OmittedFiles
+from colla.api.volumes import DirectoryImportProgress, OmittedFiles
 from colla.capture import file_import
 from colla.capture.attribute_files import HOST_LABELS
 from colla.capture.file_import import ADDED, COMPARE, REPLACED, SAME, SETTLE, WRITE

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
-from colla.api.types import DoctorCheck
+from colla.api.local_node import DoctorCheck
 from colla.model.errors import CollaError
 from colla.node.volumes.volume_replica import VolumeReplica
 

@@ -18,7 +18,8 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from colla.api.types import AppVariable, NodeSummary
+from colla.api.dashboard import AppVariable
+from colla.api.members import NodeSummary
 from colla.model.contribution import UNTRUSTED_PROCESSES_MAX
 from colla.model.errors import CollaError
 from colla.model.ids import check_name

@@ -25,7 +25,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Final
 
-from colla.api.types import AppVariable
+from colla.api.dashboard import AppVariable
 from colla.model.service import SECRET_PLACEHOLDER, is_secret_name, secret_placeholder
 from colla.model.service_settings import ENV_PREFIX
 from colla.project.compose.context import ComposeContext, ComposeValueError, YamlMapping, as_pairs

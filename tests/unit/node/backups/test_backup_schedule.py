@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from colla.api.types import BackupInfo
+from colla.api.backups import BackupInfo
 from colla.model.ids import NodeId
 from colla.node.backups import schedule
 from colla.node.backups.schedule import BackupPlan, BackupRunStatus, BackupTarget, RunStatuses

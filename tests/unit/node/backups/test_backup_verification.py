@@ -17,7 +17,7 @@ from unittest.mock import AsyncMock, MagicMock, Mock
 import pytest
 from restic_repositories import KEY, create_fast_repository, install_dated_restic, list_packs, run_restic
 
-from colla.api import types
+from colla.api.backups import BackupInfo, BackupListRequest, BackupRepository
 from colla.capture.file_tree import FileTree, make_stamp
 from colla.capture.protocol import FILE, FileChange, FileEntry, PageWrite, VolumeInventory
 from colla.model.errors import CollaError
@@ -72,9 +72,9 @@ class BackupNode:
         self.backups._store.plans[service.id] = BackupPlan(self.target, 86400, 1, NodeId(b"desk"), bytes(32))
         return service
 
-    async def list_backups(self) -> list[types.BackupInfo]:
-        source = types.BackupRepository(self.target.repository, KEY, self.target.credentials)
-        return list((await api._find_backups(Mock(node=self), types.BackupListRequest("wiki", source)))[1])
+    async def list_backups(self) -> list[BackupInfo]:
+        source = BackupRepository(self.target.repository, KEY, self.target.credentials)
+        return list((await api._find_backups(Mock(node=self), BackupListRequest("wiki", source)))[1])
 
     def restore(self, backup: str) -> dict[str, bytes] | None:
         """Return the volume's files as plain restic restores them, or None if it fails."""
@@ -258,6 +258,6 @@ async def test_expired_backups_are_removed(node: BackupNode, monkeypatch: pytest
 
 
 def test_a_restore_passes_over_a_damaged_backup_with_a_warning() -> None:
-    damaged, intact = types.BackupInfo("b", "wiki", "", 2, 2, True), types.BackupInfo("a", "wiki", "", 1, 1)
+    damaged, intact = BackupInfo("b", "wiki", "", 2, 2, True), BackupInfo("a", "wiki", "", 1, 1)
     chosen, (warning,) = api._select_backup([damaged, intact], "")
     assert chosen == intact and "is damaged" in warning

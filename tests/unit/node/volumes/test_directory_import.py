@@ -11,7 +11,7 @@ import pytest
 from volume_replicas import SERVICE, VolumeHost, real_capture, three_hosts
 from waiting import eventually
 
-from colla.api.types import DirectoryImportProgress
+from colla.api.volumes import DirectoryImportProgress
 from colla.capture.file_import import TEMPORARY_NAME
 from colla.model.errors import CollaError
 from colla.node.volumes.directory_import import DirectoryImport

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import msgspec
 
-from colla.api.types import UpgradePolicy
+from colla.api.upgrades import UpgradePolicy
 from colla.core.members.releases import VERSIONS_KEPT, ReleaseBody
 from colla.model.errors import DECODE_ERRORS
 from colla.node.storage.durable_files import replace_file

@@ -24,7 +24,7 @@ from typing import NamedTuple, Protocol
 
 from msgspec.structs import replace
 
-from colla.api.types import UpgradePhase, UpgradePolicy
+from colla.api.upgrades import UpgradePhase, UpgradePolicy
 from colla.core.contract.effects import LocalEvent
 from colla.core.members.releases import ReleaseBody
 from colla.core.node import Core, SetContribution

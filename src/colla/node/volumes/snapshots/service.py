@@ -20,7 +20,8 @@ from typing import Final
 
 import msgspec
 
-from colla.api.types import TRASH_RETENTION_DAYS, ApiError
+from colla.api.common import ApiError
+from colla.api.volumes import TRASH_RETENTION_DAYS
 from colla.capture.protocol import FileChange
 from colla.core.contract.effects import LocalEvent
 from colla.core.contract.events import CoreEvent, ObjectStored

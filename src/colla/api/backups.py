@@ -1,0 +1,148 @@
+"""The types of the local API for backups to restic repositories."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta
+
+BACKUP_CREDENTIALS = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN", "AWS_DEFAULT_REGION")
+BACKUP_INTERVAL_S_MIN, BACKUP_INTERVAL_S_MAX = 60.0, 365 * 86400.0
+
+
+_Credential = Annotated[str, Meta(max_length=4096)]
+
+
+class BackupRepository(msgspec.Struct, frozen=True):
+    """A restic repository outside the group.
+
+    Attributes:
+        address: An absolute path, `sftp:USER@HOST:/PATH` or `s3:https://HOST/BUCKET`.
+        recovery_key: Its password. When backups are enabled, empty means the previous key or a new one.
+        credentials: For S3, the values of `AWS_ACCESS_KEY_ID` and the other `AWS_` variables, by name.
+    """
+
+    address: str
+    recovery_key: _Credential = ""
+    credentials: dict[str, _Credential] = {}
+
+    def __repr__(self) -> str:
+        return f"BackupRepository({self.address})"
+
+
+class BackupEnableRequest(msgspec.Struct, frozen=True):
+    """A request to back up a service to `repository` every `interval_s` seconds."""
+
+    repository: BackupRepository
+    interval_s: Annotated[float, Meta(ge=BACKUP_INTERVAL_S_MIN, le=BACKUP_INTERVAL_S_MAX)] = 86400.0
+
+
+class BackupScheduleInfo(msgspec.Struct, frozen=True):
+    """The state of a service's scheduled backups. A time of 0 means never.
+
+    Attributes:
+        interval_s: The time between backups, or 0 if they are disabled or a transfer has stopped them.
+        last_backup_s: When the latest successful backup started.
+        last_node: The node that made it.
+        due_s: When the next backup is or was due.
+        last_check_s: When a sample of the repository's data was last read back, which happens weekly.
+        running_on: The node that is making a backup now, if any.
+        error: What went wrong in the latest run, if anything.
+        warning: What needs the owner's attention, such as two missed runs.
+        last_verified_s: When a check last found all parts of the latest backup in the repository.
+    """
+
+    service: str
+    repository: str
+    interval_s: float = 0.0
+    last_backup_s: float = 0.0
+    last_node: str = ""
+    due_s: float = 0.0
+    last_check_s: float = 0.0
+    running_on: str = ""
+    error: str = ""
+    warning: str = ""
+    last_verified_s: float = 0.0
+
+
+class BackupEnableResponse(msgspec.Struct, frozen=True):
+    """The new schedule, and the key without which the repository cannot be read."""
+
+    schedule: BackupScheduleInfo
+    recovery_key: str
+
+    def __repr__(self) -> str:
+        return f"BackupEnableResponse({self.schedule})"
+
+
+class BackupRunResponse(msgspec.Struct, frozen=True):
+    """A completed backup.
+
+    Attributes:
+        id: The ID of restic's snapshot.
+        files_read: How many of its `files` were new or changed.
+        added_bytes: The size of the new data, before compression.
+        warning: What the backup lacks, what damage the repository had, or why it could not be pruned.
+    """
+
+    service: str
+    id: str
+    files: int
+    files_read: int
+    added_bytes: int
+    warning: str = ""
+
+
+class BackupListRequest(msgspec.Struct, frozen=True):
+    """A selection of backups.
+
+    Attributes:
+        service: The name of the service. With a `repository`, empty selects all services.
+        repository: Where to look. Defaults to the repository of the service's schedule.
+    """
+
+    service: str = ""
+    repository: BackupRepository | None = None
+
+
+class BackupInfo(msgspec.Struct, frozen=True):
+    """A backup in a repository.
+
+    Attributes:
+        id: The ID that restic's snapshot had when it was made.
+        service: The name that the service had then.
+        sequence: Its place in the order of the repository's backups, which does not depend on any clock.
+        is_damaged: Whether a check found that the repository has lost a part of it.
+        verified_s: When a check last found all of its parts, or 0 if this node does not know of one.
+    """
+
+    id: str
+    service: str
+    service_id: str
+    at_s: float
+    sequence: int = 0
+    is_damaged: bool = False
+    verified_s: float = 0.0
+
+
+class BackupRestoreRequest(msgspec.Struct, frozen=True):
+    """A request to create a service from a backup.
+
+    Attributes:
+        id: The start of the backup's ID. Defaults to the newest backup in `source` that is not damaged.
+        name: The new service's name. Defaults to the name in the backup.
+    """
+
+    source: BackupListRequest
+    id: str = ""
+    name: str = ""
+
+
+class BackupRestoreResponse(msgspec.Struct, frozen=True):
+    """A service that was created from `backup`. `warnings` says what differs from what one may expect."""
+
+    service: str
+    backup: BackupInfo
+    durable_nodes: int
+    warnings: tuple[str, ...] = ()

@@ -1,0 +1,48 @@
+"""The constants and responses that all calls of the local API share."""
+
+from __future__ import annotations
+
+import msgspec
+
+API_VERSION = "v1"
+
+
+SOCKET_NAME = "api.sock"
+
+
+TOKEN_FILE_NAME = "api.token"
+
+
+TOKEN_HEADER = "X-Colla-Token"
+
+
+OPERATION_HEADER = "X-Colla-Operation"
+"""A random ID that a client gives to a request, so that it can cancel the request."""
+
+
+class ApiError(msgspec.Struct, frozen=True):
+    """The body of an error response.
+
+    Attributes:
+        code: A stable identifier for programs, such as `not_found`.
+        message: What failed, for people to read.
+        hint: What to do about it. May be empty.
+    """
+
+    code: str
+    message: str
+    hint: str = ""
+
+
+class EmptyResponse(msgspec.Struct, frozen=True):
+    """The response to a successful request that returns no data."""
+
+
+class OperationCancelResponse(msgspec.Struct, frozen=True):
+    """The outcome of canceling a request.
+
+    Attributes:
+        canceled: True if the request will change nothing, and False if it has already begun its change.
+    """
+
+    canceled: bool

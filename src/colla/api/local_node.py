@@ -1,0 +1,221 @@
+"""The types of the local API for the local node: its contribution, links, events and checks."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+import msgspec
+
+from colla.model.contribution import Contribution
+
+
+class NodeResources(msgspec.Struct, frozen=True):
+    """The total hardware resources of the local machine. Its owner may contribute a part of them."""
+
+    cpus: int = 0
+    memory_bytes: int = 0
+    disk_free_bytes: int = 0
+
+
+class ConnectBackInfo(msgspec.Struct, frozen=True):
+    """Instructions for a joining node that could not reach any node of the group.
+
+    Attributes:
+        reason: Why no connection was made.
+        code: The connect-back code: a `colla node connect` command with this node's ID and addresses. The
+            inviter runs it, so that both sides dial at once (NAT hole punching).
+    """
+
+    reason: str
+    code: str
+
+
+class LocalVolumeInfo(msgspec.Struct, frozen=True):
+    """What the local node stores of one service's volume, and what it is doing with it.
+
+    Attributes:
+        state: `running` or `stopping` if the service's program is on this node. After it has stopped,
+            `sending` while its last writes are on their way to other nodes, and `unsent` if they are not.
+            Otherwise `stored`.
+    """
+
+    service: str
+    disk_bytes: int
+    is_primary: bool
+    state: Literal["running", "stopping", "sending", "unsent", "stored"]
+
+
+class LocalNodeInfo(msgspec.Struct, frozen=True):
+    """The identity, configuration and current load of the local node.
+
+    Attributes:
+        node: This node's ID.
+        group: The group's ID.
+        election: The algorithm that elects each service's master (the node that schedules its replicas):
+            `hashing` or `contention`.
+        member: The ID of the member (person) who owns this node. Empty until the node has joined.
+        joined: Whether the group has admitted this node.
+        join_error: Why joining failed, or why the node no longer belongs to the group. Empty otherwise.
+        version: The version of colla that the node runs.
+        port: The UDP port for connections between nodes.
+        gateway: The loopback `HOST:PORT` of the HTTP gateway through which the owner opens services.
+        addresses: Where other nodes can dial this one, as `HOST:PORT` or `relay:URL`.
+        contribution: The resources that the owner offers to the group.
+        environments: The kinds of execution environment (runtime) that are available, such as `container`.
+        replicas: The number of replicas on this node.
+        objects: The number of objects (stored files or directory trees) on this node, including partial ones.
+        resident_bytes: The resident memory of the node's process.
+        join_retrying: Whether the node is still trying to join.
+        resources: The machine's total hardware resources.
+        connect_back: Why this joining node cannot reach the group, and a code that lets the inviter dial it
+            instead. None in all other cases.
+        forwarded_bytes: How much the node has forwarded between other nodes since it started.
+        replicated_bytes: How much volume data the node has sent to other nodes since it started.
+    """
+
+    node: str
+    name: str
+    group: str
+    group_name: str
+    election: str
+    member: str
+    member_name: str
+    joined: bool
+    join_error: str
+    version: str
+    pid: int
+    port: int
+    gateway: str
+    addresses: tuple[str, ...]
+    contribution: Contribution
+    environments: tuple[str, ...]
+    replicas: int
+    objects: int
+    object_bytes: int
+    resident_bytes: int
+    uptime_s: float
+    join_retrying: bool = False
+    resources: NodeResources = NodeResources()
+    connect_back: ConnectBackInfo | None = None
+    forwarded_bytes: int = 0
+    replicated_bytes: int = 0
+    volumes: tuple[LocalVolumeInfo, ...] = ()
+
+
+class ContributeRequest(msgspec.Struct, frozen=True):
+    """A request to replace this node's whole contribution (the resources that it offers to the group)."""
+
+    contribution: Contribution
+
+
+class ContributeResponse(msgspec.Struct, frozen=True):
+    """The result of changing the resources that this node offers to the group.
+
+    Attributes:
+        contribution: The offer that is now in effect.
+        replicas_left: The number of replicas that must still move or stop to comply with it.
+    """
+
+    contribution: Contribution
+    replicas_left: int
+
+
+class ConnectRequest(msgspec.Struct, frozen=True):
+    """A request to dial `address` (`host:port`), where a node of the group may be listening."""
+
+    address: str
+
+
+class ConnectBackRequest(msgspec.Struct, frozen=True):
+    """A request to dial a joining node that cannot reach this one, for NAT hole punching.
+
+    Attributes:
+        code: The text with that node's ID and addresses that its `colla join` printed.
+    """
+
+    code: str
+
+
+class ConnectBackResponse(msgspec.Struct, frozen=True):
+    """The name of the node that joined the group after it was dialed back."""
+
+    node: str
+
+
+class LeaveRequest(msgspec.Struct, frozen=True):
+    """A request for this node to leave the group permanently.
+
+    Attributes:
+        skip_drain: Leave at once, without waiting for the replicas to move to other nodes.
+        force: Leave even if the group loses its last administrator or the last copy of some data, and do not
+            wait for the last writes of programs.
+        archive_directory: After the node stops, move its group directory out of this machine's list of
+            groups.
+    """
+
+    skip_drain: bool = False
+    force: bool = False
+    archive_directory: bool = False
+
+
+class ShutdownRequest(msgspec.Struct, frozen=True):
+    """A request to stop the node.
+
+    Attributes:
+        keep_replicas: Leave its replicas running.
+        force: Stop within seconds, even if the last writes of its programs have not been sent by then.
+    """
+
+    keep_replicas: bool = False
+    force: bool = False
+
+
+class AbsenceQuery(msgspec.Struct, frozen=True):
+    """A query for the effects of stopping the local node, or of pausing it if `stays_online` is true."""
+
+    stays_online: bool = False
+
+
+class NodeEventsQuery(msgspec.Struct, frozen=True):
+    """A query for this node's log of notifications, such as peers going offline or a full disk.
+
+    Attributes:
+        follow: Keep the response open and stream new entries too.
+        after_s: Return only entries after this Unix time.
+    """
+
+    follow: bool = True
+    after_s: float = 0.0
+
+
+class NodeEventInfo(msgspec.Struct, frozen=True):
+    """An entry in the local node's event log.
+
+    Attributes:
+        kind: A stable identifier for programs, such as `disk_full`.
+        text: The description for people.
+        service: The ID of the service that the event concerns, or empty.
+        node: The name or ID of the node that the event concerns, or empty.
+    """
+
+    at_s: float
+    kind: str
+    text: str
+    service: str = ""
+    node: str = ""
+
+
+class DoctorCheck(msgspec.Struct, frozen=True):
+    """The result of one diagnostic check of `colla doctor`.
+
+    Attributes:
+        status: `ok`, `warning` or `problem`. A check of a domain can also be `waiting`.
+        subject: What was checked.
+        text: What the check found.
+        hint: How to fix it. May be empty.
+    """
+
+    status: str
+    subject: str
+    text: str
+    hint: str = ""

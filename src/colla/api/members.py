@@ -1,0 +1,177 @@
+"""The types of the local API for the group's members and nodes, and the ownership of services."""
+
+from __future__ import annotations
+
+import msgspec
+
+from colla.api.local_node import LocalNodeInfo
+from colla.api.services import FaultToleranceInfo, ServiceInfo
+from colla.api.upgrades import UpgradeStatus
+
+
+class MemberSummary(msgspec.Struct, frozen=True):
+    """A member (person) of the group.
+
+    Attributes:
+        role: `administrator`, `member` or `guest`.
+        nodes: The names of the member's nodes.
+        online: Whether any of those nodes is online.
+        me: Whether this member owns the local node.
+    """
+
+    id: str
+    name: str
+    role: str
+    nodes: tuple[str, ...]
+    online: bool
+    me: bool = False
+
+
+class NodeSummary(msgspec.Struct, frozen=True):
+    """A node of the group, as the local node sees it.
+
+    Attributes:
+        node: The node's ID.
+        member: The member who owns the node.
+        status: `online`, `suspected` (possibly failed), `offline`, or `left` (shut down cleanly).
+        me: Whether this is the local node.
+        since_s: When that status began (Unix time), or 0 if it is unknown.
+        agents: The roles that the node performs: any of `user`, `repository` (stores objects), `group`
+            (admits members), `dispatcher` (schedules replicas) and `executor` (runs them).
+        environments: The kinds of runtime that it offers, such as `container`.
+        draining: Whether it is moving its replicas to other nodes.
+        paused: Whether its owner has suspended its contribution.
+        cpus: The CPUs that the node contributes. `memory_bytes` and `disk_bytes` are contributed amounts too.
+        path: How the local node is connected to it: `direct`, `relayed`, `forwarded`, or empty without a
+            connection.
+        rtt_ms: The round-trip time from the local node, or 0 without a connection.
+        version: The version of colla that it runs.
+        forwarder: The name of the node on which a `forwarded` path depends.
+        platform: Its operating system and processor, such as `linux-aarch64`, or empty if it is unknown.
+        python: The version of its Python, such as `3.11`, or empty if it is unknown.
+        https: Whether its owner lets it be a gateway for the group's domains.
+        incompatibility: Why its version cannot work with that of the local node, or empty.
+        allows_exec: Whether its owner allows commands and terminals in its replicas.
+    """
+
+    node: str
+    name: str
+    member: str
+    status: str
+    me: bool
+    since_s: float
+    agents: tuple[str, ...]
+    environments: tuple[str, ...]
+    draining: bool
+    paused: bool
+    cpus: float
+    memory_bytes: int
+    disk_bytes: int
+    labels: dict[str, str]
+    path: str = ""
+    rtt_ms: float = 0.0
+    version: str = ""
+    forwarder: str = ""
+    platform: str = ""
+    python: str = ""
+    https: bool = False
+    incompatibility: str = ""
+    allows_exec: bool = False
+
+
+class GroupStatusResponse(msgspec.Struct, frozen=True):
+    """An overview of the group: the local node, all nodes, all services, and current warnings."""
+
+    node: LocalNodeInfo
+    nodes: tuple[NodeSummary, ...]
+    services: tuple[ServiceInfo, ...]
+    warnings: tuple[str, ...] = ()
+    fault_tolerance: tuple[FaultToleranceInfo, ...] = ()
+    """Empty in the API, because it needs queries to other nodes. `colla status --json` fills it in."""
+    recovery_warning: str = ""
+    """The one of `warnings` that says that the group depends on its only administrator's node, or ""."""
+    upgrade: UpgradeStatus | None = None
+
+
+class RoleRequest(msgspec.Struct, frozen=True):
+    """A request to set a member's role to `administrator`, `member` or `guest`."""
+
+    role: str
+
+
+class RenameRequest(msgspec.Struct, frozen=True):
+    """A request to rename a member, a node or a service."""
+
+    name: str
+
+
+class ReasonRequest(msgspec.Struct, frozen=True):
+    """The body of a removal request, which gives an optional reason as free text.
+
+    All members can read the reason, including the one who is removed.
+    """
+
+    reason: str = ""
+
+
+class RemoveMemberRequest(ReasonRequest, frozen=True):
+    """A request to remove a member. `with_invited` also removes everyone they invited, transitively."""
+
+    with_invited: bool = False
+
+
+class TransferServiceRequest(msgspec.Struct, frozen=True):
+    """A request to transfer a service to the member of this name, or to the caller if `member` is empty."""
+
+    member: str = ""
+
+
+class DelegatesRequest(msgspec.Struct, frozen=True):
+    """A request to replace a service's delegates: the members, by name, who may modify it like its owner."""
+
+    members: tuple[str, ...]
+
+
+class GroupChangeResponse(msgspec.Struct, frozen=True):
+    """The result of a change to the group.
+
+    Attributes:
+        durable_nodes: The number of nodes that have stored the change durably.
+        warnings: After a removal, which secrets the removed nodes could read and how to rotate them.
+    """
+
+    durable_nodes: int
+    warnings: tuple[str, ...] = ()
+
+
+class AuditEntry(msgspec.Struct, frozen=True):
+    """An entry in the group's audit log of security-relevant actions.
+
+    Attributes:
+        at_s: When it happened (Unix time), by the clock of `node`.
+        kind: `group_created`, `joined`, `role_changed`, `member_removed`, `left`, `node_removed`,
+            `invite_revoked`, `token_created`, `token_revoked`, `exec` or `secret_keys_shared`.
+        text: The description for people.
+        node: The node that recorded the entry. Other nodes cannot verify that what it reports is true.
+    """
+
+    at_s: float
+    kind: str
+    text: str
+    node: str
+
+
+class FormerMemberInfo(msgspec.Struct, frozen=True):
+    """A person who is no longer a member of the group.
+
+    Attributes:
+        status: `removed` or `left`.
+        text: A sentence that describes the departure.
+        at_s: When it happened (Unix time).
+    """
+
+    id: str
+    name: str
+    status: str
+    text: str
+    at_s: float

@@ -1,0 +1,82 @@
+"""The types of the local API for releases of colla and upgrades of a node."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+import msgspec
+
+UpgradePolicy = Literal["ask", "automatic", "never"]
+
+
+UpgradePhase = Literal["current", "offered", "declined", "downloading", "waiting", "draining", "failed"]
+
+
+class ReleaseSummary(msgspec.Struct, frozen=True):
+    """A build of colla that an administrator has published for one platform.
+
+    Attributes:
+        publisher: The name of that administrator.
+        size_bytes: The size of the bundle, which is the file that installs it.
+        sha256: The hash of the bundle.
+        files: The names of further programs in the release, which nodes fetch when they need them.
+    """
+
+    version: str
+    platform: str
+    publisher: str
+    size_bytes: int
+    sha256: str
+    files: tuple[str, ...] = ()
+
+
+class UpgradeStatus(msgspec.Struct, frozen=True):
+    """The version of the local node, and the state of its upgrade.
+
+    Attributes:
+        policy: Whether the node waits for its owner's consent to a release, needs none, or never upgrades.
+        phase: `current` if nothing is offered. An offer is `offered` until it is accepted, `declined` by the
+            policy, or `failed` after a rollback. The other phases are the steps of an upgrade.
+        text: The same as sentences for the owner.
+        offer: The ID with which the offer is accepted, or empty.
+        release: The offered release, or null if the offered version is already installed on this computer.
+        is_stalled: Whether downloading or unpacking has failed. The node tries again later.
+    """
+
+    version: str
+    policy: UpgradePolicy
+    phase: UpgradePhase
+    text: str
+    offered_version: str = ""
+    offer: str = ""
+    release: ReleaseSummary | None = None
+    is_stalled: bool = False
+
+
+class AcceptUpgradeRequest(msgspec.Struct, frozen=True):
+    """The owner's consent to the release that `UpgradeStatus.offer` identifies."""
+
+    offer: str
+
+
+class UpgradePolicyRequest(msgspec.Struct, frozen=True):
+    """A request to change what the local node does with the group's releases."""
+
+    policy: UpgradePolicy
+
+
+class PublishReleaseRequest(msgspec.Struct, frozen=True):
+    """A request to publish a release.
+
+    `paths` are absolute paths of bundles of one version, and of further programs named `NAME-PLATFORM`.
+    """
+
+    paths: tuple[str, ...]
+
+
+class PublishReleaseResponse(msgspec.Struct, frozen=True):
+    """The published releases, the number of nodes that store their files, and the local node's upgrade."""
+
+    releases: tuple[ReleaseSummary, ...]
+    copies: int
+    status: UpgradeStatus

@@ -1,0 +1,286 @@
+"""The types of the local API for volumes, their snapshots and the trash."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta
+
+from colla.api.common import ApiError
+
+TRASH_RETENTION_DAYS = 30
+"""The number of days for which a removed service's volume stays in the trash."""
+
+
+class TrashEntryInfo(msgspec.Struct, frozen=True):
+    """A removed service that can be restored with its volume until `purge_at_s` (Unix time)."""
+
+    name: str
+    owner: str
+    purge_at_s: float
+
+
+class VolumeReplicaInfo(msgspec.Struct, frozen=True):
+    """The state of one node's stored copy of a service's volume.
+
+    Attributes:
+        role: `voter`, `non_voter`, `witness` (votes, but stores no data) or `former` (no longer receives
+            writes).
+        online: Whether the node is online. If not, the remaining fields are unknown.
+        newest: Whether this is the primary or, without one, the online copy with the most recent data.
+        lag_writes: The number of writes by which this volume replica is behind. Writes that were replicated
+            together count as one.
+        lag_s: The same lag in seconds.
+        written_at_s: When it received its latest write (Unix time).
+        disk_bytes: Its disk usage, including older states that it retains.
+        error: What is wrong with it, or empty.
+    """
+
+    node: str
+    role: str
+    online: bool
+    has_data: bool = False
+    newest: bool = False
+    lag_writes: int = 0
+    lag_s: float = 0.0
+    written_at_s: float = 0.0
+    disk_bytes: int = 0
+    error: str = ""
+
+
+class SnapshotInfo(msgspec.Struct, frozen=True):
+    """A point-in-time snapshot of a service's volume.
+
+    Attributes:
+        name: The snapshot's ID, by which it is restored or removed.
+        trigger: Why it was taken: `hourly`, `manual`, or before an `update`, a `restore` or an `import` (a
+            restore that changed secrets).
+        version: The version of the service at that time.
+        size_bytes: The size of the volume's content at that time.
+        writes_since: The number of writes since the snapshot. Writes that were replicated together count as
+            one.
+        nodes: The online nodes whose volume replicas have just confirmed that they retain it. If it is empty,
+            only offline nodes may have it. It is None for a snapshot that is stored as encrypted objects.
+    """
+
+    name: str
+    at_s: float
+    trigger: str
+    version: int
+    size_bytes: int
+    writes_since: int
+    nodes: tuple[str, ...] | None = None
+
+
+class SnapshotCreatedResponse(msgspec.Struct, frozen=True):
+    """The result of creating a snapshot. `snapshot` is its ID, or empty while it is still being stored."""
+
+    service: str
+    snapshot: str
+
+
+class BranchInfo(msgspec.Struct, frozen=True):
+    """A state of a volume that diverged from the current one and was saved instead of being discarded.
+
+    Attributes:
+        nodes: The nodes that store the branch.
+        at_s: When the branch was saved (Unix time).
+        reason: Why it was saved, for example before a restore.
+        acknowledged_writes: The number of responses to clients that acknowledged writes which exist only in
+            this branch.
+        expires_at_s: When the branch is deleted (Unix time), or 0 if it is kept until it is removed by hand.
+    """
+
+    name: str
+    nodes: tuple[str, ...]
+    at_s: float
+    reason: str
+    acknowledged_writes: int
+    size_bytes: int
+    expires_at_s: float
+
+
+class VolumeStatusResponse(msgspec.Struct, frozen=True):
+    """The status of a service's volume: its primary, volume replicas, snapshots and branches.
+
+    Attributes:
+        consistency: `consistent` (writes need a quorum) or `available` (a failover needs no quorum, but may
+            lose the last writes).
+        paths: The persistent directories, as the service sees them.
+        primary: The node that holds the primary lease, and so may write. Empty if there is none.
+        replicas: The nodes that store or vote on the volume.
+        snapshots: The snapshots, newest first.
+        snapshots_bytes: The storage that one copy of all snapshots uses. For those that the volume replicas
+            retain, it is an estimate: what one volume replica uses beyond the volume's size.
+        branches: The diverged states that were saved instead of discarded, newest first.
+        capture_reason: Why `capture_mode` was chosen.
+        error: Why the volume is not writable. Empty if it is.
+        advice: Warnings and suggestions for the owner.
+        purge_at_s: When the volume will be purged from the trash (Unix time), or 0 if it is not in the trash.
+        min_replicas: How many disks must hold a write now before a response acknowledges it.
+    """
+
+    service: str
+    consistency: str
+    paths: tuple[str, ...]
+    primary: str
+    size_bytes: int
+    max_size_bytes: int
+    replicas: tuple[VolumeReplicaInfo, ...] = ()
+    snapshots: tuple[SnapshotInfo, ...] = ()
+    snapshots_bytes: int = 0
+    branches: tuple[BranchInfo, ...] = ()
+    capture_mode: str = ""
+    """How changes are captured: `sqlite` (from its write-ahead log) or `freeze` (by briefly pausing the
+    service). Empty if the service is not running or the caller may not modify it.
+    """
+    capture_reason: str = ""
+    error: str = ""
+    advice: tuple[str, ...] = ()
+    rollback_version: int = 0
+    """The version that a rollback with the volume would restore, or 0. `rollback_snapshot` has its data."""
+    rollback_snapshot: str = ""
+    purge_at_s: float = 0.0
+    min_replicas: int = 1
+
+
+class VolumeRestoreRequest(msgspec.Struct, frozen=True):
+    """A request to restore a volume from the named snapshot or branch (a saved, diverged state)."""
+
+    snapshot: Annotated[str, Meta(min_length=1)]
+
+
+class VolumeImportRequest(msgspec.Struct, frozen=True):
+    """A request to replace a volume's content with the files in a tar archive.
+
+    `path` is the archive's absolute path on the machine that runs this node.
+    """
+
+    path: str
+
+
+class VolumeRestoreResponse(msgspec.Struct, frozen=True):
+    """The result of restoring or importing a volume.
+
+    Attributes:
+        undo_snapshot: The snapshot or branch that holds the previous content. Restore it to undo the change.
+            Empty if the volume had never been written.
+        secrets: The names of the secrets whose values changed.
+        warning: Why no snapshot could be taken beforehand, or empty.
+    """
+
+    service: str
+    undo_snapshot: str
+    secrets: tuple[str, ...] = ()
+    warning: str = ""
+
+
+class VolumeExportRequest(msgspec.Struct, frozen=True):
+    """A request to export a volume as a tar archive.
+
+    Attributes:
+        path: The absolute path of the new file on this machine.
+        snapshot: The snapshot or branch to export. If empty, the current content is exported.
+    """
+
+    path: str
+    snapshot: str = ""
+
+
+class VolumeExportResponse(msgspec.Struct, frozen=True):
+    """The tar archive that a volume export wrote.
+
+    Attributes:
+        secrets: The names of the secrets included in the archive.
+        secrets_missing: The names of the secrets that were omitted because this node cannot decrypt them.
+    """
+
+    path: str
+    files: int
+    size_bytes: int
+    secrets: tuple[str, ...] = ()
+    secrets_missing: tuple[str, ...] = ()
+
+
+class VolumeResizeRequest(msgspec.Struct, frozen=True):
+    """A request to set the size limit of a volume."""
+
+    size_bytes: int
+
+
+class VolumeResizeResponse(msgspec.Struct, frozen=True):
+    """A volume's new size limit, with warnings if it is not in force yet or the nodes cannot hold it."""
+
+    service: str
+    size_bytes: int
+    warnings: tuple[str, ...] = ()
+
+
+class DirectoryImportRequest(msgspec.Struct, frozen=True):
+    """A request to add the files of a local directory to the volume of a running service.
+
+    Attributes:
+        path: The absolute path of the directory on this node.
+        target: The directory in the volume, named like the volume's `paths`.
+        overwrite: Whether files that differ in size or modification time are replaced.
+    """
+
+    path: str
+    target: str
+    overwrite: bool = False
+
+
+class OmittedFiles(msgspec.Struct, frozen=True):
+    """The entries that an import left out for one reason, with the relative path of the first.
+
+    Attributes:
+        reason: `different` (needs `overwrite`), `blocked` (a directory on only one side, or inaccessible),
+            `unreadable` (or changed while it was read), `excluded`, `special` (a socket, pipe or device), or
+            `attributes` (the entry is copied without its extended attributes, hard links or setuid bits).
+    """
+
+    reason: str
+    count: int
+    example: str
+
+
+class DirectoryImportProgress(msgspec.Struct, frozen=True):
+    """One line of the progress of a directory import.
+
+    Attributes:
+        phase: `comparing`, `estimate`, `copying`, `replicating`, and then `done` if a quorum has the files,
+            or `failed` with an `error`.
+        total_files: The files and links to copy, which are `total_bytes` in size.
+        same_files: The files and links that the volume already has.
+    """
+
+    phase: str
+    total_files: int = 0
+    total_bytes: int = 0
+    copied_files: int = 0
+    sent_bytes: int = 0
+    same_files: int = 0
+    omitted: tuple[OmittedFiles, ...] = ()
+    error: ApiError | None = None
+
+
+class VolumeCloneRequest(msgspec.Struct, frozen=True):
+    """A request to run a copy of a stateful service as a new, private service without outbound access.
+
+    Attributes:
+        snapshot: The snapshot or branch to start from. If empty, the volume's current content is copied.
+        name: The new service's name. Defaults to `SERVICE-old`.
+    """
+
+    snapshot: str = ""
+    name: str = ""
+
+
+class VolumeFailoverRequest(msgspec.Struct, frozen=True):
+    """A request to make `node` the primary of a volume without waiting for the offline copies.
+
+    The volume continues from the data that `node` has, so it lacks any writes that did not reach that node.
+    """
+
+    node: str
