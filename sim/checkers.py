@@ -39,7 +39,7 @@ from colla.core.contract.events import CoreEvent, MessageReceived
 from colla.core.objects.names import KIND_ENDED
 from colla.core.records.record_set import storage_key
 from colla.core.records.topic import log_name
-from colla.core.services.catalog import KIND_TOMBSTONE
+from colla.core.services.catalog_records import KIND_TOMBSTONE
 from colla.core.services.messages import MasterClaim, Offer, OfferResponse, StopOrder, StopResponse
 from colla.core.services.requests import ServiceWritten
 from colla.model.contribution import AgentKind, Contribution

@@ -28,7 +28,8 @@ from colla.core.messaging.group_events import ListEvents
 from colla.core.objects.requests import PlaceObject
 from colla.core.presence.messages import PHASES_BY_RANK, Heartbeat, PresenceClaim, PresenceUpdate
 from colla.core.records.gossip import MulticastEnvelope
-from colla.core.services.catalog import KIND_SPEC, ServiceCatalog, SpecificationBody, new_service_id
+from colla.core.services.catalog_editor import CatalogEditor
+from colla.core.services.catalog_records import KIND_SPEC, SpecificationBody, new_service_id
 from colla.core.services.messages import (
     NO_REPLICA,
     ClaimResponse,
@@ -316,7 +317,7 @@ def test_ballot_of_unsigned_activation_is_ignored(election: ElectionKind) -> Non
 
 
 def test_ballots_of_removed_member_are_void(election: ElectionKind, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(ServiceCatalog, "activate", lambda *arguments: [])
+    monkeypatch.setattr(CatalogEditor, "activate", lambda *arguments: [])
     group, web, honest, attacker = make_unrestricted_service(election)
     ballot = Ballot(1, TERM_MAX, 2**64 - 1, attacker.node)
     inject_messages(attacker, honest, MasterClaim(web, ballot, 64), supervising(web, ballot))

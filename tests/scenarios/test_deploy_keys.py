@@ -369,7 +369,7 @@ def test_failed_release_does_not_restore_access_that_the_owner_has_withdrawn(sho
     current = core.catalog.service(shop.id).specification
     shop.call(shop.owner, ModifyService(shop.id, replace(current, uses=("network:internet",))))
     closed = with_program_of(current, (), replace(current, release_command=("migrate",)))
-    items = core.catalog.modify(shop.id, closed, owner, release_id=7)
+    items = core.catalog_editor.modify(shop.id, closed, owner, release_id=7)
     core.writes.submit(TOPIC_CATALOG, items, shop.owner.clock.now())
     shop.group.run(1.0)
     shop.submit(shop.sign("evil", release=("false",)))

@@ -14,7 +14,8 @@ from colla.core.members.requests import RenameNode
 from colla.core.messaging import group_events, mailbox
 from colla.core.messaging.group_events import EventPage, ListEvents, PublishEvent
 from colla.core.messaging.mailbox import SendMessage
-from colla.core.services.catalog import KIND_WANTED, ServiceCatalog, decode_activation
+from colla.core.services.catalog import ServiceCatalog
+from colla.core.services.catalog_records import KIND_WANTED, decode_activation
 from colla.model.ids import ServiceId
 from sim.host import SimHost
 

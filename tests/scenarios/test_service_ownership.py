@@ -10,7 +10,7 @@ from colla.core.contract.events import EnvironmentsChanged
 from colla.core.contract.roles import Role
 from colla.core.members.requests import RemoveMember, SetMemberRole
 from colla.core.records.topic import COUNTER_MAX, NUMBER_MAX, WALL_MS_MAX
-from colla.core.services import catalog
+from colla.core.services import catalog_records
 from colla.core.services.requests import (
     ModifyService,
     RemoveService,
@@ -69,7 +69,9 @@ def forge(host: SimHost, kind: str, subject: bytes, body: bytes) -> None:
 
 
 def forge_domains(host: SimHost, service: ServiceId, *domains: str) -> None:
-    body = catalog.decode_spec(host.core.record_set.winner(TOPIC_CATALOG, RecordKey("spec", service)).body)
+    body = catalog_records.decode_spec(
+        host.core.record_set.winner(TOPIC_CATALOG, RecordKey("spec", service)).body
+    )
     specification = replace(body.specification, domains=domains, version=body.specification.version + 1)
     forge(host, "spec", service, encode_body(replace(body, claimed=Stamp(0), specification=specification)))
 
@@ -181,10 +183,10 @@ def test_creators_records_do_not_count_after_a_transfer(group: SimGroup, attack:
     group.call(creator, TransferService(shop, get_member(group, group[2])))
     before = get_agreed(group, shop)
     bodies = {
-        "replicas": catalog.ReplicaCountBody(9),
-        "delegates": catalog.DelegatesBody((me,)),
-        "adopted": catalog.TransferBody(me, catalog.AllowedNodesBody(AllowedNodes())),
-        "secret": catalog.SecretBody(1, (), bytes(32)),
+        "replicas": catalog_records.ReplicaCountBody(9),
+        "delegates": catalog_records.DelegatesBody((me,)),
+        "adopted": catalog_records.TransferBody(me, catalog_records.AllowedNodesBody(AllowedNodes())),
+        "secret": catalog_records.SecretBody(1, (), bytes(32)),
     }
     if attack == "spec":
         forge_domains(creator, shop, DOMAIN)
@@ -218,7 +220,7 @@ def test_change_that_a_forged_record_outranks_is_not_reported_as_done(group: Sim
     key = RecordKey("replicas", shop)
     future = (SeenEntry(owner.core.record_set.winner(TOPIC_CATALOG, key).log.id, NUMBER_MAX),)
     log = LogName(delegate.node, LogId(b"\xff" * 16), TOPIC_CATALOG)
-    body = encode_body(catalog.ReplicaCountBody(9))
+    body = encode_body(catalog_records.ReplicaCountBody(9))
     payload = RecordPayload(log, 1, key, Stamp(WALL_MS_MAX, COUNTER_MAX), future, body)
     forged = sign_record(group.group, delegate.core.identity.secret, payload)
     delegate.core.writes.forward([forged], [owner.node])

@@ -30,7 +30,7 @@ from colla.core.contract.time import Instant
 from colla.core.node import Core
 from colla.core.presence.messages import PHASES_BY_RANK, PresenceClaim, SignedAnnouncement, sign_announcement
 from colla.core.records.gossip import MulticastEnvelope
-from colla.core.services import catalog, name_claims
+from colla.core.services import catalog_records, name_claims
 from colla.core.services.messages import (
     KeyDeliveryOrder,
     KeysQuery,
@@ -135,17 +135,28 @@ class ByzantineNode:
     def forge_record(self, now: Instant) -> None:
         """Sign a record about the service as if this node owned it, or backdate a claim to its name."""
         service, member = self._service, self._core.context.require_member()
-        rival, nonce = catalog.new_service_id(self._rng, member)
-        mine, anybody = replace(service.specification, owner=member), catalog.AllowedNodesBody(AllowedNodes())
+        rival, nonce = catalog_records.new_service_id(self._rng, member)
+        mine, anybody = (
+            replace(service.specification, owner=member),
+            catalog_records.AllowedNodesBody(AllowedNodes()),
+        )
         kind, subject, body = self._rng.choice(
             (
-                (catalog.KIND_RUNS_ON, service.id, anybody),
-                (catalog.KIND_ADOPTED, service.id, catalog.TransferBody(member, anybody)),
-                (catalog.KIND_DELEGATES, service.id, catalog.DelegatesBody((member,))),
-                (catalog.KIND_WANTED, service.id, catalog.ActivationBody(False, service.epoch + 1)),
-                (catalog.KIND_ORIGIN, service.id, VolumeOrigin(service.origin.epoch + 1, self._me)),
-                (catalog.KIND_TOMBSTONE, service.id, None),
-                (catalog.KIND_SPEC, rival, catalog.SpecificationBody(nonce, Stamp(1, 0), mine)),
+                (catalog_records.KIND_RUNS_ON, service.id, anybody),
+                (catalog_records.KIND_ADOPTED, service.id, catalog_records.TransferBody(member, anybody)),
+                (catalog_records.KIND_DELEGATES, service.id, catalog_records.DelegatesBody((member,))),
+                (
+                    catalog_records.KIND_WANTED,
+                    service.id,
+                    catalog_records.ActivationBody(False, service.epoch + 1),
+                ),
+                (catalog_records.KIND_ORIGIN, service.id, VolumeOrigin(service.origin.epoch + 1, self._me)),
+                (catalog_records.KIND_TOMBSTONE, service.id, None),
+                (
+                    catalog_records.KIND_SPEC,
+                    rival,
+                    catalog_records.SpecificationBody(nonce, Stamp(1, 0), mine),
+                ),
             )
         )
         items = [(RecordKey(kind, subject), encode_body(body) if body else b"")]
@@ -153,8 +164,8 @@ class ByzantineNode:
             # Transferring the rival service gives it the real owner's qualified name too.
             items.append(
                 (
-                    RecordKey(catalog.KIND_ADOPTED, rival),
-                    encode_body(catalog.TransferBody(service.owner, anybody)),
+                    RecordKey(catalog_records.KIND_ADOPTED, rival),
+                    encode_body(catalog_records.TransferBody(service.owner, anybody)),
                 )
             )
         if subject == rival:
@@ -164,14 +175,19 @@ class ByzantineNode:
     def forge_claim(self, now: Instant, older: ServiceId | None = None) -> None:
         """Claim the service's name and domains in records dated 1970, with a new service or an older one."""
         member, wanted = self._core.context.require_member(), self._service.specification
-        rival, nonce = catalog.new_service_id(self._rng, member)
+        rival, nonce = catalog_records.new_service_id(self._rng, member)
         if older is not None:
-            stored = self._core.record_set.winner(TOPIC_CATALOG, RecordKey(catalog.KIND_SPEC, older))
+            stored = self._core.record_set.winner(TOPIC_CATALOG, RecordKey(catalog_records.KIND_SPEC, older))
             assert stored is not None
-            rival, nonce = older, catalog.decode_spec(stored.body).nonce
+            rival, nonce = older, catalog_records.decode_spec(stored.body).nonce
         spellings = tuple(self._rng.choice((one, one.upper(), f"{one}.")) for one in wanted.domains)
-        body = catalog.SpecificationBody(nonce, Stamp(0), replace(wanted, owner=member, domains=spellings))
-        items = [(RecordKey(catalog.KIND_SPEC, rival), encode_body(body)), *self._forge_bindings(rival)]
+        body = catalog_records.SpecificationBody(
+            nonce, Stamp(0), replace(wanted, owner=member, domains=spellings)
+        )
+        items = [
+            (RecordKey(catalog_records.KIND_SPEC, rival), encode_body(body)),
+            *self._forge_bindings(rival),
+        ]
         self._core.writes.submit(
             TOPIC_CATALOG, items, replace(now, wall_s=self._rng.choice((0.0, now.wall_s)))
         )

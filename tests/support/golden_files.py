@@ -29,7 +29,7 @@ from colla.core.messaging.mailbox import MessageContent, MessageEnvelope, Messag
 from colla.core.node import Core
 from colla.core.objects import names
 from colla.core.records.record_set import OwnLogState
-from colla.core.services import catalog, name_claims
+from colla.core.services import catalog_records, name_claims
 from colla.core.services.deploy_keys import DeployKeyBody
 from colla.core.services.release_records import ReleaseReportBody
 from colla.core.services.replicas import StoredReplica
@@ -82,16 +82,16 @@ _TYPES: dict[str, Any] = {
     "record/alert-problem": problems.ProblemBody,
     "record/alert-backup-deadline": problems.BackupDeadlineBody,
     "record/release": ReleaseBody,
-    "record/specification": catalog.SpecificationBody,
-    "record/fallback": catalog.FallbackBody,
+    "record/specification": catalog_records.SpecificationBody,
+    "record/fallback": catalog_records.FallbackBody,
     "record/release-report": ReleaseReportBody,
-    "record/activation": catalog.ActivationBody,
-    "record/replica-count": catalog.ReplicaCountBody,
-    "record/owner": catalog.TransferBody,
-    "record/delegates": catalog.DelegatesBody,
-    "record/allowed-nodes": catalog.AllowedNodesBody,
+    "record/activation": catalog_records.ActivationBody,
+    "record/replica-count": catalog_records.ReplicaCountBody,
+    "record/owner": catalog_records.TransferBody,
+    "record/delegates": catalog_records.DelegatesBody,
+    "record/allowed-nodes": catalog_records.AllowedNodesBody,
     "record/origin": VolumeOrigin,
-    "record/secret": catalog.SecretBody,
+    "record/secret": catalog_records.SecretBody,
     "record/deploy-key": DeployKeyBody,
     "record/deployment": SignedDeployment,
     "deployment": Deployment,

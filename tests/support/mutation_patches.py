@@ -14,14 +14,15 @@ from colla.core.presence.presence import Presence
 from colla.core.records import record_set
 from colla.core.records.record_set import RecordSet
 from colla.core.records.topic import StoredLog, TopicRecords
-from colla.core.services import catalog, replicas, supervision
+from colla.core.services import authority, catalog_merge, node_selection, replicas, supervision
 from colla.core.services.ballots import BallotFloors
-from colla.core.services.catalog import KIND_TOMBSTONE
+from colla.core.services.catalog_records import KIND_TOMBSTONE
 from colla.core.services.dispatcher import Dispatcher
 from colla.core.services.election import MasterCandidacies
 from colla.core.services.executor import OrderHandler
 from colla.core.services.mastership import Mastership, MastershipPhase
 from colla.core.services.placement import ReconcileInput, ReconcilePlan, plan_replicas
+from colla.core.services.replica_tracking import ReplicaTracker
 from colla.core.services.replicas import ReplicaLifecycle
 from colla.core.services.supervision import ReplicaSupervisor
 from colla.core.volumes import placement
@@ -106,7 +107,7 @@ def ignores_refusals(patch: MonkeyPatch) -> None:
 
     patch.setattr(replicas, "check_capacity", nothing)
     patch.setattr(replicas, "check_owner_policy", nothing)
-    judge = supervision.rank_candidates
+    judge = node_selection.rank_candidates
 
     def lenient(candidates: Any, *rest: Any) -> Any:
         willing = [
@@ -115,12 +116,12 @@ def ignores_refusals(patch: MonkeyPatch) -> None:
         ]
         return judge(willing, *rest)
 
-    patch.setattr(supervision, "rank_candidates", lenient)
+    patch.setattr(node_selection, "rank_candidates", lenient)
 
 
 def merges_by_arrival(patch: MonkeyPatch) -> None:
     patch.setattr(TopicRecords, "versions", lambda topic, key: list(topic._by_key.get(key, ())))
-    for module in (record_set, catalog):
+    for module in (record_set, authority, catalog_merge):
         patch.setattr(module, "undominated", lambda records: list(reversed(records)))
 
 
@@ -155,7 +156,7 @@ def takes_no_inventory(patch: MonkeyPatch) -> None:
 
 
 def adopts_nothing(patch: MonkeyPatch) -> None:
-    patch.setattr(ReplicaSupervisor, "_adopt", lambda *arguments: None)
+    patch.setattr(ReplicaTracker, "_adopt", lambda *arguments: None)
 
 
 def _override_decision(patch: MonkeyPatch, **changed: Any) -> None:

@@ -13,7 +13,7 @@ from colla.core.contract.events import MessageReceived
 from colla.core.contract.views import ElectionKind
 from colla.core.records.anti_entropy import AntiEntropySessions
 from colla.core.records.gossip import Multicast, MulticastEnvelope, RecordsPush
-from colla.core.services.catalog import KIND_TOMBSTONE
+from colla.core.services.catalog_records import KIND_TOMBSTONE
 from colla.core.services.messages import Offer, ReplicaInventory
 from colla.core.services.requests import SetReplicas
 from colla.model.contribution import AgentKind

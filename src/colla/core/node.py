@@ -88,7 +88,9 @@ from colla.core.records.gossip import Multicast, RecordsPush, RecordWriter
 from colla.core.records.record_set import RecordSet
 from colla.core.records.topic import RecordQuota, subjects_quota
 from colla.core.services.ballots import ServiceReactivator
-from colla.core.services.catalog import ServiceCatalog, register_catalog
+from colla.core.services.catalog import ServiceCatalog
+from colla.core.services.catalog_editor import CatalogEditor
+from colla.core.services.catalog_records import register_catalog
 from colla.core.services.confirmations import ConfirmationWriter
 from colla.core.services.discovery import UserAgent
 from colla.core.services.dispatcher import Dispatcher
@@ -218,15 +220,9 @@ class Core:
             lambda author: self.membership.is_within_node_limit(author, per_member_max)
         )
         record_set.limit_members(self.membership.nodes_sharing_quota, config.quotas.member_bytes)
-        self.catalog = ServiceCatalog(
-            record_set,
-            self.membership,
-            record_set.quarantine,
-            lambda service: self.names.current_frontiers(service),
-        )
-        self.names: ObjectNames = ObjectNames(
-            record_set, self.membership, self.catalog, record_set.quarantine
-        )
+        self.catalog = ServiceCatalog(record_set, self.membership, record_set.quarantine)
+        self.names = ObjectNames(record_set, self.membership, self.catalog, record_set.quarantine)
+        self.catalog_editor = CatalogEditor(self.catalog, self.membership, self.names.current_frontiers)
         self.sessions = AntiEntropySessions(identity, config.records, rng, outbox, record_set)
         # A forwarding node can forge the origin, so multicast may carry only self-authenticating messages.
         carried = MessageCodec((RecordsPush, PresenceUpdate), config.frame_bytes_max)
@@ -351,7 +347,7 @@ class Core:
         """Build the subsystems that manage services, and return them in dispatch order."""
         context = self.context
         self.keyring = SecretKeyring(context)
-        self.key_deployments = KeyDeployments(context, self.catalog, self.writes)
+        self.key_deployments = KeyDeployments(context, self.catalog_editor, self.writes)
         self.user = UserAgent(context)
         self.executor = Executor(context, shares, self.keyring, lambda: self.volumes)
         self.volume_status = VolumeStatusCollector(context)
@@ -376,9 +372,9 @@ class Core:
         )
         self.executor.on_replicas_changed = self.release_phases.on_replicas_changed
         return (
-            ServiceRequests(context, self.catalog, self.writes),
+            ServiceRequests(context, self.catalog_editor, self.writes),
             self.key_deployments,
-            ServiceReactivator(context, self.catalog, self.writes),
+            ServiceReactivator(context, self.catalog_editor, self.writes),
             self.user,
             self.executor,
             self.volumes,

@@ -18,7 +18,9 @@ from colla.core.contract.outbox import Outbox
 from colla.core.contract.roles import Role
 from colla.core.contract.views import MemberInfo, NodeIdentity, RecordAuthor
 from colla.core.records.record_set import RecordSet
-from colla.core.services.catalog import RecordItems, ServiceCatalog, register_catalog
+from colla.core.services.catalog import ServiceCatalog
+from colla.core.services.catalog_editor import CatalogEditor
+from colla.core.services.catalog_records import RecordItems, register_catalog
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId
 from colla.model.record import TOPIC_CATALOG
@@ -70,6 +72,7 @@ class DeployedProject:
         register_catalog(self.records)
         self.records.allow_writes()
         self.catalog = ServiceCatalog(self.records, SingleMember())
+        self.editor = CatalogEditor(self.catalog, SingleMember())
         self.secrets: dict[str, str | None] = {}
 
     @property
@@ -91,9 +94,9 @@ class DeployedProject:
         current = ServiceSettings.from_service(self.service) if self.service else None
         new, _ = merge_request(request, requested, current)
         self.write(
-            self.catalog.update(self.service.id, new, ADA)
+            self.editor.update(self.service.id, new, ADA)
             if current
-            else self.catalog.create(Random(0), new.specification, True, new.replicas, ADA, new.origins)[1]
+            else self.editor.create(Random(0), new.specification, True, new.replicas, ADA, new.origins)[1]
         )
 
     def deploy(self, toml: str = "", unset: tuple[str, ...] = (), **flags: Any) -> None:
@@ -118,7 +121,7 @@ class DeployedProject:
     def change_env(self, *unset: str, container: str = "", **values: str) -> None:
         request = ChangeVariablesRequest(values, unset, container)
         write = plan_variable_change(self.service, request, self.secrets)
-        self.write(self.catalog.update(self.service.id, write.settings, ADA))
+        self.write(self.editor.update(self.service.id, write.settings, ADA))
         self.secrets |= {name: value.text for name, value in write.secrets}
 
     def list_env(self) -> dict[str, str]:
@@ -131,15 +134,15 @@ class DeployedProject:
     def erase_origins(self) -> None:
         """Rewrite the records without origins."""
         self.write(
-            self.catalog.modify(self.service.id, self.service.specification, ADA, origins=SettingOrigins())
+            self.editor.modify(self.service.id, self.service.specification, ADA, origins=SettingOrigins())
         )
-        self.write(self.catalog.scale(self.service.id, self.service.replicas, ADA, ""))
+        self.write(self.editor.scale(self.service.id, self.service.replicas, ADA, ""))
         self.write(
-            self.catalog.set_allowed_nodes(self.service.id, self.service.specification.runs_on, ADA, "")
+            self.editor.set_allowed_nodes(self.service.id, self.service.specification.runs_on, ADA, "")
         )
 
     def roll_back(self) -> None:
-        self.write(self.catalog.update(self.service.id, self.catalog.rollback_settings(self.service.id), ADA))
+        self.write(self.editor.update(self.service.id, self.catalog.rollback_settings(self.service.id), ADA))
 
 
 @pytest.fixture
@@ -225,8 +228,8 @@ def test_flag_that_repeats_the_file_outlives_it_without_a_restart(shop: Deployed
 def test_other_commands_outlast_the_file_and_a_rollback(shop: DeployedProject) -> None:
     shop.deploy("replicas = 2")
     shop.deploy("replicas = 3\npublic = true")
-    shop.write(shop.catalog.scale(shop.service.id, 7, ADA))
-    shop.write(shop.catalog.set_allowed_nodes(shop.service.id, ONLY_ADA, ADA))
+    shop.write(shop.editor.scale(shop.service.id, 7, ADA))
+    shop.write(shop.editor.set_allowed_nodes(shop.service.id, ONLY_ADA, ADA))
     shop.roll_back()
     assert not shop.service.specification.public
     shop.deploy("replicas = 2")

@@ -15,8 +15,8 @@ from colla.core.records.anti_entropy import AntiEntropySessions
 from colla.core.records.gossip import Multicast
 from colla.core.records.record_set import RecordSet
 from colla.core.records.topic import StoredLog
-from colla.core.services import replicas, supervision
-from colla.core.services.catalog import KIND_REPLICAS
+from colla.core.services import node_selection, replicas
+from colla.core.services.catalog_records import KIND_REPLICAS
 from colla.core.services.messages import ExecutorCapacity, Offer, OfferResponse
 from colla.model.ids import ReplicaId
 from colla.model.location import Ballot
@@ -105,13 +105,13 @@ def test_detects_launch_against_contribution_policy(
 
     monkeypatch.setattr(replicas, "check_capacity", anything)
     monkeypatch.setattr(replicas, "check_owner_policy", anything)
-    willing = supervision.rank_candidates
+    willing = node_selection.rank_candidates
 
     def judge(candidates: Any, *rest: Any) -> Any:
         paused = [msgspec.structs.replace(one, contribution=group[0].core.contribution) for one in candidates]
         return willing(paused, *rest)
 
-    monkeypatch.setattr(supervision, "rank_candidates", judge)
+    monkeypatch.setattr(node_selection, "rank_candidates", judge)
     gives = group[1].settings.contribution
     group[1].contribute(msgspec.structs.replace(gives, paused=True))
     with pytest.raises(SafetyViolationError, match="n1 launches web although it is paused"):

@@ -38,7 +38,7 @@ from colla.core.contract.time import Instant
 from colla.core.contract.views import CatalogView, MembershipView, RecordChange, RecordsView
 from colla.core.records.record_set import NO_QUARANTINE, RecordQuarantine, RecordSet
 from colla.core.records.topic import NO_QUOTA, RecordQuota, log_name, undominated
-from colla.core.services.catalog import FRONTIERS_MAX, Frontiers
+from colla.core.services.catalog_records import FRONTIERS_MAX, Frontiers
 from colla.model.encryption import CONTENT_KEY_BYTES, TAG_BYTES
 from colla.model.errors import CollaError
 from colla.model.ids import KEY, RANDOM_ID_BYTES, MemberId, NodeId, ObjectId, ServiceId, digest

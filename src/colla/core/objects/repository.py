@@ -47,7 +47,8 @@ from colla.core.objects.copies import (
     StoreCopyResponse,
 )
 from colla.core.objects.names import ObjectNames, is_snapshot_path, service_of
-from colla.core.services.catalog import KIND_SPEC, authorized_records, decode_spec
+from colla.core.services.authority import authorized_records
+from colla.core.services.catalog_records import KIND_SPEC, decode_spec
 from colla.model.contribution import AgentKind
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId, ObjectId, ServiceId, short_id

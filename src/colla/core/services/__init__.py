@@ -1,14 +1,18 @@
 """The life cycle of a service. The modules are listed in the order in which they come into play.
 
-- `catalog`: a member creates and activates a service, as records that every node stores. `requests` writes
-  them, and `secrets` encrypts secrets. `name_claims` decides who holds a contested name or domain, from the
-  records that `confirmations` writes. `deploy_keys` decides which deployments of CI jobs count, from the
-  records that `key_deployments` writes.
+- `catalog_records`: a member creates and activates a service, as records that every node stores.
+  `catalog_editor` builds them, `requests` writes them, and `secrets` encrypts secrets.
+- `catalog`: every node derives the services from the records. `authority` decides whose records count, and
+  `catalog_merge` merges them. `name_claims` decides who holds a contested name or domain, from the records
+  that `confirmations` writes. `deploy_keys` decides which deployments of CI jobs count, from the records that
+  `key_deployments` writes.
 - `mastership`: each dispatcher tracks the master of each active service.
 - `election`: dispatchers elect a master for a service that has none.
 - `master_protocol`: dispatchers announce mastership to each other and resolve conflicts between two masters.
 - `release_phase`: a new version's release command runs first, and `release_records` merges the reports on it.
-- `supervision`: the master maintains the desired number of replicas, on the nodes that `placement` selects.
+- `supervision`: the master maintains the desired number of replicas, as `placement` plans it.
+- `node_selection`, `known_executors`: the master chooses the nodes, from what they last told it.
+- `replica_tracking`: the master learns from the executors' reports which replicas run.
 - `connectivity`, `deadlines`: how the master works around missing links and replicas that make no progress.
 - `outages`, `outage_state`: the master records when the service is up or down, and why.
 - `executor`: a node accepts offers and orders from the service's master.

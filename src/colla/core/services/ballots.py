@@ -9,7 +9,8 @@ from colla.core.contract.dispatch import handles
 from colla.core.contract.effects import DiskWrite, DropLocalEntry, DurableState, StoreLocalEntry
 from colla.core.contract.time import NEVER, Instant
 from colla.core.records.gossip import RecordWriter
-from colla.core.services.catalog import ServiceCatalog, may_change
+from colla.core.services.catalog import may_change
+from colla.core.services.catalog_editor import CatalogEditor
 from colla.core.services.messages import ExcessiveBallot
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ServiceId
@@ -162,9 +163,9 @@ class ServiceReactivator:
     node and the reporter.
     """
 
-    def __init__(self, context: Context, catalog: ServiceCatalog, writes: RecordWriter) -> None:
+    def __init__(self, context: Context, editor: CatalogEditor, writes: RecordWriter) -> None:
         self._context = context
-        self._catalog = catalog
+        self._catalog, self._editor = editor.catalog, editor
         self._writes = writes
         self._tried_s: dict[ServiceId, float] = {}
 
@@ -193,7 +194,7 @@ class ServiceReactivator:
         )
         try:
             self._writes.submit(
-                TOPIC_CATALOG, self._catalog.activate(service.id, context.require_member()), now
+                TOPIC_CATALOG, self._editor.activate(service.id, context.require_member()), now
             )
         except CollaError as error:
             text += f"; the service could not be reactivated yet: {error}"

@@ -22,7 +22,8 @@ from colla.core.contract.time import Instant
 from colla.core.contract.views import RecordChange
 from colla.core.records.gossip import RecordWriter
 from colla.core.records.record_set import RecordSet
-from colla.core.services.catalog import RecordItems, ServiceCatalog
+from colla.core.services.catalog import ServiceCatalog
+from colla.core.services.catalog_records import RecordItems
 from colla.core.services.name_claims import (
     KIND_CONFIRMED,
     KIND_WITNESSED,
@@ -122,7 +123,7 @@ class ConfirmationWriter:
                 (hash_name(name), one.service.id): None for name, found in claims.items() for one in found
             }
         for service in self._catalog.list_unconfirmed_transfers() if is_administrator else ():
-            self._write(*self._catalog.confirm_transfer(service), now)
+            self._write(*self._catalog.entry(service).records.confirm_transfer(), now)
 
     def _observe(
         self, name: str, claims: Sequence[ServiceClaim], is_caught_up: bool, now: Instant

@@ -35,7 +35,7 @@ from colla.core.services.placement import PlacementVerdict
 from colla.core.services.supervision import ReplicaSupervisor
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ReplicaId, ServiceId
-from colla.model.location import ReplicaLocation
+from colla.model.location import ReplicaLocation, ReplicaPhase
 from colla.model.rendezvous import rank_nodes_by_hash
 
 NO_LINES: tuple[PlacementReason, ...] = ()
@@ -55,6 +55,19 @@ class LocationServer:
         self._supervisor = supervisor
         self._subscribers: dict[tuple[ServiceId, NodeId], float] = {}
 
+    def locations(self, mastership: Mastership, now: Instant) -> tuple[ReplicaLocation, ...]:
+        """Return the replicas of a service to which requests should be routed.
+
+        These are the serving replicas on nodes that have responded recently. If there are none, serving
+        replicas on silent nodes are returned, and failing that, the unhealthy ones.
+        """
+        nodes = sorted(mastership.replicas)
+        phases = {node: mastership.replicas[node].replica.phase for node in nodes}
+        serving = [n for n in nodes if phases[n] in SERVING and mastership.replicas[n].stop_ordered_s is None]
+        reachable = [node for node in serving if not self._supervisor.executors.is_suspect(node, now)]
+        unhealthy = [node for node in nodes if phases[node] is ReplicaPhase.UNHEALTHY]
+        return tuple(mastership.location(node) for node in reachable or serving or unhealthy)
+
     def on_locate(self, peer: NodeId, message: LocateQuery, now: Instant) -> None:
         """Answer another node's query about where a service's replicas run.
 
@@ -68,7 +81,7 @@ class LocationServer:
             return
         if message.subscribe:
             self._subscribe(message.service, peer, now)
-        locations = self._supervisor.locations(mastership, now)
+        locations = self.locations(mastership, now)
         located = LocateResponse(message.service, self._context.me, locations, True)
         self._context.outbox.send(peer, located, unbarriered=True)
 
@@ -81,7 +94,7 @@ class LocationServer:
         mastership = self._masterships.mine.get(message.service)
         for node, reported in mastership.replicas.items() if mastership is not None else ():
             if reported.replica.id == message.replica:
-                self._supervisor.probe(node, now)
+                self._supervisor.tracker.probe(node, now)
 
     def flush(self, now: Instant) -> None:
         """Push changed replica locations to the nodes that subscribed to them.
@@ -91,7 +104,7 @@ class LocationServer:
         if not self._config.access.push_changes:
             return
         for service, mastership in self._masterships.mine.items():
-            locations = self._supervisor.locations(mastership, now)
+            locations = self.locations(mastership, now)
             if mastership.phase is not MastershipPhase.ACTING or mastership.published_locations == locations:
                 continue
             mastership.published_locations = locations
@@ -126,7 +139,7 @@ class LocationServer:
                 self._context.me,
                 mastership.ballot.term,
                 mastership.wanted,
-                len(self._supervisor.locations(mastership, now)),
+                len(self.locations(mastership, now)),
                 tuple(self._lines(mastership, now)[: self._config.supervision.why_lines_max]),
                 tuple(mastership.history),
                 tuple(one.replica for one in mastership.replicas.values() if one.stop_ordered_s is None),
@@ -156,7 +169,8 @@ class LocationServer:
         order.
         """
         lines: list[PlacementReason] = []
-        verdicts = self._supervisor.verdicts(mastership, now)
+        defined = self._context.catalog.service(mastership.service)
+        verdicts = self._supervisor.selector.verdicts(mastership, defined, now) if defined else []
         by_node = {verdict.node: verdict for verdict in verdicts}
         for node in sorted(mastership.replicas):
             lines.append(self._running_line(mastership, node, by_node.get(node), now))
@@ -179,7 +193,7 @@ class LocationServer:
     ) -> PlacementReason:
         reported = mastership.replicas[node]
         score = verdict.score if verdict is not None else 0.0
-        if self._supervisor.last_contact.is_suspect(node, now):
+        if self._supervisor.executors.is_suspect(node, now):
             phase = "running" if reported.replica.phase in SERVING else reported.replica.phase.value
             return PlacementReason(
                 node, "unresponsive", f"{phase}, but its node has not responded recently", score

@@ -57,7 +57,10 @@ from colla.core.services.messages import (
     ReplicaReport,
     StopResponse,
 )
-from colla.core.services.supervision import ExecutorUpdate, ReconcileDue, ReplicaSupervisor, VolumeView
+from colla.core.services.node_selection import VolumeView
+from colla.core.services.replica_tracking import ExecutorUpdate
+from colla.core.services.secrets import relay_keys_query
+from colla.core.services.supervision import ReconcileDue, ReplicaSupervisor
 from colla.model.availability import AvailabilitySpan
 from colla.model.contribution import AgentKind
 from colla.model.ids import NodeId, ServiceId
@@ -174,11 +177,11 @@ class Dispatcher:
         The result is None if this node is not the service's master (its elected scheduler).
         """
         mastership = self._masterships.mine.get(service)
-        return None if mastership is None else self._supervisor.locations(mastership, now)
+        return None if mastership is None else self._location_server.locations(mastership, now)
 
     def rank_release_nodes(self, service: Service, now: Instant) -> list[NodeId]:
         """Return the nodes that could run the service's release command, if this node is its master."""
-        return self._supervisor.rank_release_nodes(service, now)
+        return self._supervisor.selector.rank_release_nodes(service, now)
 
     def list_observations(self, service: ServiceId) -> tuple[AvailabilitySpan, ...]:
         """Return the latest periods in which this node, as the service's master, saw it up or down.
@@ -347,7 +350,7 @@ class Dispatcher:
             case ExplainQuery():
                 self._location_server.on_explain(peer, message, now)
             case KeysQuery():
-                self._supervisor.on_keys_query(peer, message)
+                relay_keys_query(self._context, self._masterships.mine.get(message.service), peer, message)
             case _:
                 assert_never(message)
         self._flush(now)
@@ -365,7 +368,7 @@ class Dispatcher:
         match message:
             case ReplicaInventory():
                 surveyed = self._candidacies.on_inventory_response(peer, message)
-                result = self._supervisor.on_inventory_response(peer, message, now)
+                result = self._supervisor.tracker.on_inventory_response(peer, message, now)
                 self._protocol.on_higher_ballots(result.ballots, now)
                 for mastership in surveyed:
                     self._review(mastership.service, now)
@@ -376,7 +379,7 @@ class Dispatcher:
                 result = self._supervisor.on_stop_response(peer, message, now)
                 self._check_executor_ballots(result, now)
             case ReplicaReport():
-                result = self._supervisor.on_replica_report(peer, message, now)
+                result = self._supervisor.tracker.on_replica_report(peer, message, now)
                 self._forward_stray_replicas(message, now)
                 self._check_executor_ballots(result, now)
             case _:
@@ -453,7 +456,7 @@ class Dispatcher:
                 return [message.service]
             case HandoffHint():
                 nodes = self._protocol.on_handoff_hint(peer, message, now)
-                self._supervisor.query_hinted_nodes(message.service, nodes, now)
+                self._supervisor.tracker.query_hinted_nodes(message.service, nodes, now)
             case HandoverRequest():
                 mastership = self._protocol.on_handover(peer, message, now)
                 if mastership is not None:
@@ -482,7 +485,7 @@ class Dispatcher:
 
     def _become_master(self, mastership: Mastership, now: Instant) -> None:
         self._masterships.become_master(mastership)
-        self._supervisor.on_became_master(mastership, now)
+        self._supervisor.tracker.on_became_master(mastership, now)
         self._protocol.announce_claim(mastership, now)
         self._supervisor.evaluate_all(now)
 
@@ -580,7 +583,7 @@ class Dispatcher:
             present = self._context.presence.is_present
             self._apply_presence_changes([node for node in appeared if present(node)], list(gone), now)
         self._protocol.on_interval(now)
-        self._supervisor.on_interval(now)
+        self._supervisor.tracker.on_interval(now)
         self._location_server.expire(now)
         for mastership in self._masterships.all():
             service, ballot = mastership.service, mastership.ballot
@@ -596,7 +599,7 @@ class Dispatcher:
         """
         mine = self._masterships.mine.values()
         if mine or self._partners.get(MASTERING):
-            self._supervisor.flush(now)
+            self._supervisor.tracker.flush(now)
             self._protocol.flush(now)
             self._location_server.flush(now)
             partners = {node: None for one in mine for node in (*one.replicas, *one.secondaries)}

@@ -25,7 +25,7 @@ from colla.core.contract.events import EffectOutcome
 from colla.core.contract.time import Instant
 from colla.core.contract.views import ElectionKind, PresenceEntry, PresencePhase
 from colla.core.services.ballots import BallotFloors
-from colla.core.services.catalog import KIND_WANTED
+from colla.core.services.catalog_records import KIND_WANTED
 from colla.core.services.mastership import (
     NO_NODE,
     ContentionState,

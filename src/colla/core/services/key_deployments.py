@@ -30,7 +30,10 @@ from colla.core.contract.events import (
 from colla.core.contract.time import Instant
 from colla.core.contract.views import RecordChange
 from colla.core.records.gossip import RecordWriter
-from colla.core.services.catalog import KeyedSpecification, RecordItems, ServiceCatalog, may_change
+from colla.core.services.catalog import may_change
+from colla.core.services.catalog_editor import CatalogEditor
+from colla.core.services.catalog_merge import KeyedSpecification
+from colla.core.services.catalog_records import RecordItems
 from colla.core.services.deploy_keys import (
     KIND_DEPLOY_KEY,
     KIND_DEPLOYMENT,
@@ -82,9 +85,9 @@ class SubmitDeployment(WriteRequest, frozen=True):
 class KeyDeployments:
     """Handles the requests about deploy keys, and writes this node's copies and confirmations."""
 
-    def __init__(self, context: Context, catalog: ServiceCatalog, writes: RecordWriter) -> None:
+    def __init__(self, context: Context, editor: CatalogEditor, writes: RecordWriter) -> None:
         self._context = context
-        self._catalog = catalog
+        self._catalog, self._editor = editor.catalog, editor
         self._writes = writes
         self._attempts: dict[ServiceId, tuple[DeploymentMark, RecordItems]] = {}
         """What this node last wrote, and over which stored state, so that it never repeats a futile write."""
@@ -128,7 +131,7 @@ class KeyDeployments:
             text = f"Only the owner of {service.name} or an administrator can revoke its deploy keys."
             raise CollaError("not_owner", text, f"Run `colla inspect {service.name}` to see whom to ask.")
         items = [(RecordKey(KIND_REVOKED_KEY, service.id + request.key), b"")]
-        items += self._catalog.restate_specification(service.id, as_confirmation=False)
+        items += self._editor.restate_specification(service.id, as_confirmation=False)
         self._submit(request_id, service.id, items, now)
 
     @handles(SubmitDeployment)
@@ -210,7 +213,7 @@ class KeyDeployments:
                 continue
             items = self._list_copies(service, keyed.pending, keyed)
             if may_change(context.membership, me, service.owner):
-                items += self._catalog.restate_specification(service.id, as_confirmation=True)
+                items += self._editor.restate_specification(service.id, as_confirmation=True)
             attempt = (keyed.target.mark, items)
             if attempts.get(service.id) == attempt or self._write(items, keyed.stamp, now):
                 self._attempts[service.id] = attempt

@@ -38,6 +38,7 @@ from math import inf
 
 import msgspec
 
+from colla.core.contract.config import SupervisionConfig
 from colla.core.contract.context import Context
 from colla.core.contract.time import Instant
 from colla.core.contract.views import PresencePhase
@@ -56,6 +57,7 @@ its confirmation to arrive.
 EARLY_CLAIMS_MAX = 512
 """The most claims that are kept for services that the local catalog does not show as active yet."""
 SERVING = (ReplicaPhase.READY, ReplicaPhase.DRAINING)
+UNREADY = (ReplicaPhase.PREPARING, ReplicaPhase.STARTING)
 
 
 # The state of one service.
@@ -194,6 +196,10 @@ class Mastership(msgspec.Struct):
         yet.
         """
         return tuple(sorted({**self.replicas, **self.offers}))
+
+    def add_history(self, config: SupervisionConfig, text: str) -> None:
+        """Record an event for `colla why`, and drop the oldest beyond the limit."""
+        self.history = [*self.history, text][-config.history_max :]
 
     def location(self, node: NodeId) -> ReplicaLocation:
         """Return the location of the service's replica on `node`."""

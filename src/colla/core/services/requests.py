@@ -1,6 +1,6 @@
 """The API requests that change services and their secrets. Each request is turned into catalog records.
 
-`catalog` and `secrets` decide who may write what.
+`catalog_editor` and `secrets` decide who may write what.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ from colla.core.contract.effects import RequestRefusal
 from colla.core.contract.events import WriteRequest
 from colla.core.contract.time import Instant
 from colla.core.records.gossip import RecordWriter
-from colla.core.services.catalog import (
+from colla.core.services.catalog_editor import CatalogEditor
+from colla.core.services.catalog_records import (
     KIND_JOB_ORIGIN,
     KIND_ORIGIN,
     KIND_SPEC,
     RecordItems,
-    ServiceCatalog,
     SpecificationBody,
     decode_spec,
 )
@@ -212,10 +212,10 @@ class ServiceRequests:
     Each handler raises the `CollaError` of the catalog or secrets operation that it calls.
     """
 
-    def __init__(self, context: Context, catalog: ServiceCatalog, writes: RecordWriter) -> None:
+    def __init__(self, context: Context, editor: CatalogEditor, writes: RecordWriter) -> None:
         self._context = context
-        self._catalog = catalog
-        self._secrets = SecretWriter(context, catalog)
+        self._catalog, self._editor = editor.catalog, editor
+        self._secrets = SecretWriter(context, editor.catalog)
         self._writes = writes
 
     @handles(CreateService)
@@ -232,7 +232,7 @@ class ServiceRequests:
         if specification.volume is not None:
             specification, origin = self._apply_volume_defaults(specification, None)
         release_id = self._choose_release_id(request.release) or 0
-        service, items = self._catalog.create(
+        service, items = self._editor.create(
             rng,
             specification,
             request.active,
@@ -289,7 +289,7 @@ class ServiceRequests:
                 specification, origin = self._apply_volume_defaults(
                     specification, self._catalog.require_changeable(service, me)
                 )
-                items = self._catalog.modify(service, specification, me, origins=origins)
+                items = self._editor.modify(service, specification, me, origins=origins)
                 return _origin_items(service, origin) + items
             case UpdateService(settings=settings, after_failure=failed):
                 specification, origin = self._apply_volume_defaults(
@@ -297,7 +297,7 @@ class ServiceRequests:
                 )
                 settings = msgspec.structs.replace(settings, specification=specification)
                 release_id = self._choose_release_id(request.release)
-                items = self._catalog.update(
+                items = self._editor.update(
                     service,
                     settings,
                     me,
@@ -315,14 +315,14 @@ class ServiceRequests:
                 return self._force_failover(self._catalog.require_changeable(service, me), node, now)
             case SetActive(active=active, trashed_ms=trashed_ms):
                 if active:
-                    return self._catalog.activate(service, me)
-                return self._catalog.deactivate(service, me, trashed_ms)
+                    return self._editor.activate(service, me)
+                return self._editor.deactivate(service, me, trashed_ms)
             case SetReplicas(replicas=replicas):
-                return self._catalog.scale(service, replicas, me)
+                return self._editor.scale(service, replicas, me)
             case ResizeVolume(size_bytes=size_bytes):
-                return self._catalog.resize_volume(service, size_bytes, me)
+                return self._editor.resize_volume(service, size_bytes, me)
             case SetJob(name=name, job=job):
-                return self._catalog.set_job(service, name, job, me)
+                return self._editor.set_job(service, name, job, me)
             case ForceJobFailover():
                 return self._job_origin_items(self._catalog.require_changeable(service, me).id, now)
             case SetSecrets(values=values):
@@ -330,13 +330,13 @@ class ServiceRequests:
             case RemoveSecrets(names=names):
                 return self._secrets.remove(service, names, me)
             case RemoveService():
-                return self._catalog.remove(service, me)
+                return self._editor.remove(service, me)
             case TransferService(owner=owner):
-                return self._catalog.transfer(service, owner, me)
+                return self._editor.transfer(service, owner, me)
             case SetDelegates(delegates=delegates):
-                return self._catalog.delegate(service, delegates, me)
+                return self._editor.delegate(service, delegates, me)
             case SetAllowedNodes(runs_on=runs_on):
-                return self._catalog.set_allowed_nodes(service, runs_on, me)
+                return self._editor.set_allowed_nodes(service, runs_on, me)
             case _:
                 assert_never(request)
 

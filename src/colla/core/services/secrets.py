@@ -22,8 +22,10 @@ from colla.core.contract.context import Context
 from colla.core.contract.dispatch import handles
 from colla.core.contract.effects import DropLocalEntry, StoreLocalEntry
 from colla.core.contract.time import Instant
-from colla.core.services.catalog import KEYS_MAX, MEMBERSHIP_HEADS_MAX, SecretBody, ServiceCatalog, secret_key
-from colla.core.services.messages import KeyDeliveryOrder, KeysResponse
+from colla.core.services.catalog import ServiceCatalog
+from colla.core.services.catalog_records import KEYS_MAX, MEMBERSHIP_HEADS_MAX, SecretBody, secret_key
+from colla.core.services.mastership import UNREADY, Mastership
+from colla.core.services.messages import KeyDeliveryOrder, KeysQuery, KeysResponse
 from colla.model.encryption import (
     CONTENT_KEY_BYTES,
     EPHEMERAL_BYTES,
@@ -309,7 +311,11 @@ class SecretWriter:
         for name, value in values:
             keys, sealed = encrypt_value(self._identity.group, service, name, value, nodes, self._rng)
             body = SecretBody(
-                self._catalog.next_secret_revision(service, name), keys, sealed, membership_heads, by_command
+                self._catalog.entry(service).records.next_secret_revision(name),
+                keys,
+                sealed,
+                membership_heads,
+                by_command,
             )
             items.append((secret_key(service, name), encode_body(body)))
         return items
@@ -327,7 +333,7 @@ class SecretWriter:
             if name not in have:
                 hint = f"Run `colla secret ls {existing.name}` to list the secrets that are set."
                 raise CollaError("not_found", f"{existing.name} has no secret {name}.", hint)
-            revision = self._catalog.next_secret_revision(service, name)
+            revision = self._catalog.entry(service).records.next_secret_revision(name)
             items.append((secret_key(service, name), encode_body(SecretBody(revision))))
         return items
 
@@ -451,3 +457,32 @@ class KeyDistributor:
         if not any(known):
             known.append(self._look_for(service, now))
         return node in known and node in self._context.dispatchers_for(service)
+
+
+def relay_keys_query(context: Context, mastership: Mastership | None, peer: NodeId, query: KeysQuery) -> None:
+    """Arrange for `peer` to get the keys of a service's secrets, by telling nodes that hold them to send
+    them.
+
+    Each attempt of the peer uses the next few holders. If none is online, the peer gets an empty
+    response. The query is ignored unless this node schedules the service and has placed a replica on the
+    peer.
+    """
+    service = context.catalog.service(query.service)
+    if mastership is None or service is None:
+        return
+    runs_release = service.is_held_back and service.release.state == "pending"
+    if peer not in (*mastership.occupied_nodes(), *[service.release.node] * runs_release):
+        return
+    possible_holders = [key.node for secret in service.secrets for key in secret.keys]
+    possible_holders += [
+        node for node, one in mastership.replicas.items() if one.replica.phase not in UNREADY
+    ]
+    present = context.presence.is_present
+    holders = [node for node in dict.fromkeys(possible_holders) if node != peer and present(node)]
+    if not holders:
+        context.outbox.send(peer, KeysResponse(query.service, b""))
+    count = min(context.config.secrets.holders_asked_max, len(holders))
+    first = (query.attempt - 1) * count
+    order = KeyDeliveryOrder(query.service, query.secrets, peer)
+    for place in range(first, first + count):
+        context.outbox.send(holders[place % len(holders)], order)

@@ -195,7 +195,7 @@ class StatusQueryRound(msgspec.Struct):
 class VolumeStatusCollector:
     """Asks other nodes about their copies of a volume, and caches the answers for a short time.
 
-    The scheduler uses this to place a service near its data (`supervision.VolumeView`), and gateways and
+    The scheduler uses this to place a service near its data (`node_selection.VolumeView`), and gateways and
     users to learn why a volume is unavailable.
     """
 

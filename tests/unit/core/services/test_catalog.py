@@ -17,18 +17,18 @@ from colla.core.contract.roles import Role
 from colla.core.contract.time import Instant
 from colla.core.contract.views import ElectionKind, MemberInfo, NodeIdentity, NodeInfo, RecordAuthor
 from colla.core.records.record_set import RecordSet
-from colla.core.services.catalog import (
+from colla.core.services.catalog import ServiceCatalog
+from colla.core.services.catalog_editor import CatalogEditor
+from colla.core.services.catalog_records import (
     ActivationBody,
     ReplicaCountBody,
-    ServiceCatalog,
     SpecificationBody,
-    encode_body,
     register_catalog,
     service_id,
 )
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId, ObjectId, ServiceId, digest
-from colla.model.record import TOPIC_CATALOG, Record, RecordKey, Stamp
+from colla.model.record import TOPIC_CATALOG, Record, RecordKey, Stamp, encode_body
 from colla.model.service import ResourceLimits, SettingOrigins, SignedSpecification, VolumeSpec
 from colla.model.service_settings import ServiceSettings
 
@@ -88,6 +88,7 @@ class CatalogNode:
         register_catalog(self.book)
         self.book.allow_writes()
         self.catalog = ServiceCatalog(self.book, members)
+        self.editor = CatalogEditor(self.catalog, members)
         self.me = members.owners.get(identity.node, EVE)
 
     def write(self, items: Any, seconds: float = 0.0) -> list[ServiceId]:
@@ -110,7 +111,7 @@ class CatalogNode:
         return changed
 
     def create(self, name: str, seconds: float = 0.0, active: bool = True, replicas: int = 2) -> ServiceId:
-        service, items = self.catalog.create(
+        service, items = self.editor.create(
             self.book._own._rng, specification(name, self.me), active, replicas, self.me
         )
         assert self.write(items, seconds) == [service]
@@ -167,34 +168,34 @@ def test_created_service_has_requested_state(ada: CatalogNode) -> None:
 def test_activate_deactivate_scale_modify_and_remove(ada: CatalogNode) -> None:
     catalog = ada.catalog
     service = ada.create("calendar")
-    assert ada.write(catalog.deactivate(service, ADA)) == [service]
+    assert ada.write(ada.editor.deactivate(service, ADA)) == [service]
     assert not catalog.services()[0].active
-    assert ada.write(catalog.activate(service, ADA)) == [service]
+    assert ada.write(ada.editor.activate(service, ADA)) == [service]
     before = catalog.service(service)
-    assert ada.write(catalog.activate(service, ADA)) == [service], "its master is chosen anew"
+    assert ada.write(ada.editor.activate(service, ADA)) == [service], "its master is chosen anew"
     assert before is not None and catalog.services()[0] == msgspec.structs.replace(
         before, epoch=before.epoch + 1
     )
-    assert ada.write(catalog.scale(service, 5, ADA)) == [service]
+    assert ada.write(ada.editor.scale(service, 5, ADA)) == [service]
     changed = specification("calendar", EVE, version=77, environment="wasm")
-    assert ada.write(catalog.modify(service, changed, ADA)) == [service]
+    assert ada.write(ada.editor.modify(service, changed, ADA)) == [service]
     (found,) = catalog.services()
     assert (found.active, found.replicas, found.specification.environment) == (True, 5, "wasm")
     assert (found.owner, found.specification.version) == (ADA, 2), "owner and version are not the caller's"
-    assert ada.write(catalog.remove(service, ADA)) == [service]
+    assert ada.write(ada.editor.remove(service, ADA)) == [service]
     assert catalog.services() == () and catalog.is_removed(service)
     assert catalog.by_name("calendar") is None
 
 
 def test_invalid_operations_return_error_codes(ada: CatalogNode, ben: CatalogNode) -> None:
-    catalog = ada.catalog
+    editor = ada.editor
     rng = Random(1)
     service = ada.create("calendar")
     ben.sync_from(ada)
     unknown = ServiceId(b"?" * 16)
 
     def create(name: str, owner: MemberId = ADA, replicas: int = 1, **changes: Any) -> str:
-        return error_code(catalog.create, rng, specification(name, owner, **changes), True, replicas, ADA)
+        return error_code(editor.create, rng, specification(name, owner, **changes), True, replicas, ADA)
 
     assert create("Calendar!") == "bad_name"
     assert create("a--b") == "bad_name"
@@ -211,22 +212,22 @@ def test_invalid_operations_return_error_codes(ada: CatalogNode, ben: CatalogNod
     assert create("other", stop_grace_s=float("inf")) == "bad_specification"
     assert create("other", object=ObjectId(b"short")) == "bad_specification"
     for call, arguments in (
-        (catalog.activate, ()),
-        (catalog.deactivate, ()),
-        (catalog.remove, ()),
-        (catalog.scale, (2,)),
-        (catalog.modify, (specification("x", ADA),)),
+        (editor.activate, ()),
+        (editor.deactivate, ()),
+        (editor.remove, ()),
+        (editor.scale, (2,)),
+        (editor.modify, (specification("x", ADA),)),
     ):
         assert error_code(call, unknown, *arguments, ADA) == "not_found"
-        assert error_code(getattr(ben.catalog, call.__name__), service, *arguments, BEN) == "not_owner"
-    assert error_code(catalog.scale, service, 65, ADA) == "too_many_replicas"
+        assert error_code(getattr(ben.editor, call.__name__), service, *arguments, BEN) == "not_owner"
+    assert error_code(editor.scale, service, 65, ADA) == "too_many_replicas"
 
 
 def test_concurrent_changes_to_different_fields_do_not_conflict(ada: CatalogNode, ada2: CatalogNode) -> None:
     service = ada.create("calendar")
     ada2.sync_from(ada)
-    ada.write(ada.catalog.scale(service, 7, ADA))
-    ada2.write(ada2.catalog.deactivate(service, ADA))
+    ada.write(ada.editor.scale(service, 7, ADA))
+    ada2.write(ada2.editor.deactivate(service, ADA))
     ada.sync_from(ada2)
     ada2.sync_from(ada)
     assert ada.catalog.services() == ada2.catalog.services()
@@ -237,13 +238,13 @@ def test_concurrent_changes_to_different_fields_do_not_conflict(ada: CatalogNode
 def test_concurrent_changes_conflict_until_overwritten(ada: CatalogNode, ada2: CatalogNode) -> None:
     service = ada.create("calendar")
     ada2.sync_from(ada)
-    ada.write(ada.catalog.scale(service, 7, ADA), 10)
-    ada2.write(ada2.catalog.scale(service, 8, ADA), 20)
+    ada.write(ada.editor.scale(service, 7, ADA), 10)
+    ada2.write(ada2.editor.scale(service, 8, ADA), 20)
     assert ada.sync_from(ada2) == [service]
     ada2.sync_from(ada)
     assert ada.catalog.services() == ada2.catalog.services()
     assert (ada.catalog.services()[0].replicas, ada.catalog.services()[0].conflicts) == (8, ("replicas",))
-    ada.write(ada.catalog.scale(service, 9, ADA), 15)
+    ada.write(ada.editor.scale(service, 9, ADA), 15)
     ada2.sync_from(ada)
     for node in (ada, ada2):
         assert (node.catalog.services()[0].replicas, node.catalog.services()[0].conflicts) == (9, ())
@@ -252,8 +253,8 @@ def test_concurrent_changes_conflict_until_overwritten(ada: CatalogNode, ada2: C
 def test_identical_concurrent_changes_do_not_conflict(ada: CatalogNode, ada2: CatalogNode) -> None:
     service = ada.create("calendar", active=False)
     ada2.sync_from(ada)
-    ada.write(ada.catalog.activate(service, ADA))
-    ada2.write(ada2.catalog.activate(service, ADA))
+    ada.write(ada.editor.activate(service, ADA))
+    ada2.write(ada2.editor.activate(service, ADA))
     ada.sync_from(ada2)
     assert ada.catalog.services()[0].conflicts == ()
 
@@ -261,9 +262,9 @@ def test_identical_concurrent_changes_do_not_conflict(ada: CatalogNode, ada2: Ca
 def test_removal_wins_over_concurrent_change(ada: CatalogNode, ada2: CatalogNode) -> None:
     service = ada.create("calendar")
     ada2.sync_from(ada)
-    ada2.write(ada2.catalog.modify(service, specification("calendar", ADA, environment="wasm"), ADA), 50)
-    ada2.write(ada2.catalog.activate(service, ADA), 60)
-    ada.write(ada.catalog.remove(service, ADA), 1)
+    ada2.write(ada2.editor.modify(service, specification("calendar", ADA, environment="wasm"), ADA), 50)
+    ada2.write(ada2.editor.activate(service, ADA), 60)
+    ada.write(ada.editor.remove(service, ADA), 1)
     assert ada.sync_from(ada2) == [] and ada2.sync_from(ada) == [service]
     for node in (ada, ada2):
         assert node.catalog.services() == () and node.catalog.is_removed(service)
@@ -272,7 +273,7 @@ def test_removal_wins_over_concurrent_change(ada: CatalogNode, ada2: CatalogNode
 
 def test_tombstone_is_small_and_drops_earlier_records(ada: CatalogNode) -> None:
     service = ada.create("calendar")
-    ada.write(ada.catalog.remove(service, ADA))
+    ada.write(ada.editor.remove(service, ADA))
     (left,) = ada.book.all_records(TOPIC_CATALOG)
     assert left.key == RecordKey("gone", service)
     assert left.size <= 200
@@ -304,7 +305,7 @@ def test_other_member_cannot_modify_remove_or_take_over_service(ada: CatalogNode
     assert not ada.catalog.is_removed(service)
     assert ada.book.receive([foreign.signed]).rejected == 1, "the id is not Eve's"
     # Ada's later changes apply as if Eve had written nothing.
-    assert ada.write(ada.catalog.scale(service, 4, ADA), 1) == [service]
+    assert ada.write(ada.editor.scale(service, 4, ADA), 1) == [service]
     assert ada.catalog.services()[0].replicas == 4
 
 
@@ -314,7 +315,7 @@ def test_administrator_changes_count_only_while_role_lasts(
     service = ada.create("calendar")
     members.roles[BEN] = "administrator"
     ben.sync_from(ada)
-    ben.write(ben.catalog.deactivate(service, BEN))
+    ben.write(ben.editor.deactivate(service, BEN))
     assert ada.sync_from(ben) == [service]
     assert not ada.catalog.services()[0].active
     members.roles[BEN] = "member"
@@ -353,7 +354,7 @@ def test_earlier_claim_gets_short_name(ada: CatalogNode, ben: CatalogNode) -> No
         }
         assert catalog.by_name("calendar--eve") is None
         assert [found.has_short_name for found in catalog.services() if found.id == later] == [False]
-    ben.write(ben.catalog.remove(earlier, BEN))
+    ben.write(ben.editor.remove(earlier, BEN))
     assert sorted(ada.sync_from(ben)) == sorted((earlier, later)), "and has it again"
     found = ada.catalog.by_name("calendar")
     assert found is not None and found.id == later and found.has_short_name
@@ -363,23 +364,23 @@ def test_name_claim_survives_modification_but_not_rename(ada: CatalogNode, ben: 
     first = ada.create("calendar", seconds=10)
     second = ben.create("calendar", seconds=20)
     ada.sync_from(ben)
-    ada.write(ada.catalog.modify(first, specification("calendar", ADA, environment="wasm"), ADA), 90)
-    ada.write(ada.catalog.modify(first, specification("calendar", ADA, environment="static"), ADA), 91)
+    ada.write(ada.editor.modify(first, specification("calendar", ADA, environment="wasm"), ADA), 90)
+    ada.write(ada.editor.modify(first, specification("calendar", ADA, environment="static"), ADA), 91)
     holder = ada.catalog.by_name("calendar")
     assert holder is not None and holder.id == first
-    ada.write(ada.catalog.modify(first, specification("agenda", ADA), ADA), 92)
+    ada.write(ada.editor.modify(first, specification("agenda", ADA), ADA), 92)
     holder = ada.catalog.by_name("calendar")
     assert holder is not None and holder.id == second
-    assert error_code(ada.catalog.modify, first, specification("calendar", ADA), ADA) == "name_taken"
+    assert error_code(ada.editor.modify, first, specification("calendar", ADA), ADA) == "name_taken"
     ben.sync_from(ada)
-    assert error_code(ben.catalog.modify, second, specification("agenda", BEN), BEN) == "name_taken"
+    assert error_code(ben.editor.modify, second, specification("agenda", BEN), BEN) == "name_taken"
 
 
 def test_rename_makes_new_name_claim(ada: CatalogNode, ben: CatalogNode) -> None:
     """Ada's service is older, but Ben claimed the name first."""
     mine = ada.create("calendar", seconds=10)
     his = ben.create("agenda", seconds=50)
-    ada.write(ada.catalog.modify(mine, specification("agenda", ADA), ADA), 92)
+    ada.write(ada.editor.modify(mine, specification("agenda", ADA), ADA), 92)
     ada.sync_from(ben)
     holder = ada.catalog.by_name("agenda")
     assert holder is not None and holder.id == his
@@ -389,18 +390,18 @@ def test_service_that_lost_its_name_can_be_modified(ada: CatalogNode, ben: Catal
     later = ada.create("calendar", seconds=20)
     ben.create("calendar", seconds=10)
     ada.sync_from(ben)
-    assert ada.write(ada.catalog.modify(later, specification("calendar", ADA, public=True), ADA)) == [later]
+    assert ada.write(ada.editor.modify(later, specification("calendar", ADA, public=True), ADA)) == [later]
 
 
 def test_version_increases_past_concurrent_modifications(ada: CatalogNode, ada2: CatalogNode) -> None:
     service = ada.create("calendar")
     ada2.sync_from(ada)
     for _ in range(3):
-        ada.write(ada.catalog.modify(service, specification("calendar", ADA), ADA), 1)
-    ada2.write(ada2.catalog.modify(service, specification("calendar", ADA, public=True), ADA), 50)
+        ada.write(ada.editor.modify(service, specification("calendar", ADA), ADA), 1)
+    ada2.write(ada2.editor.modify(service, specification("calendar", ADA, public=True), ADA), 50)
     ada.sync_from(ada2)
     assert ada.catalog.services()[0].specification.version == 2, "the later stamp won"
-    ada.write(ada.catalog.modify(service, specification("calendar", ADA), ADA), 60)
+    ada.write(ada.editor.modify(service, specification("calendar", ADA), ADA), 60)
     assert ada.catalog.services()[0].specification.version == 5, "above all versions that ever were"
 
 
@@ -411,7 +412,7 @@ def test_catalogs_converge_in_any_record_order(
     ada2.create("calendar", 2)
     ben.create("calendar", 1)
     gone = ben.create("site", 1)
-    ben.write(ben.catalog.remove(gone, BEN))
+    ben.write(ben.editor.remove(gone, BEN))
     ada.sync_from(ada2, ben)
     eve.sync_from(ben, ada2, ada)
     ben.sync_from(eve)
@@ -481,9 +482,9 @@ def test_previous_version_is_tracked_only_from_authorized_writes(ada: CatalogNod
     service = ada.create("calendar")
     assert ada.catalog.previous_specification(service) is None
     for name in ("calendar", "calendar", "renamed"):
-        ada.write(ada.catalog.modify(service, specification(name, ADA, object=b"n" * 32), ADA))
+        ada.write(ada.editor.modify(service, specification(name, ADA, object=b"n" * 32), ADA))
     eve.sync_from(ada)
-    eve.write(eve.catalog.modify(service, specification("renamed", ADA), ADA), 9.0)
+    eve.write(eve.editor.modify(service, specification("renamed", ADA), ADA), 9.0)
     ada.sync_from(eve)
     assert ada.catalog.previous_specification(service) == specification("calendar", ADA)
 
@@ -501,7 +502,7 @@ def test_rollback_target_after_an_update_that_failed_to_start(
     for files, remember in ((b"1", True), (b"2", True), (b"3", True), (b"2", False)):
         program = specification("calendar", ADA, object=files * 32, volume=volume, env=env)
         wanted = ServiceSettings(program, 3, SettingOrigins())
-        ada.write(ada.catalog.update(service, wanted, ADA, remember=remember))
+        ada.write(ada.editor.update(service, wanted, ADA, remember=remember))
     assert ada.catalog.previous_specification(service).object == target * 32
 
 
@@ -518,14 +519,14 @@ def test_rollback_with_the_volume_undoes_a_failed_update_that_could_write_to_it(
     ):
         program = specification("calendar", ADA, object=files * 32, volume=VolumeSpec())
         wanted = ServiceSettings(program, 1, SettingOrigins())
-        ada.write(ada.catalog.update(service, wanted, ADA, remember=remember, release_id=phase))
+        ada.write(ada.editor.update(service, wanted, ADA, remember=remember, release_id=phase))
     assert ada.catalog.rollback_settings(service, with_volume=True).specification.object == target * 32
 
 
 def test_only_activation_restores_service_from_trash(ada: CatalogNode) -> None:
     service = ada.create("calendar")
     for binned_ms in (5, 0, 9):
-        ada.write(ada.catalog.deactivate(service, ADA, binned_ms))
+        ada.write(ada.editor.deactivate(service, ADA, binned_ms))
         assert ada.catalog.service(service).trashed_ms == 5
-    ada.write(ada.catalog.activate(service, ADA))
+    ada.write(ada.editor.activate(service, ADA))
     assert ada.catalog.service(service).trashed_ms == 0

@@ -16,19 +16,19 @@ from colla.core.contract.roles import Role
 from colla.core.contract.time import Instant
 from colla.core.contract.views import MemberInfo, NodeIdentity, NodeInfo, RecordAuthor, RecordChange
 from colla.core.records.record_set import RecordSet
-from colla.core.services.catalog import (
+from colla.core.services.catalog import ServiceCatalog
+from colla.core.services.catalog_editor import CatalogEditor
+from colla.core.services.catalog_records import (
     KIND_SECRET,
     SecretBody,
-    ServiceCatalog,
     check_secret,
-    encode_body,
     register_catalog,
     secret_key,
 )
 from colla.core.services.secrets import ENTRY_PREFIX, SecretKeyring, SecretWriter
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId, ObjectId, ServiceId, digest
-from colla.model.record import TOPIC_CATALOG, RecordKey
+from colla.model.record import TOPIC_CATALOG, RecordKey, encode_body
 from colla.model.service import SECRETS_MAX, SecretText, SignedSpecification
 
 ADA, BEN, EVE = (MemberId(digest(name)) for name in (b"ada", b"ben", b"eve"))
@@ -72,6 +72,7 @@ class SecretsNode:
         register_catalog(self.book)
         self.book.allow_writes()
         self.catalog = ServiceCatalog(self.book, self.members)  # type: ignore[arg-type]
+        self.editor = CatalogEditor(self.catalog, self.members)
         context: Any = SimpleNamespace(
             identity=identity,
             config=CoreConfig(),
@@ -100,7 +101,7 @@ class SecretsNode:
             environment="process",
             secrets=("KEY",),
         )
-        service, items = self.catalog.create(self.rng, made, True, 2, self.me)
+        service, items = self.editor.create(self.rng, made, True, 2, self.me)
         self.write(items)
         return service
 
@@ -192,7 +193,7 @@ def test_every_change_bumps_version_and_needs_new_key(nodes: list[SecretsNode]) 
     assert ada.version(service) == 3
     assert ben.sync_from(ada).read_secrets(service) == {}, "the old key opens nothing new"
     specification = ada.catalog.service(service).specification  # type: ignore[union-attr]
-    ada.write(ada.catalog.modify(service, specification, ADA))
+    ada.write(ada.editor.modify(service, specification, ADA))
     assert ada.version(service) == 4, "one more, whatever secrets there are"
     ada.write(ada.writing.remove(service, ["KEY"], ADA))
     assert ada.version(service) == 5 and ada.read_secrets(service) == {}
@@ -232,11 +233,11 @@ def test_secret_cannot_be_decrypted_under_other_service(nodes: list[SecretsNode]
     service = ada.create()
     ada.set(service, KEY="value")
     secret = ada.catalog.service(service).secrets[0]  # type: ignore[union-attr]
-    own = eve.sync_from(ada).catalog
+    eve.sync_from(ada)
     made = SignedSpecification(
         name="trap", owner=EVE, version=1, object=ObjectId(b"o" * 32), object_bytes=10, environment="process"
     )
-    trap, items = own.create(Random(9), made, True, 1, EVE)
+    trap, items = eve.editor.create(Random(9), made, True, 1, EVE)
     eve.write([*items, (secret_key(trap, "KEY"), encode_body(SecretBody(1, secret.keys, secret.ciphertext)))])
     assert ada.sync_from(eve).read_secrets(trap) == {} and ada2.sync_from(ada, eve).read_secrets(trap) == {}
     assert ada.export_keys(trap, eve) is None
@@ -246,7 +247,7 @@ def test_service_removal_deletes_secret_values(nodes: list[SecretsNode]) -> None
     ada, ada2, *_ = nodes
     service = ada.create()
     ada.set(service, KEY="value")
-    ada.write(ada.catalog.remove(service, ADA))
+    ada.write(ada.editor.remove(service, ADA))
     ada2.sync_from(ada)
     for node in (ada, ada2):
         records = [one for one in node.book.all_records(TOPIC_CATALOG) if one.key.kind == KIND_SECRET]

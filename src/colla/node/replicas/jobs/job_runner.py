@@ -27,7 +27,7 @@ from msgspec.structs import replace
 from colla.core.contract.effects import LocalEvent
 from colla.core.contract.events import JobOutcomeReported
 from colla.core.node import Core
-from colla.core.services.catalog import KIND_SPEC, KIND_WANTED
+from colla.core.services.catalog_records import KIND_SPEC, KIND_WANTED
 from colla.core.services.deploy_keys import KIND_DEPLOYMENT, deployment_key
 from colla.core.services.discovery import LocateService
 from colla.core.services.job_consensus import FetchJobLedger, RecordJobRun

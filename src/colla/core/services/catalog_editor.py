@@ -1,0 +1,483 @@
+"""Builds the records that create and change services, after checking that the author may make the change.
+
+Nothing here writes a record or changes the catalog. The caller submits what an operation returns.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from random import Random
+
+import msgspec
+
+from colla.core.contract.config import RecordConfig
+from colla.core.contract.roles import Permission
+from colla.core.contract.views import MembershipView
+from colla.core.services.catalog import (
+    ServiceCatalog,
+    has_same_program,
+    is_update,
+    may_change,
+    refuse_guests,
+)
+from colla.core.services.catalog_merge import (
+    MergedService,
+    apply_deployment,
+)
+from colla.core.services.catalog_records import (
+    DELEGATES_MAX,
+    KIND_ADOPTED,
+    KIND_BEFORE,
+    KIND_DELEGATES,
+    KIND_REPLICAS,
+    KIND_RUNS_ON,
+    KIND_SPEC,
+    KIND_TOMBSTONE,
+    KIND_WANTED,
+    ActivationBody,
+    AllowedNodesBody,
+    DelegatesBody,
+    FallbackBody,
+    Frontiers,
+    RecordItems,
+    ReplicaCountBody,
+    SecretBody,
+    SpecificationBody,
+    TransferBody,
+    check_deployable,
+    decode_spec,
+    new_service_id,
+    secret_key,
+)
+from colla.core.services.release_records import (
+    KIND_FALLBACK,
+)
+from colla.model.errors import CollaError
+from colla.model.ids import MemberId, ServiceId
+from colla.model.record import RecordKey, encode_body
+from colla.model.release_phase import RELEASE_ID_MAX
+from colla.model.service import (
+    EPOCH_MAX,
+    REPLICAS_MAX,
+    AllowedNodes,
+    JobSpec,
+    SettingOrigins,
+    SignedSpecification,
+)
+from colla.model.service_settings import (
+    FLAG,
+    JOB_PREFIX,
+    VOLUME_SIZE,
+    ServiceSettings,
+    UpdateOutcome,
+    with_setting,
+)
+
+UNKNOWN_ORIGINS = SettingOrigins()
+
+
+class CatalogEditor:
+    """Builds the records that change a service. Each operation returns the (key, body) pairs to write.
+
+    Args:
+        frontiers_of: Returns how far a service's object names extend in each log.
+    """
+
+    def __init__(
+        self,
+        catalog: ServiceCatalog,
+        membership: MembershipView,
+        frontiers_of: Callable[[ServiceId], Frontiers] = lambda service: (),
+    ) -> None:
+        self.catalog = catalog
+        self._membership = membership
+        self._frontiers_of = frontiers_of
+
+    def create(
+        self,
+        rng: Random,
+        specification: SignedSpecification,
+        active: bool,
+        replicas: int,
+        author: MemberId,
+        origins: SettingOrigins = UNKNOWN_ORIGINS,
+        release_id: int = 0,
+        *,
+        is_guarded: bool = True,
+    ) -> tuple[ServiceId, RecordItems]:
+        """Return the id of a new service owned by `author`, and the records that create it.
+
+        Raises:
+            CollaError: `bad_name`, `bad_specification`, `name_taken`, `domain_taken`, `not_owner`, `guest`,
+                `bad_replicas` or `too_many_replicas`.
+        """
+        specification = msgspec.structs.replace(specification, version=1)
+        self._check_change(specification, author, None)
+        _check_replicas(replicas)
+        service, nonce = new_service_id(rng, specification.owner)
+        allowed_nodes = AllowedNodesBody(specification.runs_on, (), origins.runs_on)
+        specification = msgspec.structs.replace(specification, runs_on=AllowedNodes())
+        body = SpecificationBody(
+            nonce, None, specification, origins, release_id=release_id, is_guarded=is_guarded
+        )
+        return service, [
+            (RecordKey(KIND_RUNS_ON, service), encode_body(allowed_nodes)),
+            (RecordKey(KIND_SPEC, service), encode_body(body)),
+            (RecordKey(KIND_WANTED, service), encode_body(ActivationBody(active, int(active)))),
+            (RecordKey(KIND_REPLICAS, service), encode_body(ReplicaCountBody(replicas, origins.replicas))),
+        ]
+
+    def modify(
+        self,
+        service: ServiceId,
+        specification: SignedSpecification,
+        author: MemberId,
+        *,
+        remember: bool = True,
+        origins: SettingOrigins | None = None,
+        release_id: int | None = None,
+        is_guarded: bool = True,
+    ) -> RecordItems:
+        """Return the records that replace the service's specification, keeping its owner and raising its
+        version.
+
+        A specification without allowed nodes leaves them unchanged; only `set_allowed_nodes` can open a
+        service to all nodes. If `remember` is true, the current specification is saved for rollback.
+        `origins` replaces the origins of its settings. `release_id` begins a release phase, or with 0 makes
+        the version need none. Without it, the current phase continues. `is_guarded` describes a new phase.
+
+        Raises:
+            CollaError: `not_found`, `not_owner`, `guest`, `bad_name`, `bad_specification`, `name_taken` or
+                `domain_taken`.
+        """
+        entry = self._require_changeable_entry(service, author)
+        before = entry.service.specification
+        named = not specification.runs_on.allows_any and specification.runs_on != before.runs_on
+        allowed_items = self.set_allowed_nodes(service, specification.runs_on, author) if named else []
+        stored = [decode_spec(one.body).specification.version for one in entry.records.authorized(KIND_SPEC)]
+        version = max([entry.keyed.version, *stored]) + 1
+        specification = msgspec.structs.replace(
+            specification, owner=before.owner, version=version, runs_on=AllowedNodes()
+        )
+        self._check_change(specification, author, service)
+        phase = entry.service.release
+        if release_id is None and phase.is_unresolved and phase.state == "failed":
+            # No version could run otherwise, so a restart or a new variable tries the release again.
+            release_id = phase.id % RELEASE_ID_MAX + 1
+        body = entry.make_body(specification, origins or entry.service.origins)
+        if release_id is not None:
+            body = msgspec.structs.replace(
+                body, release_id=release_id, is_released=False, is_guarded=is_guarded
+            )
+        former = (RecordKey(KIND_BEFORE, service), encode_body(SpecificationBody(entry.nonce, None, before)))
+        remember = remember and phase.allows_rollback
+        remembered = [former] if remember and is_update(before, specification) else []
+        fallback = self._list_fallback_items(entry, release_id) if release_id else []
+        return [*allowed_items, *remembered, *fallback, (RecordKey(KIND_SPEC, service), encode_body(body))]
+
+    def _list_fallback_items(self, entry: MergedService, release_id: int) -> RecordItems:
+        """Return the record that names the last version that has passed, if there is one."""
+        service = entry.service
+        if not service.release.is_proven:
+            previous = entry.find_last_passed()
+        else:
+            same = msgspec.structs.replace(
+                service.specification, version=entry.version, runs_on=AllowedNodes()
+            )
+            previous = entry.make_body(same, service.origins)
+        key = RecordKey(KIND_FALLBACK, service.id)
+        return [(key, encode_body(FallbackBody(release_id, previous)))] if previous else []
+
+    def update(
+        self,
+        service: ServiceId,
+        wanted: ServiceSettings,
+        author: MemberId,
+        *,
+        remember: bool = True,
+        release_id: int | None = None,
+        is_guarded: bool = True,
+    ) -> RecordItems:
+        """Return the records that give the service the settings `wanted`, for a deploy or a rollback.
+
+        The version grows, which replaces the replicas, only if the specification changes. If `remember` is
+        true and any value changes, the current settings are saved for rollback, unless they never passed
+        their release phase. `release_id` and `is_guarded` are as for `modify`.
+
+        Raises:
+            CollaError: Any error of `modify`, `set_allowed_nodes` or `scale`.
+        """
+        entry, replace = self._require_changeable_entry(service, author), msgspec.structs.replace
+        existing, before = entry.service, entry.service.specification
+        after, origins = replace(wanted.specification, version=before.version), wanted.origins
+        items: RecordItems = []
+        if after.runs_on != before.runs_on:
+            items += self.set_allowed_nodes(service, after.runs_on, author, origins.runs_on)
+        elif origins.runs_on != existing.origins.runs_on and author == existing.owner:
+            allowed = AllowedNodesBody(after.runs_on, self._frontiers_of(service), origins.runs_on)
+            items.append((RecordKey(KIND_RUNS_ON, service), encode_body(allowed)))
+        if (wanted.replicas, origins.replicas) != (existing.replicas, existing.origins.replicas):
+            items += self.scale(service, wanted.replicas, author, origins.replicas)
+        remember = remember and existing.release.allows_rollback
+        if remember and (after, wanted.replicas) != (before, existing.replicas):
+            outcome = UpdateOutcome(wanted.replicas, after.runs_on, after.volume)
+            saved = SpecificationBody(entry.nonce, None, before, existing.origins, existing.replicas, outcome)
+            items.append(self._save_previous(service, saved, after, (release_id or 0) * is_guarded))
+        after = replace(after, runs_on=before.runs_on)
+        if after != before or release_id:
+            return items + self.modify(
+                service,
+                after,
+                author,
+                remember=False,
+                origins=origins,
+                release_id=release_id,
+                is_guarded=is_guarded,
+            )
+        stored = existing.origins
+        if (origins.source, origins.flags, origins.defaults, origins.app) != (
+            stored.source,
+            stored.flags,
+            stored.defaults,
+            stored.app,
+        ):
+            same = replace(before, version=entry.version, runs_on=AllowedNodes())
+            body = entry.make_body(same, origins)
+            items.append((RecordKey(KIND_SPEC, service), encode_body(body)))
+        return items
+
+    def _save_previous(
+        self, service: ServiceId, saved: SpecificationBody, after: SignedSpecification, release_id: int
+    ) -> tuple[RecordKey, bytes]:
+        """Return the `before` record of an update to `after`, with the present target of a rollback in it."""
+        key, replace = RecordKey(KIND_BEFORE, service), msgspec.structs.replace
+        saved, earlier = replace(saved, release_id=release_id), self.catalog.find_previous(service)
+        if earlier and not has_same_program(saved.specification, after):
+            body = encode_body(replace(saved, earlier=encode_body(replace(earlier, earlier=b""))))
+            if len(body) <= RecordConfig().body_bytes_max:
+                return key, body
+        return key, encode_body(saved)
+
+    def restate_specification(self, service: ServiceId, *, as_confirmation: bool) -> RecordItems:
+        """Return the records that store an existing service's current specification again, with its version.
+
+        The specification that a pending deployment replaced is saved for rollback.
+
+        Args:
+            as_confirmation: Keep the deployment's mark, so that later deployments on the same base stay
+                valid. Otherwise the record is a member's own change, which voids them.
+        """
+        entry, replace = self.catalog.entry(service), msgspec.structs.replace
+        items: RecordItems = []
+        existing, keyed, body = entry.service, entry.keyed, decode_spec(entry.record.body)
+        if (pending := keyed.pending) is not None:
+            body = apply_deployment(
+                SpecificationBody(entry.nonce, None, body.specification, keyed.target.origins), pending
+            )
+        if pending is not None and (previous := keyed.previous) is not None:
+            runs_on, revisions = (
+                existing.specification.runs_on,
+                existing.specification.version - entry.version,
+            )
+            before = replace(
+                previous.specification, runs_on=runs_on, version=previous.specification.version + revisions
+            )
+            outcome = UpdateOutcome(existing.replicas, runs_on, body.specification.volume)
+            saved = SpecificationBody(entry.nonce, None, before, existing.origins, existing.replicas, outcome)
+            items.append(
+                self._save_previous(service, saved, body.specification, body.release_id * body.is_guarded)
+            )
+            fallback = FallbackBody(body.release_id, previous)
+            items.append((RecordKey(KIND_FALLBACK, service), encode_body(fallback)))
+        body = replace(body, claimed=entry.claimed, deployment=keyed.mark if as_confirmation else None)
+        return [*items, (RecordKey(KIND_SPEC, service), encode_body(body))]
+
+    def resize_volume(self, service: ServiceId, size_bytes: int, author: MemberId) -> RecordItems:
+        """Return the records that set the size limit of the service's volume, as a flag that deploys keep.
+
+        The version stays the same, so the replica is not replaced.
+
+        Raises:
+            CollaError: Any error of `modify`.
+        """
+        entry, replace = self._require_changeable_entry(service, author), msgspec.structs.replace
+        resized = with_setting(entry.service.specification, VOLUME_SIZE, size_bytes)
+        resized = replace(resized, version=entry.version, runs_on=AllowedNodes())
+        self._check_change(resized, author, service)
+        origins = entry.service.origins
+        origins = replace(origins, flags=tuple(sorted({*origins.flags, VOLUME_SIZE})))
+        body = entry.make_body(resized, origins)
+        return [(RecordKey(KIND_SPEC, service), encode_body(body))]
+
+    def set_job(self, service: ServiceId, name: str, job: JobSpec | None, author: MemberId) -> RecordItems:
+        """Return the records that set a job as a flag that deploys keep, or remove it if `job` is None.
+
+        The version stays the same, so the replicas are not replaced.
+
+        Raises:
+            CollaError: `bad_job`, or any error of `modify`.
+        """
+        entry, replace = self._require_changeable_entry(service, author), msgspec.structs.replace
+        before, origins = entry.service.specification, entry.service.origins
+        jobs = {key: one for key, one in (before.jobs | {name: job}).items() if one is not None}
+        after = replace(before, jobs=jobs, runs_on=AllowedNodes())
+        flags = [one for one in origins.flags if one != JOB_PREFIX + name] + [JOB_PREFIX + name] * bool(job)
+        origins = replace(origins, flags=tuple(sorted(flags)))
+        self._check_change(after, author, service)
+        body = entry.make_body(replace(after, version=entry.version), origins)
+        return [(RecordKey(KIND_SPEC, service), encode_body(body))]
+
+    def set_allowed_nodes(
+        self, service: ServiceId, runs_on: AllowedNodes, author: MemberId, origin: str = FLAG
+    ) -> RecordItems:
+        """Return the records that set which nodes may run the service. Only its owner may do this.
+
+        An active service is also activated again, which forces a new election of its scheduler, because the
+        current one may no longer be allowed.
+
+        Raises:
+            CollaError: `not_found`, `guest` or `not_owner`.
+        """
+        entry = self._require_changeable_entry(service, author)
+        if author != entry.service.owner:
+            message = f"Only the owner of {entry.service.name} can choose which nodes may run it."
+            raise CollaError(
+                "not_owner", message, f"Run `colla inspect {entry.service.name}` to see whom to ask."
+            )
+        items = [
+            (
+                RecordKey(KIND_RUNS_ON, service),
+                encode_body(AllowedNodesBody(runs_on, self._frontiers_of(service), origin)),
+            )
+        ]
+        return items + (self.activate(service, author) if entry.service.active else [])
+
+    def activate(self, service: ServiceId, author: MemberId) -> RecordItems:
+        """Return the records that the caller must write to start the service in the whole group.
+
+        They also take it out of the trash and raise its epoch, which invalidates all earlier fencing tokens.
+        Activating a running service therefore forces a new election of its scheduler.
+
+        Raises:
+            CollaError: `not_found`, `guest`, `not_owner`, or `not_allowed` if its owner has left.
+        """
+        existing = self._require_changeable_entry(service, author).service
+        if self._membership.member(existing.owner) is None:
+            message = f"{existing.name} cannot start, because its owner is no longer a member."
+            raise CollaError("not_allowed", message, f"Run `colla service transfer {existing.name}` first.")
+        epoch = min(existing.epoch + 1, EPOCH_MAX)
+        return [(RecordKey(KIND_WANTED, service), encode_body(ActivationBody(True, epoch)))]
+
+    def deactivate(self, service: ServiceId, author: MemberId, trashed_ms: int = 0) -> RecordItems:
+        """Return the records that stop the service's replicas without removing the service.
+
+        A nonzero `trashed_ms` (Unix time in milliseconds) also moves the service to the trash.
+
+        Raises:
+            CollaError: `not_found` or `not_owner`.
+        """
+        existing = self._require_changeable_entry(service, author).service
+        wanted = ActivationBody(False, existing.epoch, existing.trashed_ms or trashed_ms)
+        return [(RecordKey(KIND_WANTED, service), encode_body(wanted))]
+
+    def scale(self, service: ServiceId, replicas: int, author: MemberId, origin: str = FLAG) -> RecordItems:
+        """Return the records that set the service's desired number of replicas.
+
+        Raises:
+            CollaError: `not_found`, `not_owner`, `bad_replicas` or `too_many_replicas`.
+        """
+        self._require_changeable_entry(service, author)
+        _check_replicas(replicas)
+        return [(RecordKey(KIND_REPLICAS, service), encode_body(ReplicaCountBody(replicas, origin)))]
+
+    def transfer(self, service: ServiceId, owner: MemberId, author: MemberId) -> RecordItems:
+        """Return the records that transfer the service to the member `owner`, and remove its delegates.
+
+        Raises:
+            CollaError: `not_found`, `not_owner` or `guest`.
+        """
+        existing = self.catalog.service(service)
+        info = self._membership.member(owner)
+        if existing is None or info is None:
+            what = "service" if existing is None else "member"
+            raise CollaError("not_found", f"There is no such {what}.", f"Run `colla {what} ls` to list them.")
+        entry = self.catalog.entry(service)
+        if not may_change(self._membership, author, entry.service.owner):
+            message = "Only the service's owner or an administrator can transfer it."
+            raise CollaError("not_owner", message, "Run `colla member ls` to see the administrators.")
+        if not info.has_permission(Permission.OFFER):
+            raise CollaError(
+                "guest",
+                f"{info.name} is a guest, and guests cannot own services.",
+                f"Ask an administrator to run `colla member role {info.name} member`.",
+            )
+        allowed_nodes = AllowedNodesBody(entry.allowed_nodes.runs_on, self._frontiers_of(service))
+        body = TransferBody(owner, allowed_nodes, entry.records.list_accepted())
+        items = self.delegate(service, (), author) if entry.service.delegates else []
+        return [*items, (RecordKey(KIND_ADOPTED, service), encode_body(body))]
+
+    def delegate(self, service: ServiceId, delegates: Sequence[MemberId], author: MemberId) -> RecordItems:
+        """Return the records that set which other members may change the service.
+
+        Raises:
+            CollaError: `not_found`, `not_owner`, `guest` or `too_many_delegates`.
+        """
+        existing = self._require_changeable_entry(service, author).service
+        if not may_change(self._membership, author, existing.owner):
+            message = f"Only the owner of {existing.name} or an administrator can choose its delegates."
+            raise CollaError("not_owner", message, f"Run `colla inspect {existing.name}` to see whom to ask.")
+        if len(delegates) > DELEGATES_MAX:
+            raise CollaError(
+                "too_many_delegates",
+                f"A service can have at most {DELEGATES_MAX} delegates.",
+                f"List fewer than the current {len(delegates)} members.",
+            )
+        if any(self._membership.member(one) is None for one in delegates):
+            raise CollaError(
+                "not_found", "There is no such member.", "Run `colla member ls` to list the members."
+            )
+        for member in delegates:
+            refuse_guests(self._membership, member)
+        body = DelegatesBody(tuple(sorted(set(delegates))))
+        return [(RecordKey(KIND_DELEGATES, service), encode_body(body))]
+
+    def remove(self, service: ServiceId, author: MemberId) -> RecordItems:
+        """Return the records that permanently remove the service and its secrets.
+
+        Raises:
+            CollaError: `not_found` or `not_owner`.
+        """
+        entry = self._require_changeable_entry(service, author)
+        items: RecordItems = [(RecordKey(KIND_TOMBSTONE, service), b"")]
+        for secret in entry.service.secrets:
+            removed = SecretBody(entry.records.next_secret_revision(secret.name))
+            items.append((secret_key(service, secret.name), encode_body(removed)))
+        return items
+
+    def _require_changeable_entry(self, service: ServiceId, author: MemberId) -> MergedService:
+        return self.catalog.entry(self.catalog.require_changeable(service, author).id)
+
+    def _check_change(
+        self, specification: SignedSpecification, author: MemberId, service: ServiceId | None
+    ) -> None:
+        refuse_guests(self._membership, author)
+        if service is None and not may_change(self._membership, author, specification.owner):
+            raise CollaError(
+                "not_owner",
+                "You cannot create a service for another member.",
+                "Deploy it yourself, then run `colla service transfer SERVICE --to MEMBER`.",
+            )
+        check_deployable(specification)
+        self.catalog.check_names(specification, service)
+
+
+def _check_replicas(replicas: int) -> None:
+    if replicas < 1:
+        raise CollaError(
+            "bad_replicas",
+            "A service needs at least one replica.",
+            "To stop the service, run `colla deactivate SERVICE`.",
+        )
+    if replicas > REPLICAS_MAX:
+        message = f"{replicas} replicas exceed the limit."
+        raise CollaError("too_many_replicas", message, f"Request at most {REPLICAS_MAX}.")

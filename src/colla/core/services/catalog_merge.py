@@ -1,0 +1,365 @@
+"""Pure functions that merge the records of one service into its desired state.
+
+Invariants:
+- Only the owner decides which nodes may run a service; delegates and administrators cannot. Until that
+  record is known, only the owner's nodes may run it.
+- A service's version is the specification's version plus the revisions of all its secrets, so it grows
+  whenever either changes. Only a failed release phase takes it back, to the version before.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import msgspec
+
+from colla.core.contract.roles import Permission
+from colla.core.records.topic import (
+    undominated,
+)
+from colla.core.services.authority import ServiceRecords
+from colla.core.services.catalog_records import (
+    KIND_JOB_ORIGIN,
+    KIND_ORIGIN,
+    KIND_REPLICAS,
+    KIND_RUNS_ON,
+    KIND_SPEC,
+    KIND_WANTED,
+    AllowedNodesBody,
+    SpecificationBody,
+    TransferBody,
+    decode_activation,
+    decode_allowed_nodes,
+    decode_fallback,
+    decode_origin,
+    decode_replicas,
+    decode_secret,
+    decode_spec,
+    decode_transfer,
+    parse_secret_key,
+)
+from colla.core.services.deploy_keys import (
+    DeployKeyReader,
+    DeployTarget,
+    VerifiedDeployment,
+)
+from colla.core.services.release_records import (
+    KIND_FALLBACK,
+    KIND_RELEASE,
+    decode_release_report,
+    merge_release_reports,
+)
+from colla.model.deploy_keys import DeploymentMark, list_fixed_differences
+from colla.model.domains import list_valid_domains
+from colla.model.ids import MemberId, digest
+from colla.model.record import Record, RecordKey, Stamp, encode_body
+from colla.model.release_phase import ReleasePhase
+from colla.model.service import (
+    SECRETS_MAX,
+    AllowedNodes,
+    EncryptedSecret,
+    Service,
+    SettingOrigins,
+    SignedSpecification,
+    VolumeOrigin,
+)
+
+
+class KeyedSpecification(msgspec.Struct, frozen=True):
+    """What the deploy keys of a service have done to its stored specification.
+
+    Attributes:
+        stamp: The timestamp of the `spec` record.
+        pending: The deployment that replaces that record until a member's node confirms it, if there is one.
+        previous: With `pending`, the last version before it that has passed its release phase, if any.
+        stored_phase: With `pending`, the release phase of the `spec` record.
+        highest: See `PendingDeployments`.
+    """
+
+    target: DeployTarget
+    stamp: Stamp
+    pending: VerifiedDeployment | None = None
+    previous: SpecificationBody | None = None
+    stored_phase: ReleasePhase = ReleasePhase()
+    highest: VerifiedDeployment | None = None
+
+    @property
+    def mark(self) -> DeploymentMark:
+        """Where the latest specification came from."""
+        return (self.pending or self.target).mark
+
+    @property
+    def version(self) -> int:
+        """The version of the latest specification, even if its release has failed."""
+        return (self.pending.content if self.pending else self.target).specification.version
+
+
+class MergedService(msgspec.Struct, frozen=True):
+    """A merged service and the data needed to change it. `version` excludes the revisions of secrets.
+
+    `record` holds its specification, and `names` are its short name and its canonical domains.
+    """
+
+    service: Service
+    claimed: Stamp
+    nonce: bytes
+    version: int
+    allowed_nodes: AllowedNodesBody
+    records: ServiceRecords
+    record: Record
+    names: tuple[str, ...]
+    keyed: KeyedSpecification
+
+    def make_body(self, specification: SignedSpecification, origins: SettingOrigins) -> SpecificationBody:
+        """Return the body of a new `spec` record that keeps the release phase.
+
+        A change to a version that is still starting ends the phase instead, because a fallback would undo it.
+        """
+        current, phase = self.service.specification, self.service.release
+        claimed = self.claimed if specification.name == current.name else None
+        body = SpecificationBody(self.nonce, claimed, specification, origins)
+        replace = msgspec.structs.replace
+        if phase.state != "starting":
+            is_released = phase.applied_id > 0 and phase.is_proven
+            return replace(body, release_id=phase.applied_id, is_released=is_released)
+        if (
+            phase.has_fallback
+            and replace(specification, version=current.version, runs_on=current.runs_on) != current
+        ):
+            return body
+        return replace(body, release_id=phase.id, is_guarded=phase.is_guarded)
+
+    def find_last_passed(self) -> SpecificationBody | None:
+        """Return the version that would be restored if the latest release phase failed, if there is one."""
+        return self.keyed.previous or find_fallback(self.records, self.service.release.id)
+
+
+def merge_service(
+    records: ServiceRecords, deploy_keys: DeployKeyReader, secret_keys: Sequence[RecordKey]
+) -> MergedService | None:
+    """Merge the records of a service that has no valid tombstone, or return None if no specification counts.
+
+    Args:
+        secret_keys: The keys of its `secret` records.
+    """
+    adopted = decode_transfer(records.transfer.body) if records.transfer else None
+    service, owner = records.service, records.owner
+    valid = records.valid(KIND_SPEC)
+    if not valid:
+        return None
+    revisions, secrets, by_command = _merge_secrets(records, secret_keys)
+    activations = records.authorized(KIND_WANTED)
+    wanted = undominated(activations)
+    replicas = records.valid(KIND_REPLICAS)
+    owner_records = undominated(records.written_by(owner, records.versions(KIND_RUNS_ON)))
+    allowed_nodes = _allowed_nodes(owner_records, adopted, owner)
+    body, release, keyed = _merge_specification(records, deploy_keys, valid[0], allowed_nodes)
+    version = body.specification.version
+    kinds = (
+        (KIND_SPEC, valid),
+        (KIND_WANTED, wanted),
+        (KIND_REPLICAS, replicas),
+        (KIND_RUNS_ON, owner_records),
+    )
+    merged = Service(
+        id=service,
+        specification=msgspec.structs.replace(
+            body.specification, version=version + revisions, runs_on=allowed_nodes.runs_on
+        ),
+        # A service whose owner left or was removed stays stopped until it is transferred.
+        active=bool(wanted)
+        and decode_activation(wanted[0].body).active
+        and records.membership.member(owner) is not None,
+        replicas=decode_replicas(replicas[0].body).count if replicas and not body.specification.volume else 1,
+        # Include activations that lost to a concurrent change, because a master may have used their
+        # epoch.
+        epoch=max((decode_activation(record.body).epoch for record in activations), default=0),
+        conflicts=tuple(kind for kind, found in kinds if _in_conflict(found)),
+        adopted_by=adopted.owner if adopted is not None else MemberId(b""),
+        delegates=records.delegates,
+        secrets=secrets,
+        trashed_ms=decode_activation(wanted[0].body).trashed_ms if wanted else 0,
+        frontiers=allowed_nodes.frontiers
+        + (adopted.allowed_nodes.frontiers if adopted and owner_records else ()),
+        origin=_merge_origin(records, KIND_ORIGIN),
+        job_origin=_merge_origin(records, KIND_JOB_ORIGIN),
+        origins=msgspec.structs.replace(
+            body.origins,
+            replicas=decode_replicas(replicas[0].body).origin if replicas else "",
+            runs_on=allowed_nodes.origin,
+            secrets=by_command,
+        ),
+        release=msgspec.structs.replace(release, version=release.version + revisions * bool(release.id)),
+    )
+    names = (merged.name, *list_valid_domains(body.specification.domains))
+    claimed = body.claimed or valid[0].stamp
+    return MergedService(merged, claimed, body.nonce, version, allowed_nodes, records, valid[0], names, keyed)
+
+
+def _merge_specification(
+    records: ServiceRecords, deploy_keys: DeployKeyReader, record: Record, allowed: AllowedNodesBody
+) -> tuple[SpecificationBody, ReleasePhase, KeyedSpecification]:
+    """Return the specification in effect and its release phase, given the `spec` record that counts."""
+    replace, stored = msgspec.structs.replace, decode_spec(record.body)
+    body, phase = _merge_release(records, deploy_keys, stored, allowed)
+    target = DeployTarget(
+        records.service,
+        records.owner,
+        records.transfer.stamp if records.transfer else None,
+        replace(body.specification, version=stored.specification.version),
+        body.origins,
+        # Unlike the record's digest, this hash stays the same when a transfer's confirmation copies it.
+        stored.deployment or DeploymentMark(digest(encode_body(record.stamp) + record.body)),
+    )
+    found = deploy_keys.find_deployments(
+        target,
+        lambda one: (
+            _is_by_allowed_node(records, one, body, allowed) or bool(records.filter_authorized([one]))
+        ),
+    )
+    pending, passed = found.latest, found.passed
+    if pending is None:
+        return body, phase, KeyedSpecification(target, record.stamp)
+    if passed is not None or phase.is_proven:
+        last = apply_deployment(body, passed) if passed else body
+        previous: SpecificationBody | None = replace(last, is_released=last.release_id > 0, deployment=None)
+    else:
+        previous = find_fallback(records, phase.id)
+        # A key's holder could otherwise fail a release to regain the access that a member has withdrawn.
+        if previous and list_fixed_differences(
+            previous.specification, body.specification, body.origins.flags
+        ):
+            previous = None
+    keyed = KeyedSpecification(target, record.stamp, pending, previous, phase, found.highest)
+    body, phase = _merge_release(records, deploy_keys, apply_deployment(body, pending), allowed, previous)
+    return body, phase, keyed
+
+
+def _merge_release(
+    records: ServiceRecords,
+    deploy_keys: DeployKeyReader,
+    body: SpecificationBody,
+    allowed: AllowedNodesBody,
+    fallback: SpecificationBody | None = None,
+) -> tuple[SpecificationBody, ReleasePhase]:
+    """Return the specification in effect, which is the fallback after a failure, and the phase."""
+    replace, latest = msgspec.structs.replace, body.specification
+    if not body.release_id:
+        return body, ReleasePhase()
+    reports = (*records.versions(KIND_RELEASE), *deploy_keys.list_kept_reports(records.service))
+    by_nodes = [
+        decode_release_report(one.body) for one in reports if _is_by_allowed_node(records, one, body, allowed)
+    ]
+    by_editors = [decode_release_report(one.body) for one in records.filter_authorized(reports)]
+    phase = merge_release_reports(
+        body.release_id,
+        latest.version,
+        by_editors,
+        by_nodes,
+        has_volume=latest.volume is not None,
+        is_guarded=body.is_guarded,
+    )
+    if body.is_released:
+        return body, replace(phase, state="passed", reason="", settled=True)
+    if phase.state in ("pending", "passed"):
+        return body, phase
+    previous = fallback or find_fallback(records, phase.id)
+    # Without a guard or a fallback, a failure would only keep the one version there is from starting.
+    if phase.state == "starting" or (previous is None and not body.is_guarded):
+        return body, replace(phase, state="starting", has_fallback=previous is not None)
+    if previous is None:
+        return body, phase
+    # As in a rollback, a volume and its directories are never taken away.
+    earlier = previous.specification.volume
+    volume = replace(earlier, paths=latest.volume.paths) if earlier and latest.volume else latest.volume
+    restored = replace(previous.specification, name=latest.name, volume=volume)
+    phase = replace(phase, reverted=True, applied_id=previous.release_id * previous.is_guarded)
+    return replace(previous, claimed=body.claimed, specification=restored), phase
+
+
+def _is_by_allowed_node(
+    records: ServiceRecords, record: Record, body: SpecificationBody, allowed: AllowedNodesBody
+) -> bool:
+    specification = msgspec.structs.replace(body.specification, runs_on=allowed.runs_on)
+    known = Service(records.service, specification, True, 1, adopted_by=records.owner)
+    return (
+        (writer := records.membership.author_of(record)) is not None
+        and writer.role.has_permission(Permission.OFFER)
+        and known.allows_node(record.log.node, writer.member)
+    )
+
+
+def find_fallback(records: ServiceRecords, release_id: int) -> SpecificationBody | None:
+    """Return the version that is in effect if the phase `release_id` fails, or None if none was saved."""
+    bodies = (decode_fallback(one.body) for one in records.authorized(KIND_FALLBACK))
+    return next((one.previous for one in bodies if one.release_id == release_id), None)
+
+
+def _merge_origin(records: ServiceRecords, kind: str) -> VolumeOrigin:
+    return max((decode_origin(one.body) for one in records.authorized(kind)), default=VolumeOrigin())
+
+
+def _merge_secrets(
+    records: ServiceRecords, keys: Sequence[RecordKey]
+) -> tuple[int, tuple[EncryptedSecret, ...], tuple[str, ...]]:
+    """Return the sum of the secrets' highest revisions, the secrets that are set, sorted by name, and the
+    names of those that a command set.
+    """
+    revisions = 0
+    by_command: list[str] = []
+    found: list[EncryptedSecret] = []
+    for key in keys:
+        versions = records.authorized_at(key)
+        if not versions:
+            continue
+        revisions += max(decode_secret(record.body).revision for record in versions)
+        winner = undominated(versions)[0]
+        body = decode_secret(winner.body)
+        if body.ciphertext and len(found) < SECRETS_MAX:
+            name, set_ms = parse_secret_key(key)[1], winner.stamp.wall_ms
+            by_command += [name] if body.by_command else []
+            found.append(
+                EncryptedSecret(
+                    name,
+                    winner.digest,
+                    body.keys,
+                    body.ciphertext,
+                    set_ms,
+                    winner.log.node,
+                    body.membership_heads,
+                )
+            )
+    return revisions, tuple(found), tuple(by_command)
+
+
+def apply_deployment(stored: SpecificationBody, deployment: VerifiedDeployment) -> SpecificationBody:
+    """Return `stored` with the specification and the release phase of a deploy key's deployment."""
+    specification = deployment.content.specification
+    return SpecificationBody(
+        stored.nonce,
+        stored.claimed,
+        specification,
+        stored.origins,
+        release_id=deployment.release_id,
+        is_guarded=bool(specification.release_command),
+    )
+
+
+def _allowed_nodes(
+    owner_records: Sequence[Record], adopted: TransferBody | None, owner: MemberId
+) -> AllowedNodesBody:
+    """Return the allowed nodes from the owner's latest record, else from the transfer, else the owner's
+    nodes.
+    """
+    if owner_records:
+        return decode_allowed_nodes(owner_records[0].body)
+    return (
+        adopted.allowed_nodes
+        if adopted is not None
+        else AllowedNodesBody(AllowedNodes(members=(owner.hex(),)))
+    )
+
+
+def _in_conflict(records: Sequence[Record]) -> bool:
+    """Return whether a concurrent record that lost has a different body than the winner."""
+    return any(record.body != records[0].body for record in records[1:])

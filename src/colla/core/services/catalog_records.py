@@ -1,0 +1,389 @@
+"""The records of the service catalog: their kinds, their bodies and their validation.
+
+A service's desired state is split over several record keys that share its id as subject, so that concurrent
+changes to different aspects do not conflict:
+
+- `spec`: the specification.
+- `before`: the specification before the last update, for rollback, and the one before that in case it fails.
+- `fallback`: the specification that is in effect if the latest release phase has failed.
+- `release`: the reports on that phase (see `release_records`).
+- `wanted`: whether the service is active, inactive or in the trash.
+- `replicas`: the desired number of replicas.
+- `adopted`: the current owner, after a transfer.
+- `delegates`: the other members who may change the service.
+- `runs_on`: the nodes that may run it.
+- `origin`: the node on which its volume is bootstrapped.
+- `job_origin`: the node on which the ledger of its scheduled jobs is bootstrapped.
+- `gone`: the tombstone, which has no body.
+- `secret`: one key per secret, with the secret's name appended to the id.
+
+`name_claims` describes two further kinds, which decide who holds a contested name or domain.
+`deploy_keys` describes the kinds by which a CI job replaces a service's program.
+
+The record bodies are part of the storage and wire format. Records of unknown kinds are stored and forwarded
+unchecked.
+
+A service id is a hash of the creator's key and 16 random bytes that every specification carries, so nobody
+can take a service over by writing a specification for its id. Authorization is checked when the catalog is
+read, never when records are merged.
+"""
+
+from __future__ import annotations
+
+from random import Random
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta
+
+from colla.core.records.record_set import RecordSet
+from colla.core.records.topic import (
+    NAME_BYTES,
+    NO_QUOTA,
+    NUMBER_MAX,
+    RecordQuota,
+)
+from colla.core.services.deploy_keys import (
+    DEPLOYMENT_KINDS,
+    KIND_DEPLOY_KEY,
+    KIND_REVOKED_KEY,
+)
+from colla.core.services.release_records import (
+    KIND_FALLBACK,
+    KIND_RELEASE,
+    ReleaseId,
+    decode_release_report,
+)
+from colla.model.deploy_keys import DeploymentMark
+from colla.model.encryption import TAG_BYTES
+from colla.model.errors import CollaError
+from colla.model.ids import KEY, KEY_BYTES, RANDOM_ID_BYTES, MemberId, ServiceId, check_name, digest
+from colla.model.processes import check_processes
+from colla.model.record import TOPIC_CATALOG, Record, RecordKey, Stamp, encode_body
+from colla.model.service import (
+    EPOCH_MAX,
+    REPLICAS_MAX,
+    AllowedNodes,
+    SettingOrigins,
+    SignedSpecification,
+    VolumeOrigin,
+    WrappedKey,
+    check_secret_name,
+    is_secret_name,
+)
+from colla.model.service_ports import check_ports
+from colla.model.service_settings import (
+    UpdateOutcome,
+)
+from colla.model.single_sign_on import find_single_sign_on_fault
+
+KIND_SPEC = "spec"
+KIND_BEFORE = "before"
+KIND_WANTED = "wanted"
+KIND_REPLICAS = "replicas"
+KIND_TOMBSTONE = "gone"
+KIND_ADOPTED = "adopted"
+KIND_DELEGATES = "delegates"
+KIND_RUNS_ON = "runs_on"
+KIND_ORIGIN = "origin"
+KIND_JOB_ORIGIN = "job_origin"
+KIND_SECRET = "secret"
+KINDS: tuple[str, ...] = (
+    *(KIND_SPEC, KIND_BEFORE, KIND_WANTED, KIND_REPLICAS),
+    *(KIND_ADOPTED, KIND_DELEGATES, KIND_RUNS_ON, KIND_ORIGIN, KIND_TOMBSTONE),
+    *(KIND_FALLBACK, KIND_RELEASE, KIND_JOB_ORIGIN),
+)
+SUFFIXED_KINDS = (KIND_SECRET, KIND_DEPLOY_KEY, KIND_REVOKED_KEY, *DEPLOYMENT_KINDS)
+"""The kinds whose subject has a suffix, such as a secret's name, after the service id."""
+DELEGATES_MAX = 64
+ACCEPTED_MAX = 512
+"""The most records that a transfer keeps valid."""
+COPIED_KINDS = (
+    *(KIND_SPEC, KIND_BEFORE, KIND_WANTED, KIND_REPLICAS, KIND_DELEGATES, KIND_ORIGIN),
+    *(KIND_FALLBACK, KIND_RELEASE, KIND_JOB_ORIGIN),
+)
+"""The records that the confirmation of a transfer copies. A secret's id is its record's hash, so it stays."""
+FRONTIERS_MAX = 1024
+REVISION_MAX = 2**31
+MEMBERSHIP_HEADS_MAX = 64
+KEYS_MAX = 64
+"""The most nodes for which one secret's content key is wrapped."""
+VERSION_MAX = 2**53
+TRASHED_MS_MAX = 2**47
+
+RecordItems = list[tuple[RecordKey, bytes]]
+
+
+class SpecificationBody(msgspec.Struct, frozen=True, array_like=True):
+    """The stored form of a service's current or previous specification (a `spec` or `before` record).
+
+    Attributes:
+        nonce: Random bytes that, with the creator's key, hash to the service id. This proves who created the
+            service.
+        claimed: When the service first took its name, or None if it did so with this record. If two services
+            have the same name, the earlier one gets it.
+        specification: The specification, without its allowed nodes, which have their own record.
+        origins: Where its settings came from.
+        replicas: In a `before` record, the number of replicas before the update.
+        outcome: In a `before` record, the result of the update, or None if only its program can be restored.
+        release_id: The ID of the release phase that this version must pass, or 0 if it has none. In a
+            `before` record, it is that of the update, if that was guarded.
+        is_released: Whether that phase had passed when the record was written.
+        deployment: In the confirmation of a deployment that a deploy key signed, that deployment's mark.
+        earlier: In a `before` record, the encoded body that it replaced, or nothing. That body is the target
+            of a rollback if the update fails and `specification` is in effect again.
+        is_guarded: See `ReleasePhase.is_guarded`.
+    """
+
+    nonce: bytes
+    claimed: Stamp | None
+    specification: SignedSpecification
+    origins: SettingOrigins = SettingOrigins()
+    replicas: Annotated[int, Meta(ge=1, le=REPLICAS_MAX)] = 1
+    outcome: UpdateOutcome | None = None
+    release_id: ReleaseId = 0
+    is_released: bool = False
+    deployment: DeploymentMark | None = None
+    earlier: bytes = b""
+    is_guarded: bool = True
+
+
+class FallbackBody(msgspec.Struct, frozen=True, array_like=True):
+    """The body of a `fallback` record: the version that is in effect if the phase `release_id` fails."""
+
+    release_id: ReleaseId
+    previous: SpecificationBody
+
+
+class ActivationBody(msgspec.Struct, frozen=True, array_like=True):
+    """The stored form of whether a service should run (the body of a `wanted` record).
+
+    Each activation sets `epoch` one higher than any earlier record. `trashed_ms` is when the service was
+    moved to the trash (Unix time in milliseconds), or 0.
+    """
+
+    active: bool
+    epoch: Annotated[int, Meta(ge=0, le=EPOCH_MAX)]
+    trashed_ms: Annotated[int, Meta(ge=0, le=TRASHED_MS_MAX)] = 0
+
+
+class ReplicaCountBody(msgspec.Struct, frozen=True, array_like=True):
+    """The body of a `replicas` record: the desired number of replicas, and its `SettingOrigins` entry."""
+
+    count: int
+    origin: str = ""
+
+
+_Member = Annotated[MemberId, KEY]
+Frontiers = tuple[
+    tuple[
+        Annotated[bytes, Meta(min_length=NAME_BYTES, max_length=NAME_BYTES)],
+        Annotated[int, Meta(ge=1, le=NUMBER_MAX)],
+    ],
+    ...,
+]
+
+
+class AllowedNodesBody(msgspec.Struct, frozen=True, array_like=True):
+    """The stored form of which nodes may run a service (the body of a `runs_on` record).
+
+    Only the service's owner may write it. `frontiers` holds, for each node's sequence of records, how far its
+    entries about the service's stored objects were valid at the time. This keeps those entries valid if the
+    node is no longer allowed.
+    """
+
+    runs_on: AllowedNodes
+    frontiers: Annotated[Frontiers, Meta(max_length=FRONTIERS_MAX)] = ()
+    """How far the service's object names were valid in each log when this record was written.
+
+    See `Service.frontiers`.
+    """
+    origin: str = ""
+    """See `SettingOrigins.runs_on`."""
+
+
+class TransferBody(msgspec.Struct, frozen=True, array_like=True):
+    """The stored form of a service's transfer to another member (the body of an `adopted` record).
+
+    `owner` is the new owner. `allowed_nodes` says which nodes may run the service until that owner changes
+    it.
+
+    Attributes:
+        accepted: The digests of the service's records that were valid at the time, and therefore stay valid.
+        confirms: In an administrator's confirmation of a transfer, the digests of the `adopted` records
+            that it replaces. Otherwise None.
+    """
+
+    owner: _Member
+    allowed_nodes: AllowedNodesBody
+    accepted: tuple[bytes, ...] = ()
+    confirms: tuple[bytes, ...] | None = None
+
+
+class DelegatesBody(msgspec.Struct, frozen=True, array_like=True):
+    """The body of a `delegates` record: the members who may change the service like its owner."""
+
+    members: Annotated[tuple[_Member, ...], Meta(max_length=DELEGATES_MAX)]
+
+
+class SecretBody(msgspec.Struct, frozen=True, array_like=True):
+    """The stored form of one encrypted secret of a service (the body of a `secret` record).
+
+    Attributes:
+        revision: A number that grows with each change of the secret, which also raises the service's version.
+        keys: The key that decrypts the value, encrypted separately for each node that may read it.
+        ciphertext: The encrypted value, or nothing if the secret was removed.
+        membership_heads: The ids of the latest changes to the group's membership that the author knew.
+        by_command: Whether a user set the secret directly, and not as part of a deploy.
+    """
+
+    revision: Annotated[int, Meta(ge=1, le=REVISION_MAX)]
+    keys: Annotated[tuple[WrappedKey, ...], Meta(max_length=KEYS_MAX)] = ()
+    ciphertext: bytes = b""
+    membership_heads: Annotated[tuple[bytes, ...], Meta(max_length=MEMBERSHIP_HEADS_MAX)] = ()
+    by_command: bool = False
+
+
+_decode_specification = msgspec.msgpack.Decoder(SignedSpecification).decode
+decode_spec = msgspec.msgpack.Decoder(SpecificationBody).decode
+"""Like the other decoders below, this raises `ValueError` for a malformed body."""
+decode_fallback = msgspec.msgpack.Decoder(FallbackBody).decode
+decode_activation = msgspec.msgpack.Decoder(ActivationBody).decode
+decode_replicas = msgspec.msgpack.Decoder(ReplicaCountBody).decode
+decode_transfer = msgspec.msgpack.Decoder(TransferBody).decode
+decode_delegates = msgspec.msgpack.Decoder(DelegatesBody).decode
+decode_allowed_nodes = msgspec.msgpack.Decoder(AllowedNodesBody).decode
+decode_origin = msgspec.msgpack.Decoder(VolumeOrigin).decode
+decode_secret = msgspec.msgpack.Decoder(SecretBody).decode
+
+
+def new_service_id(rng: Random, owner: MemberId) -> tuple[ServiceId, bytes]:
+    """Return a new service id for `owner`, and the random nonce from which it is derived."""
+    nonce = rng.randbytes(RANDOM_ID_BYTES)
+    return service_id(owner, nonce), nonce
+
+
+def service_id(owner: MemberId, nonce: bytes) -> ServiceId:
+    """Return the service id derived from the owner's key and the nonce."""
+    return ServiceId(digest(owner + nonce)[:RANDOM_ID_BYTES])
+
+
+def secret_key(service: ServiceId, name: str) -> RecordKey:
+    """Return the key under which a service's secret is stored in the catalog.
+
+    It is not a cryptographic key.
+    """
+    return RecordKey(KIND_SECRET, service + name.encode())
+
+
+def parse_secret_key(key: RecordKey) -> tuple[ServiceId, str]:
+    """Return the service id and secret name in a record key. Raises `ValueError` if the key is malformed."""
+    service, name = key.subject[:RANDOM_ID_BYTES], key.subject[RANDOM_ID_BYTES:].decode()
+    try:
+        return ServiceId(service), check_secret_name(name)
+    except CollaError as error:
+        raise ValueError(str(error)) from None
+
+
+def check_record(record: Record) -> None:
+    """Validate a catalog record. Raises `ValueError` if it has a known kind and an invalid body."""
+    kind, subject, body = record.key.kind, record.key.subject, record.body
+    if kind == KIND_SECRET:
+        check_secret(record)
+    if kind not in KINDS:
+        return
+    if len(subject) != RANDOM_ID_BYTES:
+        raise ValueError("the subject is not a valid service ID")
+    if kind in (KIND_SPEC, KIND_BEFORE):
+        _check_spec(stored := decode_spec(body), ServiceId(subject))
+        if stored.earlier:
+            _check_spec(decode_spec(stored.earlier), ServiceId(subject))
+    elif kind == KIND_FALLBACK:
+        _check_spec(decode_fallback(body).previous, ServiceId(subject))
+    elif kind == KIND_RELEASE:
+        decode_release_report(body)
+    elif kind == KIND_WANTED:
+        decode_activation(body)
+    elif kind == KIND_REPLICAS:
+        if not 1 <= decode_replicas(body).count <= REPLICAS_MAX:
+            raise ValueError("the number of replicas is out of range")
+    elif kind == KIND_ADOPTED:
+        decode_transfer(body)
+    elif kind == KIND_DELEGATES:
+        decode_delegates(body)
+    elif kind == KIND_RUNS_ON:
+        decode_allowed_nodes(body)
+    elif kind == KIND_JOB_ORIGIN:
+        if len(decode_origin(body).bootstrap_node) != KEY_BYTES:
+            raise ValueError("the first voter is not a node")
+    elif kind == KIND_ORIGIN:
+        decode_origin(body)
+    elif body:
+        raise ValueError("a tombstone must not have a body")
+
+
+def check_specification(specification: SignedSpecification) -> None:
+    """Validate a service specification.
+
+    Raises:
+        CollaError: `bad_name` or `bad_specification`.
+    """
+    check_name("service", specification.name)
+    faults = {
+        "its owner is not a member key": len(specification.owner) != KEY_BYTES,
+        "its object ID is malformed": len(specification.object) != KEY_BYTES,
+        "it specifies no environment": not specification.environment,
+        "its version is out of range": not 1 <= specification.version <= VERSION_MAX,
+        "its health check has no interval": specification.healthcheck.interval_s == 0,
+        "its secrets are malformed": not all(map(is_secret_name, specification.secrets)),
+    }
+    for fault, applies in faults.items():
+        if applies:
+            raise _bad_specification(fault)
+    try:
+        # msgspec checks field constraints only when decoding, so round-trip a locally built specification.
+        _decode_specification(encode_body(specification))
+    except (msgspec.MsgspecError, OverflowError) as error:
+        raise _bad_specification(str(error)) from None
+
+
+def check_deployable(specification: SignedSpecification) -> None:
+    """Make the checks of a new specification that do not depend on other services. Raises `CollaError`."""
+    check_processes(specification)
+    check_specification(specification)
+    check_ports(specification)
+    if (fault := find_single_sign_on_fault(specification)) is not None:
+        raise fault
+
+
+def _bad_specification(fault: str) -> CollaError:
+    return CollaError(
+        "bad_specification", f"The specification is invalid: {fault}.", "Correct it and deploy again."
+    )
+
+
+def _check_spec(body: SpecificationBody, service: ServiceId) -> None:
+    if len(body.nonce) != RANDOM_ID_BYTES or service_id(body.specification.owner, body.nonce) != service:
+        raise ValueError("the service ID does not match its owner")
+    try:
+        check_specification(body.specification)
+    except CollaError as error:
+        raise ValueError(str(error)) from None
+
+
+def check_secret(record: Record) -> None:
+    """Validate a `secret` record. Raises `ValueError` if its key or body is malformed."""
+    parse_secret_key(record.key)
+    body = decode_secret(record.body)
+    if not body.ciphertext and body.keys:
+        raise ValueError("the secret has keys but no ciphertext")
+    if 0 < len(body.ciphertext) < TAG_BYTES:
+        raise ValueError("the ciphertext is too short")
+
+
+def register_catalog(record_set: RecordSet, quota: RecordQuota = NO_QUOTA) -> None:
+    """Make the replicated record store accept the records that describe services.
+
+    The store then validates each such record, and applies `quota` to limit how much authors may write.
+    """
+    record_set.register(TOPIC_CATALOG, check_record, tombstone=KIND_TOMBSTONE, quota=quota)
