@@ -46,7 +46,7 @@ from colla.http.head import (
 DISCONNECTED_IDLE_S = 5.0
 """How long a stream may idle without a connection to the replica, whose exit it would not notice.
 
-It exceeds `upstream.IDLE_S`.
+It exceeds `upstream_pool.IDLE_S`.
 """
 
 SIGNATURES_MAX = 256

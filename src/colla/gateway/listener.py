@@ -32,13 +32,8 @@ from colla.gateway.route_cache import (
     SimpleRequest,
     SimpleRequestParser,
 )
-from colla.gateway.upstream import (
-    INLINE_BYTES_MAX,
-    AttemptPhase,
-    UpstreamAttempt,
-    UpstreamClient,
-    UpstreamRequest,
-)
+from colla.gateway.upstream import UpstreamClient
+from colla.gateway.upstream_attempt import INLINE_BYTES_MAX, AttemptPhase, UpstreamAttempt, UpstreamRequest
 from colla.gateway.visitors import find_visitor, is_trusted_proxy
 from colla.http.server import RedactingServer
 from colla.model.ids import ServiceId
@@ -63,7 +58,7 @@ LINGER_S = 1.0
 HANDOFF_S, SWEEP_S = 0.2, 0.05
 """After how long the general path takes over a request, and how often that is checked.
 
-Their sum is below the shortest delay after which the general path acts, `upstream.HEDGE_MIN_S`.
+Their sum is below the shortest delay after which the general path acts, `balancer.HEDGE_MIN_S`.
 """
 REFUSAL_DELAY_S: Final = 1.0
 """A refusal is sent after this pause. It would otherwise make a flood faster, and cost the node as much."""

@@ -24,6 +24,7 @@ from random import Random
 from socket import socket
 
 from colla.fair_pool import MEMBERS, PoolSlot, fit_to_file_limit, identify_client
+from colla.gateway.balancer import ReplicaBalancer
 from colla.gateway.http1 import HEAD_BYTES_MAX
 from colla.gateway.identity_proxy import IdentityProxyStream, RequestRejectedError
 from colla.gateway.interface import (
@@ -53,7 +54,6 @@ from colla.gateway.server import (
     strip_gateway_cookies,
 )
 from colla.gateway.tunnels import BUFFER_BYTES, ConnectionLimiter, SocketStream, pump
-from colla.gateway.upstream import ReplicaBalancer
 from colla.http.head import HEAD_END, split_head
 from colla.model.errors import CollaError
 from colla.model.service import ContainerPort

@@ -29,7 +29,8 @@ from colla.fair_pool import SharePath
 from colla.gateway.browser_state import BrowserRequestKind, require_revalidation
 from colla.gateway.http1 import Headers, UpstreamResponseHead
 from colla.gateway.interface import MEMBER_CALLER, ResolvedService
-from colla.gateway.upstream import StickySession, UpstreamAttempt, UpstreamRequest, make_replica_tag
+from colla.gateway.upstream import StickySession, make_replica_tag
+from colla.gateway.upstream_attempt import UpstreamAttempt, UpstreamRequest
 from colla.gateway.visitors import Visitor
 from colla.http.head import HEAD_END, encode_head
 from colla.model.ids import short_id

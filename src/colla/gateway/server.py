@@ -41,6 +41,7 @@ from aiohttp import web
 from aiohttp.http_exceptions import HttpProcessingError
 
 from colla.fair_pool import MEMBERS, PUBLIC
+from colla.gateway.balancer import ReplicaBalancer
 from colla.gateway.browser_state import (
     MARKER_COOKIE_PREFIX,
     BrowserStateCleaner,
@@ -72,16 +73,17 @@ from colla.gateway.request_counts import RequestCounter
 from colla.gateway.route_cache import ProxyRoute, RequestSupervisor, ServiceLookup
 from colla.gateway.upstream import (
     SHARED_SESSION,
-    AttemptPhase,
-    BodyUploader,
-    ReplicaBalancer,
     StickySession,
-    UploadFailedError,
-    UpstreamAttempt,
     UpstreamClient,
     UpstreamError,
-    UpstreamRequest,
     UpstreamTimeouts,
+)
+from colla.gateway.upstream_attempt import (
+    AttemptPhase,
+    BodyUploader,
+    UploadFailedError,
+    UpstreamAttempt,
+    UpstreamRequest,
 )
 from colla.gateway.url_rewrite import UrlRewriter, mentions_base_url
 from colla.gateway.visitors import UNIX_PEER, Visitor, find_visitor, is_trusted_proxy

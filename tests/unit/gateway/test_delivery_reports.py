@@ -10,7 +10,8 @@ from aiohttp import web
 from colla.gateway.http1 import NOT_DELIVERED
 from colla.gateway.identity_proxy import IdentityProxyStream
 from colla.gateway.tunnels import TunnelHeader, open_tunnel, serve_tunnel
-from colla.gateway.upstream import INLINE_BYTES_MAX, UNSAFE_IDLE_S
+from colla.gateway.upstream_attempt import INLINE_BYTES_MAX
+from colla.gateway.upstream_pool import UNSAFE_IDLE_S
 
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
 GET = b"GET / HTTP/1.1\r\nHost: a\r\n\r\n"

@@ -12,7 +12,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from waiting import eventually
 
-from colla.gateway import upstream
+from colla.gateway import balancer, upstream_pool
+from colla.gateway.balancer import ReplicaBalancer
 from colla.gateway.http1 import BadResponseError, BodyFraming, ChunkedDecoder, ResponseReader, parse_head
 from colla.gateway.interface import ANONYMOUS_CALLER, UpstreamLocation
 from colla.gateway.server import (
@@ -23,7 +24,7 @@ from colla.gateway.server import (
     ServiceHost,
     classify_host,
 )
-from colla.gateway.upstream import ReplicaBalancer, UpstreamConnection, UpstreamConnectionPool
+from colla.gateway.upstream_pool import UpstreamConnection, UpstreamConnectionPool
 from colla.model.ids import NodeId, ReplicaId, ServiceId
 
 
@@ -222,18 +223,18 @@ def test_the_busiest_of_equally_near_replicas_comes_last():
 
 def test_the_hedging_delay_follows_the_service_within_bounds():
     memory = ReplicaBalancer(Random(1))
-    assert memory.get_hedge_delay_s(SERVICE) == upstream.HEDGE_MIN_S
+    assert memory.get_hedge_delay_s(SERVICE) == balancer.HEDGE_MIN_S
     for _ in range(200):
         memory.record_response(SERVICE, at(1).replica, 0.2, 0.0)
     assert memory.get_hedge_delay_s(SERVICE) == pytest.approx(0.6)
     for _ in range(200):
         memory.record_response(SERVICE, at(1).replica, 2.0, 0.0)
-    assert memory.get_hedge_delay_s(SERVICE) == upstream.HEDGE_MAX_S
+    assert memory.get_hedge_delay_s(SERVICE) == balancer.HEDGE_MAX_S
 
 
 def test_health_tracking_is_bounded(monkeypatch):
-    monkeypatch.setattr(upstream, "FAILED_REPLICAS_MAX", 10)
-    monkeypatch.setattr(upstream, "SERVICES_MAX", 10)
+    monkeypatch.setattr(balancer, "FAILED_REPLICAS_MAX", 10)
+    monkeypatch.setattr(balancer, "SERVICES_MAX", 10)
     memory = ReplicaBalancer(Random(1))
     for number in range(50):
         memory.record_failure(at(number).replica, 0.0)
@@ -258,8 +259,8 @@ async def used_connection(
 
 
 async def test_pool_is_lifo_and_bounded(monkeypatch):
-    monkeypatch.setattr(upstream, "IDLE_PER_REPLICA_MAX", 2)
-    monkeypatch.setattr(upstream, "IDLE_MAX", 3)
+    monkeypatch.setattr(upstream_pool, "IDLE_PER_REPLICA_MAX", 2)
+    monkeypatch.setattr(upstream_pool, "IDLE_MAX", 3)
     pool = UpstreamConnectionPool(NoTunnels())
     first, second, third = [await used_connection(1) for _ in range(3)]
     for connection in (first, second, third):
@@ -298,7 +299,7 @@ async def test_pool_rejects_non_reusable_connections(head):
 
 
 async def test_pool_closes_idle_connections(monkeypatch):
-    monkeypatch.setattr(upstream, "IDLE_S", 0.05)
+    monkeypatch.setattr(upstream_pool, "IDLE_S", 0.05)
     pool = UpstreamConnectionPool(NoTunnels())
     connection = await used_connection(1)
     pool.release(connection)

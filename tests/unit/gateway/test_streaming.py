@@ -12,7 +12,7 @@ from aiohttp import web
 from virtual_time import now_s
 from waiting import eventually
 
-from colla.gateway import server, upstream
+from colla.gateway import server, upstream_attempt
 
 MIB = 1024 * 1024
 PIECE = bytes(range(256)) * 256
@@ -129,7 +129,7 @@ async def test_stalled_upload_gets_408(access, group, monkeypatch):
 )
 async def test_streaming_responses_are_forwarded_immediately(access, group, headers, monkeypatch):
     # With the stall timeout disabled, only detection by headers can start streaming.
-    monkeypatch.setattr(upstream, "STALL_S", 1000.0)
+    monkeypatch.setattr(upstream_attempt, "STALL_S", 1000.0)
     go_on = asyncio.Event()
 
     async def events(request: web.Request) -> web.StreamResponse:

@@ -10,7 +10,7 @@ from aiohttp import web
 from virtual_time import now_s
 from waiting import eventually
 
-from colla.gateway import upstream
+from colla.gateway import balancer
 from colla.gateway.upstream import UpstreamTimeouts
 
 SHORT_TIMEOUTS = UpstreamTimeouts(total_s=0.6, response_s=1.2)
@@ -29,7 +29,7 @@ async def hanging(request: web.Request) -> web.Response:
 
 
 async def test_request_is_retried_after_crash_mid_response(access, group, monkeypatch):
-    monkeypatch.setattr(upstream, "HEDGE_MIN_S", 1.5)
+    monkeypatch.setattr(balancer, "HEDGE_MIN_S", 1.5)
     begun = asyncio.Event()
 
     async def half(request: web.Request) -> web.StreamResponse:
@@ -135,7 +135,7 @@ async def test_a_conditional_write_is_never_sent_twice(access, group):
     """A repeat of a write that succeeded would fail its precondition, as if it had lost a race."""
 
     async def does_it_slowly(request: web.Request) -> web.Response:
-        await asyncio.sleep(2 * upstream.HEDGE_MIN_S)
+        await asyncio.sleep(2 * balancer.HEDGE_MIN_S)
         return web.Response(text="done")
 
     async def refuses(request: web.Request) -> web.Response:
@@ -354,8 +354,8 @@ async def test_closing_the_gateway_ends_everything(open_access, group):
 
 
 async def test_general_slowness_limits_hedging_and_reports_no_failure(access, group, monkeypatch):
-    monkeypatch.setattr(upstream, "HEDGE_MIN_S", 0.05)
-    monkeypatch.setattr(upstream, "HEDGE_MAX_S", 0.05)
+    monkeypatch.setattr(balancer, "HEDGE_MIN_S", 0.05)
+    monkeypatch.setattr(balancer, "HEDGE_MAX_S", 0.05)
     access.gateway._upstream.balancer._hedge_budget = 5.0
 
     async def slow(request: web.Request) -> web.Response:
@@ -370,7 +370,7 @@ async def test_general_slowness_limits_hedging_and_reports_no_failure(access, gr
 
     assert await asyncio.gather(*(ask() for _ in range(40))) == [200] * 40
     asked = sum(len(replica.requests) for replica in replicas)
-    assert 40 < asked <= 40 + 5 + 40 * upstream.HEDGES_PER_RESPONSE
+    assert 40 < asked <= 40 + 5 + 40 * balancer.HEDGES_PER_RESPONSE
     assert group.failed == []
 
 
@@ -384,7 +384,7 @@ async def test_locations_are_refreshed_when_the_hedge_budget_is_spent(access, gr
 
 
 async def test_responsive_replica_is_not_reported_for_one_hang(access, group, monkeypatch):
-    monkeypatch.setattr(upstream, "HEDGE_MIN_S", 0.1)
+    monkeypatch.setattr(balancer, "HEDGE_MIN_S", 0.1)
     forgotten = asyncio.Event()
 
     async def sometimes(request: web.Request) -> web.Response:

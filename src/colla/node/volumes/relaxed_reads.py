@@ -17,7 +17,7 @@ import time
 
 from colla.gateway.http1 import HEAD_BYTES_MAX
 from colla.gateway.identity_proxy import RequestSummary
-from colla.gateway.upstream import STREAMING_CONTENT_TYPES
+from colla.gateway.upstream_attempt import STREAMING_CONTENT_TYPES
 from colla.http.head import HEAD_END, parse_status, split_head
 
 DOWNLOAD_BYTES_MIN = 64 << 10
