@@ -74,7 +74,6 @@ class HostResources(msgspec.Struct, frozen=True):
     disk_free_bytes: int
     disk_bytes: int
     has_sandbox: bool
-    """Whether bubblewrap works, so that untrusted programs can be isolated."""
     has_webassembly: bool = False
     has_container_engine: bool = False
     """Whether Podman or Docker seems to be installed. Only a probe shows whether it works."""

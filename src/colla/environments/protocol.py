@@ -172,68 +172,51 @@ class WorkloadApiAccess(ProtocolStruct, frozen=True, kw_only=True):
     Attributes:
         socket: The path of the Unix socket of the workload API, the HTTP API that a node offers to programs.
         token: The secret that identifies the replica on both sockets.
-        egress_socket: The path of the Unix socket that carries the program's connections to other services
-            and the Internet, or "" if there is none.
+        egress_socket: The path of the Unix socket for connections to the destinations in the specification's
+            `uses`, or "" if there is none. Each connection begins with one line: the token, a space, and the
+            destination. `network:internet` leads to an HTTP proxy, and `network:dns` to a resolver that
+            speaks DNS over TCP.
     """
 
     socket: str
     token: str
     egress_socket: str = ""
-    """The Unix socket for connections to the destinations in the specification's `uses`.
-
-    Each connection begins with one line: the token, a space, and the destination. `network:internet` leads to
-    an HTTP proxy, and `network:dns` to a resolver that speaks DNS over TCP.
-    """
 
 
 class ReplicaSpec(ReplicaScopedStruct, frozen=True, kw_only=True):
     """Everything that an execution environment needs to run one replica of a service.
 
     Attributes:
-        specification: The service's settings, such as its command, limits and health check.
-        artifact: The absolute path of the directory with the service's files.
-        secrets: Additional environment variables, which must not be logged or written to disk.
-        listen: How the program accepts connections: on an inherited socket (`fds`), a Unix socket (`unix`), a
-            TCP port (`port`), or wherever it is found to listen (`auto`).
-        contributed_cpus: The CPU cores that the node's owner offers, which cap the replica. 0 means no cap.
-        workload_api: The sockets and token with which the program calls its node, or None if it may not.
-        volume_dir: The directory that holds the service's persistent files, or "" if it has none.
+        specification: The service's settings, such as its command, limits and health check. Its name is only
+            for logs and variables, and is never an identifier.
+        artifact: The absolute path of the directory with the service's files, which the environment only
+            reads.
+        secrets: Additional environment variables, which must not be logged or written to disk (capability
+            `secrets`). `EnvironmentInfo.secrets_on_disk` declares any exception.
+        listen: How the program accepts connections: on an inherited socket (`fds`), a Unix socket (`unix`) or
+            a TCP port (`port`). `auto` finds it on `PORT`, on `COLLA_SOCKET` or on a port of its own. Only
+            `fds` passes it a listening socket.
+        contributed_cpus: The CPU cores that the node's owner contributes, which the replica must not exceed.
+            0 means no cap.
+        workload_api: The sockets and token with which the program calls its node and the destinations that
+            the service `uses`, or None if it may not. Each used service gets a loopback port, announced in
+            `COLLA_USES_NAME`. A program with egress connects as on any computer. Where an environment cannot
+            offer that, it announces the egress proxy in `HTTPS_PROXY` and `HTTP_PROXY`.
+        volume_dir: The absolute path of the directory that holds the service's volume, or "" (capability
+            `capture`). All replicas of the service on this node use the same directory, and only one runs at
+            a time. The caller never reads it, but talks to the capture sidecar (the `capture` call); the
+            program starts only after that. `COLLA_DATA` tells the program where its first volume path is.
         labels: The caller's own key-value pairs, which are returned unchanged in the replica's status.
     """
 
     specification: Specification
-    """The service's specification. Its name is only for logs and variables, and is never an identifier."""
     artifact: str
-    """The absolute path of the directory with the service's files, which the environment only reads."""
     secrets: dict[str, str] = {}
-    """Additional variables that the environment must not write to a disk or log (capability `secrets`).
-
-    `EnvironmentInfo.secrets_on_disk` declares any exception.
-    """
     listen: Literal["auto", "fds", "unix", "port"] = "auto"
-    """How the program accepts connections.
-
-    `auto` finds it on `PORT`, on `COLLA_SOCKET` or on a port of its own. Only `fds` passes it a listening
-    socket.
-    """
     contributed_cpus: float = 0.0
-    """The CPU cores that the node's owner contributes, which the replica must not exceed. 0 means no cap."""
     workload_api: WorkloadApiAccess | None = None
-    """Access to the workload API and to the destinations that the service `uses`.
-
-    Each used service gets a loopback port, announced in `COLLA_USES_NAME`. A program with egress connects as
-    on any computer. Where an environment cannot offer that, it announces the egress proxy in
-    `HTTPS_PROXY` and `HTTP_PROXY`.
-    """
     volume_dir: str = ""
-    """The absolute path of the directory that holds the service's volume, or "" (capability `capture`).
-
-    All replicas of the service on this node use the same directory, and only one runs at a time. The caller
-    never reads it, but talks to the capture sidecar (the `capture` call); the program starts only after that.
-    `COLLA_DATA` tells the program where its first volume path is.
-    """
     labels: dict[str, str] = {}
-    """Opaque labels that the environment stores and returns in the replica's status."""
 
     @property
     def variables(self) -> dict[str, str]:
@@ -315,7 +298,7 @@ class PrepareProgress(ProtocolStruct, frozen=True, kw_only=True):
         files: The number of files processed so far.
         size_bytes: The total size of those files.
         error: Set in the last update if the preparation failed.
-        activity: A description of the current slow step for users, or "".
+        activity: A description of the current slow step for users, or "" if the counters are enough.
     """
 
     done: bool = False
@@ -323,7 +306,6 @@ class PrepareProgress(ProtocolStruct, frozen=True, kw_only=True):
     size_bytes: int = 0
     error: ProtocolErrorResponse | None = None
     activity: str = ""
-    """A description of the current slow step, or "" if the counters are enough."""
 
 
 class StopReplicaRequest(ProtocolStruct, frozen=True, kw_only=True):
@@ -465,7 +447,7 @@ class ReplicaStatus(ReplicaScopedStruct, frozen=True, kw_only=True):
         started_at: When it was launched, in Unix seconds.
         ready_at: When it first became ready, in Unix seconds, or None if it never has.
         unhealthy_reason: Why its health check fails, or "".
-        limits_enforced: The requested resource limits that are actually enforced.
+        limits_enforced: The limits of the specification that are actually enforced for this replica.
         exit: How it ended, or None while it runs.
         labels: The key-value pairs that the caller passed when it started the replica.
     """
@@ -478,10 +460,8 @@ class ReplicaStatus(ReplicaScopedStruct, frozen=True, kw_only=True):
     ready_at: float | None = None
     unhealthy_reason: str = ""
     limits_enforced: tuple[LimitName, ...] = ()
-    """The limits of the specification that are actually enforced for this replica."""
     exit: ReplicaExit | None = None
     labels: dict[str, str] = {}
-    """The labels with which the replica was started."""
 
 
 class ReplicaList(ProtocolStruct, frozen=True, kw_only=True):
@@ -522,37 +502,34 @@ class EnvironmentInfo(ProtocolStruct, frozen=True, kw_only=True):
     An environment server is the process that runs the replicas of one `kind`, such as `container`.
 
     Attributes:
-        instance: A random ID that changes with each start of the server.
+        instance: A random ID that changes with each start of the server. Event numbers are relative to it.
         artifact_kinds: The forms in which it accepts a service's files, such as `folder`.
-        config_schema: The JSON Schema of the service settings that it reads.
+        config_schema: The JSON Schema of the specification fields that this kind of environment reads.
         isolation: The sandbox in which programs run.
         network_modes: Whether programs are cut off from the node's network (`isolated`) or use it (`shared`).
         limits_enforced: The resource limits that it can enforce on this node.
         capabilities: The optional protocol features that it supports, such as `exec`.
         needs_consent: Why the node's owner must consent before anything runs, or "" if programs are
             sandboxed.
-        not_contained: The attacks that its isolation does not prevent, or None if it does not say.
-        secrets_on_disk: What writes a replica's secrets to disk and where, or "" if nothing does.
+        not_contained: The attacks from `THREATS` that its isolation does not prevent on this node, or None if
+            it does not say.
+        secrets_on_disk: A sentence that says what writes a replica's secrets to disk and where, or "" if
+            nothing does.
     """
 
     protocol_versions: tuple[int, ...]
     kind: str
     version: str
     instance: str
-    """A random ID that changes with each start of the server. Event numbers are relative to it."""
     artifact_kinds: tuple[str, ...]
     config_schema: dict[str, Any]
-    """The JSON Schema of the specification fields that this kind of environment reads."""
     isolation: Isolation
     network_modes: tuple[Literal["isolated", "shared"], ...]
     limits_enforced: tuple[LimitName, ...]
     capabilities: tuple[str, ...]
     needs_consent: str = ""
-    """Why the node's owner must consent before anything runs, or "" if programs are sandboxed."""
     not_contained: tuple[str, ...] | None = None
-    """The `THREATS` that the environment does not prevent on this node, or None if it does not say."""
     secrets_on_disk: str = ""
-    """A sentence that says what writes a replica's secrets to disk and where, or "" if nothing does."""
     engine: str = ""
     """A description of the programs that run the replicas and of their versions, or ""."""
     engine_warnings: tuple[str, ...] = ()
@@ -663,10 +640,11 @@ class ProtocolCall(msgspec.Struct, frozen=True, kw_only=True):
     """The definition of one protocol call, from which the routes, client and OpenAPI document are derived.
 
     Attributes:
-        response: The type of the response, or of each line if `streams` is set.
-        body: The type of the request body, or None if there is none.
+        response: The struct (or union of structs) of the response, or of each line if `streams` is set.
+        body: The struct of the request body, `msgspec.Raw` for arbitrary bytes, or None if there is none.
         query: The names of the query parameters.
-        capability: The capability that an environment must declare to support the call, or "".
+        capability: The capability that an environment must declare to support the call, or "". Without it,
+            the call fails with `not_supported`.
     """
 
     name: str
@@ -674,13 +652,10 @@ class ProtocolCall(msgspec.Struct, frozen=True, kw_only=True):
     path: str
     summary: str
     response: object
-    """The struct (or union of structs) of the response, or of each line if `streams` is set."""
     body: Any = None
-    """The struct of the request body, or `msgspec.Raw` for arbitrary bytes."""
     query: tuple[str, ...] = ()
     streams: bool = False
     capability: str = ""
-    """The capability that this call requires. Without it, the call fails with `not_supported`."""
 
 
 _REPLICA_PATH: Final = "/v3/replicas/{replica}"

@@ -81,7 +81,8 @@ class ReplicaRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     """The state of a replica that the server stores on disk to survive its own restarts.
 
     Attributes:
-        handle: The driver's opaque reference to the replica, or "" until the launch has completed.
+        handle: The driver's opaque reference to the replica. It is "" until the launch completes, so recovery
+            cleans up such a replica.
         ready_at: When the replica first became ready (Unix seconds, like `started_at`), or None.
         exit: How the replica ended, or None while it runs.
     """
@@ -89,7 +90,6 @@ class ReplicaRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     spec: ReplicaSpec
     started_at: float
     handle: str = ""
-    """The driver's handle. It is empty until the launch completes, so recovery cleans up such a replica."""
     ready_at: float | None = None
     exit: ReplicaExit | None = None
 

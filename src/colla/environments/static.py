@@ -127,7 +127,6 @@ class FileRepresentation(NamedTuple):
     etag: str
     headers: dict[str, str]
     body: bytes | None
-    """The whole content, or None if it must be read from the file."""
     encoded: bool
 
     @property

@@ -72,22 +72,19 @@ class WasmRunnerConfig(msgspec.Struct, frozen=True, kw_only=True):
         directory: The directory with the service's files, which the module can read at `/`.
         arguments: The module's remaining command-line arguments.
         env: The module's environment variables.
-        memory_bytes: The memory limit for all instances of the replica together.
+        memory_bytes: The memory limit for all instances of this replica together.
         processes: The number of worker processes.
         request_s: The time limit for one request, in seconds.
     """
 
     module: str
-    """The path of the compiled module."""
     name: str
     directory: str
     arguments: tuple[str, ...]
     env: dict[str, str]
     memory_bytes: int
-    """The memory limit for all instances of this replica together."""
     processes: int
     request_s: float = REQUEST_S_DEFAULT
-    """The time limit for one request, in seconds."""
 
     def encode(self) -> str:
         return base64.urlsafe_b64encode(msgspec.json.encode(self)).decode()

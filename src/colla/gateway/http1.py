@@ -91,7 +91,7 @@ class UpstreamResponseHead:
     Attributes:
         framing: How the end of the body is determined.
         length: The Content-Length in bytes, or None.
-        reusable: Whether the connection may carry another request.
+        reusable: Whether the replica keeps the connection open for another request.
     """
 
     __slots__ = (
@@ -113,7 +113,6 @@ class UpstreamResponseHead:
         self.framing = BodyFraming.UNTIL_CLOSE
         self.length: int | None = None
         self.reusable = False
-        """Whether the replica keeps the connection open for another request."""
         self.keep_alive_s: float | None = None
         """The idle timeout from the replica's Keep-Alive header, if it sent one."""
 

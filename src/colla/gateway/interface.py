@@ -116,14 +116,13 @@ class UpstreamLocation(msgspec.Struct, frozen=True):
     """The node on which one replica of a service was last known to run, which may be out of date.
 
     Attributes:
-        rtt_s: The estimated round-trip time to that node in seconds, or 0 if the replica is local.
+        rtt_s: The estimated round-trip time to the replica's node in seconds, or 0 if the replica is local.
     """
 
     replica: ReplicaId
     node: NodeId
     node_name: str
     rtt_s: float
-    """The estimated round-trip time to the replica's node in seconds, or 0 if the replica is local."""
 
 
 class ResolvedService(msgspec.Struct, frozen=True):
@@ -132,12 +131,14 @@ class ResolvedService(msgspec.Struct, frozen=True):
     Attributes:
         active: False if the owner has deactivated the service.
         public: Whether anonymous callers may use the service.
-        notice: Why no replica runs, or "" if one does or the reason is unknown.
+        notice: One sentence for the gateway's error page on why no replica runs, or "" if one does or the
+            reason is unknown.
         raw_tcp: Whether the service speaks a TCP protocol other than HTTP.
-        sticky: Whether each client should keep using the same replica.
-        stateful: Whether the service has a volume.
+        sticky: Whether each client should keep using the same replica, because the replicas are programs with
+            their own in-memory state.
+        stateful: Whether the service has a volume. If so, requests that write are never retried.
         base_url: The URL at which the service's program believes it is served, if any.
-        port: The index in `ports` of the requested container port, or None for the main port.
+        port: The index in `ports` of the port requested as `PORT.SERVICE`, or None for the main port.
     """
 
     service: ServiceId
@@ -151,22 +152,15 @@ class ResolvedService(msgspec.Struct, frozen=True):
     """The number of replicas that the owner requested."""
     public: bool = False
     notice: str = ""
-    """One sentence on why no replica runs, if the node knows. The gateway's error page shows it."""
     raw_tcp: bool = False
     allowed_origins: tuple[str, ...] = ()
     """The origins that may send cross-site requests, from the service's specification."""
     sticky: bool = False
-    """Whether the replicas are programs with their own in-memory state, so that clients need sticky
-    sessions.
-    """
     stateful: bool = False
-    """Whether the service has a volume. If so, requests that write are never retried."""
     base_url: str | None = None
-    """The URL at which the service's program believes it is served."""
     ports: tuple[ContainerPort, ...] = ()
     """The ports of the service's containers."""
     port: int | None = None
-    """The index in `ports` of the port requested as `PORT.SERVICE`, or None for the main port."""
     request_timeout_s: float = 0.0
     """How long a replica may take to start a response, in seconds, or 0 for the gateway's default."""
 
@@ -175,14 +169,13 @@ class ListedService(msgspec.Struct, frozen=True):
     """A summary of one service, for the gateway's list of services.
 
     Attributes:
-        host_name: The part of the service's host name before `.localhost`.
+        host_name: The name that `Resolver.locate` accepts, which is the part of the host before `.localhost`.
         running: The number of running replicas.
         public: Whether anonymous callers may use the service.
     """
 
     name: str
     host_name: str
-    """The name that `Resolver.locate` accepts, which is the part of the host before `.localhost`."""
     running: int
     desired_replicas: int
     active: bool

@@ -924,20 +924,19 @@ class ListenerConfig(msgspec.Struct, frozen=True):
     """The address of one gateway listener, and which requests it accepts.
 
     Attributes:
-        public_only: True for a listener that is open to other machines and serves only public services.
-            False for the loopback listener of the node's owner.
-        suffixes: The domains under which service names are resolved, such as `localhost`.
-        proxies: The trusted proxies, whose `X-Forwarded-*` headers are accepted (`visitors`).
+        public_only: True for a contributed listener, which is open to other machines, serves only public
+            services and lists none. False for the loopback listener of the node's owner.
+        suffixes: The domains under which service names are resolved: `localhost` and any domains of the
+            node's owner.
+        proxies: The trusted proxies, whose `X-Forwarded-*` headers are accepted (`visitors`): IP addresses,
+            networks in CIDR notation, or `UNIX_PEER`.
     """
 
     address: str = LOOPBACK
     port: int = GATEWAY_PORT
     public_only: bool = False
-    """Whether this is a contributed listener, which serves only public services and lists none."""
     suffixes: tuple[str, ...] = LOCAL_SUFFIXES
-    """The domains under which service names are resolved: `localhost` and any domains of the node's owner."""
     proxies: tuple[str, ...] = ()
-    """IP addresses, networks in CIDR notation, or `UNIX_PEER`."""
 
 
 class GatewayStats(msgspec.Struct):
@@ -945,14 +944,13 @@ class GatewayStats(msgspec.Struct):
 
     Attributes:
         delivered: The requests that a replica responded to.
-        interrupted: The streamed responses that the replica ended early.
+        interrupted: The number of streamed responses that the replica ended early.
         undelivered: The requests that no replica responded to.
     """
 
     requests: int = 0
     delivered: int = 0
     interrupted: int = 0
-    """The number of streamed responses that the replica ended early."""
     undelivered: int = 0
 
 

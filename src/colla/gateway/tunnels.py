@@ -265,7 +265,7 @@ class TunnelHeader(msgspec.Struct, frozen=True, array_like=True):
     Attributes:
         caller: Who the sending node says that it acts for. The receiver must verify this, because the
             connection authenticates only the node.
-        port: An index into the service's container ports, or None for its main port.
+        port: An index into the `ports` of the service's specification, or None for the main port.
         delivery_reports: Whether the sender asks to be told of requests that never reached the replica
             (`http1.NOT_DELIVERED`).
     """
@@ -274,7 +274,6 @@ class TunnelHeader(msgspec.Struct, frozen=True, array_like=True):
     replica: ReplicaId
     caller: CallerClaim = ANONYMOUS_CALLER
     port: int | None = None
-    """An index into the `ports` of the service's specification, or None for the main port."""
     delivery_reports: bool = False
 
 

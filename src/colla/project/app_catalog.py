@@ -139,7 +139,6 @@ class AppCatalog(msgspec.Struct, frozen=True):
     source: str
     apps: tuple[CatalogApp, ...]
     left_out: int = 0
-    """The number of apps that were omitted because another catalog already uses their names."""
 
 
 def is_url(source: str) -> bool:

@@ -384,7 +384,8 @@ class CollaTomlSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True)
         environment: The runtime, such as `static`, `process`, `wasm` or `container`. Detected if empty.
         uses: The services that this one may connect to, and whether it may reach the Internet.
         used_by: The services that may connect to this one, or None for all services of its owner.
-        secrets: The names of the secrets that the service needs to start.
+        secrets: The names of the secrets that the service needs to start. Their values are never stored in
+            the directory.
         public: Whether people outside the group may use the service.
         runs_on: The members and nodes that may run the service.
         platforms: The platforms on which the service runs. If empty, they are read from its files.
@@ -400,10 +401,6 @@ class CollaTomlSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True)
     env: dict[str, str | int | float | bool] = {}
     uses: tuple[str, ...] = ()
     secrets: tuple[str, ...] = ()
-    """The names of the secrets that the service needs to start.
-
-    Their values are never stored in the directory.
-    """
     protocol: Literal["http", "tcp"] = "http"
     socket_activation: bool = False
     used_by: tuple[str, ...] | None = None
@@ -501,11 +498,11 @@ class DeployPlan(msgspec.Struct, frozen=True):
 
     Attributes:
         activate: Whether to start the service after deploying it.
-        replicas_specified: Whether the user chose `replicas`. If not, an existing service keeps its
-            number.
-        runs_on: The members and nodes that may run the service.
+        replicas_specified: Whether the options or colla.toml specify `replicas`. If not, an existing service
+            keeps its number.
+        runs_on: The members and nodes that may run the service, by names that the node resolves later.
         extra_files: The files that colla adds for the start command, as name -> content.
-        proposal: A suggestion to add a volume if the program seems to write data, or "".
+        proposal: A suggestion to add a volume if the program seems to write data and has none, or "".
     """
 
     path: Path
@@ -515,21 +512,17 @@ class DeployPlan(msgspec.Struct, frozen=True):
     replicas: int
     activate: bool
     replicas_specified: bool = False
-    """Whether the options or colla.toml specify the number of replicas."""
     warnings: tuple[str, ...] = ()
     packages: PackageRequirements | None = None
     """The Python packages to bundle with the service."""
     runs_on: tuple[str, ...] = ()
-    """The members and nodes allowed to run the service, by names that the node resolves later."""
     volume_settings: VolumeSettings = VolumeSettings(paths=())
     """The user's volume settings. They also apply to volumes that only the service's images declare."""
     build: BuildSteps | None = None
     from_dockerfile: bool = False
     """Whether the local container engine builds the image from the directory's Dockerfile."""
     extra_files: dict[str, str] = {}
-    """The files that colla adds for the start command, as name -> content."""
     proposal: str = ""
-    """A suggestion to add a volume, if the program seems to write data and has no volume."""
     uses_procfile: bool = False
     options: DeployOptions = DEFAULT_OPTIONS
     """The options from which the plan was made."""

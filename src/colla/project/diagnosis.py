@@ -68,10 +68,6 @@ class FailureSignature(NamedTuple):
     node_specific: bool = False
     image_hint: str = ""
     compose_hint: str = ""
-    """The hint for a Compose app, if `hint` does not apply.
-
-    `image_hint` is the same for a single container.
-    """
 
     def select_hint(self, specification: Specification) -> str:
         """Return the advice for this failure that fits the kind of service, as an unfilled format string.

@@ -43,9 +43,11 @@ class RunRecipe(msgspec.Struct, frozen=True):
 
     Attributes:
         framework: The Python framework package that the program requires, or "".
-        server: The Python server package that the start command needs, or "".
+        server: The Python server package that the start command needs, even if the project does not list it,
+            or "".
         extra_files: The files that colla adds for the start command, as name -> content.
-        localhost_only: Whether the program accepts only `localhost` in the Host header.
+        localhost_only: Whether the program accepts only `localhost` host names, so that gateways must rewrite
+            all others.
         command_line: The start command. Empty for a static site, and for a Procfile with only workers.
         source: What the detection is based on, for messages to the user.
         is_definitive: Whether the evidence is strong enough to rule out other recipes.
@@ -56,14 +58,10 @@ class RunRecipe(msgspec.Struct, frozen=True):
     is_definitive: bool = False
     build: BuildSteps | None = None
     framework: str = ""
-    """The Python framework package that the program requires."""
     server: str = ""
-    """The Python server package that the start command needs, even if the project does not list it."""
     extra_files: dict[str, str] = {}
-    """The files that colla adds for the start command, as name -> content."""
     memory_bytes: int = 128 * MIB
     localhost_only: bool = False
-    """Whether the program accepts only `localhost` host names, so that gateways must rewrite all others."""
 
 
 def detect_recipes(directory: Path, top_level: frozenset[str]) -> list[RunRecipe]:

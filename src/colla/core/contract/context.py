@@ -142,7 +142,7 @@ class Context:
 
     Attributes:
         outbox: Collects the messages, disk writes and timers for the runtime to perform.
-        durable: The disk state as loaded at start.
+        durable: The disk state as loaded at start, from which subsystems restore themselves.
         membership: The group's members and nodes.
         presence: Which nodes are online.
         records: The group's replicated metadata.
@@ -156,7 +156,6 @@ class Context:
     rng: Random
     outbox: Outbox
     durable: DurableState
-    """The disk state as loaded at start, from which subsystems restore themselves."""
     membership: MembershipView
     presence: PresenceView
     records: RecordsView

@@ -296,13 +296,12 @@ class EnvironmentsChanged(CoreEvent, frozen=True):
         kinds: All kinds of driver that are available now.
         isolation: (kind, level) pairs that say how strongly each isolates programs, where the driver reports
             it.
-        unbounded: The kinds that cannot limit a program's memory or number of processes.
+        unbounded: The kinds of environment that cannot limit a program's memory or number of processes.
     """
 
     kinds: tuple[str, ...]
     isolation: tuple[tuple[str, str], ...] = ()
     unbounded: tuple[str, ...] = ()
-    """The kinds of environment that cannot limit a program's memory or number of processes."""
 
 
 class ObjectFetched(EffectOutcome, frozen=True):

@@ -813,9 +813,9 @@ class HandshakeState:
         opened_s: When the link opened, in seconds of the monotonic clock. `hello_sent_s` uses the same clock.
         hello: The peer's first handshake message, or None until a valid one has arrived.
         accepted: Whether the peer has passed the handshake.
-        message_count: The number of messages received before that, which is limited.
-        proof: The records received so far that prove the peer's membership.
-        removal_proof: The records received so far that prove that this node was removed.
+        message_count: The number of messages received before acceptance, which is limited.
+        proof: The records received so far, in pages, of the requested proof of the peer's membership.
+        removal_proof: The records received so far, in pages, of a proof that this node was removed.
     """
 
     serial: int
@@ -825,11 +825,8 @@ class HandshakeState:
     hello: HandshakeHello | None = None
     accepted: bool = False
     message_count: int = 0
-    """The number of messages received before acceptance, which is limited."""
     proof: ProofCollector | None = None
-    """The pages received so far of the requested membership proof."""
     removal_proof: ProofCollector | None = None
-    """The pages received so far of a proof that this node was removed."""
 
 
 @dataclass(slots=True)
@@ -841,10 +838,11 @@ class JoinAttempt:
         claim: This node's signed join request.
         until_s: When to give up, in seconds of the monotonic clock.
         received: The records received so far in the answer of `current_peer`.
-        token_contacts: The nodes that the invite lists.
-        referred: The further (node, address) pairs that rejecting nodes suggested and that were dialed.
+        token_contacts: The nodes that the join token lists as contacts.
+        referred: The (node, address) pairs that were dialed because a rejecting node referred to them.
         current_peer: The node that was last asked, at the time `requested_s`.
-        candidates: The connected nodes that can be asked.
+        candidates: The nodes that can be asked: those of the right group with an open link, in the order in
+            which their `HandshakeHello` arrived.
         rejected_by: The nodes that have said no since the last retry timer.
         last_error: The error code and text to report if the attempt times out.
     """
@@ -854,16 +852,12 @@ class JoinAttempt:
     until_s: float
     received: ProofCollector
     token_contacts: tuple[NodeId, ...]
-    """The nodes that the join token lists as contacts."""
     referred: dict[tuple[NodeId, str], None] = field(default_factory=dict)
-    """The (node, address) pairs that were dialed because a rejecting node referred to them."""
     current_peer: NodeId | None = None
     requested_s: float = 0.0
     candidates: dict[NodeId, None] = field(default_factory=dict)
-    """Nodes of the right group with an open link, in the order in which their `HandshakeHello` arrived."""
     rejected_by: dict[NodeId, None] = field(default_factory=dict)
     last_error: tuple[str, str] = (NO_RESPONSE, NO_RESPONSE_TEXT)
-    """The error code and text to report if the attempt times out."""
 
     def select_referrals(self, contacts: Sequence[JoinContact], addresses_max: int) -> list[JoinContact]:
         """Return which to dial of the `contacts` that a peer suggested when it refused the join.

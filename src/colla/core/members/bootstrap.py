@@ -30,16 +30,13 @@ class BootstrappedGroup(msgspec.Struct, frozen=True):
     Attributes:
         group: The group's id.
         records: The signed record that creates the group.
-        writes: The disk writes that store that record and its sequence number. They must be applied before
-            the founder's node first starts.
+        writes: The disk writes that store that record and its sequence number. Apply them to the founder's
+            empty `DurableState` before its node first starts, so that its record set continues this log.
     """
 
     group: GroupId
     records: tuple[Record, ...]
     writes: tuple[DiskWrite, ...]
-    """The writes to apply to the founder's empty `DurableState`, so that its record set continues
-    this log.
-    """
 
 
 def bootstrap_group(

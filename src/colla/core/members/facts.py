@@ -141,7 +141,6 @@ class AdmissionBody(msgspec.Struct, frozen=True, array_like=True, tag="admitted"
     admitted_s: float
     past: CausalHeads = ()
     name_conflicts: tuple[bool, bool] = (False, False)
-    """Whether the member name and the node name were already in use. A name in use gets a suffix."""
 
 
 class TokenHolderBody(msgspec.Struct, frozen=True, array_like=True, tag="settled"):

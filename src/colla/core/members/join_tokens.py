@@ -79,8 +79,9 @@ class JoinTokenPayload(msgspec.Struct, frozen=True, array_like=True):
         own_node: Whether the invite adds a node for an existing member instead of a new member.
         expires_s: The expiry as Unix time.
         contacts: The nodes to dial, with their addresses.
-        reachable: Whether one of those was known to accept inbound connections.
-        external_relay: The URL of a relay outside the group through which `author` can be reached, or "".
+        reachable: Whether a contact was known to accept inbound connections when the token was created.
+        external_relay: The URL of a relay outside the group through which `author` can be reached, or "". It
+            is used only if the joining user agrees.
     """
 
     group: Annotated[GroupId, KEY]
@@ -91,12 +92,7 @@ class JoinTokenPayload(msgspec.Struct, frozen=True, array_like=True):
     expires_s: float
     contacts: Annotated[tuple[JoinContact, ...], Meta(min_length=1, max_length=CONTACTS_MAX)]
     reachable: bool = False
-    """Whether a contact was known to accept inbound connections when the token was created."""
     external_relay: Annotated[str, Meta(max_length=ADDRESS_CHARS_MAX)] = ""
-    """The URL of an external relay at which the author listens.
-
-    It is used only if the joining user agrees.
-    """
 
     def make_claim(self, node: NodeId, node_name: str, member: SecretKey, member_name: str) -> JoinClaim:
         """Build the request with which `node` asks to join the group, signed with this invite's private key.

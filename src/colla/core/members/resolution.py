@@ -119,13 +119,15 @@ class Roster:
         former_members: Why each member who left or was removed no longer belongs. `former_nodes` says the
             same for nodes.
         join_tokens: The state of each validly created invite, by (creating node, public key).
-        facts: All decoded membership records, valid or not.
+        facts: All decoded membership records, valid or not, in their total order.
         heads: The digests of the latest administrative actions (role changes, removals and revocations).
         valid_actions: The digests of those `admin_actions` that took effect.
         member_cutoffs: For each removal of a member, the last sequence number of each of its record logs that
             stays valid. `node_cutoffs` holds the same for removed nodes.
-        appointments: For each role change, the last sequence number of each log under the old role.
-        unique_names: The names in use, which are the `requested_names` with a suffix where they collide.
+        appointments: For each valid role change, by fact index: log name -> the last sequence number under
+            the old role.
+        unique_names: The assigned name of each current or former member and node: its entry in
+            `requested_names`, with a suffix where those collide. It is unique among members, or among nodes.
     """
 
     bootstrap: BootstrapBody | None = None
@@ -135,7 +137,6 @@ class Roster:
     former_nodes: dict[NodeId, Departure] = field(default_factory=dict)
     join_tokens: dict[JoinTokenId, JoinTokenStatus] = field(default_factory=dict)
     facts: tuple[MembershipFact, ...] = ()
-    """All evaluated facts, in their total order."""
     roles: RoleTable = field(default_factory=lambda: RoleTable((), CausalGraph(())))
     heads: tuple[bytes, ...] = ()
     acting_admin: MemberId | None = None
@@ -147,16 +148,11 @@ class Roster:
     node_cutoffs: dict[NodeId, list[dict[bytes, int]]] = field(default_factory=dict)
     """For each removal of a member or node: log name -> the last record number that stays valid."""
     appointments: dict[int, dict[bytes, int]] = field(default_factory=dict)
-    """For each valid role change, by fact index: log name -> the last record number under the old role."""
     name_revisions: dict[bytes, int] = field(default_factory=dict)
     """The highest rename revision of each member or node id."""
     requested_names: dict[bytes, str] = field(default_factory=dict)
     """The name that each current or former member and node asked for."""
     unique_names: dict[bytes, str] = field(default_factory=dict)
-    """The assigned name of each current or former member and node.
-
-    It is unique among members, or among nodes.
-    """
 
     def name_conflicts(self, claim: JoinClaim) -> tuple[bool, bool]:
         """Return (member name is taken, node name is taken) for the names in the join request `claim`.
@@ -950,14 +946,13 @@ class JoinTokenFacts:
     Attributes:
         token_facts: The records that create the token.
         admissions: The records that admit a node with the token.
-        confirmations: The records in which the token's creator names a node as a rightful user of the token.
-            They decide who stays if too many nodes joined with it.
+        confirmations: The records in which the token's creator names a node as a rightful user of the token,
+            in order of precedence. They decide who stays if too many nodes joined with it.
     """
 
     token_facts: list[int] = field(default_factory=list)
     admissions: list[int] = field(default_factory=list)
     confirmations: list[int] = field(default_factory=list)
-    """The facts that may confirm a holder, in order of precedence. The token's author wrote all of them."""
 
 
 def _has_node_signature(fact: MembershipFact) -> bool:
@@ -1004,7 +999,7 @@ class OwnershipEvidence:
 
     Attributes:
         depth: The number of admissions between the founder's node (0) and this node.
-        facts: The records themselves: the invite and the admission, or only the group's first record.
+        facts: The records themselves: the invite and then the admission, or only the group's first record.
         parents: The (node, member) pairs that invited and admitted the node. Empty for the founder's node.
         role: The role that the member joined with, or None for an additional node of an existing member.
         claim: The signed request with which the node asked to join, or None for the founder's node.
@@ -1012,12 +1007,9 @@ class OwnershipEvidence:
 
     depth: int
     facts: tuple[MembershipFact, ...]
-    """The last fact is the bootstrap fact or the admission."""
     parents: tuple[NodeOwnership, ...]
     role: Role | None
-    """The role that the member joined with, or None for an additional node of an existing member."""
     claim: JoinClaim | None = None
-    """The node's join claim, or None for the founder's node."""
 
     @property
     def is_signed_by_node(self) -> bool:

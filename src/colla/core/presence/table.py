@@ -320,7 +320,8 @@ class PresenceRow:
     Attributes:
         signed: The node's latest signed description of itself, kept for forwarding.
         entry: Its state and decoded description, as other subsystems see them.
-        offered: The resources and functions that it offered, before its owner's role restricted them.
+        offered: The resources and functions that the node announced. `entry` has only the part that its
+            owner's role allows.
         suspected_s: The boot clock time at which it was last suspected of having failed.
         goodbye: Its signature of its own shutdown, or empty.
     """
@@ -328,7 +329,6 @@ class PresenceRow:
     signed: SignedAnnouncement
     entry: PresenceEntry
     offered: Contribution
-    """The contribution that the node announced. `entry` has only the part that its owner's role allows."""
     suspected_s: float = 0.0
     goodbye: bytes = b""
 

@@ -589,7 +589,9 @@ class RecordQuota(msgspec.Struct, frozen=True):
         earliest_logs: A node can have several logs in a topic, each with a random id. If it has too many,
             True keeps the logs that arrived first, and False keeps those whose names have the lowest
             hashes. Arrival order may differ between nodes, but a new log never displaces accepted records.
-        family_bytes: If not 0, `subjects_max` applies separately to each subject prefix of this length.
+        family_bytes: If not 0, the length of the prefix that groups subjects into a *family*. `subjects_max`
+            applies to each family, and a tombstone whose subject is the prefix supersedes all earlier records
+            of the family. Such a topic's bytes are accounted separately from those of other topics.
     """
 
     numbers_max: int = NUMBER_MAX
@@ -598,11 +600,6 @@ class RecordQuota(msgspec.Struct, frozen=True):
     body_bytes_max: int = UNLIMITED
     earliest_logs: bool = False
     family_bytes: int = 0
-    """The length of the prefix that groups subjects into a *family*.
-
-    `subjects_max` applies to each family, and a tombstone whose subject is the prefix supersedes all earlier
-    records of the family. Such a topic's bytes are accounted separately from those of other topics.
-    """
 
     def excess_records(self, records: Sequence[Record]) -> list[Record]:
         """Return the records to drop so that only the newest `subject_records_max` remain, or [] if all fit.

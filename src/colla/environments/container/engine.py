@@ -95,16 +95,14 @@ class EngineCapabilities(msgspec.Struct, frozen=True):
 
     Attributes:
         has_init: Whether the engine can run an init process in a container (`--init`).
-        limits: The resource limits that the engine can enforce.
+        limits: The resource limits that the engine can enforce with this node's cgroups.
         seccomp_profile: The path of Podman's seccomp profile, or "" for Docker.
     """
 
     is_podman: bool
     has_init: bool
     limits: tuple[LimitName, ...]
-    """The resource limits that the engine can enforce with this node's cgroups."""
     seccomp_profile: str = ""
-    """The path of Podman's seccomp profile."""
     versions: dict[str, str] = {}
     """The text in which the engine and its OCI runtime report their versions, by the program's name."""
     is_rootless: bool = False

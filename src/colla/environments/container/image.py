@@ -113,7 +113,6 @@ class ContainerImage(msgspec.Struct, frozen=True):
     directory: Path
     id: str
     files: tuple[str, ...]
-    """The relative paths of the configuration and then the layers, lowest first."""
     architecture: str
     ports: tuple[int, ...]
     volumes: tuple[str, ...]

@@ -76,27 +76,26 @@ class PodPlan(msgspec.Struct, frozen=True, kw_only=True):
         spec: The replica to run.
         engine: The URL of Podman's or Docker's socket.
         capabilities: The features that this engine supports.
-        engine_variables: The environment variables for the `podman` command.
+        engine_variables: The environment variables with which the `podman` command finds the same storage as
+            its API service.
         replica_dir: The directory for the replica's status and temporary files.
         endpoint: The path of the Unix socket on which the replica accepts connections.
-        node_variables: The variables that tell each container how to reach the node and other services.
+        node_variables: The variables that tell each container how to reach the workload API and the outbound
+            routes.
         written_bytes_max: How much the containers may write to disk outside their volumes.
-        outbound_preambles: For each destination that the containers may connect to, the first line to send to
-            the node, which names the replica and the destination.
+        outbound_preambles: For each outbound route, in the order of the routes' ports, the first line to send
+            to the node on a connection. It names the replica and the destination.
     """
 
     spec: ReplicaSpec
     engine: str
     capabilities: EngineCapabilities
     engine_variables: dict[str, str]
-    """The environment variables with which the `podman` command finds the same storage as its API service."""
     replica_dir: str
     endpoint: str
     node_variables: dict[str, str]
-    """The variables that announce the workload API and the outbound routes to every container."""
     written_bytes_max: int
     outbound_preambles: tuple[str, ...]
-    """The line that opens each outbound route's connections, in the order of the routes' ports."""
     helper_image: str = ""
     """On Docker, the ID of the image of colla's own containers."""
     direct_egress: dict[str, str] = {}
@@ -115,8 +114,8 @@ class PodReport(msgspec.Struct):
         ready: Whether the pod has become ready to serve.
         problem: What the pod is waiting for or which container is unhealthy, or "" if all is well.
         init_processes: The init process of each running container, by container name.
-        freezers: The cgroup control files with which to resume the containers if the supervising process is
-            killed while they are suspended.
+        freezers: The cgroup freezer files with which to thaw the containers if the runner is killed while
+            they are frozen.
         exit: Why the pod ended, or None while it runs.
         containers_removed: Whether all containers have been removed from Podman or Docker.
     """
@@ -124,14 +123,10 @@ class PodReport(msgspec.Struct):
     materialized: bool = False
     ready: bool = False
     problem: str = "its containers are being created"
-    """What the pod is waiting for or which container is unhealthy, or "" if all is well."""
     init_processes: dict[str, ProcessIdentity] = {}
-    """The init process of each running container, by container name."""
     freezers: list[str] = []
-    """The cgroup freezer files that must be thawed if the runner is killed."""
     exit: ReplicaExit | None = None
     containers_removed: bool = False
-    """Whether all containers have been removed from the engine."""
 
 
 prepare_for_threads(PodReport)

@@ -40,7 +40,7 @@ class PathInfo(msgspec.Struct, frozen=True):
     """How the packets of a connection to another node are routed.
 
     Attributes:
-        direct: False if they go through a relay server or a forwarder.
+        direct: False if the packets go through a relay server or a forwarder.
         address: The peer's `ip:port`, `relay:URL`, or "" if they are forwarded.
         rtt_ms: The smoothed round-trip time in milliseconds.
         forwarded: Whether they go through a neighbor of both nodes (see `forwarding.py`).
@@ -48,11 +48,8 @@ class PathInfo(msgspec.Struct, frozen=True):
     """
 
     direct: bool
-    """False if the packets go through a relay."""
     address: str
-    """`ip:port`, or `relay:URL`."""
     rtt_ms: int
-    """Smoothed round-trip time in milliseconds."""
     forwarded: bool = False
     forwarder: NodeId | None = None
 

@@ -69,27 +69,20 @@ class PortMapping(msgspec.Struct, frozen=True):
     """The result of asking the LAN's router to forward a port. Fields that do not apply are empty.
 
     Attributes:
-        address: The public `ip:port` that is forwarded.
-        method: The protocol that succeeded: `PCP`, `NAT-PMP` or `UPnP`.
-        guessed_address: The router's public IP with the local port, if the router forwards nothing.
-        double_nat_ip: The router's external IP, if it is not public because there is another NAT behind it.
-        address6: The `[ipv6]:port` that the router's firewall admits.
+        address: The public `ip:port` that is forwarded to this node.
+        method: The protocol that created the mapping: `PCP`, `NAT-PMP` or `UPnP`.
+        guessed_address: If the router forwards nothing but reports its public IP, that IP with the local
+            port, which most NATs preserve.
+        double_nat_ip: The router's external IP address if it is not public, which indicates double NAT or
+            carrier-grade NAT.
+        address6: The `[ipv6]:port` that the router's firewall admits, for UDP only.
     """
 
     address: str = ""
-    """The public `ip:port` that is forwarded to this node."""
     method: str = ""
-    """The protocol that created the mapping: `PCP`, `NAT-PMP` or `UPnP`."""
     guessed_address: str = ""
-    """If the router maps nothing but reports its public IP: that IP with the local port, which most NATs
-    preserve.
-    """
     double_nat_ip: str = ""
-    """The router's external IP address if it is not public, which indicates double NAT or
-    carrier-grade NAT.
-    """
     address6: str = ""
-    """The `[ipv6]:port` that the router's firewall admits, for UDP only."""
 
 
 class DefaultRoute(msgspec.Struct, frozen=True):

@@ -84,7 +84,8 @@ class ObjectTransfer:
     """The progress of one running upload, download or integrity check of files that the group stores.
 
     Attributes:
-        id: The ID that the first requester chose, or a random one.
+        id: The ID that the first requester chose, or a random one. The IDs of later, identical requests are
+            in `alias_ids`.
         kind: `put` (upload), `get` (download) or `check`.
         name: The name of the file or directory, for display.
         phase: `storing` on this node, `copying` to other nodes, `fetching` from them, `writing` the target,
@@ -97,7 +98,6 @@ class ObjectTransfer:
     """
 
     id: str
-    """The ID that the first requester chose. The IDs of later, identical requests are in `alias_ids`."""
     kind: str
     name: str
     phase: str

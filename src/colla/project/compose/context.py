@@ -37,30 +37,26 @@ class ComposeInputs(msgspec.Struct, frozen=True):
     `options.env` sets the file's variables.
 
     Attributes:
-        secret_names: The names in `options.env` that are always treated as secrets.
-        previous: The deployed specification, if the service already exists.
-        stored_secrets: The deployed service's secrets. A value is None if this node cannot decrypt it.
-        confined_to: For an untrusted file, the only directory that may be read.
-        from_catalog: Whether the file is an app catalog's template, in Coolify's dialect.
+        secret_names: The names in `options.env` that are secrets regardless of how they look.
+        previous: The currently deployed specification, if the service already exists.
+        stored_secrets: The secrets of the deployed service. A value is None if this node cannot decrypt it.
+        confined_to: For an untrusted file, the only directory that may be read. Building images is then
+            forbidden too.
+        from_catalog: Whether the file comes from an app catalog, and is therefore always read as a Coolify
+            template.
         port: The app's port according to the catalog, or 0.
     """
 
     options: DeployOptions = DEFAULT_OPTIONS
     secret_names: tuple[str, ...] = ()
-    """The names in `options.env` that are secrets regardless of how they look."""
     previous: Specification | None = None
-    """The currently deployed specification, if the service already exists."""
     stored_secrets: dict[str, str | None] = {}
-    """The secrets of the deployed service. A value is None if this node cannot decrypt it."""
     gateway_port: int = 8642
     max_node_memory_bytes: int = 0
     """The most memory that any single node contributes to containers."""
     confined_to: Path | None = None
-    """For untrusted files: the only directory that may be read. Building images is also forbidden."""
     from_catalog: bool = False
-    """Whether the file comes from an app catalog, and is therefore always read as a Coolify template."""
     port: int = 0
-    """The app's port according to the catalog, or 0."""
     previous_origins: SettingOrigins = SettingOrigins()
     """Where the settings of `previous` came from."""
 

@@ -113,10 +113,14 @@ class ComposeProject(msgspec.Struct, frozen=True):
 
     Attributes:
         images: Where each image comes from, by its path in the upload.
-        files: The mounted files (a local path or the content), by their path in the upload.
-        secret_files: Local files that become secrets, and are therefore not uploaded as files.
-        secrets: The secrets whose values the group does not have yet.
-        containers_by_rank: The container names, starting with those most likely to be user-facing.
+        files: The mounted files to upload (a local path or the content). Like `images`, they are keyed by
+            their path in the stored object.
+        secret_files: The local files that become secrets, and are therefore excluded from the uploaded files
+            and directories.
+        secrets: The secrets to set with this deployment: those for which the group does not have this value
+            yet.
+        containers_by_rank: The names of the containers, starting with the ones that are most likely
+            user-facing.
         generated: The names of the secrets whose values were generated.
         variables: The variables that the user can or must set.
         volumes: Descriptions of the persistent volumes.
@@ -126,17 +130,13 @@ class ComposeProject(msgspec.Struct, frozen=True):
     plan: DeployPlan
     images: dict[str, ImageSource]
     files: dict[str, Path | bytes]
-    """The files to upload. Like `images`, they are keyed by their path in the stored object."""
     secret_files: frozenset[Path]
-    """The files that are uploaded as secrets, and are therefore excluded from uploaded directories."""
     secrets: dict[str, str]
-    """The secrets to set with this deployment: those for which the group does not have this value yet."""
     generated: tuple[str, ...]
     variables: tuple[AppVariable, ...]
     volumes: tuple[str, ...]
     notes: tuple[str, ...]
     containers_by_rank: tuple[str, ...]
-    """The names of the containers, starting with the ones that are most likely user-facing."""
 
     def __repr__(self) -> str:
         return f"Project({self.plan.specification.name})"
