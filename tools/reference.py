@@ -256,24 +256,22 @@ def exit_codes() -> str:
 
 
 def client_calls() -> dict[tuple[str, str], str]:
-    """Map each (HTTP method, path) to the method or function of the client that calls it, by parsing."""
-    found, senders = {}, ("_call", "_stream_json_lines", "_stream_response")
-    for file in sorted((ROOT / "src/colla/client").glob("*.py")):
-        tree = ast.parse(file.read_text("utf-8"))
-        functions = [one for one in ast.walk(tree) if isinstance(one, ast.FunctionDef | ast.AsyncFunctionDef)]
-        for function in functions:
-            named = {one.name: one.body[-1] for one in functions} | {
-                target.id: each.value
-                for each in ast.walk(function)
-                if isinstance(each, ast.Assign)
-                for target in each.targets
-                if isinstance(target, ast.Name)
-            }
-            for call in (one for one in ast.walk(function) if isinstance(one, ast.Call)):
-                receiver, _, method = ast.unparse(call.func).partition(".")
-                if method in senders and isinstance(call.args[0], ast.Constant):
-                    prefix = f"client.{file.stem}." if receiver == "client" else ""
-                    found[call.args[0].value, path_text(call.args[1], named)] = prefix + function.name
+    """Map each (HTTP method, path) to the method of the client that calls it, by parsing."""
+    found, senders = {}, ("self._call", "self._stream_json_lines", "self._stream_response")
+    tree = ast.parse((ROOT / "src/colla/client/client.py").read_text("utf-8"))
+    for function in ast.walk(tree):
+        if not isinstance(function, ast.FunctionDef | ast.AsyncFunctionDef):
+            continue
+        named = {
+            target.id: each.value
+            for each in ast.walk(function)
+            if isinstance(each, ast.Assign)
+            for target in each.targets
+            if isinstance(target, ast.Name)
+        }
+        for call in (one for one in ast.walk(function) if isinstance(one, ast.Call)):
+            if ast.unparse(call.func) in senders and isinstance(call.args[0], ast.Constant):
+                found[call.args[0].value, path_text(call.args[1], named)] = function.name
     return found
 
 
@@ -282,14 +280,8 @@ def path_text(node: ast.AST, named: dict[str, ast.AST]) -> str:
     match node:
         case ast.Name(id=name) if name in named:
             return path_text(named[name], named)
-        case ast.Call(func=ast.Name(id="_build_path"), args=[_]):
-            return path_text(named["_build_path"].value, {})
-        case ast.Call(func=ast.Name(id="_build_path"), args=segments):
-            return "/".join(["services", *(path_text(one, {}) for one in segments)])
         case ast.JoinedStr(values=pieces):
             return "".join(path_text(one, named) for one in pieces)
-        case ast.FormattedValue(value=ast.Call() as call):
-            return path_text(call, named)
         case ast.Constant(value=text):
             return str(text)
     return "{}"

@@ -96,7 +96,7 @@ async def cluster(tmp_path: Path) -> AsyncIterator[AlertCluster]:
 
 
 async def list_firing(node: RealNode) -> list[int]:
-    subscriptions = await node.ask(lambda client: client.alerts.list_all())
+    subscriptions = await node.ask(lambda client: client.list_alerts())
     return [sum(alert.is_firing for alert in one.alerts) for one in subscriptions if not one.heartbeat]
 
 
@@ -252,4 +252,4 @@ async def test_dashboard_adds_tests_and_removes_a_subscription(cluster: AlertClu
         await browser.check_accessibility("alerts")
         await browser.confirm("Remove: webhook")
         await browser.button("Send a test: webhook").wait_for(state="detached")
-    assert await attic.ask(lambda client: client.alerts.list_all()) == ()
+    assert await attic.ask(lambda client: client.list_alerts()) == ()

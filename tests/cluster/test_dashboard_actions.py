@@ -39,7 +39,6 @@ from waiting import eventually
 from colla.api.backups import BackupListRequest, BackupRepository
 from colla.api.domains import DomainAddRequest
 from colla.client.client import Client
-from colla.client.jobs import list_jobs
 from colla.model.service import VolumeSpec
 from colla.model.volume import nearly_full_warning
 
@@ -708,7 +707,7 @@ async def test_the_options_of_jobs_and_alerts_reach_the_node(club: DashboardGrou
     await club.button("Run now: digest").click()
     await tab.get_by_text("History (2)").click()
     await tab.locator("details li", has_text="Succeeded").nth(1).wait_for()
-    (digest,) = (await attic.ask(lambda client: list_jobs(client, GUESTBOOK))).jobs
+    (digest,) = (await attic.ask(lambda client: client.list_jobs(GUESTBOOK))).jobs
     assert (digest.job.time_zone, digest.job.timeout_s) == ("Asia/Tokyo", 300)
 
     await club.visit("settings/alerts")
@@ -718,7 +717,7 @@ async def test_the_options_of_jobs_and_alerts_reach_the_node(club: DashboardGrou
         await tab.get_by_label("Who may send").select_option(senders)
         await club.button("Subscribe").click()
         await tab.get_by_role("button", name="Send a test").nth(port - 1).wait_for()
-    found = await attic.ask(lambda client: client.alerts.list_all())
+    found = await attic.ask(lambda client: client.list_alerts())
     assert {(one.mine, one.heartbeat, len(one.senders)) for one in found} == {
         (True, False, 2),
         (False, True, 3),
@@ -728,7 +727,7 @@ async def test_the_options_of_jobs_and_alerts_reach_the_node(club: DashboardGrou
     assert await tab.get_by_role("link", name="Open alerts").count() == 0
     for one in found:
         await club.confirm(f"Remove: {one.name}")
-    await wait_for_api(club, lambda client: client.alerts.list_all(), lambda found: not found)
+    await wait_for_api(club, lambda client: client.list_alerts(), lambda found: not found)
 
     await club.visit("settings/usage")
     await tab.get_by_role("link", name=GUESTBOOK).click()

@@ -44,8 +44,6 @@ from colla.api.backups import BackupListRequest, BackupRepository
 from colla.api.domains import PortPublishRequest
 from colla.api.local_node import ConnectBackInfo
 from colla.client.client import Client
-from colla.client.jobs import list_jobs
-from colla.client.variables import fetch_variables
 from colla.core.members.join_tokens import decode_join_token, encode_join_token
 from colla.model.contribution import NO_CONTRIBUTION
 from colla.model.service import VolumeSpec
@@ -148,7 +146,7 @@ async def test_variables_terminals_and_jobs_reach_the_chosen_container(tmp_path:
         assert await tab.get_by_label("Value", exact=True).input_value() == ""
         await club.button("Edit ROLE").last.click()
         assert await tab.get_by_label("Value", exact=True).input_value() == "web"
-        variables = await attic.ask(lambda client: fetch_variables(client, "shop"))
+        variables = await attic.ask(lambda client: client.list_variables("shop"))
         assert [one.container for one in variables if one.name == "QUEUE"] == ["mailer"]
         await club.check_accessibility("container-variables")
 
@@ -175,7 +173,7 @@ async def test_variables_terminals_and_jobs_reach_the_chosen_container(tmp_path:
             await club.button("Add job").click()
             await club.button(f"Run now: {name}").click()
             await club.wait_for_text(outcome)
-        jobs = (await attic.ask(lambda client: list_jobs(client, "shop"))).jobs
+        jobs = (await attic.ask(lambda client: client.list_jobs("shop"))).jobs
         assert {one.name: (one.job.container, one.runs[0].exit_code) for one in jobs} == {
             "there": ("mailer", 0),
             "main": ("", 1),
@@ -186,7 +184,7 @@ async def test_variables_terminals_and_jobs_reach_the_chosen_container(tmp_path:
         await tab.locator("li", has_text="mailer").get_by_role("button", name="Remove ROLE").click()
         await tab.locator(".danger").click()
         await club.button("Remove ROLE").nth(1).wait_for(state="detached")
-        variables = await attic.ask(lambda client: fetch_variables(client, "shop"))
+        variables = await attic.ask(lambda client: client.list_variables("shop"))
         assert [one.container for one in variables if one.name == "ROLE" and one.source != "removed"] == [
             "web"
         ]

@@ -20,7 +20,6 @@ from wiki_cluster import wiki_cluster
 
 from colla.api.invites import InviteRequest
 from colla.api.jobs import JobRunInfo
-from colla.client import jobs
 
 pytestmark = [pytest.mark.cluster, pytest.mark.nightly]
 
@@ -70,7 +69,7 @@ def write_project(directory: Path, procfile: str, settings: str = "") -> Path:
 async def wait_for_run(node: RealNode, service: str, job: str, state: str, *skipped_nodes: str) -> JobRunInfo:
     async def find() -> JobRunInfo | None:
         await asyncio.sleep(0.5)
-        found = await node.ask(lambda client: jobs.list_jobs(client, service))
+        found = await node.ask(lambda client: client.list_jobs(service))
         runs = next(one.runs for one in found.jobs if one.name == job)
         return next((one for one in runs if one.state == state and one.node not in skipped_nodes), None)
 
@@ -162,7 +161,7 @@ async def test_a_worker_alone_is_an_app_and_the_dashboard_manages_its_jobs(tmp_p
             await browser.confirm("Remove fail")
             await browser.tab.get_by_text("Failed: exit code 4").wait_for(state="detached")
         assert "nothing to force" in await colla(shed, "job", "failover", "bot", "--force", code=1)
-        await eventually(lambda: shed.ask(lambda client: jobs.start_job(client, "bot", "greet")))
+        await eventually(lambda: shed.ask(lambda client: client.start_job("bot", "greet")))
         await wait_for_run(shed, "bot", "greet", "succeeded", "attic")
 
 

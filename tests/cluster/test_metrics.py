@@ -29,7 +29,6 @@ from real_nodes import (
 from waiting import eventually
 
 from colla.api.monitoring import IncidentInfo
-from colla.client import monitoring
 
 pytestmark = [
     pytest.mark.cluster,
@@ -129,7 +128,8 @@ async def expect(prometheus: str, expression: str) -> None:
 @pytest.mark.skipif(shutil.which("prometheus") is None, reason="Prometheus is not installed")
 async def test_prometheus_scrapes_a_group(group: list[RealNode], tmp_path: Path) -> None:
     configs = [await run_colla(one, "metrics", "enable", "--listen", "127.0.0.1:0") for one in group]
-    endpoint, gateway = await group[1].ask(monitoring.get_metrics_endpoint), await get_gateway(group[1])
+    endpoint = await group[1].ask(lambda client: client.get_metrics_endpoint())
+    gateway = await get_gateway(group[1])
     url = f"http://{endpoint.listen}/metrics"
     assert (await get(url))[0] == 401
     assert (await get(endpoint.local_url, Origin="http://evil.example"))[0] == 403
@@ -175,7 +175,7 @@ async def test_prometheus_scrapes_a_group(group: list[RealNode], tmp_path: Path)
 
 
 async def list_incidents(node: RealNode, name: str = "app") -> tuple[IncidentInfo, ...]:
-    return (await node.ask(lambda client: monitoring.get_uptime(client, name))).incidents
+    return (await node.ask(lambda client: client.get_uptime(name))).incidents
 
 
 async def wait_for_incident(node: RealNode, name: str, count: int, status: str) -> IncidentInfo:
@@ -191,7 +191,7 @@ async def check_usage(group: list[RealNode]) -> None:
 
     async def is_measured() -> bool:
         await fetch_front_page(group[2], "app")
-        report = await group[0].ask(lambda client: monitoring.get_usage(client, "app"))
+        report = await group[0].ask(lambda client: client.get_usage("app"))
         parts = {one.name: one.current for one in report.services[0].nodes}
         return bool(len(parts) == 3 and parts[runner].cpu_cores and parts["home3"].requests_per_s)
 
@@ -204,7 +204,7 @@ async def check_usage(group: list[RealNode]) -> None:
     assert len(usage["history"]) == 120 and usage["history"][0]["memory_bytes"] is None
     assert "MEMORY    ···" in await run_colla(group[0], "stats", "app", terminal=True)
     assert "home2" in await run_colla(group[0], "stats", terminal=True)
-    (other,) = (await group[1].ask(lambda client: monitoring.get_usage(client, "app"))).services
+    (other,) = (await group[1].ask(lambda client: client.get_usage("app"))).services
     assert other.is_partial and [one.name for one in other.nodes] == ["home2"]
 
 

@@ -48,7 +48,7 @@ async def add_subscription(
     text = sys.stdin.readline() if url == "-" else url
     async with context.open_client() as client:
         with context.out.show_progress("Checking the URL"):
-            added = await client.alerts.add(
+            added = await client.add_alert(
                 AlertAddRequest(text, name, tuple(via or ()), any_node, mine, heartbeat)
             )
     ready = ", ".join(one.node for one in added.senders if one.state == "ready") or "none yet"
@@ -83,7 +83,7 @@ async def list_subscriptions(context: CommandContext) -> None:
         colla alert ls
     """
     async with context.open_client() as client:
-        subscriptions = await client.alerts.list_all()
+        subscriptions = await client.list_alerts()
     if not subscriptions:
         context.out.note("You get no alerts. Subscribe with `colla alert add URL`.")
     context.out.print_rows(
@@ -113,7 +113,7 @@ async def remove_subscription(
         colla alert rm ntfy
     """
     async with context.open_client() as client:
-        removed = await client.alerts.remove(name)
+        removed = await client.remove_alert(name)
     context.out.print_result(removed, f"Removed {removed.name}.")
 
 
@@ -129,11 +129,11 @@ async def send_test(
         colla alert test ntfy --via attic
     """
     async with context.open_client() as client:
-        names = [name] if name else [one.name for one in await client.alerts.list_all()]
+        names = [name] if name else [one.name for one in await client.list_alerts()]
         if not names:
             raise CollaError("not_found", "You have no subscriptions.", "Add one with `colla alert add URL`.")
         with context.out.show_progress("Sending"):
-            results = [await client.alerts.test(one, via) for one in names]
+            results = [await client.test_alert(one, via) for one in names]
     for result in results:
         for attempt in result.attempts:
             if attempt.error:

@@ -19,7 +19,6 @@ from colla.api.deploy_keys import (
 from colla.cli.command import WAIT_S, ServiceArgument, print_remarks
 from colla.cli.context import CommandContext, poll_until
 from colla.cli.output import format_replicas, format_size, format_stored_on, format_time
-from colla.client.deploy_keys import create_deploy_key, fetch_deploy_keys, revoke_deploy_key
 from colla.model.errors import CollaError
 from colla.model.service import SignedSpecification
 from colla.model.service_settings import format_setting
@@ -57,7 +56,7 @@ async def create_key(
         colla deploy-key create shop github | gh secret set COLLA_DEPLOY_KEY
     """
     async with context.open_client() as client:
-        created = await create_deploy_key(client, service, DeployKeyCreateRequest(name, gateway))
+        created = await client.create_deploy_key(service, DeployKeyCreateRequest(name, gateway))
     if context.out.json:
         context.out.print_json(created)
         return
@@ -79,7 +78,7 @@ async def list_keys(context: CommandContext, service: ServiceArgument) -> None:
         colla deploy-key ls shop
     """
     async with context.open_client() as client:
-        keys = await fetch_deploy_keys(client, service)
+        keys = await client.list_deploy_keys(service)
     if context.out.json:
         context.out.print_json(keys)
         return
@@ -111,7 +110,7 @@ async def revoke_key(
         colla deploy-key revoke shop ci
     """
     async with context.open_client() as client:
-        change = await revoke_deploy_key(client, service, key)
+        change = await client.revoke_deploy_key(service, key)
     text = f"Revoked the deploy key {key} of {change.name}. {format_stored_on(change.durable_nodes)}"
     context.out.print_result(change, text)
 

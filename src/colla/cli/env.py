@@ -11,7 +11,6 @@ from colla.cli.command import WAIT_S, ServiceArgument, TimeoutOption, WaitOption
 from colla.cli.context import CommandContext
 from colla.cli.output import format_list, parse_pairs
 from colla.cli.secret import report_restart
-from colla.client.variables import change_variables, fetch_variables
 from colla.model.errors import CollaError
 from colla.model.service import substitute_secrets
 from colla.model.service_variables import POD_SECRET_PREFIX
@@ -77,7 +76,7 @@ async def _change(
 ) -> None:
     async with context.open_client() as client:
         before = await client.get_service(service)
-        change = await change_variables(client, service, request)
+        change = await client.change_variables(service, request)
         if change.warning:
             context.out.warn(change.warning)
         if not change.changes:
@@ -102,7 +101,7 @@ async def list_variables(context: CommandContext, service: ServiceArgument) -> N
         colla env ls shop
     """
     async with context.open_client() as client:
-        variables, secrets = await fetch_variables(client, service), {}
+        variables, secrets = await client.list_variables(service), {}
         if any(POD_SECRET_PREFIX in one.value for one in variables):
             try:
                 secrets = await client.get_secret_values(service)

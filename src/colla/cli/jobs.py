@@ -25,7 +25,6 @@ from colla.cli.command import ServiceArgument, WaitOption, parse_option
 from colla.cli.completion import complete_nodes
 from colla.cli.context import CommandContext
 from colla.cli.output import format_duration, format_time, parse_duration
-from colla.client import jobs
 from colla.client.client import Client
 from colla.model.errors import CollaError
 from colla.model.processes import JOB_LOG_PREFIX
@@ -86,7 +85,7 @@ async def list_jobs(context: CommandContext, service: ServiceArgument) -> None:
         colla job ls shop
     """
     async with context.open_client() as client:
-        found = await jobs.list_jobs(client, service)
+        found = await client.list_jobs(service)
     if context.out.json:
         context.out.print_json(found)
         return
@@ -134,8 +133,8 @@ async def add_job(
     timeout_s = parse_option(_parse_time_limit, timeout, "--timeout")
     request = SetJobRequest(schedule, _read_command(words), time_zone, timeout_s, container)
     async with context.open_client() as client:
-        await jobs.set_job(client, service, name, request)
-        found = await jobs.list_jobs(client, service)
+        await client.set_job(service, name, request)
+        found = await client.list_jobs(service)
     job = _find_job(found, name)
     when = f"next at {format_time(job.next_s)} local time" if job.next_s else "once the service is active"
     context.out.print_result(job, f"The job {name} of {found.service} runs {when}.")
@@ -149,8 +148,8 @@ async def remove_job(context: CommandContext, service: ServiceArgument, name: Jo
         colla job rm shop cleanup
     """
     async with context.open_client() as client:
-        job = _find_job(await jobs.list_jobs(client, service), name)
-        change = await jobs.remove_job(client, service, name)
+        job = _find_job(await client.list_jobs(service), name)
+        change = await client.remove_job(service, name)
     context.out.print_result(change, f"Removed the job {name} of {change.name}.")
     if job.source == "files":
         context.out.note("Remove it from colla.toml too, or the next deploy adds it again.")
@@ -168,7 +167,7 @@ async def show_history(
         colla job history shop cleanup
     """
     async with context.open_client() as client:
-        found = await jobs.list_jobs(client, service)
+        found = await client.list_jobs(service)
     chosen = (_find_job(found, name),) if name else found.jobs
     if context.out.json:
         context.out.print_json(chosen)
@@ -203,7 +202,7 @@ async def run_job(
         colla job run shop cleanup
     """
     async with context.open_client() as client:
-        started = await jobs.start_job(client, service, name)
+        started = await client.start_job(service, name)
         if not wait:
             context.out.print_result(started, f"Started the job {name} on {started.node}.")
             return
@@ -219,7 +218,7 @@ async def run_job(
 async def _wait_for_result(client: Client, service: str, name: str, run_id: str) -> JobRunInfo:
     waited_s = 0.0
     while True:
-        job = _find_job(await jobs.list_jobs(client, service), name)
+        job = _find_job(await client.list_jobs(service), name)
         run = next((one for one in job.runs if one.id == run_id), None)
         if run is not None and run.state != "running":
             return run
@@ -248,7 +247,7 @@ async def force_failover(
             f"If they are permanently lost, run `colla job failover {service} --force`.",
         )
     async with context.open_client() as client:
-        change = await jobs.force_job_failover(client, service)
+        change = await client.force_job_failover(service)
     context.out.print_result(change, f"The nodes that are online now vote on the jobs of {change.name}.")
 
 
@@ -288,7 +287,7 @@ async def run_once(
     )
     code, sender = None, None
     async with context.open_client() as client, contextlib.AsyncExitStack() as cleanup:
-        async for output in jobs.run_once(client, service, request):
+        async for output in client.run_once(service, request):
             if sender is None and stdin != "none" and not output.error:
                 if stdin == "terminal":
                     cleanup.enter_context(console.pass_keys_through())
@@ -343,9 +342,9 @@ async def _send_input(client: Client, service: str, request: OneOffRequest) -> N
                     data = await pieces.get()
             except TimeoutError:
                 if size != (size := _get_size()):
-                    await jobs.send_input(client, service, OneOffInput(request.input_id, b"", False, *size))
+                    await client.send_input(service, OneOffInput(request.input_id, b"", False, *size))
                 continue
-            await jobs.send_input(client, service, OneOffInput(request.input_id, data, not data))
+            await client.send_input(service, OneOffInput(request.input_id, data, not data))
             if not data:
                 return
             may_read.release()

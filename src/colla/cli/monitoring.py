@@ -27,7 +27,6 @@ from colla.cli.command import ServiceArgument
 from colla.cli.completion import complete_services
 from colla.cli.context import CommandContext
 from colla.cli.output import format_count, format_duration, format_list, format_size
-from colla.client import monitoring
 from colla.model.errors import CollaError
 
 BARS = "▁▂▃▄▅▆▇█"
@@ -90,7 +89,7 @@ async def show_stats(
         colla stats --node attic
     """
     async with context.open_client() as client:
-        report = _select_node(await monitoring.get_usage(client, name, period.value), node)
+        report = _select_node(await client.get_usage(name, period.value), node)
     if context.out.json:
         context.out.print_json(report)
         return
@@ -208,7 +207,7 @@ async def show_incidents(
         colla incidents shop --json | jq '.uptime_ratio'
     """
     async with context.open_client() as client:
-        report = await monitoring.get_uptime(client, name)
+        report = await client.get_uptime(name)
     out = context.out
     if out.json:
         out.print_json(report)
@@ -271,7 +270,7 @@ async def show_metrics_endpoint(context: CommandContext) -> None:
         colla metrics show
     """
     async with context.open_client() as client:
-        _show_endpoint(context, await monitoring.get_metrics_endpoint(client))
+        _show_endpoint(context, await client.get_metrics_endpoint())
 
 
 async def enable_metrics_endpoint(
@@ -295,8 +294,8 @@ async def enable_metrics_endpoint(
         colla metrics enable --listen 127.0.0.1:9642
     """
     async with context.open_client() as client:
-        listen = listen or (await monitoring.get_metrics_endpoint(client)).listen or DEFAULT_LISTEN
-        _show_endpoint(context, await monitoring.enable_metrics_endpoint(client, listen, rotate=rotate))
+        listen = listen or (await client.get_metrics_endpoint()).listen or DEFAULT_LISTEN
+        _show_endpoint(context, await client.enable_metrics_endpoint(listen, rotate=rotate))
 
 
 async def disable_metrics_endpoint(context: CommandContext) -> None:
@@ -306,7 +305,7 @@ async def disable_metrics_endpoint(context: CommandContext) -> None:
         colla metrics disable
     """
     async with context.open_client() as client:
-        endpoint = await monitoring.disable_metrics_endpoint(client)
+        endpoint = await client.disable_metrics_endpoint()
     context.out.print_result(endpoint, f"Only you can read this node's metrics now, at {endpoint.local_url}.")
 
 

@@ -18,11 +18,12 @@ from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 from urllib.parse import quote, urlencode
 
 import msgspec
 
+from colla.api.alerts import AlertAddRequest, AlertSubscriptionInfo, AlertTestRequest, AlertTestResponse
 from colla.api.backups import (
     BackupEnableRequest,
     BackupEnableResponse,
@@ -44,6 +45,7 @@ from colla.api.common import (
     OperationCancelResponse,
 )
 from colla.api.dashboard import LoginLinkResponse, QrCodeRequest, QrCodeResponse, RollbackPreview
+from colla.api.deploy_keys import DeployKeyCreateRequest, DeployKeyCreateResponse, DeployKeyInfo
 from colla.api.domains import (
     DomainAddRequest,
     DomainChangeResponse,
@@ -53,6 +55,7 @@ from colla.api.domains import (
 )
 from colla.api.environments import AddEnvironmentRequest, EnvironmentSummary
 from colla.api.invites import InstallersResponse, InviteInfo, InviteRequest, InviteResponse
+from colla.api.jobs import JobListResponse, JobStartedResponse, OneOffInput, OneOffRequest, SetJobRequest
 from colla.api.local_node import (
     ConnectBackRequest,
     ConnectBackResponse,
@@ -91,6 +94,13 @@ from colla.api.messaging import (
     SendMessageResponse,
     SubscriberAckRequest,
     SubscriberInfo,
+)
+from colla.api.monitoring import (
+    MetricsEndpointInfo,
+    MetricsEndpointRequest,
+    StatsResponse,
+    UptimeResponse,
+    UsagePeriod,
 )
 from colla.api.objects import (
     OBJECTS_PER_PAGE_MAX,
@@ -137,6 +147,7 @@ from colla.api.upgrades import (
     UpgradePolicyRequest,
     UpgradeStatus,
 )
+from colla.api.variables import ChangeVariablesRequest, ServiceVariableInfo
 from colla.api.volumes import (
     DirectoryImportProgress,
     DirectoryImportRequest,
@@ -158,13 +169,12 @@ from colla.model.contribution import Contribution
 from colla.model.errors import CollaError
 from colla.platforms.local_sockets import open_local_connection
 
-if TYPE_CHECKING:
-    from colla.client.alerts import AlertClient
-
 T = TypeVar("T")
 
 REQUEST_TIMEOUT_S = 60.0
 ADD_ENVIRONMENT_TIMEOUT_S = 120.0
+ALERT_TIMEOUT_S = 240.0
+"""A test of an alert may wait for three nodes in turn, each of which may wait for a server."""
 TRANSFER_TIMEOUT_S = 24 * 3600.0
 BACKUP_TIMEOUT_S = 30 * TRANSFER_TIMEOUT_S
 """A backup of 200 GB takes two days at 10 Mbit/s. The node itself ends a transfer that stalls."""
@@ -228,13 +238,6 @@ class Client:
         for connection in list(self._connections):
             connection.close()
         self._socket = ""
-
-    @property
-    def alerts(self) -> AlertClient:
-        """The calls about the local member's subscriptions to alerts."""
-        from colla.client.alerts import AlertClient
-
-        return AlertClient(self._call)
 
     async def _call(
         self,
@@ -321,19 +324,94 @@ class Client:
         """Cancel a request from `changes`, unless the node has already begun its change."""
         return await self._call("DELETE", f"operations/{_quote_segment(operation)}", OperationCancelResponse)
 
-    # -- the group: members, nodes, invites and access tokens
+    # -- the group, its members and its nodes
 
     async def get_status(self) -> GroupStatusResponse:
         """Return an overview of the group: its nodes, its services and current warnings."""
         return await self._call("GET", "status", GroupStatusResponse)
 
+    async def get_audit_log(self) -> tuple[AuditEntry, ...]:
+        """Return the group's audit log, oldest entry first.
+
+        It records joins, role changes, removals, access tokens, `exec` commands and the sharing of secret
+        keys.
+        """
+        return await self._call("GET", "audit", tuple[AuditEntry, ...])
+
     async def list_members(self) -> tuple[MemberSummary, ...]:
         """Return the people who currently belong to the group, with their roles."""
         return await self._call("GET", "members", tuple[MemberSummary, ...])
 
+    async def list_former_members(self) -> tuple[FormerMemberInfo, ...]:
+        """Return the people who left the group or were removed from it."""
+        return await self._call("GET", "members/former", tuple[FormerMemberInfo, ...])
+
+    async def set_role(self, member: str, role: str) -> GroupChangeResponse:
+        """Set a member's role to `administrator`, `member` or `guest`.
+
+        Raises:
+            CollaError: `not_allowed` or `last_administrator`, among others.
+        """
+        path = f"members/{_quote_segment(member)}/role"
+        return await self._call("POST", path, GroupChangeResponse, RoleRequest(role))
+
+    async def rename_member(self, member: str, name: str) -> GroupChangeResponse:
+        """Change the name of `member` to `name`.
+
+        Raises:
+            CollaError: `not_allowed`, `bad_name` or `name_taken`, among others.
+        """
+        path = f"members/{_quote_segment(member)}/name"
+        return await self._call("POST", path, GroupChangeResponse, RenameRequest(name))
+
+    async def list_invited_by(self, member: str) -> tuple[MemberSummary, ...]:
+        """Return the members whom `member` invited, directly or through a chain of invites.
+
+        Raises:
+            CollaError: `not_found` if there is no such member.
+        """
+        return await self._call("GET", f"members/{_quote_segment(member)}/invited", tuple[MemberSummary, ...])
+
+    async def remove_member(
+        self, member: str, reason: str = "", *, with_invited: bool = False
+    ) -> GroupChangeResponse:
+        """Remove a member from the group permanently.
+
+        Args:
+            reason: An explanation that all members can read, including the removed one.
+            with_invited: Also remove everyone whom the member invited, directly or through a chain of
+                invites.
+        Raises:
+            CollaError: `not_allowed` or `last_administrator`, among others.
+        """
+        query = {"reason": reason, "with_invited": "true" if with_invited else "false"}
+        return await self._call(
+            "DELETE", f"members/{_quote_segment(member)}", GroupChangeResponse, query=query
+        )
+
     async def list_nodes(self) -> tuple[NodeSummary, ...]:
         """Return all nodes of the group, whether online or not."""
         return await self._call("GET", "nodes", tuple[NodeSummary, ...])
+
+    async def rename_node(self, node: str, name: str) -> GroupChangeResponse:
+        """Change the name of `node` to `name`.
+
+        Raises:
+            CollaError: `not_allowed`, `bad_name` or `name_taken`, among others.
+        """
+        path = f"nodes/{_quote_segment(node)}/name"
+        return await self._call("POST", path, GroupChangeResponse, RenameRequest(name))
+
+    async def remove_node(self, node: str, reason: str = "") -> GroupChangeResponse:
+        """Remove a node from the group permanently. All members can read `reason`.
+
+        Raises:
+            CollaError: `not_allowed` or `last_administrator`, among others.
+        """
+        path = f"nodes/{_quote_segment(node)}"
+        return await self._call("DELETE", path, GroupChangeResponse, query={"reason": reason})
+
+    # -- invites and access tokens
 
     async def create_invite(self, request: InviteRequest) -> InviteResponse:
         """Create an invite to the group.
@@ -342,9 +420,47 @@ class Client:
         """
         return await self._call("POST", "invites", InviteResponse, request)
 
-    async def list_former_members(self) -> tuple[FormerMemberInfo, ...]:
-        """Return the people who left the group or were removed from it."""
-        return await self._call("GET", "members/former", tuple[FormerMemberInfo, ...])
+    async def fetch_installers(self, platform: str = "") -> InstallersResponse:
+        """Return the installers for an invite file. The node first downloads those that the group stores."""
+        query = {"platform": platform}
+        return await self._call(
+            "GET", "installers", InstallersResponse, query=query, timeout_s=TRANSFER_TIMEOUT_S
+        )
+
+    async def list_invites(self) -> tuple[InviteInfo, ...]:
+        """Return all invites of the group, including used, expired and revoked ones."""
+        return await self._call("GET", "invites", tuple[InviteInfo, ...])
+
+    async def revoke_invite(self, invite_id: str) -> GroupChangeResponse:
+        """Revoke an invite, so that nobody can join with it. `invite_id` may be a prefix of the ID."""
+        return await self._call("DELETE", f"invites/{_quote_segment(invite_id)}", GroupChangeResponse)
+
+    async def create_token(self, request: TokenCreateRequest) -> TokenCreateResponse:
+        """Create an access token, a password with which a device without colla uses services.
+
+        The device acts on behalf of the member who owns this node.
+
+        Raises:
+            CollaError: `bad_token` if the request is invalid, or `not_found` if it names an unknown service.
+        """
+        return await self._call("POST", "tokens", TokenCreateResponse, request)
+
+    async def list_tokens(self) -> tuple[AccessTokenInfo, ...]:
+        """Return the access tokens (passwords for devices without colla) of all members, oldest first."""
+        return await self._call("GET", "tokens", tuple[AccessTokenInfo, ...])
+
+    async def revoke_token(self, id_or_name: str) -> TokenRevokeResponse:
+        """Revoke an access token (a password for a device without colla), so that it no longer works.
+
+        Args:
+            id_or_name: The token's ID, or its name if this node's owner created it.
+
+        Raises:
+            CollaError: `not_found` or `not_allowed`, among others.
+        """
+        return await self._call("DELETE", f"tokens/{_quote_segment(id_or_name)}", TokenRevokeResponse)
+
+    # -- domains
 
     async def list_domains(self) -> tuple[DomainInfo, ...]:
         """Return the domains that the group serves over HTTPS, sorted by name."""
@@ -393,114 +509,7 @@ class Client:
         path = f"domains/{_quote_segment(domain)}/ports/{_quote_segment(port.replace('/', '-'))}"
         return await self._call("DELETE", path, DomainChangeResponse)
 
-    async def create_token(self, request: TokenCreateRequest) -> TokenCreateResponse:
-        """Create an access token, a password with which a device without colla uses services.
-
-        The device acts on behalf of the member who owns this node.
-
-        Raises:
-            CollaError: `bad_token` if the request is invalid, or `not_found` if it names an unknown service.
-        """
-        return await self._call("POST", "tokens", TokenCreateResponse, request)
-
-    async def list_tokens(self) -> tuple[AccessTokenInfo, ...]:
-        """Return the access tokens (passwords for devices without colla) of all members, oldest first."""
-        return await self._call("GET", "tokens", tuple[AccessTokenInfo, ...])
-
-    async def revoke_token(self, id_or_name: str) -> TokenRevokeResponse:
-        """Revoke an access token (a password for a device without colla), so that it no longer works.
-
-        Args:
-            id_or_name: The token's ID, or its name if this node's owner created it.
-
-        Raises:
-            CollaError: `not_found` or `not_allowed`, among others.
-        """
-        return await self._call("DELETE", f"tokens/{_quote_segment(id_or_name)}", TokenRevokeResponse)
-
-    async def get_audit_log(self) -> tuple[AuditEntry, ...]:
-        """Return the group's audit log, oldest entry first.
-
-        It records joins, role changes, removals, access tokens, `exec` commands and the sharing of secret
-        keys.
-        """
-        return await self._call("GET", "audit", tuple[AuditEntry, ...])
-
-    async def set_role(self, member: str, role: str) -> GroupChangeResponse:
-        """Set a member's role to `administrator`, `member` or `guest`.
-
-        Raises:
-            CollaError: `not_allowed` or `last_administrator`, among others.
-        """
-        path = f"members/{_quote_segment(member)}/role"
-        return await self._call("POST", path, GroupChangeResponse, RoleRequest(role))
-
-    async def rename_member(self, member: str, name: str) -> GroupChangeResponse:
-        """Change the name of `member` to `name`.
-
-        Raises:
-            CollaError: `not_allowed`, `bad_name` or `name_taken`, among others.
-        """
-        path = f"members/{_quote_segment(member)}/name"
-        return await self._call("POST", path, GroupChangeResponse, RenameRequest(name))
-
-    async def list_invited_by(self, member: str) -> tuple[MemberSummary, ...]:
-        """Return the members whom `member` invited, directly or through a chain of invites.
-
-        Raises:
-            CollaError: `not_found` if there is no such member.
-        """
-        return await self._call("GET", f"members/{_quote_segment(member)}/invited", tuple[MemberSummary, ...])
-
-    async def remove_member(
-        self, member: str, reason: str = "", *, with_invited: bool = False
-    ) -> GroupChangeResponse:
-        """Remove a member from the group permanently.
-
-        Args:
-            reason: An explanation that all members can read, including the removed one.
-            with_invited: Also remove everyone whom the member invited, directly or through a chain of
-                invites.
-        Raises:
-            CollaError: `not_allowed` or `last_administrator`, among others.
-        """
-        query = {"reason": reason, "with_invited": "true" if with_invited else "false"}
-        return await self._call(
-            "DELETE", f"members/{_quote_segment(member)}", GroupChangeResponse, query=query
-        )
-
-    async def rename_node(self, node: str, name: str) -> GroupChangeResponse:
-        """Change the name of `node` to `name`.
-
-        Raises:
-            CollaError: `not_allowed`, `bad_name` or `name_taken`, among others.
-        """
-        path = f"nodes/{_quote_segment(node)}/name"
-        return await self._call("POST", path, GroupChangeResponse, RenameRequest(name))
-
-    async def remove_node(self, node: str, reason: str = "") -> GroupChangeResponse:
-        """Remove a node from the group permanently. All members can read `reason`.
-
-        Raises:
-            CollaError: `not_allowed` or `last_administrator`, among others.
-        """
-        path = f"nodes/{_quote_segment(node)}"
-        return await self._call("DELETE", path, GroupChangeResponse, query={"reason": reason})
-
-    async def fetch_installers(self, platform: str = "") -> InstallersResponse:
-        """Return the installers for an invite file. The node first downloads those that the group stores."""
-        query = {"platform": platform}
-        return await self._call(
-            "GET", "installers", InstallersResponse, query=query, timeout_s=TRANSFER_TIMEOUT_S
-        )
-
-    async def list_invites(self) -> tuple[InviteInfo, ...]:
-        """Return all invites of the group, including used, expired and revoked ones."""
-        return await self._call("GET", "invites", tuple[InviteInfo, ...])
-
-    async def revoke_invite(self, invite_id: str) -> GroupChangeResponse:
-        """Revoke an invite, so that nobody can join with it. `invite_id` may be a prefix of the ID."""
-        return await self._call("DELETE", f"invites/{_quote_segment(invite_id)}", GroupChangeResponse)
+    # -- services
 
     async def rename_service(self, service: str, name: str) -> GroupChangeResponse:
         """Rename a service. It keeps its ID, and its replicas restart one at a time.
@@ -541,8 +550,6 @@ class Client:
         """
         path = f"services/{_quote_segment(service)}/delegates"
         return await self._call("POST", path, GroupChangeResponse, DelegatesRequest(tuple(members)))
-
-    # -- services
 
     async def list_services(self) -> tuple[ServiceInfo, ...]:
         """Return all services of the group, whether active or not."""
@@ -664,6 +671,22 @@ class Client:
             ScaleRequest(replicas),
         )
 
+    async def rollback(self, name: str, *, restore_volume: bool = False) -> RollbackResponse:
+        """Roll a service back to the version before its last update.
+
+        Args:
+            restore_volume: Also restore the volume from the snapshot that was taken before the update.
+        Raises:
+            CollaError: `no_version` or `no_snapshot`, among others.
+        """
+        path = f"services/{_quote_segment(name)}/rollback"
+        body = RollbackRequest(restore_volume)
+        return await self._call("POST", path, RollbackResponse, body, timeout_s=TRANSFER_TIMEOUT_S)
+
+    async def preview_rollback(self, name: str) -> RollbackPreview:
+        """Return the version that `rollback` would restore, and the settings that it would change."""
+        return await self._call("GET", f"services/{_quote_segment(name)}/rollback", RollbackPreview)
+
     async def release_domain(self, name: str, domain: str) -> ServiceChangeResponse:
         """Remove a domain from a service, so that another service can take it.
 
@@ -687,6 +710,12 @@ class Client:
             ServiceChangeResponse,
             query=_build_query(purge=purge),
         )
+
+    async def list_trash(self) -> tuple[TrashEntryInfo, ...]:
+        """Return the removed services whose volumes are still in the trash and can be restored."""
+        return await self._call("GET", "trash", tuple[TrashEntryInfo, ...])
+
+    # -- login links and port forwards
 
     async def create_login_link(self, name: str) -> LoginLinkResponse:
         """Return a single-use URL that opens the service `name` in a browser, logged in as this node's owner.
@@ -730,6 +759,22 @@ class Client:
         """Close the port forward on a local port. Give a UDP port as a string such as `8000udp`."""
         await self._call("DELETE", f"forwards/{port}", EmptyResponse)
 
+    # -- variables and secrets
+
+    async def list_variables(self, service: str) -> tuple[ServiceVariableInfo, ...]:
+        """Return a service's variables, sorted by container and name. Raises `CollaError` (`not_found`)."""
+        path = f"services/{_quote_segment(service)}/env"
+        return await self._call("GET", path, tuple[ServiceVariableInfo, ...])
+
+    async def change_variables(self, service: str, request: ChangeVariablesRequest) -> ServiceChangeResponse:
+        """Set and remove variables of a service, without waiting for its replicas to restart.
+
+        Raises:
+            CollaError: `bad_variable`, `not_found`, `not_owner` or `too_large`, among others.
+        """
+        path = f"services/{_quote_segment(service)}/env"
+        return await self._call("POST", path, ServiceChangeResponse, request)
+
     async def list_secrets(self, service: str) -> tuple[SecretInfo, ...]:
         """Return the names and status of the secrets that a service has or requires, without their values.
 
@@ -766,7 +811,116 @@ class Client:
         path = f"services/{_quote_segment(service)}/secrets/{_quote_segment(name)}"
         return await self._call("DELETE", path, ServiceChangeResponse)
 
-    # -- objects: the group's files
+    # -- scheduled jobs and one-off commands
+
+    async def list_jobs(self, service: str) -> JobListResponse:
+        """Return the scheduled jobs of a service, with their latest runs."""
+        return await self._call("GET", f"services/{_quote_segment(service)}/jobs", JobListResponse)
+
+    async def set_job(self, service: str, job: str, request: SetJobRequest) -> ServiceChangeResponse:
+        """Add or replace a scheduled job."""
+        path = f"services/{_quote_segment(service)}/jobs/{_quote_segment(job)}"
+        return await self._call("POST", path, ServiceChangeResponse, request)
+
+    async def remove_job(self, service: str, job: str) -> ServiceChangeResponse:
+        """Remove a scheduled job."""
+        path = f"services/{_quote_segment(service)}/jobs/{_quote_segment(job)}"
+        return await self._call("DELETE", path, ServiceChangeResponse)
+
+    async def start_job(self, service: str, job: str) -> JobStartedResponse:
+        """Start a job now, without waiting for its end."""
+        path = f"services/{_quote_segment(service)}/jobs/{_quote_segment(job)}/runs"
+        return await self._call("POST", path, JobStartedResponse)
+
+    async def force_job_failover(self, service: str) -> ServiceChangeResponse:
+        """Let a service's jobs continue without the voters that are offline."""
+        path = f"services/{_quote_segment(service)}/job-failover"
+        return await self._call("POST", path, ServiceChangeResponse)
+
+    def run_once(self, service: str, request: OneOffRequest) -> AsyncIterator[ServiceExecOutput]:
+        """Run a one-off command and yield its output. The last item holds the exit code or an error."""
+        path = f"services/{_quote_segment(service)}/run"
+        return self._stream_json_lines("POST", path, ServiceExecOutput, request)
+
+    async def send_input(self, service: str, typed: OneOffInput) -> None:
+        """Pass input to a one-off command. This waits while the command leaves earlier input unread."""
+        path = f"services/{_quote_segment(service)}/run-input"
+        async for _ in self._stream_response("POST", path, typed, None):
+            pass
+
+    # -- deploy keys
+
+    async def create_deploy_key(
+        self, service: str, request: DeployKeyCreateRequest
+    ) -> DeployKeyCreateResponse:
+        """Create a key with which a program outside the group can deploy a service.
+
+        Raises:
+            CollaError: `not_owner`, `name_taken` or `bad_gateway`, among others.
+        """
+        path = f"services/{_quote_segment(service)}/deploy-keys"
+        return await self._call("POST", path, DeployKeyCreateResponse, request)
+
+    async def list_deploy_keys(self, service: str) -> tuple[DeployKeyInfo, ...]:
+        """Return the deploy keys of a service, oldest first. Raises `CollaError` (`not_found`)."""
+        path = f"services/{_quote_segment(service)}/deploy-keys"
+        return await self._call("GET", path, tuple[DeployKeyInfo, ...])
+
+    async def revoke_deploy_key(self, service: str, key: str) -> ServiceChangeResponse:
+        """Revoke the deploy key with this ID or name. Raises `CollaError` (`not_found` or `not_owner`)."""
+        path = f"services/{_quote_segment(service)}/deploy-keys/{_quote_segment(key)}"
+        return await self._call("DELETE", path, ServiceChangeResponse)
+
+    # -- monitoring and alerts
+
+    async def get_uptime(self, name: str) -> UptimeResponse:
+        """Return the incidents of a service and its uptime on each of the last 90 days."""
+        return await self._call("GET", f"services/{_quote_segment(name)}/uptime", UptimeResponse)
+
+    async def get_usage(self, service: str = "", period: UsagePeriod = "hour") -> StatsResponse:
+        """Return the resource usage of the nodes and of one service or all, with its history in `period`."""
+        return await self._call("GET", "stats", StatsResponse, query={"service": service, "period": period})
+
+    async def get_metrics_endpoint(self) -> MetricsEndpointInfo:
+        """Return where the node serves `/metrics`, with the token if it serves other computers."""
+        return await self._call("GET", "metrics-endpoint", MetricsEndpointInfo)
+
+    async def enable_metrics_endpoint(self, listen: str, *, rotate: bool = False) -> MetricsEndpointInfo:
+        """Serve `/metrics` on `listen` (`ADDRESS:PORT`) to anyone with the token, also after a restart."""
+        request = MetricsEndpointRequest(listen, rotate)
+        return await self._call("POST", "metrics-endpoint", MetricsEndpointInfo, request)
+
+    async def disable_metrics_endpoint(self) -> MetricsEndpointInfo:
+        """Close the endpoint of `enable_metrics_endpoint`, and delete its token."""
+        return await self._call("DELETE", "metrics-endpoint", MetricsEndpointInfo)
+
+    async def add_alert(self, request: AlertAddRequest) -> AlertSubscriptionInfo:
+        """Subscribe a URL to alerts, or change the options of a URL that is subscribed already.
+
+        Raises:
+            CollaError: `bad_alert_url`, `bad_name`, `name_taken`, `not_found` or `too_many_subscriptions`.
+        """
+        return await self._call("POST", "alerts", AlertSubscriptionInfo, request, timeout_s=ALERT_TIMEOUT_S)
+
+    async def list_alerts(self) -> tuple[AlertSubscriptionInfo, ...]:
+        """Return the local member's subscriptions to alerts, sorted by name."""
+        return await self._call("GET", "alerts", tuple[AlertSubscriptionInfo, ...])
+
+    async def remove_alert(self, name: str) -> AlertSubscriptionInfo:
+        """Remove a subscription to alerts and return it. Raises `CollaError` (`not_found`)."""
+        return await self._call("DELETE", f"alerts/{_quote_segment(name)}", AlertSubscriptionInfo)
+
+    async def test_alert(self, name: str, via: str = "") -> AlertTestResponse:
+        """Send one test message to a subscription, from the node `via` if given.
+
+        Raises:
+            CollaError: `not_found` or `no_sender`.
+        """
+        path = f"alerts/{_quote_segment(name)}/test"
+        request = AlertTestRequest(via)
+        return await self._call("POST", path, AlertTestResponse, request, timeout_s=ALERT_TIMEOUT_S)
+
+    # -- upgrades of colla
 
     async def get_upgrade(self) -> UpgradeStatus:
         """Return this node's version, its upgrade policy, and the release that is offered to it."""
@@ -790,6 +944,8 @@ class Client:
         return await self._call(
             "POST", "releases", PublishReleaseResponse, request, timeout_s=TRANSFER_TIMEOUT_S
         )
+
+    # -- objects: the group's files
 
     async def put_object(
         self,
@@ -1007,47 +1163,6 @@ class Client:
         body = VolumeExportRequest(_absolute_path(target), snapshot)
         return await self._call("POST", path, VolumeExportResponse, body, timeout_s=TRANSFER_TIMEOUT_S)
 
-    async def enable_backups(self, name: str, request: BackupEnableRequest) -> BackupEnableResponse:
-        """Schedule backups of the service `name` to a restic repository, which is created if necessary.
-
-        Raises:
-            CollaError: `not_owner`, `restic_missing`, `wrong_key` or `backup_failed`, among others.
-        """
-        path = f"services/{_quote_segment(name)}/backup-schedule"
-        return await self._call("POST", path, BackupEnableResponse, request, timeout_s=TRANSFER_TIMEOUT_S)
-
-    async def disable_backups(self, name: str) -> BackupScheduleInfo:
-        """Stop the backups of the service `name`. The repository is not changed."""
-        path = f"services/{_quote_segment(name)}/backup-schedule"
-        return await self._call("DELETE", path, BackupScheduleInfo, timeout_s=TRANSFER_TIMEOUT_S)
-
-    async def list_backup_schedules(self) -> tuple[BackupScheduleInfo, ...]:
-        """Return the backup schedules of the local member's services."""
-        return await self._call("GET", "backup-schedules", tuple[BackupScheduleInfo, ...])
-
-    async def run_backup(self, name: str) -> BackupRunResponse:
-        """Back up the service `name` now, with every write that has been acknowledged so far.
-
-        Raises:
-            CollaError: `no_backup` if backups are not enabled, or `backup_failed`, among others.
-        """
-        path = f"services/{_quote_segment(name)}/backups"
-        return await self._call("POST", path, BackupRunResponse, timeout_s=BACKUP_TIMEOUT_S)
-
-    async def list_backups(self, request: BackupListRequest) -> tuple[BackupInfo, ...]:
-        """Return the backups of a service or in a repository, newest first."""
-        kind = tuple[BackupInfo, ...]
-        return await self._call("POST", "backups/list", kind, request, timeout_s=TRANSFER_TIMEOUT_S)
-
-    async def restore_backup(self, request: BackupRestoreRequest) -> BackupRestoreResponse:
-        """Create and start a service from a backup.
-
-        Raises:
-            CollaError: `name_taken`, `wrong_key`, `no_repository` or `bad_backup`, among others.
-        """
-        kind = BackupRestoreResponse
-        return await self._call("POST", "backups/restore", kind, request, timeout_s=BACKUP_TIMEOUT_S)
-
     async def resize_volume(self, name: str, size_bytes: int) -> VolumeResizeResponse:
         """Set the size limit of the volume of the service `name`, without restarting the service.
 
@@ -1122,25 +1237,48 @@ class Client:
         path = f"services/{_quote_segment(name)}/volume/failover"
         return await self._call("POST", path, ServiceChangeResponse, VolumeFailoverRequest(node))
 
-    async def rollback(self, name: str, *, restore_volume: bool = False) -> RollbackResponse:
-        """Roll a service back to the version before its last update.
+    # -- backups
 
-        Args:
-            restore_volume: Also restore the volume from the snapshot that was taken before the update.
+    async def enable_backups(self, name: str, request: BackupEnableRequest) -> BackupEnableResponse:
+        """Schedule backups of the service `name` to a restic repository, which is created if necessary.
+
         Raises:
-            CollaError: `no_version` or `no_snapshot`, among others.
+            CollaError: `not_owner`, `restic_missing`, `wrong_key` or `backup_failed`, among others.
         """
-        path = f"services/{_quote_segment(name)}/rollback"
-        body = RollbackRequest(restore_volume)
-        return await self._call("POST", path, RollbackResponse, body, timeout_s=TRANSFER_TIMEOUT_S)
+        path = f"services/{_quote_segment(name)}/backup-schedule"
+        return await self._call("POST", path, BackupEnableResponse, request, timeout_s=TRANSFER_TIMEOUT_S)
 
-    async def preview_rollback(self, name: str) -> RollbackPreview:
-        """Return the version that `rollback` would restore, and the settings that it would change."""
-        return await self._call("GET", f"services/{_quote_segment(name)}/rollback", RollbackPreview)
+    async def disable_backups(self, name: str) -> BackupScheduleInfo:
+        """Stop the backups of the service `name`. The repository is not changed."""
+        path = f"services/{_quote_segment(name)}/backup-schedule"
+        return await self._call("DELETE", path, BackupScheduleInfo, timeout_s=TRANSFER_TIMEOUT_S)
 
-    async def list_trash(self) -> tuple[TrashEntryInfo, ...]:
-        """Return the removed services whose volumes are still in the trash and can be restored."""
-        return await self._call("GET", "trash", tuple[TrashEntryInfo, ...])
+    async def list_backup_schedules(self) -> tuple[BackupScheduleInfo, ...]:
+        """Return the backup schedules of the local member's services."""
+        return await self._call("GET", "backup-schedules", tuple[BackupScheduleInfo, ...])
+
+    async def run_backup(self, name: str) -> BackupRunResponse:
+        """Back up the service `name` now, with every write that has been acknowledged so far.
+
+        Raises:
+            CollaError: `no_backup` if backups are not enabled, or `backup_failed`, among others.
+        """
+        path = f"services/{_quote_segment(name)}/backups"
+        return await self._call("POST", path, BackupRunResponse, timeout_s=BACKUP_TIMEOUT_S)
+
+    async def list_backups(self, request: BackupListRequest) -> tuple[BackupInfo, ...]:
+        """Return the backups of a service or in a repository, newest first."""
+        kind = tuple[BackupInfo, ...]
+        return await self._call("POST", "backups/list", kind, request, timeout_s=TRANSFER_TIMEOUT_S)
+
+    async def restore_backup(self, request: BackupRestoreRequest) -> BackupRestoreResponse:
+        """Create and start a service from a backup.
+
+        Raises:
+            CollaError: `name_taken`, `wrong_key`, `no_repository` or `bad_backup`, among others.
+        """
+        kind = BackupRestoreResponse
+        return await self._call("POST", "backups/restore", kind, request, timeout_s=BACKUP_TIMEOUT_S)
 
     # -- messages, events and presence
 
