@@ -35,7 +35,7 @@ SERVE = """trap 'exit 0' TERM; echo "%s $SAYS" >> /www/index.html; httpd -f -p 8
 """Each start of the image adds one line to the page in its volume."""
 BROKEN = "echo destroyed > /www/index.html; sleep 2; exit 7"
 WITH_RECIPES = (
-    "import pathlib, sys; from colla.cli import main; from colla.client import starter_apps; "
+    "import pathlib, sys; from colla.cli import main; from colla.project import starter_apps; "
     "starter_apps.RECIPES_DIRECTORY = pathlib.Path(sys.argv.pop(1)); main()"
 )
 """Runs the command line with the recipes in a directory, as another version of colla would have them."""

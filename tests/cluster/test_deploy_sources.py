@@ -152,7 +152,7 @@ async def upload_in_dashboard(node: RealNode, directory: Path) -> None:
 async def run_app_command(node: RealNode, recipe: Path, *words: str) -> int:
     """Run `colla app` with `recipe` as the only starter app, and return its exit code."""
     program = (
-        "import pathlib; from colla.cli import main; from colla.client import starter_apps; "
+        "import pathlib; from colla.cli import main; from colla.project import starter_apps; "
         f"starter_apps.RECIPES_DIRECTORY = pathlib.Path({str(recipe.parent)!r}); main()"
     )
     command = [sys.executable, "-c", program, "app", *words, "--home", str(node.home)]
