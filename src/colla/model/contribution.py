@@ -1,9 +1,9 @@
 """The resources that a node's owner contributes to the group.
 
 Only the owner decides; the executor enforces.
-
-Annotations are not postponed here, because evaluating them from strings slows down every command.
 """
+
+from __future__ import annotations
 
 import enum
 from collections.abc import Mapping
@@ -145,7 +145,7 @@ class Contribution(msgspec.Struct, frozen=True):
     """Whether services with `egress` may connect to port 25, to deliver mail directly. Unset means no."""
 
     @property
-    def share(self) -> "Contribution | None":
+    def share(self) -> Contribution | None:
         """The quota of each member other than the node's owner, or None if `share_percent` is 100 and there
         is none.
 
@@ -163,7 +163,7 @@ class Contribution(msgspec.Struct, frozen=True):
             replicas_max=max(1, self.replicas_max * percent // 100),
         )
 
-    def map_members(self, mapping: Mapping[str, str]) -> "Contribution":
+    def map_members(self, mapping: Mapping[str, str]) -> Contribution:
         """Return a copy whose allowed and denied members are translated, such as from names to ids or back.
 
         Members that are not in `mapping` stay unchanged.
@@ -308,7 +308,7 @@ def check_policy(
     specification: SignedSpecification,
     owner_name: str,
     isolation: str | None,
-) -> "PolicyRefusal | None":
+) -> PolicyRefusal | None:
     """Return why the rules that a node's owner has set forbid a service on that node, or None if they allow
     it.
 
@@ -372,7 +372,7 @@ def check_policy(
 
 def check_unbounded_policy(
     contribution: Contribution, owner: MemberId | None, service_owner: MemberId
-) -> "PolicyRefusal | None":
+) -> PolicyRefusal | None:
     """Decide whether a service may run on a node whose runtime cannot limit its memory and processes.
 
     It may if `service_owner` is the node's `owner` or is in the node's `allowed_members`, or if the node
