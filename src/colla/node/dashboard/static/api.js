@@ -1,4 +1,4 @@
-// Client for the local node's API. The dashboard may call only the routes declared with a `dashboard` argument.
+// Client for the local node's API. It may call only the routes declared with a `dashboard` argument.
 
 import { texts } from './texts.js'
 

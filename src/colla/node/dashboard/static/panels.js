@@ -8,7 +8,7 @@
 //    is a short example. Keep the panel's text in a `labels` object at the top of its file.
 // 2. Add one line below. `when` hides the tab where it does not apply. A read-only dashboard shows only the
 //    tabs that are marked `readable`, and those may use only routes declared with `dashboard="read"`.
-// 3. Give each API route that it calls a `dashboard` argument (see `DashboardAccess` in `node/api/routes.py`).
+// 3. Give each route that it calls a `dashboard` argument (see `DashboardAccess` in `node/api/routes.py`).
 // 4. Test it with `open_dashboard` of `tests/support/dashboard_browser.py`.
 
 export const runsProgram = service => service.specification.environment !== 'static'
