@@ -207,9 +207,7 @@ class Core:
         self.codec = MessageCodec(messages, config.frame_bytes_max)
 
     def _build_replicated_state(self, rng: Random, durable: DurableState, version: str) -> None:
-        """Build the subsystems for the state that all nodes share: records, membership, catalog and
-        presence.
-        """
+        """Build the subsystems for the group's shared state: records, membership, catalog and presence."""
         identity, config, outbox = self.identity, self.config, self.outbox
         self.record_set = record_set = register_topics(
             RecordSet(identity, config.records, rng, outbox, durable), config
@@ -516,9 +514,7 @@ class Core:
     # Dispatch.
 
     def _dispatch(self, kind: type, *arguments: Any) -> None:
-        """Call each handler of `kind`, dispatching the internal events that it returns before the
-        next runs.
-        """
+        """Call each handler of `kind`, dispatching the internal events it returns before the next runs."""
         if kind not in self._handlers and issubclass(kind, SINGLE_HANDLER_TYPES):
             raise InvariantViolationError(f"no handler for {kind.__name__}: {arguments!r}")
         for method in self._handlers.get(kind, ()):

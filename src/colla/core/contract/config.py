@@ -101,9 +101,7 @@ class RecordConfig(msgspec.Struct, frozen=True):
     reported that it is waiting for its own disk.
     """
     slow_disk_s: float = 30.0
-    """The total time, in seconds from the request, after which a write stops waiting for slow disks on other
-    nodes.
-    """
+    """The time, in seconds from the request, after which a write stops waiting for other nodes' disks."""
     writes_pending_max: int = 1024
     """The most writes that may wait for acknowledgments."""
     session_messages_max: int = 20_000
@@ -156,9 +154,7 @@ class QuotaConfig(msgspec.Struct, frozen=True):
     programs_bytes: int = 16 * 1024 * 1024
     """The total size, in bytes, of the records that one member's nodes write for one member's programs."""
     programs_pause_s: float = 0.1
-    """The longest random delay, in seconds per online node, before a node distributes the keys of
-    services.
-    """
+    """The longest random delay, in seconds per online node, before a node distributes services' keys."""
     names_adopted_per_step: int = 256
     """How many object names of a removed node the service's owner republishes in one step."""
     subject_records: int = 16
@@ -255,9 +251,7 @@ class PresenceConfig(msgspec.Struct, frozen=True):
     heartbeat_interval_s: float = 1.0
     """The interval, in seconds, between heartbeats."""
     nonce_interval_s: float = 0.5
-    """How often, in seconds, a node proves to a peer that it receives the peer's messages (see
-    `core/presence/liveness_proof.py`).
-    """
+    """How often, in seconds, a node proves that it receives a peer's messages (see `liveness_proof.py`)."""
     echo_s: float = 3.0
     """A node that has not proved for this many seconds that it receives this node's messages does not count
     as a master, and its orders are ignored.
@@ -267,9 +261,7 @@ class PresenceConfig(msgspec.Struct, frozen=True):
     probe_interval_s: float = 0.2
     """The interval, in seconds, between probes of a silent node."""
     silence_s: float = 3.2
-    """After this many seconds of silence, a node's watchers query each other, and suspect the node if they
-    agree.
-    """
+    """After this many silent seconds, a node's watchers query each other, and suspect it if they agree."""
     silent_watchers: int = 3
     """How many watchers must agree that a node is silent. If there are fewer watchers, all must agree."""
     refutation_s: float = 0.6
@@ -308,9 +300,7 @@ class PresenceConfig(msgspec.Struct, frozen=True):
     doubt_s: float = 10.0
     """How long, in seconds, a node monitors a watcher that did not respond to its query."""
     false_suspicion_mute_s: float = 30.0
-    """How long, in seconds, a node stops reporting a peer that it suspected wrongly and still cannot
-    reach.
-    """
+    """How long, in seconds, a node stops reporting a peer it suspected wrongly and still cannot reach."""
     unreachable_after_s: float = 4.0
     """A node announces a missing link after probing an online peer in vain for this many seconds."""
     forwarded_max: int = 16
@@ -386,9 +376,7 @@ class ElectionConfig(msgspec.Struct, frozen=True):
     witness_s: float = 0.3
     """How long, in seconds, a candidate waits for other nodes to report that the master is still alive."""
     master_timeout_s: float = 2.0
-    """After this many seconds without contact, a master counts as silent and other dispatchers begin to
-    replace it.
-    """
+    """After this many seconds without contact, a master counts as silent and others begin to replace it."""
     echo_silence_s: float = 3.0
     """A master that has echoed no nonce for this many seconds counts as silent.
 
@@ -414,21 +402,15 @@ class ElectionConfig(msgspec.Struct, frozen=True):
     contention_wait_max_s: float = 0.6
     """The longest random delay, in seconds, before a candidate claims a service in a contention election."""
     contention_hold_s: float = 0.6
-    """A candidate that yielded to another waits this many seconds longer than that candidate's own delay for
-    its claim.
-    """
+    """A candidate that yields waits this many seconds beyond the other's own delay for that one's claim."""
     contention_orphan_wait_s: float = 4.0
     """A dispatcher that is not a secondary tries to become master only after this many seconds."""
     mastership_interval_s: float = 2.0
     """The interval, in seconds, at which masters send their list of services to executors and secondaries."""
     claim_stale_s: float = 6.0
-    """A reachable node that has not claimed a service for this many seconds no longer counts as its
-    master.
-    """
+    """A reachable node that has not claimed a service for this many seconds is no longer its master."""
     unconfirmed_master_s: float = 6.0
-    """How long, in seconds, a master known only from other nodes' reports is trusted before it is asked to
-    confirm.
-    """
+    """How long, in seconds, a master known only through other nodes is trusted before it must confirm."""
     gossip_interval_s: float = 5.0
     """The interval, in seconds, between comparisons of the known masters with a random dispatcher."""
     on_events: bool = True
@@ -437,13 +419,9 @@ class ElectionConfig(msgspec.Struct, frozen=True):
     Otherwise the dispatcher reacts at the end of the mastership interval.
     """
     reactivate_interval_s: float = 30.0
-    """The minimum interval, in seconds, at which a node reactivates a service because of an excessive ballot
-    term.
-    """
+    """The minimum interval, in seconds, between reactivations of a service for an excessive ballot term."""
     activators_notified_max: int = 3
-    """How many of the nodes that may activate a service are notified of an excessive ballot term at a
-    time.
-    """
+    """How many of the nodes that may activate a service are told of an excessive ballot term at a time."""
     witnesses_max: int = 16
     """The most nodes that a candidate asks whether the master is still alive."""
     entries_per_message_max: int = 512
@@ -459,9 +437,7 @@ class SupervisionConfig(msgspec.Struct, frozen=True):
     """
 
     inventory_s: float = 2.0
-    """How long, in seconds, a new master waits for executors to report their replicas before it
-    starts any.
-    """
+    """How long, in seconds, a new master waits for executors' replica reports before it starts any."""
     check_interval_s: float = 2.0
     """The longest interval, in seconds, between a master's checks of a service."""
     check_soonest_s: float = 0.05
@@ -469,9 +445,7 @@ class SupervisionConfig(msgspec.Struct, frozen=True):
     offer_timeout_s: float = 1.0
     """How long, in seconds, a master waits for the response to an offer."""
     capacity_refresh_s: float = 3.0
-    """The interval, in seconds, at which executors are asked for their free capacity while replicas are
-    missing.
-    """
+    """How often, in seconds, executors are asked for their free capacity while replicas are missing."""
     no_answer_retry_s: float = 3.0
     """An executor that did not respond to an offer gets no other offer for this many seconds."""
     order_retry_s: float = 2.0
@@ -510,9 +484,7 @@ class SupervisionConfig(msgspec.Struct, frozen=True):
     Spares for all replicas of one silent node are always allowed.
     """
     suspects_share_max: float = 0.34
-    """No spares start while more than this fraction of the neighbors is late, because the fault is then
-    probably local.
-    """
+    """If over this fraction of the neighbors is late, the fault is probably local, and no spares start."""
     trim_after_s: float = 30.0
     """Surplus replicas are stopped after the surplus has lasted this many seconds."""
     missing_link_wait_s: float = 15.0
@@ -525,13 +497,9 @@ class SupervisionConfig(msgspec.Struct, frozen=True):
     starts_at_once: int = 2
     """The most replicas that start at the same time on one node."""
     start_slot_s: float = 15.0
-    """The longest time, in seconds, that a started replica that is not ready keeps other replicas from
-    starting.
-    """
+    """The longest time, in seconds, that a started but unready replica keeps others from starting."""
     best_choices: int = 3
-    """A replica goes to a random one of this many best executors, so that masters do not all choose the same
-    executor.
-    """
+    """A replica goes to a random one of this many best executors, so that masters do not all choose alike."""
     held_offer_s: float = 0.5
     """How long, in seconds, an executor holds an offer for a version that its catalog does not know yet."""
     held_offers_max: int = 64
@@ -551,9 +519,7 @@ class SupervisionConfig(msgspec.Struct, frozen=True):
     stop_retry_s: float = 2.0
     """The interval, in seconds, between those retries."""
     survey_interval_s: float = 60.0
-    """The interval, in seconds, between comparisons of the replica table with what the environments actually
-    run.
-    """
+    """How often, in seconds, the replica table is compared with what the environments actually run."""
     survey_retry_s: float = 2.0
     """A failed comparison with the environments is retried after this many seconds."""
     orphans_interval_s: float = 3.0
@@ -573,9 +539,7 @@ class SupervisionConfig(msgspec.Struct, frozen=True):
     detail_chars_max: int = 200
     """The most characters in the status message of a replica."""
     preseed_interval_s: float = 10.0
-    """The interval, in seconds, at which a healthy service's object is prefetched to the most likely next
-    executor.
-    """
+    """How often, in seconds, a healthy service's object is prefetched to the most likely next executor."""
 
 
 class CopiesConfig(msgspec.Struct, frozen=True):
@@ -767,9 +731,7 @@ class SecretsConfig(msgspec.Struct, frozen=True):
     holders_asked_max: int = 3
     """How many key holders a master asks for each key request. Each attempt uses different holders."""
     kept_s: float = 600.0
-    """How long, in seconds, received keys are kept after the last local replica has gone, in case the replica
-    returns.
-    """
+    """How long, in seconds, received keys are kept after the last local replica ends, in case it returns."""
 
 
 class ConfirmationConfig(msgspec.Struct, frozen=True):
@@ -841,17 +803,14 @@ class VolumeConfig(msgspec.Struct, frozen=True):
     idle_renew_interval_s: float = 2.0
     """The interval, in seconds, between lease renewals while no program runs."""
     lease_s: float = 3.0
-    """How long, in seconds, the primary may serve after it sent a lease renewal that a quorum
-    acknowledged.
-    """
+    """How long, in seconds, the primary may serve after sending a renewal that a quorum acknowledged."""
     bound_s: float = 3.2
     """How long, in seconds after a lease renewal, a voter refuses promises to other nodes.
 
     `start_bound_s` applies after the voter's own start.
     """
     start_bound_s: float = 3.5
-    """How long, in seconds after its own start, a voter refuses promises, because it may have granted a lease
-    before."""
+    """How long, in seconds, a voter refuses promises after its start, since it may have granted a lease."""
     prepare_interval_s: float = 0.25
     """The interval, in seconds, between a candidate's `Prepare` messages, and also how long it waits for
     responses that it does not need.
@@ -898,9 +857,7 @@ class VolumeConfig(msgspec.Struct, frozen=True):
     disk_failure_backoff_s: float = 20.0
     """How long, in seconds, a volume replica is not used after a disk failure."""
     progress_persist_interval_s: float = 5.0
-    """The minimum interval, in seconds, between disk writes of the progress and response counts that lease
-    renewals carry.
-    """
+    """The minimum time, in seconds, between disk writes of lease renewals' progress and response counts."""
     reconcile_interval_s: float = 3.0
     """The interval, in seconds, between routine checks of a volume."""
     status_timeout_s: float = 0.5
@@ -915,13 +872,9 @@ class VolumeConfig(msgspec.Struct, frozen=True):
     surplus_retention_s: float = 86400.0
     """How long, in seconds, a volume replica is kept after other nodes have replaced it."""
     trash_retention_s: float = 30 * 86400.0
-    """How long, in seconds, data are kept after the service has dropped its volume or this node may no longer
-    store it.
-    """
+    """How long, in seconds, data are kept after a service drops its volume or disallows this node."""
     stable_uptime_share: float = 0.9
-    """A node may vote if it was online for this fraction of the last `stable_window_s`, or of the time since
-    it joined.
-    """
+    """A node may vote if it was online this fraction of the last `stable_window_s`, or since it joined."""
     stable_window_s: float = 7 * 86400.0
     """The period, in seconds, over which a node's uptime is measured."""
     downtime_allowance_s: float = 900.0

@@ -64,9 +64,7 @@ class LocalNodeState:
 
     @property
     def contribution(self) -> Contribution:
-        """What this node offers to the group: the configured resources, less what its owner's role
-        forbids.
-        """
+        """What this node offers the group: the configured resources, less what its owner's role forbids."""
         return self.configured if self.role is None else self.role.restrict_contribution(self.configured)
 
     @property
@@ -185,8 +183,7 @@ class Context:
         return self.presence.nodes_with_agent(AgentKind.EXECUTOR)
 
     def is_allowed_node(self, service: ServiceId, node: NodeId) -> bool:
-        """Return whether the service's `runs_on` setting lets the node schedule it, run it and get its
-        secrets.
+        """Return whether the service's `runs_on` lets the node schedule it, run it and get its secrets.
 
         Returns True if the service is not known here yet; callers check again when it becomes known.
         """

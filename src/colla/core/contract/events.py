@@ -344,9 +344,7 @@ class PartialObjectLeft(CoreEvent, frozen=True):
 
 
 class ObjectStored(CoreEvent, frozen=True):
-    """A user of this node added an object (an immutable file or directory), which is now durable on
-    its disk.
-    """
+    """A user of this node added an object (an immutable file or directory), and it is durable on disk."""
 
     object: ObjectId
     size_bytes: int

@@ -48,9 +48,7 @@ class IterationSchedule:
     """
 
     def __init__(self, config: IterationConfig, offset_s: float, rng: Random) -> None:
-        """Create a schedule. `offset_s` is the mechanism's offset, in seconds, within an aligned
-        iteration.
-        """
+        """Create a schedule. `offset_s` is the mechanism's offset in seconds within an aligned iteration."""
         self._config = config
         self._offset_s = offset_s
         if config.is_enabled and not config.aligned:

@@ -316,6 +316,4 @@ class CatalogView(Protocol):
     def previous_specification(self, service: ServiceId) -> SignedSpecification | None: ...
     def list_rollback_targets(self, service: ServiceId) -> list[SignedSpecification]: ...
     def fingerprint(self) -> bytes:
-        """Return a hash of the records that define the group's services, to check whether two nodes know the
-        same ones.
-        """
+        """Return a hash of the records that define the group's services, for comparison between nodes."""

@@ -530,9 +530,7 @@ class AdmissionController:
                 return []
 
     def _knows_group(self, peer: NodeId, link: HandshakeState) -> bool:
-        """Return whether the peer sent a valid group proof, or is named in the records or in this node's join
-        token.
-        """
+        """Return whether the peer sent a valid group proof, or the records or this node's token name it."""
         in_join_token = self._attempt is not None and peer in self._attempt.token_contacts
         return link.hello is not None or in_join_token or self._membership.node(peer) is not None
 
@@ -790,9 +788,7 @@ class AdmissionController:
         return True
 
     def _store_if_valid(self, nodes: Sequence[NodeId], records: Sequence[Record]) -> bool:
-        """If `records` prove that all `nodes` belong, store the ones needed for that proof and return
-        True.
-        """
+        """If `records` prove that all `nodes` belong, store those needed for that proof and return True."""
         roster = self._membership.resolve_with(records)
         if any(node not in roster.nodes for node in nodes):
             return False
@@ -967,9 +963,7 @@ class JoinDecision(msgspec.Struct, frozen=True):
 
 
 def _may_invite(membership: Membership, offer: JoinTokenBody) -> bool:
-    """Return whether the inviter still has the role that the token requires, and its target member still
-    belongs.
-    """
+    """Return whether the inviter still has the role that the token needs, and its target member remains."""
     role = membership.role(offer.inviter)
     gone = bool(offer.member) and membership.role(offer.member) is None
     return role is not None and role.rank >= required_inviter_role(offer).rank and not gone

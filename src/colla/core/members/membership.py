@@ -746,9 +746,7 @@ class MembershipAdmin:
         ]
 
     def _check_not_last_admin(self, losing: MemberId, hint: str) -> None:
-        """Raise `last_administrator` if the remaining members would have no administrator without
-        `losing`.
-        """
+        """Raise `last_administrator` if the remaining members have no administrator without `losing`."""
         staying = [info for info in self._membership.members() if info.id != losing]
         if staying and [info.id for info in self._administrators()] == [losing]:
             name = self._require_member(losing).name

@@ -80,9 +80,7 @@ NodeOwnership: TypeAlias = tuple[NodeId, MemberId]
 JoinTokenId: TypeAlias = tuple[NodeId, bytes]
 """A join token's author and public key."""
 Seniority: TypeAlias = tuple[int, Stamp, bytes]
-"""Smaller is more senior: first the depth in the chain of trust, which cannot be forged lower, then the
-timestamp.
-"""
+"""Smaller is more senior: the depth in the chain of trust (not forgeable downward), then the time."""
 Subject = TypeVar("Subject", bound=bytes)
 
 
@@ -304,9 +302,7 @@ def _collect_members_and_nodes(roster: Roster, resolver: MembershipResolver) -> 
 
 
 class _NameClaim(NamedTuple):
-    """A requested name. Its author chooses the timestamp, so it is `untrusted` unless that is an
-    administrator.
-    """
+    """A requested name. The author picks its timestamp, so it is `untrusted` unless from an administrator."""
 
     untrusted: bool
     suffixed: bool
@@ -317,9 +313,7 @@ class _NameClaim(NamedTuple):
 def _name_claims(
     roster: Roster, resolver: MembershipResolver
 ) -> tuple[dict[MemberId, _NameClaim], dict[NodeId, _NameClaim]]:
-    """Return the name that each current or former member and node requests, by its last rename or its
-    admission.
-    """
+    """Return the name that each current or former member and node requested last, by rename or admission."""
     roles, renamed = resolver.roles, _latest_renames(roster, resolver)
     current = [one for one in roles.members() if not roles.member_removals(one, roles.valid)]
     trusted = {one for one in current if roles.role_at(one, roles.valid) is Role.ADMINISTRATOR}
@@ -693,9 +687,7 @@ class MembershipResolver:
         return True, []
 
     def _evaluate_tentatively(self, index: int) -> tuple[bool, dict[int, None]]:
-        """Return the verdict that results from ignoring all undecided dependencies, and those
-        dependencies.
-        """
+        """Return the verdict reached by ignoring all undecided dependencies, and those dependencies."""
         waits: dict[int, None] = {}
         self._ignored = waits
         try:
@@ -895,9 +887,7 @@ class MembershipResolver:
                 self._decide(index, False)
 
     def _competing_confirmations(self, index: int) -> list[int]:
-        """Return the undecided, earlier confirmations that would give this admission's token to
-        another node.
-        """
+        """Return the earlier undecided confirmations that would give the admission's token to a rival."""
         body = self.facts[index].body
         if not isinstance(body, AdmissionBody):
             return []

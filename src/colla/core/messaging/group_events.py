@@ -205,8 +205,7 @@ class ListEvents(CoreRequest, frozen=True):
 
 
 class ListedEvent(msgspec.Struct, frozen=True):
-    """One event as it is listed to readers. `position` is its place in this node's order, for use as a
-    cursor.
+    """One event as listed to readers. `position` is its place in this node's order, for use as a cursor.
 
     Application events have JSON `data`; group events have `kind` and `text`. `author` and `member`
     published it at `at_ms` (Unix time). `service`, `about_node` and `about_member` say what it concerns,
@@ -261,8 +260,7 @@ class RemoveSubscriber(CoreRequest, frozen=True):
 
 
 class SubscriberPosition(msgspec.Struct, frozen=True):
-    """How far the event subscriber `name` has come: it has acknowledged all events up to and including
-    `position`.
+    """The progress of the subscriber `name`: it has acknowledged all events up to and including `position`.
 
     A position is an event's sequence number on this node, and has no meaning on other nodes.
     """
@@ -272,8 +270,7 @@ class SubscriberPosition(msgspec.Struct, frozen=True):
 
 
 class AuditExec(CoreRequest, frozen=True):
-    """Request to record in the audit log that a command is about to run in a replica of `service` on this
-    node.
+    """Request to record in the audit log that a command is about to run in a local replica of `service`.
 
     `requester` is the node that asked for it, as with `docker exec`. The response is None, and is sent once
     the entry is on disk.
@@ -342,9 +339,7 @@ class GroupEvents:
         self._update_journal((), now)
 
     def _update_journal(self, changes: Sequence[RecordChange], now: Instant) -> None:
-        """Update the journal after records or frontiers changed, and respond to long polls that now have
-        results.
-        """
+        """Update the journal after records or frontiers changed, and answer long polls that have results."""
         if added := self.journal.update(changes).added:
             self._note_presence_events(added, now)
             for request_id, request in self._long_polls.all():
@@ -355,8 +350,7 @@ class GroupEvents:
 
     @handles(RecordsChanged)
     def on_records_changed(self, changes: Sequence[RecordChange], now: Instant) -> None:
-        """Make newly stored events visible to readers, forget expired ones, and answer requests that wait for
-        events.
+        """Show newly stored events to readers, forget expired ones, and answer requests that wait for events.
 
         Changes to other kinds of replicated records are ignored.
         """
@@ -378,17 +372,14 @@ class GroupEvents:
 
     @handles(MembershipChanged)
     def on_membership_changed(self, now: Instant) -> None:
-        """Make events visible to readers that were held back because their author was not yet known to be in
-        the group.
-        """
+        """Show readers the events that were held back until their author was known to be in the group."""
         self._update_journal((), now)
 
     # Requests.
 
     @handles(ListEvents)
     def list_events(self, request_id: int, request: ListEvents, now: Instant) -> None:
-        """Respond with a page of the matching events, waiting up to `request.wait_s` seconds if there is none
-        yet.
+        """Respond with a page of matching events, waiting up to `request.wait_s` seconds if there is none.
 
         If the request names a new subscriber, its durable cursor is created. Listing never advances a cursor.
         """
@@ -412,8 +403,7 @@ class GroupEvents:
 
     @handles(AckEvents)
     def ack(self, request_id: int, request: AckEvents, now: Instant) -> None:
-        """Record that a subscriber has processed the events up to a position, and respond with its resulting
-        position.
+        """Record that a subscriber has processed the events up to a position, and respond with its cursor.
 
         A position that is behind the subscriber's cursor or beyond the newest event changes nothing. An
         unknown subscriber raises `CollaError` (`not_found`).
@@ -506,8 +496,7 @@ class GroupEvents:
 
     @handles(AuditExec)
     def audit_exec(self, request_id: int, request: AuditExec, now: Instant) -> None:
-        """Record in the audit log that a member runs a command in a local replica, and publish an event about
-        it.
+        """Record in the audit log that a member runs a command in a local replica, and publish an event.
 
         The group sees only the program's name. The arguments may contain passwords and stay in this node's
         audit log.
@@ -535,8 +524,7 @@ class GroupEvents:
         return found
 
     def unpersisted_write_warnings(self) -> dict[ServiceId, dict[NodeId, str]]:
-        """Return the warnings that a service writes files outside its volume, which are lost when its replica
-        stops.
+        """Return the warnings that a service writes files outside its volume, which a stopped replica loses.
 
         The result maps each service to the latest warning text of each node that reported it. Updating or
         removing a service clears its warnings.
@@ -613,8 +601,7 @@ class GroupEvents:
             self._publish_group_event(GroupEvent(RETURNED, text, node=context.me, member=member), now)
 
     def on_request(self, request_id: int, request: Any, now: Instant) -> None:
-        """Prepare the event, such as "ana updated wiki", that tells the group about the change that an API
-        request makes.
+        """Prepare the event, such as "ana updated wiki", that tells the group what an API request changes.
 
         It is called before the request runs, and `on_response` publishes the event if the request succeeds. A
         request to leave the group is published at once, because the node cannot publish afterward. Most
@@ -628,8 +615,7 @@ class GroupEvents:
             self._pending_changes[request_id] = change
 
     def on_response(self, request_id: int, result: Any, now: Instant) -> None:
-        """Tell the group about the change that an API request made, by publishing the event that `on_request`
-        prepared.
+        """Publish the event that `on_request` prepared, to tell the group what an API request changed.
 
         Nothing is published if no event was prepared or `result` is a refusal.
         """
@@ -734,8 +720,7 @@ class SubscriberCursors:
         return first
 
     def ack(self, name: str, position: int, last: int) -> int:
-        """Persist that the subscriber `name` has processed the events up to `position`, and return its
-        resulting cursor.
+        """Persist that the subscriber `name` has processed events up to `position`, and return its cursor.
 
         The cursor stays unchanged if `position` is behind it, or is beyond `last`, the position of the newest
         event.
@@ -809,8 +794,7 @@ class LocalAuditLog:
 
 
 class GroupEventFilter:
-    """Decides which of this node's local notifications are published to the whole group, and rate-limits
-    them.
+    """Decides which of this node's local notifications are published to the group, and rate-limits them.
 
     The decision depends on the notification's kind (`GROUP_EVENT_KINDS`). A token bucket for each kind and
     service or node stops a flapping condition from pushing other events out of the group's limited history.
@@ -855,8 +839,7 @@ CREATED = "created"
 
 
 def event_for_request(context: Context, request: Any) -> GroupEvent | None:
-    """Return the event, such as "ana updated wiki", that tells the group about an API request once it has
-    succeeded.
+    """Return the group event, such as "ana updated wiki", to publish once an API request has succeeded.
 
     The result is None if the request is not a change to a service or a member that is worth reporting, or if
     this node is not in the group.
@@ -1016,8 +999,7 @@ def _service_name(context: Context, service: ServiceId) -> str:
 
 
 def register_events(record_set: RecordSet, config: GroupEventsConfig, quotas: QuotaConfig) -> None:
-    """Set up the replication of colla's own events and of applications' events in the node's store of
-    records.
+    """Set up the replication of colla's own events and of applications' events in the node's record store.
 
     The two kinds have separate retention limits, so that a noisy application cannot displace the group's
     history.
@@ -1050,8 +1032,7 @@ def check_application_event(record: Record) -> None:
 
 
 def check_group_event(record: Record) -> None:
-    """Validate a replicated record that holds one of colla's own events, and raise `ValueError` if it is
-    malformed.
+    """Validate a record that holds one of colla's own events, and raise `ValueError` if it is malformed.
 
     Records of other kinds pass unchecked.
     """

@@ -64,8 +64,7 @@ def author_of(membership: MembershipView, record: Record) -> MemberId | None:
 
 
 class StreamJournal:
-    """Numbers replicated messages or events in a durable local order, so that readers can resume from a
-    cursor.
+    """Numbers messages or events in a durable local order, so that readers can resume at a cursor.
 
     Records arrive from many nodes in any order. Each gets the next number (its position) once all earlier
     records from its author have arrived. Positions have no meaning on other nodes.
@@ -115,8 +114,7 @@ class StreamJournal:
         return ((at, self._by_position[at]) for at in self._order[first:])
 
     def update(self, changes: Sequence[RecordChange] = ()) -> JournalUpdate:
-        """Give the next local sequence numbers (positions) to records that are ready for readers, and persist
-        them.
+        """Give the next positions (local sequence numbers) to records ready for readers, and persist them.
 
         A record is ready when its author is authorized and all earlier records from that author have arrived.
         Records that are no longer stored lose their position. Call this when records change, after a
@@ -240,8 +238,7 @@ class LongPolls(Generic[R]):
         self._waiting: dict[int, R] = {}
 
     def hold(self, request_id: int, request: R, wait_s: float, now: Instant) -> bool:
-        """Keep a request waiting for a result, and set a timer for `wait_s` seconds or the configured
-        maximum.
+        """Make a request wait for a result, and set a timer for `wait_s` seconds or the configured maximum.
 
         Returns:
             False if the caller must answer now, because `wait_s` is not positive or too many requests are

@@ -155,14 +155,11 @@ class MessagePollTimeout(Timer, frozen=True):
 
 
 class ReceiptsDue(Timer, frozen=True):
-    """Timer to tell the senders of newly received messages, in one batch, that their messages were
-    delivered.
-    """
+    """Timer to tell the senders of newly received messages, in one batch, that these were delivered."""
 
 
 class Mailbox:
-    """The inbox and the sent messages of the member who owns this node, with their delivery and read
-    receipts.
+    """The inbox and sent messages of the member who owns this node, with their delivery and read receipts.
 
     A message is delivered when a node of the recipient stores it and can decrypt it. Delivery receipts are
     batched. If a member has several online nodes, they wait for different times, so that one writes the
@@ -208,8 +205,7 @@ class Mailbox:
         self._rebuild_index()
 
     def start(self, now: Instant) -> None:
-        """Catch up after a restart: add stored messages that are not in the inbox yet, and queue missing
-        delivery receipts.
+        """Catch up after a restart: add stored messages to the inbox, and queue missing delivery receipts.
 
         Both can be left undone by a crash.
         """
@@ -379,8 +375,7 @@ class Mailbox:
 
     @handles(RecordsChanged)
     def on_records_changed(self, changes: Sequence[RecordChange], now: Instant) -> None:
-        """Process messages and receipts that were just stored or expired. Other replicated records are
-        ignored.
+        """Process messages and receipts that were just stored or expired. Other records are ignored.
 
         The inbox and the sent list are updated, delivery receipts are queued, and requests that wait for new
         messages are answered.
@@ -409,9 +404,7 @@ class Mailbox:
         self._update_journal((), now)
 
     def _update_journal(self, changes: Sequence[RecordChange], now: Instant) -> None:
-        """Index new messages after records or frontiers changed, and respond to long polls that now have
-        results.
-        """
+        """Index new messages after records or frontiers changed, and answer long polls that have results."""
         update = self.journal.update(changes)
         self._drop(update.dropped)
         self._apply_receipts(changes)
@@ -513,9 +506,7 @@ class Mailbox:
         return newly_read
 
     def _queue_receipts(self, entries: Sequence[_MailboxEntry], now: Instant) -> None:
-        """Queue delivery receipts for the messages that this node can decrypt and this member has not
-        confirmed.
-        """
+        """Queue delivery receipts for the decryptable messages that this member has not confirmed."""
         mine = [
             entry
             for entry in entries
@@ -724,9 +715,7 @@ def envelope_key(message: bytes, part: int) -> RecordKey:
 
 
 def has_key_for(envelope: MessageEnvelope, node: NodeId) -> bool:
-    """Return whether this encrypted message includes a copy of its decryption key that is meant for
-    `node`.
-    """
+    """Return whether this encrypted message includes a copy of its decryption key meant for `node`."""
     return any(key.node == node for key in envelope.keys)
 
 
@@ -750,8 +739,7 @@ def _wrap_context(group: GroupId, message: bytes, author: NodeId) -> bytes:
 
 
 def register_messages(record_set: RecordSet, config: MessagingConfig, quotas: QuotaConfig) -> None:
-    """Set up the replication of members' messages and of their receipts in the node's store of replicated
-    records.
+    """Set up the replication of members' messages and of their receipts in the node's record store.
 
     Each kind gets its validation and its limits, beyond which the oldest records are dropped.
     """
@@ -763,8 +751,7 @@ def register_messages(record_set: RecordSet, config: MessagingConfig, quotas: Qu
 
 
 def check_message(record: Record) -> None:
-    """Validate a replicated record that holds an encrypted message, and raise `ValueError` if it is
-    malformed.
+    """Validate a record that holds an encrypted message, and raise `ValueError` if it is malformed.
 
     Nothing is decrypted. Records of other kinds pass unchecked.
     """

@@ -91,8 +91,7 @@ class CopyProgressDue(Timer, frozen=True):
 
 
 class CopyPlacementDue(Timer, frozen=True):
-    """Timer to resend or give up the unanswered requests that asked other nodes to store a copy of one
-    object.
+    """Timer to resend or give up the unanswered requests for other nodes to store a copy of one object.
 
     `nonce` identifies that replication attempt. `round` counts its timers, and all but the latest are
     ignored.
@@ -279,8 +278,7 @@ class CopyPlacer:
         now: Instant,
         service: ServiceId | None = None,
     ) -> None:
-        """Start asking other nodes to store an object, until `wanted` nodes have a copy or no candidate is
-        left.
+        """Ask other nodes to store an object, until `wanted` nodes have a copy or no candidate is left.
 
         Args:
             candidates: The nodes to ask, in order of preference.
@@ -331,8 +329,7 @@ class CopyPlacer:
 
     @handles(CopyProgress)
     def on_progress(self, peer: NodeId, message: CopyProgress, now: Instant) -> None:
-        """Record how many bytes of a requested copy `peer` has fetched, and restart the timeout of that
-        request.
+        """Record how many bytes of a requested copy `peer` has fetched, and restart the request's timeout.
 
         A report that matches no open request is ignored.
         """
@@ -562,8 +559,7 @@ class CopyCounter:
 
     @handles(CopyCountDue)
     def on_timer(self, timer: CopyCountDue, late_s: float, now: Instant) -> None:
-        """Stop waiting for nodes to say which objects they store, and report the copies that were found so
-        far.
+        """Stop waiting for nodes to say which objects they store, and report the copies found so far.
 
         Nothing happens if all nodes have already responded.
         """
@@ -636,8 +632,7 @@ class CopyReceiver:
         self._progress_timer_set = False
 
     def on_request(self, peer: NodeId, request: StoreCopyRequest, now: Instant) -> None:
-        """Handle the request of `peer` to store a copy of an object, within the disk space offered to the
-        group.
+        """Handle `peer`'s request to store a copy of an object, within the disk space offered to the group.
 
         If the object is already here, the response is immediate. Otherwise a fetch is queued, or the request
         joins one that is under way, and the response follows when it ends. The request is rejected if the
@@ -671,8 +666,7 @@ class CopyReceiver:
 
     @handles(CopyProgressDue)
     def on_timer(self, timer: CopyProgressDue, late_s: float, now: Instant) -> None:
-        """Report the progress of each queued or running fetch to the nodes that requested the copy, so they
-        keep waiting.
+        """Report each queued or running fetch's progress to its requesters, so that they keep waiting.
 
         The timer is set again while any fetch remains.
         """
@@ -766,9 +760,7 @@ class CopyRepair:
         placer: CopyPlacer,
         excess_bytes: Callable[[], int],
     ) -> None:
-        """`excess_bytes` returns by how much disk use exceeds the contributed space, or at most 0 if it does
-        not.
-        """
+        """`excess_bytes` returns disk use minus the contributed space, which is at most 0 if it fits."""
         self._me = me
         self._config = config
         self._outbox = outbox
@@ -802,8 +794,7 @@ class CopyRepair:
         return chosen
 
     def reconcile(self, counted: Sequence[ObjectCopyCount], now: Instant) -> list[ObjectId]:
-        """Act on a count of the copies of this node's objects, starting with the objects that have the
-        fewest.
+        """Act on a count of the copies of this node's objects, starting with those that have the fewest.
 
         Objects with too few copies are copied to more nodes. Local copies that are surplus, or that exceed
         the offered disk space or a member's quota, are deleted once enough other nodes have them. Actions
@@ -853,9 +844,7 @@ class CopyRepair:
             self._outbox.put(ForgetObject(self._outbox.new_id(), one.object))
 
     def _evict(self, one: ObjectCopyCount, now: Instant) -> None:
-        """Free contributed space: delete the local copy if others suffice, or else first place copies
-        elsewhere.
-        """
+        """Free contributed space: delete the local copy if others suffice, or first copy it elsewhere."""
         others = [node for node in one.ranked if node in one.holders and node != self._me]
         place = one.ranked.index(self._me) if self._me in one.ranked else len(one.ranked)
         before = sum(node in one.holders for node in one.ranked[:place])
@@ -957,8 +946,7 @@ class ObjectGarbageCollector:
         self._since_s: dict[ObjectId, float] = {}
 
     def touch(self, object_id: ObjectId, now: Instant) -> None:
-        """Postpone the deletion of an unused object by a full grace period, because another node has asked
-        about it.
+        """Delay an unused object's deletion by a full grace period, because another node asked about it.
 
         Nothing happens if the object is not waiting to be deleted.
         """

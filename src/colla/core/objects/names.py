@@ -129,8 +129,7 @@ class ServiceKeyGrant(msgspec.Struct, frozen=True, array_like=True):
 
 
 class FrontierClosureBody(msgspec.Struct, frozen=True, array_like=True):
-    """A service owner's statement that the object names written by a node that may no longer run the service
-    are void.
+    """A service owner's statement that voids the object names from a node that may no longer run the service.
 
     When the node lost its permission, the names that it had written so far stayed valid, up to the sequence
     number `number` among its writes. The owner has since written them again, so that exception can end.
@@ -166,8 +165,7 @@ _decode_closed = msgspec.msgpack.Decoder(FrontierClosureBody).decode
 
 
 class ObjectNames:
-    """The directory of the group's object store: it maps names (paths such as `photos/lake.jpg`) to stored
-    objects.
+    """The directory of the group's object store, which maps names such as `photos/lake.jpg` to objects.
 
     The mapping is derived from replicated records, and is updated as those records and their authors'
     permissions change.
@@ -202,9 +200,7 @@ class ObjectNames:
         return self._entries.get(name_key(path))
 
     def entries(self, prefix: str = "") -> Iterator[ObjectNameEntry]:
-        """Yield the entry of each name in the group's object store that starts with `prefix`, sorted
-        by name.
-        """
+        """Yield the entry of each name in the object store that starts with `prefix`, sorted by name."""
         if self._paths is None:
             self._paths = {self._entries[key].path: key for key in self._entries}
             self._paths = dict(sorted(self._paths.items()))
@@ -226,8 +222,7 @@ class ObjectNames:
         return found
 
     def object_owners(self) -> Iterator[tuple[ObjectId, MemberId]]:
-        """Yield (object, member) for each stored object that a name uses, with the member whose disk quota it
-        counts against.
+        """Yield (object, member) for each object that a name uses, with the member whose quota it counts for.
 
         That is the member who wrote the name or, for a name in a service's namespace, the service's creator.
         """
@@ -240,8 +235,7 @@ class ObjectNames:
     # Reading the names of a service.
 
     def service_name_keys(self, service: ServiceId) -> Collection[RecordKey]:
-        """Return the record key of each name under which the service has stored an object, including removed
-        names.
+        """Return the record key of each name, even if removed, under which the service has stored an object.
 
         Writes by nodes that had no permission do not count. The result is used to enforce the service's limit
         on names.
@@ -257,8 +251,7 @@ class ObjectNames:
         )
 
     def current_frontiers(self, service: ServiceId) -> Frontiers:
-        """Return how far each node has come in writing the service's object names, as (log name, last
-        sequence number).
+        """Return each node's progress in writing the service's object names, as (log, last sequence number).
 
         A log is one node's numbered sequence of writes. These positions are saved when the set of nodes that
         may run the service changes, so that the earlier writes of an excluded node stay valid.
@@ -293,8 +286,7 @@ class ObjectNames:
         return self._frontiers[service]
 
     def records_to_reissue(self, service: ServiceId) -> list[Record]:
-        """Return the latest records of the service's object names that came from nodes that may no longer run
-        it.
+        """Return the latest records of the service's object names from nodes that may no longer run it.
 
         They are valid only provisionally, so a node of the service's owner must write them again as its own.
         """
@@ -321,8 +313,7 @@ class ObjectNames:
 
     @handles(CatalogChanged)
     def on_catalog_changed(self, services: Sequence[ServiceId], now: Instant) -> list[InternalEvent]:
-        """Recheck which object names of `services` were written with permission, after those services
-        changed.
+        """Recheck which object names of `services` were written with permission, after the services changed.
 
         Only services that were created or removed, or whose owner or permitted nodes changed, are rechecked.
 
@@ -344,8 +335,7 @@ class ObjectNames:
 
     @handles(MembershipChanged)
     def on_membership_changed(self, now: Instant) -> list[InternalEvent]:
-        """Recheck which names in the object store were written with permission, after members or their roles
-        changed.
+        """Recheck which object names were written with permission, after members or their roles changed.
 
         Returns:
             A `NamesChanged` event if any name's entry changed, or else an empty list.
@@ -362,8 +352,7 @@ class ObjectNames:
         *,
         replace: bool = False,
     ) -> RecordItems:
-        """Prepare the write that makes the name `binding.path` point to a stored object. Nothing is written
-        yet.
+        """Prepare the write that points `binding.path` to a stored object. Nothing is written yet.
 
         Args:
             author: The member who writes the name.
@@ -385,8 +374,7 @@ class ObjectNames:
     def remove(
         self, path: str, author: MemberId, expected: ObjectId | None = None, *, replace: bool = False
     ) -> RecordItems:
-        """Prepare the write that removes the name `path` from the group's object store. Nothing is written
-        yet.
+        """Prepare the write that removes the name `path` from the object store. Nothing is written yet.
 
         Args:
             author: The member who removes the name.
@@ -408,8 +396,7 @@ class ObjectNames:
     def check_write(
         self, path: str, author: MemberId, expected: ObjectId | None = None, *, replace: bool = False
     ) -> str:
-        """Check that the member `author` may write the object name `path` now, and return the name in
-        normalized form.
+        """Check that the member `author` may write the object name `path` now, and return it normalized.
 
         Args:
             expected: Compare-and-swap: the object that the name must point to now, or `NO_OBJECT` if it must
@@ -565,9 +552,7 @@ class ObjectNameVersion(msgspec.Struct, frozen=True):
 
     @property
     def object(self) -> ObjectId:
-        """The id of the stored object that this version of the name points to, or `NO_OBJECT` if it removed
-        the name.
-        """
+        """The id of the object that this version of the name points to, or `NO_OBJECT` for a removal."""
         return self.binding.object if self.binding is not None else NO_OBJECT
 
 
@@ -646,8 +631,7 @@ def key_wrap_context(group: bytes, object_id: ObjectId) -> bytes:
 def register_names(
     record_set: RecordSet, quota: RecordQuota = NO_QUOTA, service_quota: RecordQuota = NO_QUOTA
 ) -> None:
-    """Set up the replication of object names in the node's store of replicated records, with validation and
-    limits.
+    """Set up the replication of object names in the node's record store, with validation and limits.
 
     Names that members write and names that services write are separate categories (topics), limited by
     `quota` and `service_quota` respectively.
@@ -672,8 +656,7 @@ def _check_service_record(record: Record) -> None:
 
 
 def check_name_record(record: Record) -> None:
-    """Validate a replicated record that sets or removes a member's name in the object store, before it is
-    accepted.
+    """Validate a received record that sets or removes a member's name in the object store.
 
     Records of other kinds pass unchecked.
 

@@ -94,8 +94,7 @@ class RepositoryAgent:
         self._lost: dict[ObjectId, None] = {}
 
     def lost_objects(self) -> list[ObjectId]:
-        """Return the objects that a service or a name still uses, but of which no online node had a complete
-        copy.
+        """Return the objects still used by a service or name of which no online node had a complete copy.
 
         The result reflects the latest search, and omits objects that this node has obtained since.
         """
@@ -145,8 +144,7 @@ class RepositoryAgent:
 
     @handles(NodeResumed, PresenceChanged, CatalogChanged, ContributionChanged, NamesChanged)
     def schedule_check(self, *event_args: Any) -> None:
-        """Schedule a count of the copies of this node's objects soon, because they may now have too few or
-        too many.
+        """Schedule an early count of the copies of this node's objects, which may have too few or too many.
 
         It is called when nodes, services, object names or the offered disk space change, and replaces the
         count that was scheduled before. Only the last of `event_args`, the current time, is used.
@@ -209,17 +207,13 @@ class RepositoryAgent:
 
     @handles(FetchFailed)
     def on_fetch_failed(self, request: int, object_id: ObjectId, reason: str, now: Instant) -> None:
-        """Ask the storage nodes whether any has the object that could not be fetched, and warn the user if it
-        is lost.
-        """
+        """Ask the storage nodes for an object that could not be fetched, and warn the user if it is lost."""
         self._counter.begin((object_id,), self._report_lost, now)
 
     # Helpers.
 
     def _report_lost(self, holders: ObjectHolders, now: Instant) -> None:
-        """Report referenced objects without copies as lost, except while nodes are still offline after a
-        start.
-        """
+        """Report referenced objects without copies as lost, unless nodes are still offline after a start."""
         context = self._context
         own = context.presence.entry(context.me)
         early = own is None or now.boot_s - own.since_s < self._config.lost_after_start_s
@@ -309,9 +303,7 @@ class ObjectReferences:
         self._of_services: dict[ObjectId, int] = {}
 
     def service_objects(self) -> dict[ObjectId, int]:
-        """Return the objects of all existing services, including earlier versions, with their sizes
-        in bytes.
-        """
+        """Return the objects of all existing services, including earlier versions, with sizes in bytes."""
         # The result depends only on the records of two topics, which rarely change.
         contents = (self._records.content_hash(TOPIC_CATALOG), self._records.content_hash(TOPIC_MEMBERSHIP))
         if contents != self._contents:
@@ -319,8 +311,7 @@ class ObjectReferences:
         return self._of_services
 
     def describe_uses(self, object_id: ObjectId) -> list[str]:
-        """Return a phrase, such as "the service wiki", for each service or object name that currently uses
-        the object.
+        """Return a phrase, such as "the service wiki", for each service or object name that uses the object.
 
         The phrases are for messages to users. Earlier versions do not count, so the list may be empty for an
         object that is still retained.
@@ -381,9 +372,7 @@ class DiskShares:
         self._references = references
         self._local_objects = local_objects
         self._granted: dict[ObjectId, tuple[MemberId, int]] = {}
-        """The charged member and the declared size in bytes of each requested object that is stored or
-        pending.
-        """
+        """The charged member and declared size in bytes of each stored or pending requested object."""
 
     def holds(self, wanted: ObjectId) -> bool:
         """Return whether the complete object is on this node's disk."""
@@ -415,8 +404,7 @@ class DiskShares:
         )
 
     def grant(self, requester: NodeId, wanted: ObjectId, size_bytes: int, service: ServiceId | None) -> bool:
-        """Reserve per-member disk quota for a copy of the object `wanted` that the node `requester` asked to
-        store here.
+        """Reserve per-member disk quota for the copy of `wanted` that `requester` asked this node to store.
 
         Until something uses the object, it is charged to the creator of `service` if `requester` may run that
         service, and otherwise to the owner of `requester`.
@@ -437,25 +425,21 @@ class DiskShares:
 
     @handles(ObjectFetched)
     def on_fetched(self, request: int, object_id: ObjectId, size_bytes: int, now: Instant) -> None:
-        """Delete a fetched object if it is larger than its requester declared and so exceeds the per-member
-        disk quota.
-        """
+        """Delete a fetched object that is larger than declared and so exceeds the per-member disk quota."""
         if object_id in self._granted:
             member, declared_bytes = self._granted[object_id]
             if size_bytes > declared_bytes and not self.fits(object_id, size_bytes, member):
                 self._context.outbox.put(ForgetObject(self._context.outbox.new_id(), object_id))
 
     def release_unused(self, incoming: Collection[ObjectId]) -> None:
-        """Release the disk quota that was reserved for objects that are neither stored here nor still being
-        fetched.
+        """Release the disk quota reserved for objects that are neither stored here nor still being fetched.
 
         `incoming` lists the objects that are being fetched or are queued for it.
         """
         self._granted = {one: to for one, to in self._granted.items() if self.holds(one) or one in incoming}
 
     def over_share(self) -> dict[ObjectId, None]:
-        """Return the local objects that should move to other nodes, because they exceed the per-member disk
-        quota.
+        """Return the local objects that exceed the per-member disk quota and should move to other nodes.
 
         An object is listed only if it fits in the quota of none of the members who use it. The dict serves as
         an ordered set.

@@ -137,9 +137,7 @@ class PlaceObjectDue(Timer, frozen=True):
 
 
 class ObjectRequests:
-    """Handles API requests about the group's stored objects: replicating them, counting copies, and naming
-    them.
-    """
+    """Handles API requests to replicate the group's stored objects, count their copies and name them."""
 
     def __init__(
         self,
@@ -178,9 +176,7 @@ class ObjectRequests:
 
     @handles(PresenceChanged)
     def on_presence_changed(self, changes: Sequence[PresenceChange], now: Instant) -> None:
-        """Start the requests to replicate objects that were waiting for a peer, if another node is now
-        online.
-        """
+        """Start the replication requests that were waiting for a peer, if another node is now online."""
         if self._deferred and not self._sees_no_peers():
             for request_id, request in self._deferred.items():
                 self._place(request_id, request, now)
@@ -265,9 +261,7 @@ class ObjectRequests:
         )
 
     def _claim_local_copy(self, request: PlaceObject) -> bool:
-        """Count the local copy for the group if it fits in the contributed space, and return whether
-        it does.
-        """
+        """Return whether the local copy fits in the contributed space, and if so count it for the group."""
         contribution = self._context.own.contribution
         return (
             contribution.has_agent(AgentKind.REPOSITORY)
@@ -283,9 +277,7 @@ class ObjectRequests:
         )
 
     def _sees_no_peers(self) -> bool:
-        """Return whether the group has other nodes but none is known to be online, as is usual just after a
-        start.
-        """
+        """Return whether the group has other nodes but none is known to be online, as just after a start."""
         others = len(self._context.membership.nodes()) > 1
         return others and len(self._context.presence.present()) <= 1
 

@@ -63,8 +63,7 @@ class ServiceObjectsDue(Timer, frozen=True):
 
 
 class ServiceObjects:
-    """Manages the encryption keys, quotas and cleanup of the data that services store in the group's object
-    store.
+    """Manages the encryption keys, quotas and cleanup of the data that services store in the object store.
 
     Each service has its own namespace, whose objects only the nodes that may run the service can decrypt.
     """
@@ -116,9 +115,7 @@ class ServiceObjects:
             )
 
     def _is_over_quota(self, service: Service) -> bool:
-        """Return whether the services of this service's creator have used up their quota on this member's
-        nodes.
-        """
+        """Return whether the services of this service's creator have no quota left on this member's nodes."""
         context = self._context
         sharer, member = context.quota_member(service.specification.owner), context.require_member()
         theirs = [
@@ -133,8 +130,7 @@ class ServiceObjects:
     def encrypt_content_key(
         self, service: ServiceId, binding: ObjectNameBody, content_key: bytes
     ) -> tuple[RecordItems, ObjectNameBody]:
-        """Encrypt the key of a service's object, so that only the nodes that may run the service can read the
-        object.
+        """Encrypt the key of a service's object, so that only the nodes that may run the service can read it.
 
         The key is encrypted with a key of the service. A new service key is generated if this node has
         created none, or if its earlier ones are known to a node that may no longer run the service. Call
@@ -164,8 +160,7 @@ class ServiceObjects:
         return items, replace(binding, encryption=None, service_key=encrypted_key)
 
     def decrypt_content_key(self, binding: ObjectNameBody) -> bytes:
-        """Return the key that decrypts an object that a service stored. `binding` is the entry that names the
-        object.
+        """Return the key that decrypts a service's object. `binding` is the entry that names the object.
 
         Raises:
             CollaError: `not_recipient` if this node may not run the service or the stored key is invalid, or
@@ -208,8 +203,7 @@ class ServiceObjects:
 
     @handles(MembershipChanged, RoundBegan, RecordSetWritable)
     def schedule_maintenance(self, now: Instant) -> None:
-        """Set the timer for the upkeep of services' stored objects, such as sharing encryption keys with new
-        nodes.
+        """Set the timer for the upkeep of services' objects, such as sharing encryption keys with new nodes.
 
         The delay is random, so that usually only one node does each task. Nothing happens if the timer is
         already set or no service has stored anything.
@@ -324,9 +318,7 @@ class ServiceObjects:
     def _key_grants(
         self, service: Service, record_key: RecordKey
     ) -> tuple[ServiceKeyGrant, dict[NodeId, None]]:
-        """Return this node's grant of a key, and the nodes that have the key according to this and allowed
-        nodes.
-        """
+        """Return this node's grant of a key, and the key's holders according to this and allowed nodes."""
         mine = ServiceKeyGrant(False, ())
         key_holders: dict[NodeId, None] = {}
         for record in self._record_set.versions(TOPIC_PROGRAMS, record_key):

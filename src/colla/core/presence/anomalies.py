@@ -40,9 +40,7 @@ class ClockQuery(PeerMessage, frozen=True, tag="clock?"):
 
 
 class ClockResponse(PeerMessage, frozen=True, tag="clock!"):
-    """The response to a `ClockQuery`: the responder's Unix time in milliseconds, and the query's
-    `sent_ms`.
-    """
+    """The response to a `ClockQuery`: the responder's Unix time in milliseconds and the query's `sent_ms`."""
 
     sent_ms: _Ms
     wall_ms: _Ms
@@ -67,8 +65,7 @@ class ClockSkewDetector:
         self._reported: dict[NodeId, str] = {}
 
     def find_skewed(self, now: Instant) -> dict[NodeId, str]:
-        """Return a warning text, by node id, for each sampled node whose wall clock differs too much from
-        this node's.
+        """Return a warning, by node id, for each sampled node whose wall clock is too far from this node's.
 
         If more than one and more than half of the sampled nodes differ, the local clock is the likely
         culprit. The result then has a single warning, about this node.
@@ -98,8 +95,7 @@ class ClockSkewDetector:
 
     @handles(RoundBegan)
     def compare_clocks(self, now: Instant) -> None:
-        """Run the periodic clock check: warn the user about wrong clocks that were not reported yet, and take
-        new readings.
+        """Run the periodic clock check: warn the user about newly found wrong clocks, and take new readings.
 
         It asks each online neighbor (a node that monitors this one or is monitored by it) for its time, if
         the last reading is missing, is old, or showed a wrong clock.
@@ -133,9 +129,7 @@ class ClockSkewDetector:
             self._samples[peer] = Instant(now.boot_s, response.wall_ms / 1000)
 
     def _ahead_s(self, node: NodeId, now: Instant) -> float:
-        """Return by how many seconds the node's clock is ahead of this one, or 0 if it is within the
-        tolerance.
-        """
+        """Return by how many seconds the node's clock is ahead of this one, or 0 if within the tolerance."""
         sample = self._samples[node]
         ahead_s = sample.wall_s + (now.boot_s - sample.boot_s) - now.wall_s
         return ahead_s if abs(ahead_s) > self._config.clock_wrong_s else 0.0
@@ -148,9 +142,7 @@ def _describe_skew(ahead_s: float) -> str:
 
 
 class _RunHistory(msgspec.Struct):
-    """The start times of a node's recent runs, newest last, and how often and when an earlier run
-    reappeared.
-    """
+    """A node's recent start times, newest last, and how often and when an earlier run reappeared."""
 
     started_ms: list[int] = []
     reappearances: int = 0

@@ -60,8 +60,7 @@ Ring: TypeAlias = list[tuple[bytes, NodeId]]
 
 
 class FailureDetector:
-    """Detects failed nodes by heartbeats, and by agreement among the few nodes that monitor each node (its
-    watchers).
+    """Detects failed nodes by heartbeats, and by agreement among the few nodes that watch each node.
 
     Every node sends heartbeats to its watchers and to its partners (nodes with which another subsystem asked
     for heartbeats), and probes peers that are late. A watcher that has received nothing from a node for
@@ -111,17 +110,14 @@ class FailureDetector:
         self._monitored_cache: tuple[NodeId, ...] | None = None
         self._changes_seen = -1
         self._last_check = (-1.0, -1.0)
-        """The time of the last check that found no silent node, and the longest silence in seconds at that
-        time.
-        """
+        """When a check last found no silent node, and the longest silence in seconds at that time."""
         self._silence_votes: dict[NodeId, _SilenceVote] = {}
         self._refuted_s: dict[NodeId, float] = {}
 
     # Neighbors and partners.
 
     def set_partners(self, purpose: str, nodes: Sequence[NodeId], now: Instant) -> None:
-        """Set the extra nodes with which a subsystem wants to exchange heartbeats, so that it notices
-        failures quickly.
+        """Set the extra nodes with which a subsystem exchanges heartbeats to notice failures quickly.
 
         Links to these nodes are kept open, and newly added ones are probed at once if they are connected. At
         most `partners_max` nodes are used over all purposes.
@@ -155,9 +151,7 @@ class FailureDetector:
         return node in self._partners or node in self._watched
 
     def is_neighbor(self, node: NodeId) -> bool:
-        """Return whether this node is assigned to monitor the heartbeats of `node`, or `node` to monitor this
-        one's.
-        """
+        """Return whether this node is assigned to monitor the heartbeats of `node`, or the reverse."""
         return node in self._watched or node in self._watchers
 
     def watchers_of(self, node: NodeId) -> tuple[NodeId, ...]:
@@ -184,8 +178,7 @@ class FailureDetector:
         return (*chosen, *self._rng.sample(rest, min(len(rest), bound - len(chosen))))
 
     def update_rings(self, now: Instant) -> None:
-        """Recompute which nodes monitor which, after nodes went online or offline or changed their monitoring
-        role.
+        """Recompute which nodes monitor which, after nodes changed their presence or monitoring role.
 
         This node starts tracking its newly assigned nodes, forgets its suspicions about those that it no
         longer monitors, and dials the links that it now needs. Nothing happens if nothing changed.
@@ -295,8 +288,7 @@ class FailureDetector:
         return [node for node, one in states if one is not None and one.silence_s(now_s) >= self._late_s()]
 
     def suspects_share(self, now_s: float) -> float:
-        """Return the fraction (0 to 1) of the nodes that this one monitors that are suspected of failure or
-        overdue.
+        """Return the fraction (0 to 1) of the monitored nodes that are suspected of failure or overdue.
 
         A high fraction suggests that this node's own network is at fault. One such node suggests nothing,
         even among two or three, so the result is 0 unless there are at least two.
@@ -312,8 +304,7 @@ class FailureDetector:
         return bad / len(monitored) if bad > 1 else 0.0
 
     def detect_failures(self, now: Instant) -> list[NodeId]:
-        """Check the monitored nodes for overdue heartbeats, and return those that should be suspected of
-        having failed.
+        """Check the monitored nodes for overdue heartbeats, and return those to suspect of having failed.
 
         An overdue node is probed, or dialed if there is no link. If it stays silent, this node tells the
         other nodes that monitor it. It is returned once enough of them agree or fail to respond.
@@ -428,8 +419,7 @@ class FailureDetector:
         vote.responded_s[peer] = now.boot_s
 
     def on_contact_report(self, peer: NodeId, message: ContactReport, now: Instant) -> None:
-        """Record that `peer` recently heard from a node that was reported as silent, as a vote against its
-        failure.
+        """Record that `peer` recently heard from a node reported as silent, as a vote against its failure.
 
         This replaces an earlier silence report of `peer`. It is ignored if no vote about that node is open.
         """
@@ -440,9 +430,7 @@ class FailureDetector:
             vote.silent.pop(peer, None)
 
     def _run_votes(self, now: Instant) -> list[NodeId]:
-        """Send the silence reports that are due, and return the nodes whose watchers agree that they are
-        silent.
-        """
+        """Send the due silence reports, and return the nodes whose watchers agree that they are silent."""
         watched = dict.fromkeys([*self._watched, *self._unresponsive_watchers])
         agreed: list[NodeId] = []
         for subject in watched:
@@ -544,8 +532,7 @@ class _SilenceVote:
 
 
 class HeartbeatTracker:
-    """Sends heartbeats and probes (requests for an immediate heartbeat), and tracks when each peer was last
-    heard.
+    """Sends heartbeats and probes (requests for an immediate one), and tracks when each peer was last heard.
 
     One heartbeat per peer and second serves both failure detection and the election of services' masters,
     because every message also acknowledges the receiver's recent messages and so proves two-way connectivity.
@@ -560,9 +547,7 @@ class HeartbeatTracker:
         return self._peers.get(node)
 
     def last_contact_s(self, node: NodeId) -> float:
-        """Return the boot clock time of the last message from `node`, or `NEVER` if it is untracked or sent
-        none.
-        """
+        """Return the boot clock time of `node`'s last message, or `NEVER` if it is untracked or sent none."""
         peer_state = self._peers.get(node)
         return peer_state.last_message_s if peer_state is not None else NEVER
 
@@ -580,8 +565,7 @@ class HeartbeatTracker:
         return peer_state
 
     def poll(self, node: NodeId, now: Instant, linked: bool) -> None:
-        """Ask `node` for a sign of life and start timing its response. This replaces heartbeats when they are
-        disabled.
+        """Ask `node` for a sign of life and start timing its response, for when heartbeats are disabled.
 
         Nothing happens if heartbeats are enabled or an earlier request is still unanswered.
 
@@ -694,8 +678,7 @@ class HeartbeatPeer:
         return True
 
     def contact_age_s(self, now_s: float, is_online: bool) -> float:
-        """Return the seconds since the peer's last message, or since monitoring began or was reset if it has
-        sent none.
+        """Return the seconds since the peer's last message, or else since monitoring began or was reset.
 
         `is_online` is ignored here. Only the subclass `PolledPeer` uses it.
         """
@@ -704,8 +687,7 @@ class HeartbeatPeer:
 
 @dataclass(slots=True)
 class PolledPeer(HeartbeatPeer):
-    """The monitoring state of one peer when heartbeats are disabled and peers are asked for signs of life
-    instead.
+    """The monitoring state of one peer when heartbeats are disabled and peers are polled instead.
 
     The peer counts as silent only while such a request is unanswered. `polled_s` is the boot clock time at
     which the latest request began.
@@ -723,8 +705,7 @@ class PolledPeer(HeartbeatPeer):
         return self.last_message_s < self.polled_s
 
     def contact_age_s(self, now_s: float, is_online: bool) -> float:
-        """Return for how many seconds the peer has been out of contact, when it is polled instead of sending
-        heartbeats.
+        """Return for how many seconds a peer that is polled instead of heartbeating has been out of contact.
 
         For an online peer, that is the age of the unanswered poll, or 0 if there is none. For an offline
         peer, it is the age of its last message.
@@ -870,8 +851,7 @@ def _choose_watchers(
 
 
 class PeerLinks:
-    """Tracks the open links to other nodes, decides which nodes to dial, and persists their last known
-    addresses.
+    """Tracks the open links to other nodes, decides which to dial, and persists their last known addresses.
 
     At startup, all nodes are dialed at once. Links to the nodes with which this one exchanges heartbeats are
     kept open and redialed. Offline nodes are dialed too, or else healed partitions would never merge:
@@ -964,8 +944,7 @@ class PeerLinks:
             self._outbox.put(KeepLinks(kept))
 
     def dial_missing(self, nodes: Iterable[NodeId], now: Instant) -> None:
-        """Dial those of `nodes` to which there is no link, skipping any that were dialed recently or have no
-        known address.
+        """Dial those of `nodes` that have a known address but no link, unless they were dialed recently.
 
         If this node has the higher id of the two, it waits a second first, so that both sides do not dial at
         once. It dials only if it is called again after that.
@@ -1023,17 +1002,14 @@ class PeerLinks:
     # Offline nodes.
 
     def dial_all(self, nodes: Sequence[NodeId], now: Instant) -> None:
-        """Immediately dial those of `nodes` that have known addresses and no link, as after a start or a
-        sleep.
-        """
+        """Dial at once those of `nodes` that have an address and no link, as after a start or sleep."""
         for node in nodes:
             if node not in self._links and self._addresses.get(node):
                 self._outbox.put(SetPeerAddresses(node, self._addresses[node]))
                 self._dial(node, now)
 
     def redial_absent(self, absent: Sequence[NodeId], dialer_count: int, now: Instant) -> None:
-        """Dial a few of the offline nodes whose exponential backoff has elapsed, so that healed partitions
-        merge.
+        """Dial a few offline nodes whose exponential backoff has elapsed, so that healed partitions merge.
 
         It is called once per heartbeat round. A node that is newly offline only gets a random first delay.
 
@@ -1074,8 +1050,7 @@ class _RedialState:
 
 
 class DialBackRequest(PeerMessage, frozen=True, tag="kn"):
-    """Asks the target `node` to dial `caller`, which cannot reach it, so that both dial at once (NAT hole
-    punching).
+    """Asks `node` to dial `caller`, which cannot reach it, so that both dial at once (NAT hole punching).
 
     The request travels through other nodes. A receiver that has a link to the target delivers it. One that
     has none passes it on to the nodes that monitor the target, but only if `hops` is not 0.
@@ -1185,18 +1160,14 @@ class HolePunchCoordinator:
 
 
 class PeerDirectory(Protocol):
-    """Lets `HolePunchCoordinator` look up a node's network addresses and the nodes that monitor its
-    heartbeats.
-    """
+    """Lets `HolePunchCoordinator` look up a node's addresses and the nodes that monitor its heartbeats."""
 
     def addresses(self, node: NodeId) -> tuple[str, ...]: ...
     def watchers_of(self, node: NodeId) -> tuple[NodeId, ...]: ...
 
 
 class AcceptedPeers(Protocol):
-    """Tells `HolePunchCoordinator` which peers are connected and have proven that they belong to the
-    group.
-    """
+    """Tells `HolePunchCoordinator` which peers are connected and have proven to belong to the group."""
 
     def is_accepted(self, peer: NodeId) -> bool: ...
     def accepted_peers(self) -> tuple[NodeId, ...]: ...

@@ -53,8 +53,7 @@ class EchoTracker:
         self._peers: dict[NodeId, PeerEchoState] = {}
 
     def make_proof(self, peer: NodeId, now: Instant) -> LivenessProof:
-        """Return the two numbers to attach to a message to `peer`, with which both sides check two-way
-        connectivity.
+        """Return the two numbers for a message to `peer` with which both sides check two-way connectivity.
 
         One is this node's current nonce, for the peer to repeat. The other repeats the peer's latest nonce,
         or is 0 if none has arrived.
@@ -80,16 +79,12 @@ class EchoTracker:
             echo.echoed_interval, echo.echoed_s = interval - intervals_ago, now.boot_s
 
     def age_s(self, peer: NodeId, now_s: float) -> float:
-        """Return the seconds since `peer` last proved that it receives this node's frames, or infinity if it
-        never did.
-        """
+        """Return the seconds since `peer` last proved receipt of this node's frames (infinity if never)."""
         echo = self._peers.get(peer)
         return inf if echo is None else now_s - echo.echoed_s
 
     def forget(self, peer: NodeId) -> None:
-        """Discard the evidence that `peer` receives this node's messages, because its link was closed or
-        replaced.
-        """
+        """Discard the proof that `peer` receives this node's messages, as its link was closed or replaced."""
         self._peers.pop(peer, None)
 
     def _interval(self, now: Instant) -> int:

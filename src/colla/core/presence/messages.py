@@ -43,8 +43,7 @@ PHASES_BY_RANK: tuple[PresencePhase, ...] = (
 
 
 class SignedAnnouncement(msgspec.Struct, frozen=True, array_like=True):
-    """A node's description of itself (its addresses, resources and roles), signed so that others can forward
-    it.
+    """A node's description of itself (addresses, resources and roles), signed so that others can forward it.
 
     Attributes:
         payload: The encoded `NodeAnnouncement`.
@@ -108,9 +107,7 @@ class SilenceReport(PeerMessage, frozen=True, tag="hs"):
 
 
 class ContactReport(PeerMessage, frozen=True, tag="hh"):
-    """Objects to a report that the node `subject` is silent: the sender heard from it `ago_ms` milliseconds
-    ago.
-    """
+    """Objects to a report that `subject` is silent: the sender heard from it `ago_ms` milliseconds ago."""
 
     subject: NodeIdField
     ago_ms: CounterField
@@ -215,9 +212,7 @@ PRESENCE_TIMERS: tuple[type[Timer], ...] = (PresenceTick, PresenceGossipDue, Sus
 
 
 class _AnnouncementLimits(msgspec.Struct, array_like=True):
-    """The size limits that a received announcement must meet. The field order is that of
-    `NodeAnnouncement`.
-    """
+    """The size limits for a received announcement. The field order is that of `NodeAnnouncement`."""
 
     node: Annotated[bytes, KEY]
     start: Annotated[int, Meta(ge=0, lt=NUMBER_MAX)]
@@ -232,9 +227,7 @@ _limits_decoder = msgspec.msgpack.Decoder(_AnnouncementLimits)
 
 
 def sign_announcement(identity: NodeIdentity, announcement: NodeAnnouncement) -> SignedAnnouncement:
-    """Encode this node's description of itself and sign it with the node's key, so that others can
-    gossip it.
-    """
+    """Encode this node's description of itself and sign it with its key, so that others can gossip it."""
     payload = msgspec.msgpack.encode(announcement)
     return SignedAnnouncement(payload, identity.secret.sign(_ANNOUNCEMENT_DOMAIN + identity.group + payload))
 
@@ -288,8 +281,7 @@ def verify_goodbye(group: GroupId, claim: PresenceClaim, last: SignedAnnouncemen
 
 
 class Reconnect(CoreRequest, frozen=True):
-    """Request to dial a user-supplied `address`, expecting to find `node` there. The response is
-    `Reconnected`.
+    """Request to dial a user-supplied `address`, where `node` is expected. The response is `Reconnected`.
 
     If `node` is empty, the address is tried for every offline node of the group.
     """

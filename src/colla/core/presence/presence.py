@@ -92,8 +92,7 @@ REACHABILITY_PURPOSE = "reachability"
 
 
 class Presence:
-    """Tracks which nodes of the group are online, and tells the others about this node's addresses and
-    resources.
+    """Tracks which nodes of the group are online, and tells them this node's addresses and resources.
 
     It combines heartbeats, failure detection and gossip. Other subsystems read the result through
     `views.PresenceView`, and request extra heartbeats through `HeartbeatPartners`. Event handlers return a
@@ -230,8 +229,7 @@ class Presence:
     # Event handlers.
 
     def start(self, now: Instant) -> list[PresenceChanged]:
-        """Gossip this node's description of itself, dial all nodes with known addresses, and schedule the
-        first heartbeat.
+        """Gossip this node's announcement, dial all known addresses, and schedule the first heartbeat.
 
         Returns:
             The event that reports this node as online.
@@ -248,8 +246,7 @@ class Presence:
 
     @handles(NodeResumed)
     def on_resumed(self, gap_s: float, now: Instant) -> list[PresenceChanged]:
-        """Recover from a system sleep of `gap_s` seconds, without blaming other nodes for the silence during
-        it.
+        """Recover from a system sleep of `gap_s` seconds, without blaming other nodes for the silence.
 
         All failure timeouts start again. If the sleep was long enough for heartbeats to be overdue, all links
         are also reopened and the offline nodes are dialed.
@@ -324,8 +321,7 @@ class Presence:
 
     @handles(*PRESENCE_MESSAGES)
     def on_message(self, peer: NodeId, message: PeerMessage, now: Instant) -> list[PresenceChanged]:
-        """Handle a heartbeat, a vote on a node's failure, gossip about who is online, or a step of a table
-        comparison.
+        """Handle a heartbeat, a vote on a node's failure, presence gossip, or a step of a table comparison.
 
         `peer` is authenticated, except for gossip (`PresenceUpdate`), which may have been forwarded and only
         names `peer` as its origin.
@@ -367,8 +363,7 @@ class Presence:
 
     @handles(*PRESENCE_TIMERS)
     def on_timer(self, timer: Timer, late_s: float, now: Instant) -> list[PresenceChanged]:
-        """Handle a timer for heartbeats and failure checks, for sending gossip, or for the end of a
-        suspicion.
+        """Handle a timer for heartbeats and failure checks, for gossip, or for the end of a suspicion.
 
         If the timer fired much too late (by `late_s` seconds), this node itself was stalled. All failure
         timeouts then start again, so that it does not blame others for the silence. Superseded timers have no
@@ -389,9 +384,7 @@ class Presence:
 
     @handles(ContributionChanged)
     def on_contribution_changed(self, now: Instant) -> list[PresenceChanged]:
-        """Gossip a new description of this node, because the resources or roles that it offers have
-        changed.
-        """
+        """Gossip a new description of this node, because its offered resources or roles have changed."""
         self._announce(now)
         return self._flush_changes(now)
 
@@ -416,8 +409,7 @@ class Presence:
 
     @handles(MembershipChanged)
     def on_membership_changed(self, now: Instant) -> list[PresenceChanged]:
-        """Update the table of online nodes after members or nodes were added or removed, or a member's role
-        changed.
+        """Update the table of online nodes after members or nodes came or went, or a member's role changed.
 
         Removed nodes are forgotten and reported as offline. Each node's functions, such as running replicas,
         are limited to what its owner's role now allows. If nothing is known about some node of the group, a
@@ -452,8 +444,7 @@ class Presence:
         return self._flush_changes(now)
 
     def set_partners(self, purpose: str, nodes: Sequence[NodeId], now: Instant) -> None:
-        """Set the extra nodes with which a subsystem wants to exchange heartbeats, so that it notices
-        failures quickly.
+        """Set the extra nodes with which a subsystem exchanges heartbeats to notice failures quickly.
 
         `purpose` is a label for the caller's use. The call replaces only the previous list of that label.
         """
@@ -503,9 +494,7 @@ class Presence:
         self._changes.append(PresenceChange(self._identity.node, PresencePhase.ONLINE))
 
     def _refute(self, version: tuple[int, int], now: Instant) -> None:
-        """Announce a version above `version`, to refute a claim or an announcement from a run whose state was
-        lost.
-        """
+        """Announce a version above `version`, to refute a claim or an announcement from a forgotten run."""
         self._own_version = max(version, self._own_version)
         self._announce(now)
 
@@ -635,9 +624,7 @@ class Presence:
             self._mark_offline(row, PresencePhase.OFFLINE, now, forward=True)
 
     def _send_own_claim_back(self, peer: NodeId, now: Instant) -> None:
-        """Send an active peer that is marked offline the claim about it, or compare tables if it is
-        unknown.
-        """
+        """Send an active peer marked offline the claim about it, or compare tables if it is unknown."""
         row = self._table.row(peer)
         if row is None:
             self._compare_tables(peer, now)

@@ -164,8 +164,7 @@ class PresenceTable:
         return row
 
     def reapply_roles(self) -> list[NodeId]:
-        """Limit the functions of each node, such as running replicas, to what its owner's role in the group
-        now allows.
+        """Limit each node's functions, such as running replicas, to what its owner's role now allows.
 
         Returns:
             The nodes that gained or lost a function, sorted.
@@ -189,8 +188,7 @@ class PresenceTable:
         return replace(announcement, contribution=allowed)
 
     def set_phase(self, node: NodeId, phase: PresencePhase, now_s: float) -> None:
-        """Mark a known node as online, suspected of failure, offline or shut down, as of the boot clock time
-        `now_s`.
+        """Mark a known node as online, suspected, offline or shut down, as of the boot clock time `now_s`.
 
         Suspecting it starts the timeout of the suspicion. Going offline is added to its history of absences.
         """
@@ -250,8 +248,7 @@ class PresenceTable:
     # Comparing tables.
 
     def digest(self) -> bytes:
-        """Return a short hash of all nodes' states and versions, with which two nodes check whether their
-        tables agree.
+        """Return a short hash of all nodes' states and versions, with which two nodes compare their tables.
 
         A node that is suspected of failure is hashed as online, because suspicions last only seconds.
         """
@@ -349,9 +346,7 @@ class PresenceRow:
         return (self.entry.announcement.start, self.entry.announcement.revision)
 
     def claim(self) -> PresenceClaim:
-        """Return a statement for other nodes of whether this row's node is online, suspected, offline or shut
-        down.
-        """
+        """Return a claim for peers that this row's node is online, suspected, offline or shut down."""
         return PresenceClaim(self.entry.node, *self.version, PHASES_BY_RANK.index(self.phase), self.goodbye)
 
 
@@ -378,9 +373,7 @@ class PresenceAntiEntropy:
         self._next_s: float | None = None
 
     def begin(self, peer: NodeId, now: Instant) -> None:
-        """Start comparing the tables of online nodes with `peer`, and schedule a retry in case messages are
-        lost.
-        """
+        """Start comparing presence tables with `peer`, and schedule a retry in case messages are lost."""
         self._retries_left[peer] = self._config.table_retries_max
         self._retry_at_s[peer] = now.boot_s + self._config.table_retry_s
         self._send_digest(peer)
@@ -392,8 +385,7 @@ class PresenceAntiEntropy:
         self._retries_left.pop(peer, None)
 
     def tick(self, accepted: Sequence[NodeId], now: Instant) -> None:
-        """Repeat the comparisons of tables of online nodes that are due, and occasionally start one with a
-        random peer.
+        """Repeat the due comparisons of presence tables, and occasionally start one with a random peer.
 
         It is called about once per second. `accepted` lists the connected, authenticated peers to choose
         from.
@@ -415,8 +407,7 @@ class PresenceAntiEntropy:
     # Messages.
 
     def on_digest(self, peer: NodeId, message: TableDigest, now: Instant) -> None:
-        """Answer the hash of a peer's table of online nodes with a summary of this node's table, if the two
-        differ.
+        """Answer the hash of a peer's presence table with a summary of this node's table, if the two differ.
 
         Nothing is sent if the peer got a summary within the last half second.
         """
@@ -428,8 +419,7 @@ class PresenceAntiEntropy:
             self._outbox.send(peer, page, unbarriered=True)
 
     def on_index(self, peer: NodeId, message: TableIndex, now: Instant) -> None:
-        """Compare a summary of a peer's table of online nodes with this node's table, and exchange what
-        differs.
+        """Compare a summary of a peer's presence table with this node's table, and exchange what differs.
 
         This node sends the rows that are newer here and requests those that are newer there. If anything
         differed and retries are left, it schedules another comparison.
@@ -456,8 +446,7 @@ class PresenceAntiEntropy:
 
 
 class PresenceGossip:
-    """Spreads news about which nodes are online: every node forwards what is new to it over its existing
-    links.
+    """Spreads news about which nodes are online: every node forwards what is new to it over its open links.
 
     Those links form an expander graph, so an update reaches all nodes in two or three hops by several routes,
     and a lost message is harmless. Updates are batched for about 100 ms, which keeps a healing partition
@@ -471,9 +460,7 @@ class PresenceGossip:
         multicast: MulticastFunction,
         recipients: Callable[[bool], Sequence[NodeId]],
     ) -> None:
-        """`recipients(wide)` returns the accepted peers to send to: as many as allowed if `wide`, or else a
-        few.
-        """
+        """`recipients(wide)` returns the accepted peers to send to: all allowed if `wide`, or else a few."""
         self._config = config
         self._outbox = outbox
         self._multicast = multicast

@@ -93,9 +93,7 @@ class RecordSet:
         self._writable: dict[str, None] = {}
         self._byte_quotas = RecordByteQuotas(self._topics, config.unknown_authors_bytes_max)
         self._over_quota: dict[tuple[NodeId, str], None] = {}
-        """(author, topic) pairs for which no more records are accepted, because the member is over
-        its quota.
-        """
+        """The (author, topic) pairs that may add no more records, because the member is over its quota."""
         self._reported_over_quota: dict[NodeId, None] = {}
         """Authors whose exceeded quota was already reported."""
         self._exhausted_topics: dict[str, None] = {}
@@ -152,9 +150,7 @@ class RecordSet:
         return True
 
     def _drop_beyond_bounds(self, topic: TopicRecords) -> None:
-        """Delete records from disk that exceed this version's retention or quotas, which another version may
-        have allowed.
-        """
+        """Delete stored records that another version allowed but this one's retention or quotas do not."""
         if topic.retention is None and not topic.has_dropped:
             return
         kept = {storage_key(record.signed): None for record in topic.records()}
@@ -164,9 +160,7 @@ class RecordSet:
             self._outbox.persist(*gone)
 
     def _reset_topic(self, topic: str, drops: list[DiskWrite]) -> None:
-        """Drop corrupted records and reset the topic's frontiers, so that anti-entropy fetches whatever was
-        lost.
-        """
+        """Drop corrupted records and reset the topic's frontiers, so that anti-entropy refetches them."""
         prefix = f"{FRONTIER_ENTRY_PREFIX}{topic}/"
         drops += [DropLocalEntry(name) for name in self._durable.local_entries if name.startswith(prefix)]
         if self._own.current(topic) is not None:
@@ -258,8 +252,7 @@ class RecordSet:
     def contiguous_after(
         self, topic: str, after: Mapping[LogName, int]
     ) -> list[tuple[LogName, int, list[Record]]]:
-        """Return the topic's records that a reader has not read yet, up to the first gap in each author's
-        log.
+        """Return the topic's records that a reader has not read yet, up to the first gap in each log.
 
         A log is one node's numbered sequence of records. Logs with nothing new are omitted.
 
@@ -622,9 +615,7 @@ class RecordSet:
     # Forks, which occur when this node's disk is restored from an old copy.
 
     def _find_forked_topics(self, records: Sequence[Record]) -> list[str]:
-        """Return the topics in which `records` contain entries of this node's current log that it did not
-        write.
-        """
+        """Return the topics in which `records` have entries of this node's current log not written here."""
         topics: dict[str, None] = {}
         for record in records:
             if self._own.is_current(record.log):
@@ -1025,8 +1016,7 @@ class RecordByteQuotas:
         return self._member_bytes_max // RESERVE_DIVISOR
 
     def has_capacity(self, node: NodeId, size: int, target: TopicRecords) -> bool:
-        """Return whether the owner of `node` stays within its storage quota with `size` more bytes in
-        `target`.
+        """Return whether the owner of `node` stays within its quota with `size` more bytes in `target`.
 
         The records of all nodes that share the quota are added up over all topics. Topics that group their
         records by id prefix, which hold what programs write, are counted separately from the others.

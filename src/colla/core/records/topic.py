@@ -31,9 +31,7 @@ TOPIC_CHARS_MAX = 32
 KIND_CHARS_MAX = 32
 SUBJECT_BYTES_MAX = 64
 ENVELOPE_BYTES_MAX = 4096
-"""The most bytes that a payload has besides its body: the log, the key, the timestamp and the version
-vector.
-"""
+"""The most bytes in a payload besides its body: the log, the key, the timestamp and the version vector."""
 NAME_BYTES = 16
 DIGEST_BYTES = 16
 NUMBER_BYTES = 8
@@ -475,8 +473,7 @@ class StoredLog:
         return [self._records[entry[NUMBER_BYTES:]] for entry in self._entries]
 
     def inventory_page(self, after: int, entries_max: int) -> InventoryPage:
-        """List (sequence number, digest) pairs of at most `entries_max` stored records numbered above
-        `after`.
+        """List (sequence number, digest) pairs of up to `entries_max` stored records numbered above `after`.
 
         A peer uses the list to find exactly which records it lacks. Records with the same number stay on one
         page, unless they alone overflow it.

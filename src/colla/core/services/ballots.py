@@ -23,8 +23,7 @@ _decoder = msgspec.msgpack.Decoder(Ballot)
 
 
 class BallotFloors:
-    """The highest ballot per service that this node has claimed or followed, persisted before it takes
-    effect.
+    """The highest ballot per service that this node claimed or followed, persisted before it takes effect.
 
     Transitions of one service's ballot floor:
 
@@ -84,8 +83,7 @@ class BallotFloors:
         return StoreLocalEntry(self._entry_name(service), _encoder.encode(ballot))
 
     def mark_persisted(self, service: ServiceId, ballot: Ballot) -> None:
-        """Record that the fencing token `ballot`, which `raise_to` accepted, is now on disk and may be acted
-        on.
+        """Record that the fencing token `ballot`, which `raise_to` accepted, is on disk and may be acted on.
 
         This does nothing if the service's stored token was dropped in the meantime.
         """

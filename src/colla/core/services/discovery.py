@@ -165,9 +165,7 @@ class LocationServer:
             del self._subscribers[next(iter(self._subscribers))]
 
     def _lines(self, mastership: Mastership, now: Instant) -> list[PlacementReason]:
-        """Return one line per node: those with a replica, those with an offer, then the rest in placement
-        order.
-        """
+        """Return one line per node: those with a replica, then with an offer, then the rest by placement."""
         lines: list[PlacementReason] = []
         defined = self._context.catalog.service(mastership.service)
         verdicts = self._supervisor.selector.verdicts(mastership, defined, now) if defined else []
@@ -494,9 +492,7 @@ class UserAgent:
         self._context.outbox.wake_in(pause, RefreshDue(service, known.epoch), now)
 
     def _send_locate(self, service: ServiceId, node: NodeId, now: Instant) -> None:
-        """Query the node for the service's locations, and accept its responses until the subscription
-        expires.
-        """
+        """Query the node for the service's locations, and accept responses until the subscription expires."""
         known = self._known.get(service)
         if known is not None:
             since_s = now.boot_s - self._config.location_ttl_s
@@ -512,8 +508,7 @@ class UserAgent:
         return any(self._context.can_reach(one.node) for one in self._mastered_locations(service, known))
 
     def _query_stranded(self, service: ServiceId, now: Instant) -> None:
-        """If no usable replica is known, query the executors whose replicas may serve without a master's
-        knowledge.
+        """If no usable replica is known, query the executors whose replicas may serve unknown to a master.
 
         These are the nodes with full disks and, while any link is missing, all reachable executors.
         """

@@ -144,9 +144,7 @@ class Dispatcher:
         self._enabled = False
         self._partners: dict[str, dict[NodeId, None]] = {}
         self._pending_presence: tuple[dict[NodeId, None], dict[NodeId, None]] = ({}, {})
-        """The nodes that came online and went offline since the last interval, if `ElectionConfig.on_events`
-        is false.
-        """
+        """The nodes that came and went since the last interval, if `ElectionConfig.on_events` is false."""
         self._synced_services: dict[ServiceId, None] = {}
         iterations = context.config.iterations
         self._schedule = IterationSchedule(iterations, iterations.supervision_at_s, context.rng)
@@ -166,9 +164,7 @@ class Dispatcher:
         return mastership.ballot if mastership is not None else None
 
     def master_of(self, service: ServiceId, now: Instant) -> NodeId:
-        """Return the node believed to be the service's elected scheduler (its master), or b"" if none is
-        known.
-        """
+        """Return the node believed to be the service's master (its scheduler), or b"" if none is known."""
         return self._masterships.master(service, now)
 
     def locations(self, service: ServiceId, now: Instant) -> tuple[ReplicaLocation, ...] | None:
@@ -236,8 +232,7 @@ class Dispatcher:
 
     @handles(PresenceChanged)
     def on_presence_changed(self, changes: Sequence[PresenceChange], now: Instant) -> None:
-        """Update elections and replica placement after nodes came online, went offline or changed their
-        settings.
+        """Update elections and placement after nodes came online, went offline or changed their settings.
 
         Replicas on lost nodes are replaced, and services that lost their scheduler get an election. If
         `ElectionConfig.on_events` is false, this work waits for the next periodic interval.
@@ -326,9 +321,7 @@ class Dispatcher:
 
     @handles(StopRequested)
     def on_stop_requested(self, now: Instant) -> None:
-        """Ask standby schedulers to take over the services that this node schedules, because it is shutting
-        down.
-        """
+        """Ask the secondaries to take over the services that this node masters, before it shuts down."""
         self._protocol.resign(now)
 
     # Messages.
@@ -594,9 +587,7 @@ class Dispatcher:
                 self._review(service, now)
 
     def _flush(self, now: Instant) -> None:
-        """Send this step's changes to executors, secondaries and subscribers, and update heartbeat
-        partners.
-        """
+        """Send the step's changes to executors, secondaries and subscribers, and update heartbeats."""
         mine = self._masterships.mine.values()
         if mine or self._partners.get(MASTERING):
             self._supervisor.tracker.flush(now)

@@ -65,8 +65,7 @@ class ElectionRule(Protocol):
     """
 
     def claim_at_s(self, service: ServiceId, vacancy: MasterVacancy, now_s: float) -> float:
-        """Return the boot clock time, in seconds, at which this node should try to become the service's
-        scheduler.
+        """Return the boot clock time in seconds at which this node should try to become the service's master.
 
         `vacancy` says why and since when the service has had none. Preferred candidates get earlier times.
         """
@@ -87,9 +86,7 @@ class ElectionRule(Protocol):
         """
 
     def preferred_master(self, service: ServiceId, now_s: float) -> NodeId | None:
-        """Return the node to which this node should hand over the scheduling of the service, or None to keep
-        it.
-        """
+        """Return the node that should take over the scheduling of the service, or None to keep it here."""
 
 
 def select_election_rule(context: Context) -> Callable[[], ElectionRule]:
@@ -290,9 +287,7 @@ class MasterCandidacies:
         self._floors = BallotFloors(CLAIMED_PREFIX, context.durable)
         self._on_claimed = on_claimed
         self.listen_until_s = 0.0
-        """The boot clock time before which this node claims nothing, because it has just started or
-        woken up.
-        """
+        """The boot clock time before which this node claims nothing, because it just started or woke up."""
 
     def review(self, mastership: Mastership, now: Instant) -> float:
         """Check whether a service lacks a scheduler, and start, continue or abandon this node's candidacy.
@@ -409,9 +404,7 @@ class MasterCandidacies:
             mastership.become_observer()
 
     def forget(self, service: ServiceId) -> None:
-        """Delete the stored fencing token that this node last used to schedule a service that is now
-        removed.
-        """
+        """Delete the stored fencing token that this node last used to schedule a removed service."""
         forgotten = self._floors.forget(service)
         if forgotten is not None:
             self._context.outbox.persist(forgotten)
@@ -419,8 +412,7 @@ class MasterCandidacies:
     # Witnesses.
 
     def on_inventory_response(self, peer: NodeId, answer: ReplicaInventory) -> list[Mastership]:
-        """Record a node's answer to the pre-election poll about which replicas it runs and who schedules
-        them.
+        """Record a node's answer to the pre-election poll: which replicas it runs and who schedules them.
 
         Returns the state of each service whose poll had asked that node. An answer from a node that is still
         starting up is ignored.
@@ -448,9 +440,7 @@ class MasterCandidacies:
         return True
 
     def on_nodes_offline(self, nodes: Sequence[NodeId]) -> None:
-        """Stop waiting for `nodes`, which went offline, to answer the polls that this node sent as a
-        candidate.
-        """
+        """Stop waiting for `nodes`, which went offline, to answer this node's pre-election polls."""
         for mastership in self._masterships.all() if nodes else ():
             if mastership.survey is not None:
                 mastership.survey.given_up.update(dict.fromkeys(nodes))
@@ -473,9 +463,7 @@ class MasterCandidacies:
         self._context.outbox.send(node, MasterQuery(mastership.service))
 
     def _witnesses(self, mastership: Mastership) -> tuple[NodeId, ...]:
-        """Return the dispatchers to query: the known master, and its secondaries or else the nearest
-        dispatchers.
-        """
+        """Return the dispatchers to query: the known master, and its secondaries or else the nearest ones."""
         present = self._context.dispatchers_for(mastership.service)
         named = [mastership.known_master.ballot.node] if mastership.known_master is not None else []
         if mastership.master_state is not None:

@@ -196,8 +196,7 @@ class OrderHandler:
         self._send_inventory(peer, query.services, now)
 
     def report_orphans(self, now: Instant) -> None:
-        """Tell all schedulers about the local replicas that none has asked about for `orphan_after_s`
-        seconds.
+        """Tell all masters about the local replicas that none has asked about for `orphan_after_s` seconds.
 
         A service's scheduler might otherwise never learn of such a replica, for example if the node that
         started it lost an election, or if this node restarted.
@@ -212,8 +211,7 @@ class OrderHandler:
             self._send_inventory(node, orphans, now)
 
     def check_excessive_floors(self) -> None:
-        """Recover from stored fencing tokens of schedulers whose term is too high for an honest node to
-        exceed.
+        """Recover from stored fencing tokens of masters whose term is too high for an honest node to exceed.
 
         Such a token would make this node reject every other scheduler of the service. It is discarded if its
         node is not authorized. Otherwise it is reported to nodes that can reactivate the service, which
@@ -358,16 +356,12 @@ class OrderHandler:
                 self._send_report(master, entries, (), now, unchanged=False, unknown=False)
 
     def partners(self) -> list[NodeId]:
-        """Return the other nodes that schedule this node's replicas, with which it must exchange
-        heartbeats.
-        """
+        """Return the other nodes that schedule this node's replicas, with which it exchanges heartbeats."""
         masters = [self.floors.durable_ballot(local.service).node for local in self._lifecycle.table.all()]
         return [node for node in dict.fromkeys(masters) if node not in (NO_BALLOT.node, self._context.me)]
 
     def forget_node(self, node: NodeId) -> None:
-        """Drop the cached list of the services that a scheduler manages here, because its node went
-        offline.
-        """
+        """Drop the cached list of the services that a master manages here, because its node went offline."""
         self._supervised.pop(node, None)
 
     def clear(self) -> None:
@@ -450,9 +444,7 @@ class OrderHandler:
         return None
 
     def _accept_again(self, peer: NodeId, offer: Offer, now: Instant) -> None:
-        """Accept an offer for an existing replica, whose acceptance was lost or which another master
-        started.
-        """
+        """Accept an offer for an existing replica whose acceptance was lost or that another master began."""
         local = self._lifecycle.table.get(offer.service)
         if local is None or local.stage is ReplicaStage.RESERVING:
             return
@@ -657,8 +649,7 @@ class SecretKeyFetcher:
         self._durable_ballot = durable_ballot
 
     def request_missing_keys(self, now: Instant) -> None:
-        """Ask the schedulers for the keys of any secrets that local replicas need and this node cannot
-        decrypt.
+        """Ask the masters for the keys of any secrets that local replicas need and this node cannot decrypt.
 
         Requests that are already in progress are not repeated. Replicas that were waiting and now have all
         their keys are queued to start.
@@ -878,8 +869,7 @@ class Executor:
     # The interface for volumes (`colla.core.volumes.controller.LocalPrograms`).
 
     def program_phase(self, service: ServiceId) -> ProgramPhase:
-        """Return whether the local replica of a service with a volume is preparing, waiting, running or
-        stopping.
+        """Return whether the local replica of a stateful service is preparing, waiting, running or stopping.
 
         The volume subsystem uses this to decide whether this node should become or remain the volume's
         primary. The result is `NONE` if there is no such replica, and `UNKNOWN` if one may have survived a
@@ -900,8 +890,7 @@ class Executor:
         self._lifecycle.prefetch(PrefetchHint(service.id, service.specification.version, (primary,)), now)
 
     def stop_program(self, service: ServiceId, why: str, now: Instant) -> None:
-        """Stop the local replica of a service with a volume at once, for example when the primary lease is
-        lost.
+        """Stop the local replica of a stateful service at once, for example when the primary lease is lost.
 
         `why` is the reason for users. Nothing happens if there is no replica, it has no volume, or it is
         already stopping.
@@ -912,8 +901,7 @@ class Executor:
             self._flush(now)
 
     def update_primary_wait(self, service: ServiceId, why: str, now: Instant) -> None:
-        """Launch a replica that waits for this node to become its volume's primary, or say why it still
-        waits.
+        """Launch a replica that waits for this node to be its volume's primary, or say why it still waits.
 
         An empty `why` launches it, unless the node's owner no longer allows it. Any other text is reported as
         the replica's status. Nothing happens if no replica is waiting.
@@ -1009,8 +997,7 @@ class Executor:
 
     @handles(HeldOfferDue, DrainDue, StopRetryDue, StartSlotDue, SurveyDue, OrphansDue, KeysDue, ProgressDue)
     def timer(self, timer: Timer, late_s: float, now: Instant) -> None:
-        """Route a fired timer to the code that starts, stops or checks on local replicas, then report
-        changes.
+        """Route a fired timer to the code that starts, stops or checks local replicas, then report changes.
 
         Raises `TypeError` for a timer that belongs to another subsystem.
         """

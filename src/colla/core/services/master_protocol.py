@@ -81,8 +81,7 @@ class MasterProtocol:
             self._send_claim(node, mastership, now)
 
     def on_presence_changed(self, appeared: Sequence[NodeId], now: Instant) -> None:
-        """Choose the standby schedulers for this node's services again, after nodes came online or went
-        offline.
+        """Choose the secondaries for this node's services again, after nodes came online or went offline.
 
         Schedulers in `appeared`, which just came online, are also told which services this node schedules.
         """
@@ -94,9 +93,7 @@ class MasterProtocol:
                 self._send_own_masterships(node, now)
 
     def flush(self, now: Instant) -> None:
-        """Send the changed state of each service that this node schedules to that service's standby
-        schedulers.
-        """
+        """Send the changed state of each service that this node schedules to that service's secondaries."""
         for mastership in self._masterships.mine.values():
             replicas = tuple(mastership.replicas[node].replica for node in sorted(mastership.replicas))
             if mastership.published_replicas != replicas:
@@ -128,8 +125,7 @@ class MasterProtocol:
                 self._hand_over(successor, mastership, self._context.catalog.fingerprint(), now)
 
     def resign(self, now: Instant) -> None:
-        """Ask the first standby of each service that this node schedules to take over, before this node
-        stops.
+        """Ask the first secondary of each service that this node masters to take over before it stops.
 
         The standby then need not wait for a timeout. Services without a standby are skipped. This node
         remains the scheduler until the standby announces itself.
@@ -203,8 +199,7 @@ class MasterProtocol:
             self._candidacies.claim_above(mine, message.ballot)
 
     def on_higher_ballots(self, entries: Sequence[tuple[ServiceId, Ballot]], now: Instant) -> None:
-        """React to reports of fencing tokens (ballots) higher than those with which this node schedules
-        services.
+        """React to reports of ballots (fencing tokens) higher than those of this node's masterships.
 
         If the node that used such a ballot no longer schedules the service, this node takes a still higher
         ballot. Otherwise it announces itself to that node, so that the two resolve the conflict. Both
@@ -216,8 +211,7 @@ class MasterProtocol:
                 self._candidacies.claim_above(mine, ballot)
 
     def on_executor_ballot(self, service: ServiceId, ballot: Ballot, now: Instant) -> bool:
-        """Stop scheduling a service if a node that runs replicas obeys a higher fencing token than this
-        node's.
+        """Stop scheduling a service if an executor obeys a higher fencing token than this node's.
 
         This node stays if the token is implausibly high, or if the token's node is not authorized or has
         denied being the scheduler. In the last two cases it tries to take a still higher token.
@@ -258,9 +252,7 @@ class MasterProtocol:
     def _should_outbid(
         self, mine: Mastership, ballot: Ballot, now: Instant, *, has_resigned: bool = False
     ) -> bool:
-        """Return whether to claim above `ballot`, because it is higher and no node masters with it
-        anymore.
-        """
+        """Return whether to claim above `ballot`, which is higher and no longer in use by any master."""
         if ballot.is_excessive or not mine.ballot < ballot < mine.next_epoch_ballot:
             return False
         other = ballot.node
@@ -334,8 +326,7 @@ class MasterProtocol:
         return [entry.service for entry in released]
 
     def on_mastership_response(self, peer: NodeId, message: MastershipResponse, now: Instant) -> None:
-        """Handle a standby scheduler's response to this node's periodic list of the services that it
-        schedules.
+        """Handle a secondary's response to this node's periodic list of the services that it schedules.
 
         This resends the list, or the state of individual services, if the standby asks for them. If the
         standby knows a higher fencing token, this node exceeds it or contacts its holder.
@@ -526,9 +517,7 @@ class MasterProtocol:
         return mastership.ballot if mastership is not None else NO_BALLOT
 
     def _entries(self, peer: NodeId) -> list[MastershipEntry]:
-        """Return the confirmed ballot of each active service that both nodes may master, sorted by
-        service.
-        """
+        """Return the confirmed ballot of each active service that both nodes may master, in service order."""
         entries = []
         for mastership in self._masterships.all():
             if not self._context.may_master(mastership.service, peer):

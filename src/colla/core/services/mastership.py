@@ -182,9 +182,7 @@ class Mastership(msgspec.Struct):
         return self.known_master.master_state if self.known_master is not None else None
 
     def become_observer(self) -> None:
-        """Abandon this node's candidacy to become the service's scheduler, and go back to following
-        others.
-        """
+        """Abandon this node's candidacy to become the service's master, and go back to following others."""
         self.phase, self.survey, self.contending = MastershipPhase.FOLLOWING, None, None
 
     def ready_count(self) -> int:
@@ -192,9 +190,7 @@ class Mastership(msgspec.Struct):
         return sum(1 for one in self.replicas.values() if one.replica.phase in SERVING)
 
     def occupied_nodes(self) -> tuple[NodeId, ...]:
-        """Return the sorted nodes that run a replica of the service, or were asked to and have not answered
-        yet.
-        """
+        """Return the sorted nodes that run a replica of the service, or have not answered an offer yet."""
         return tuple(sorted({**self.replicas, **self.offers}))
 
     def add_history(self, config: SupervisionConfig, text: str) -> None:
@@ -313,8 +309,7 @@ class MasterSurvey(msgspec.Struct):
         return all(node in self.entries or self._is_given_up(node) for node in self.executors)
 
     def stop_waiting(self, *, executors: bool) -> None:
-        """Stop waiting for the nodes that have not answered this pre-election poll. A late answer still
-        counts.
+        """Stop waiting for nodes that have not answered this pre-election poll. A late answer still counts.
 
         If `executors` is false, the nodes that can run replicas are still awaited, because only they know
         what they run.
@@ -337,8 +332,7 @@ class MasterSurvey(msgspec.Struct):
         return max((ballot for _, ballot in self._answers()), default=NO_BALLOT)
 
     def master_contacts(self) -> list[tuple[float, Ballot]]:
-        """Return what the polled nodes said about their last contact with the service's master (its
-        scheduler).
+        """Return what the polled nodes said about their last contact with the service's master.
 
         Each item holds the seconds since the contact and that master's fencing token. A recent contact stops
         the election. A node that has itself denied being master is excluded, because others still receive its
@@ -494,8 +488,7 @@ class MastershipTable:
         self.mine[mastership.service] = mastership
 
     def step_down(self, mastership: Mastership, why: str, now: Instant) -> None:
-        """Stop being the service's master (its elected scheduler), and publish an event with the reason
-        `why`.
+        """Stop being the service's master (its scheduler), and publish an event with the reason `why`.
 
         This node forgets what it knew about the replicas, but they keep running.
         """
@@ -606,9 +599,7 @@ class MastershipTable:
         return True
 
     def _record_early_claim(self, service: ServiceId, ballot: Ballot, now: Instant) -> None:
-        """Keep a claim that arrived before the catalog update, so that this node does not claim the service
-        too.
-        """
+        """Keep a claim that arrived before the catalog update, so that this node does not also claim."""
         if ballot < self._early_claims.get(service, (NO_BALLOT, 0.0))[0]:
             return
         self._early_claims.pop(service, None)
@@ -640,8 +631,7 @@ class MastershipTable:
         return master_state is not None and self._context.me in master_state.secondaries
 
     def vacancy(self, mastership: Mastership, now: Instant) -> MasterVacancy | None:
-        """Return why the service seems to have no master (elected scheduler), or None if another node is
-        master.
+        """Return why the service seems to have no master (scheduler), or None if another node is master.
 
         The caller uses this to decide whether to start an election. The first call that finds the master gone
         also records that time.
@@ -667,8 +657,7 @@ class MastershipTable:
         return None
 
     def next_check_s(self, mastership: Mastership, now: Instant) -> float:
-        """Return when to check again whether the service's scheduler is lost, assuming that no message
-        arrives.
+        """Return when to check again whether the service's master is lost, assuming that no message arrives.
 
         The result is a boot clock time in seconds. It is infinity if no timeout applies, because no scheduler
         is known, or because this node is not its standby and relies on the failure detector.
@@ -730,9 +719,7 @@ class MastershipTable:
         return self._partners
 
     def _silence_s(self, known: KnownMaster, now: Instant) -> float:
-        """Return the seconds since the last valid sign of the master, or infinity if it is no longer
-        master.
-        """
+        """Return the seconds since the master's last valid sign, or infinity if it is no longer master."""
         if known.released_s is not None or self._has_restarted(known):
             return inf
         master = known.ballot.node

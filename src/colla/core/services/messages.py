@@ -230,8 +230,7 @@ class ExecutorCapacity(msgspec.Struct, frozen=True, array_like=True):
 
 
 class InventoryQuery(PeerMessage, frozen=True, tag="inv?"):
-    """A scheduler's query to a node: which replicas of these services does it run, and how much capacity is
-    free?
+    """A master's query to a node: which replicas of these services does it run, and what capacity is free?
 
     It reserves and changes nothing. Response: `ReplicaInventory`.
     """

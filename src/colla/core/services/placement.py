@@ -221,9 +221,7 @@ def _outgoing_stops(
     still_serving: Sequence[ObservedReplica],
     starting: int,
 ) -> tuple[NodeId, ...]:
-    """Return the nodes of the outgoing replicas to stop now: non-serving first, then draining, then
-    outdated.
-    """
+    """Return the nodes of outgoing replicas to stop now: non-serving, then draining, then outdated."""
     # An executor that has not acknowledged this ballot may follow another master, and an order to a suspect
     # node would be lost.
     stoppable = [item for item in outgoing if item.acknowledged and not item.suspect]

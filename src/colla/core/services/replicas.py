@@ -349,9 +349,7 @@ class ReplicaTable:
         return sorted(self._by_service.values(), key=lambda local: local.order)
 
     def count_starting(self, now_s: float) -> int:
-        """Return how many replicas count against the limit on concurrent starts at the boot clock time
-        `now_s`.
-        """
+        """Return how many replicas count against the concurrent start limit at boot clock time `now_s`."""
         return sum(
             1
             for local in self._by_service.values()
@@ -360,9 +358,7 @@ class ReplicaTable:
         )
 
     def next_queued(self) -> LocalReplica | None:
-        """Return the queued replica to start next: the one with the fewest live replicas elsewhere, then the
-        oldest.
-        """
+        """Return the queued replica to start next: fewest live replicas elsewhere first, then oldest."""
         queued = [local for local in self._by_service.values() if local.stage is ReplicaStage.QUEUED]
         return min(queued, key=lambda local: (local.live_replicas, local.order), default=None)
 
@@ -563,8 +559,7 @@ class ReplicaLifecycle:
         also: Sequence[DiskWrite],
         reserved: Callable[[LocalReplica | None, Instant], None],
     ) -> None:
-        """Create a replica with a new id, persist it together with the writes in `also`, and queue it to
-        start.
+        """Create a replica with a new id, persist it with the writes in `also`, and queue it to start.
 
         `reserved` is called when the writes are durable, with the replica, or with None if it was stopped in
         the meantime.
@@ -637,9 +632,7 @@ class ReplicaLifecycle:
             self._context.outbox.put(FetchObject(request, wanted, holders))
 
     def holds(self, wanted: ObjectId) -> bool:
-        """Return whether the object `wanted` (an immutable bundle of a service's files) is on this node's
-        disk.
-        """
+        """Return whether the object `wanted` (a service's immutable files) is on this node's disk."""
         return self._holdings.holds(wanted)
 
     def to_report(self, local: LocalReplica) -> Replica:
@@ -650,8 +643,7 @@ class ReplicaLifecycle:
     # Programs with a volume.
 
     def program_phase(self, service: ServiceId) -> ProgramPhase:
-        """Return whether the local replica of a service with a volume is preparing, waiting, running or
-        stopping.
+        """Return whether the local replica of a stateful service is preparing, waiting, running or stopping.
 
         The result is `NONE` if there is no replica or it has no volume. It is `UNKNOWN` if a replica from
         before the daemon restarted may still be running.
@@ -677,8 +669,7 @@ class ReplicaLifecycle:
         return ProgramPhase.STOPPING if local.is_stopping else ProgramPhase.RUNNING
 
     def update_primary_wait(self, local: LocalReplica, why: str) -> None:
-        """Launch a replica that waits for this node to become its volume's primary, or say why it still
-        waits.
+        """Launch a replica that waits for this node to be its volume's primary, or say why it still waits.
 
         An empty `why` launches it. Any other text is reported as the replica's status.
         """
@@ -781,8 +772,7 @@ class ReplicaLifecycle:
     # Enforcing.
 
     def enforce(self, now: Instant) -> None:
-        """Stop the local replicas that may no longer run, without waiting for an instruction from a
-        scheduler.
+        """Stop the local replicas that may no longer run, without waiting for an order from a master.
 
         That applies if the service is inactive, removed or not allowed here, or if the replica violates the
         rules or limits of the node's owner. Queued replicas may then start. Nothing happens until the node
@@ -1007,9 +997,7 @@ class ReplicaLifecycle:
         found: Sequence[SurveyedReplica],
         now: Instant,
     ) -> None:
-        """Adopt the running replicas that this node started, stop unknown ones, and drop those that have
-        vanished.
-        """
+        """Adopt the running replicas that this node started, stop unknown ones, and drop vanished ones."""
         self.surveyed = True
         listed: dict[ReplicaId, None] = {}
         for item in sorted(found, key=lambda item: item.replica):
@@ -1027,9 +1015,7 @@ class ReplicaLifecycle:
         self._fill_slots(now)
 
     def _reconcile_replica(self, item: SurveyedReplica, now: Instant) -> None:
-        """Reconcile one running replica: keep it if it is known, adopt it if it is stored, and otherwise stop
-        it.
-        """
+        """Reconcile one running replica: keep it if known, adopt it if stored, and otherwise stop it."""
         local = self.table.by_id(item.replica)
         if local is not None:
             if local.stage is ReplicaStage.STOPPING and not local.pending:
@@ -1202,8 +1188,7 @@ class RestartBackoff:
     def record_failure(
         self, service: ServiceId, version: int, ran_s: float, now: Instant, reason: str = ""
     ) -> float:
-        """Record that a replica failed, and return how many seconds must pass before that version starts here
-        again.
+        """Record a replica's failure, and return the seconds until that version may start here again.
 
         The delay doubles with each failure, up to a limit. It starts over if the replica had been ready for a
         long time; `ran_s` is that time in seconds.
@@ -1218,9 +1203,7 @@ class RestartBackoff:
         return pause_s
 
     def remaining_s(self, service: ServiceId, version: int, now: Instant) -> float:
-        """Return the seconds until this version of the service may be tried again, or 0 if it may be tried
-        now.
-        """
+        """Return the seconds until this version of the service may be tried again, or 0 for no wait."""
         pause = self._pauses.get((service, version))
         return max(0.0, pause.until_s - now.boot_s) if pause is not None else 0.0
 
@@ -1234,9 +1217,7 @@ class RestartBackoff:
         return (service, version) in self._pauses
 
     def forget(self, service: ServiceId) -> None:
-        """Forget the failures of all versions of the service, so that it may be started here again at
-        once.
-        """
+        """Forget the failures of all versions of the service, so that it may start here again at once."""
         for key in [key for key in self._pauses if key[0] == service]:
             del self._pauses[key]
 

@@ -45,9 +45,7 @@ from colla.model.service import (
 from colla.model.service_settings import ServiceSettings
 
 FIRST_EPOCH_MAX = 2**30
-"""A volume's first epoch is a random number up to this, so that two concurrent deploys do not choose the same
-one.
-"""
+"""A volume's first epoch is a random number up to this, so that concurrent deploys choose different ones."""
 
 
 class CreateService(WriteRequest, frozen=True):
@@ -348,9 +346,7 @@ class ServiceRequests:
     def _apply_volume_defaults(
         self, specification: SignedSpecification, before: Service | None
     ) -> tuple[SignedSpecification, VolumeOrigin | None]:
-        """Fill in a volume's consistency mode if it is unset, and choose a bootstrap node for a new
-        volume.
-        """
+        """Fill in a volume's consistency mode if unset, and choose a bootstrap node for a new volume."""
         volume, replace = specification.volume, msgspec.structs.replace
         if volume is None:
             return specification, None

@@ -1,5 +1,4 @@
-"""Service secrets: envelope encryption when they are set, key distribution, and decryption where replicas
-run.
+"""Service secrets: envelope encryption when set, key distribution, and decryption where replicas run.
 
 As for member messages (`core/messaging/mailbox.py`), a value is encrypted once with its own content key. That
 key is wrapped with HPKE for each node that may read it, using only the node's id. Content keys that are
@@ -134,9 +133,7 @@ UNWRAPPED_MAX = 4096
 A full cache is cleared.
 """
 AUDITED_MAX = 4096
-"""How many (secret, node) key transfers are remembered, so that repeated requests cannot flood the group's
-event history.
-"""
+"""How many (secret, node) key transfers are remembered, so that repeats cannot flood the event history."""
 
 
 class LocalSecrets(Protocol):
@@ -222,8 +219,7 @@ class SecretKeyring:
         return bool(keys)
 
     def export_keys(self, service: Service, wanted: Sequence[bytes], node: NodeId) -> bytes | None:
-        """Return the decryption keys of some of a service's secrets, encrypted so that only `node` can read
-        them.
+        """Return the decryption keys of some of a service's secrets, encrypted for `node` alone.
 
         `wanted` holds the ids of the secrets. Keys that this node lacks are left out, and the result is None
         if it has none of them. The caller must check that `node` may receive them.
@@ -388,9 +384,7 @@ class KeyDistributor:
     def __init__(
         self, context: Context, keyring: SecretKeyring, masters: Sequence[MasterOf], look_for: MasterOf
     ) -> None:
-        """Create a distributor. `masters` are the local lookups of a master; `look_for` is used if none knows
-        one.
-        """
+        """Create a distributor. `masters` look up a master locally; `look_for` is used if none knows one."""
         self._context = context
         self._keyring = keyring
         self._masters = masters
@@ -460,8 +454,7 @@ class KeyDistributor:
 
 
 def relay_keys_query(context: Context, mastership: Mastership | None, peer: NodeId, query: KeysQuery) -> None:
-    """Arrange for `peer` to get the keys of a service's secrets, by telling nodes that hold them to send
-    them.
+    """Tell the nodes that hold the keys of a service's secrets to send them to `peer`.
 
     Each attempt of the peer uses the next few holders. If none is online, the peer gets an empty
     response. The query is ignored unless this node schedules the service and has placed a replica on the

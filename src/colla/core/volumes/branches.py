@@ -16,8 +16,7 @@ from colla.model.ids import NodeId
 
 
 class BranchReason(msgspec.Struct, frozen=True):
-    """Why a node's copy of a volume, which has writes that the surviving data lack, is saved aside as a
-    branch.
+    """Why a volume replica, which has writes that the surviving data lack, is saved aside as a branch.
 
     Attributes:
         why: The reason as text for users.
@@ -54,8 +53,7 @@ def diverging_ranges(lineage: Lineage, other: Lineage) -> list[BallotRange]:
 
 
 def outweighs(lineage: Lineage, other: Lineage) -> bool:
-    """Return whether the copy of a volume with the write history `lineage` should win over the one with
-    `other`.
+    """Return whether the volume replica with the write history `lineage` should win over one with `other`.
 
     This decides which data survive after a partition. The criteria, in order, are: coming from a later forced
     failover, containing all of the other's writes, having more writes that were acknowledged to clients, and
@@ -76,8 +74,7 @@ def outweighs(lineage: Lineage, other: Lineage) -> bool:
 
 
 def was_wrongly_superseded(lineage: Lineage, newer: Lineage) -> bool:
-    """Return whether an older copy of a volume must win over a newer one that lacks some of its confirmed
-    writes.
+    """Return whether an older volume replica must win over a newer one that lacks its confirmed writes.
 
     `lineage` and `newer` are the write histories of the two copies. The result is true if the older copy has
     writes that a quorum confirmed and the newer lacks, and it also wins the comparison in `outweighs`. This
@@ -94,9 +91,7 @@ def _weight(ballot_ranges: list[BallotRange]) -> tuple[int, int]:
 
 
 def _tie_breaker_score(lineage: Lineage, other: Lineage) -> int:
-    """Return 1 if the lineage diverged with the tie-breaker's vote, -1 if without, and 0 if it only
-    continued.
-    """
+    """Return 1 if the lineage diverged with the tie-breaker's vote, -1 if without, or 0 if it continued."""
     theirs = [ballot_range.ballot for ballot_range in other]
     diverged = next((one for one in lineage if one.ballot > theirs[0] and one.ballot not in theirs), None)
     return 0 if diverged is None else 1 if diverged.with_tie_breaker else -1
@@ -122,8 +117,7 @@ def select_winning_node(promises: Mapping[NodeId, VoterStatus], me: NodeId) -> N
 
 
 def describe_loss(lineage: Lineage, winner: Lineage, *, is_unsent: bool = False) -> BranchReason | None:
-    """Explain what would be lost if one copy of a volume were overwritten by another, so that it can be
-    saved.
+    """Explain what would be lost if one volume replica were overwritten by another, so that it can be saved.
 
     `lineage` is the write history of the copy to be overwritten, and `winner` that of the other. The result
     is None if `winner` contains all its writes. `is_unsent` says that the copy ends with the last writes of a

@@ -93,8 +93,7 @@ VolumeProtocolMessage = Prepare | Promise | LeaseRenew | LeaseAck | Nack | StepD
 
 
 class VolumeCheckDue(Timer, frozen=True):
-    """A timer for doing the work that is due for one service's volume, such as an election or a lease
-    renewal.
+    """A timer for the work that is due for one service's volume, such as an election or a lease renewal.
 
     `epoch` numbers the settings of this timer, and all but the latest are ignored.
     """
@@ -144,21 +143,15 @@ class VolumeController:
         self.timer = DeadlineTimer(context.outbox, partial(VolumeCheckDue, service))
         self._quiet_since_s = self._next_prefetch_s = now.boot_s
         self._final_writes_until_s = NEVER
-        """The boot clock time until which a program that lost the primary lease may log its last writes for a
-        branch.
-        """
+        """Until when (boot clock) a program that lost the lease may log its last writes for a branch."""
         self._pending_prepare: tuple[NodeId, Prepare] | None = None
         self._successor_seen_s = self._program_seen_s = NEVER
         self._successor: NodeId | None = None
         """The node that was waiting to take over when this node last stepped down."""
         self._idle_since_s = self._drained_since_s = inf
-        """During a handover, the boot clock times since when the primary has had no program, and nothing left
-        to replicate.
-        """
+        """In a handover, since when (boot clock) the primary has had no program, and no writes to send."""
         self.backoff = ("", NEVER)
-        """Why this node should not host the program, and the boot clock time until which other nodes should
-        try instead.
-        """
+        """Why this node should not host the program, and until when (boot clock) others should try."""
         self.taking_over_s = self._stopping_since_s = inf
         """The boot clock times of the last progress in taking over, and since when the program has been
         stopping. Each is infinite in all other states.
@@ -323,9 +316,7 @@ class VolumeController:
         return any(one is not None and one.can_run for one in candidates)
 
     def _advance_handover(self, primary_state: PrimaryState, now: Instant) -> None:
-        """Advance a planned handover: stop the program, replicate the last writes, reconfigure, then step
-        down.
-        """
+        """Advance a planned handover: stop the program, replicate its writes, reconfigure, and step down."""
         config, program = self._config, self._programs.program_phase(self.service)
         if primary_state.successor is not None and (
             now.boot_s - self._successor_seen_s > config.lease_s
@@ -697,8 +688,7 @@ class VolumeController:
 
     @property
     def deleted_ms(self) -> int:
-        """When this node's copy of the volume is due for deletion (Unix time in milliseconds), or 0 if it is
-        needed.
+        """When this node's volume replica is due for deletion (Unix milliseconds), or 0 if it is needed.
 
         A copy that is no longer needed is kept for a retention period first, unless its service was removed
         for good.
@@ -828,8 +818,7 @@ class VolumeSubsystem:
         return sum(controller.voter.contents.disk_bytes for controller in self.controllers.values())
 
     def storage_refusal(self, service: Service, size_bytes: int, as_voter: bool = False) -> str:
-        """Return why this node will not store a copy of the service's volume of `size_bytes`, or "" if it
-        will.
+        """Return why this node will not store the service's volume of `size_bytes`, or "" if it will.
 
         It refuses if it is shutting down, if its owner's settings exclude the service, or if the contributed
         disk space or the member's share of it would be exceeded. `as_voter` asks for a voter that awaits its
@@ -913,9 +902,7 @@ class VolumeSubsystem:
             self._handover_requests = []
 
     def forget(self, service: ServiceId) -> None:
-        """Stop managing the service's volume and delete its voting state from disk, after its data were
-        deleted.
-        """
+        """Stop managing the service's volume and delete its stored voting state, once its data are gone."""
         del self.controllers[service]
         self._context.outbox.persist(DropLocalEntry(ENTRY_PREFIX + service.hex()))
 
@@ -923,8 +910,7 @@ class VolumeSubsystem:
 
     @handles(Prepare, Promise, LeaseRenew, LeaseAck, Nack, StepDown)
     def on_protocol_message(self, peer: NodeId, message: VolumeProtocolMessage, now: Instant) -> None:
-        """Route a peer's message about a volume's primary election or lease to the code that manages that
-        volume.
+        """Route a peer's message about a volume's primary election or lease to the code for that volume.
 
         The message is silently dropped if either node may not take part in the volume, or if its ballot
         (fencing token) is not the sender's or is from before a forced failover.
@@ -1071,8 +1057,7 @@ class VolumeSubsystem:
 
     @handles(HandOverVolumes)
     def on_hand_over(self, request_id: int, request: HandOverVolumes, now: Instant) -> list[InternalEvent]:
-        """Start moving this node's roles as volume primary and voter to other nodes, before a shutdown or
-        sleep.
+        """Start to move this node's primary and voter roles to other nodes, before a shutdown or sleep.
 
         The request is answered when no volume needs this node anymore. If `request.leaving` is false, this
         cancels the handover instead. The returned event makes the other subsystems react to the change.
@@ -1094,8 +1079,7 @@ class VolumeSubsystem:
 
     @handles(ContributionChanged, MembershipChanged)
     def reconcile_all(self, now: Instant) -> None:
-        """Do the work that is due for every local volume, after the group or this node's settings have
-        changed.
+        """Do the work that is due for every local volume, after the group or this node's settings changed.
 
         Where this node is the primary, it also reconsiders which nodes should store the volume.
         """

@@ -73,9 +73,7 @@ class PrimaryElection:
         self.wait_reason = ELECTING_REASON
         """What the election is waiting for, as text for users."""
         self.last_blocked_s = now.boot_s
-        """The boot clock time at which the election was last blocked by something that would block any other
-        candidate too.
-        """
+        """When (boot clock) the election was last blocked by something that would block any candidate."""
         self.failures = 0
         self._urgent = False
         self._seen_version = NO_POSITION
@@ -102,8 +100,7 @@ class PrimaryElection:
         self._begin(None, now, self._config.prepare_interval_s * (1 + 2 * self._context.rng.random()))
 
     def on_promise(self, peer: NodeId, promise: Promise, now: Instant) -> None:
-        """Record a voter's response to this node's request for a vote. The next call to `advance` evaluates
-        it.
+        """Record a voter's response to this node's vote request. The next call to `advance` evaluates it.
 
         It is ignored if it belongs to an earlier attempt, or if the election is already won.
         """
@@ -111,8 +108,7 @@ class PrimaryElection:
             self._answers[peer] = (promise, now.boot_s)
 
     def advance_now(self, now: Instant) -> None:
-        """Make the next round of vote requests due at once, as when a node comes online or the primary steps
-        down.
+        """Make the next round of vote requests due now, as when a node appears or the primary steps down.
 
         The next call to `advance` sends them.
         """
@@ -337,8 +333,7 @@ class PrimaryElection:
         return has_state or all(node in trusted for node in configuration.voter_set.voters)
 
     def continues_own_state(self, result: ElectionResult) -> bool:
-        """Return whether the data chosen in the won election are those that this node itself last wrote as
-        primary.
+        """Return whether the won election chose the data that this node itself last wrote as primary.
 
         If so, no other node has written in between, and a program that is still running here need not be
         restarted.

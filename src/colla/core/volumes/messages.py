@@ -62,8 +62,7 @@ class VoterSet(msgspec.Struct, frozen=True, array_like=True):
 
 
 class VolumeConfiguration(msgspec.Struct, frozen=True, array_like=True):
-    """The versioned list of the nodes that store a volume or vote on its primary, like Raft's cluster
-    membership.
+    """The versioned list of the nodes that store a volume or vote on its primary, like a Raft configuration.
 
     Attributes:
         ballot: The fencing token of the primary that issued this list.
@@ -98,9 +97,7 @@ class VolumeConfiguration(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def voter_sets(self) -> tuple[VoterSet, ...]:
-        """The set of the volume's voting nodes, followed by the old set while the voters are being
-        changed.
-        """
+        """The volume's voter set, followed by the old set while the voters are being changed."""
         return (self.voter_set,) if self.previous is None else (self.voter_set, self.previous)
 
     @property
@@ -278,16 +275,13 @@ class LeaseAck(PeerMessage, frozen=True, tag="vol="):
     lacks_keys: bool = False
     """Whether the sender lacks keys of the service's secrets, which it would need to succeed the primary."""
     former_replicas: Annotated[tuple[_Node, ...], Meta(max_length=FORMER_REPLICAS_MAX)] = ()
-    """The nodes that the sender has seen in `available` configurations and that the current one does not
-    list.
-    """
+    """The nodes that the sender has seen in `available` configurations and that the current one omits."""
     has_data: bool = False
     """Whether the sender has a complete copy of the volume, however old."""
 
 
 class Nack(PeerMessage, frozen=True, tag="vol-"):
-    """A voter's rejection of a heartbeat from a volume's primary, because it has accepted a higher fencing
-    token.
+    """A voter's rejection of the primary's heartbeat, because it has accepted a higher fencing token.
 
     `ballot` is the rejected token. If `superseded` is true, another primary's data take precedence, so the
     receiver must stop its program. Otherwise the higher token may never have won, and the receiver can run

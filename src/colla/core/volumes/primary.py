@@ -215,8 +215,7 @@ class PrimaryState:
     def advance(
         self, service: Service, storage_refusal: Callable[[], str], leaving: bool, busy: bool, now: Instant
     ) -> float:
-        """Do the primary's periodic work: change which nodes store the volume, send heartbeats, and update
-        standbys.
+        """Do the primary's periodic work: reconfigure the volume, send heartbeats, and update standbys.
 
         Args:
             storage_refusal: Returns why this node does not want to store the volume, or "".
@@ -314,8 +313,7 @@ class PrimaryState:
                 peer.stored_segment, peer.behind_since_s = -1, min(peer.behind_since_s, now.boot_s)
 
     def step_down(self, now: Instant) -> None:
-        """Give up being the volume's primary, and tell the online peers, so that they need not wait for the
-        lease.
+        """Step down as the volume's primary, and tell the online peers, so that none waits for the lease.
 
         The final replication progress is also written to disk.
         """
@@ -351,8 +349,7 @@ class PrimaryState:
 
     @property
     def has_become_consistent(self) -> bool:
-        """Whether the volume has finished switching to `consistent` mode (quorum writes) since this node was
-        elected.
+        """Whether the volume completed its switch to `consistent` (quorum writes) since this node's election.
 
         The primary must then be elected again with a new fencing token, so that its later writes win over
         anything that an isolated node writes alone in the old mode.
@@ -369,9 +366,7 @@ class PrimaryState:
         }
 
     def is_caught_up(self, node: NodeId, now: Instant) -> bool:
-        """Return whether a standby has the data, responds, and is less than `lag_max_s` seconds behind the
-        primary.
-        """
+        """Return whether a standby has the data, responds, and lags by less than `lag_max_s` seconds."""
         peer = self._peers.get(node)
         if peer is None or peer.stored_segment < 0 or now.boot_s - peer.last_contact_s > self._config.lease_s:
             return False

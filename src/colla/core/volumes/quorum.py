@@ -90,8 +90,7 @@ def required_voter_sets(configuration: VolumeConfiguration) -> list[VoterSet]:
 
 
 def has_joint_quorum(configuration: VolumeConfiguration, acks: Collection[NodeId]) -> bool:
-    """Return whether the nodes in `acks` suffice to elect a volume's primary, renew its lease or change
-    voters.
+    """Return whether the voters in `acks` suffice to elect a primary, renew its lease or change voters.
 
     They must be a quorum of the voters and, while the voters are being changed, of the old voters too. A set
     of voters in `available` mode needs no quorum, so the result may be true for any `acks`.
@@ -154,8 +153,7 @@ def lease_start_s(configuration: VolumeConfiguration, acked_s: Mapping[NodeId, f
 
 
 def is_durable(voter_set: VoterSet, acks: Collection[NodeId]) -> bool:
-    """Return whether a write that is stored on the nodes in `acks` is certain to be found by the next
-    primary.
+    """Return whether a write stored on the nodes in `acks` is certain to be found by the next primary.
 
     Normally a quorum must store it. If there is a witness (a voter without data), all other voters must store
     it, because any one of them and the witness could elect the next primary.
@@ -195,8 +193,7 @@ def durable_segment(configuration: VolumeConfiguration, stored: Mapping[NodeId, 
 
 
 def viable_voter_set(proposed: VoterSet, responsive: Collection[NodeId]) -> VoterSet | None:
-    """Check that a volume could keep working with the `proposed` voters, given the nodes that are
-    `responsive`.
+    """Check that a volume could keep working with the `proposed` voters, given the `responsive` nodes.
 
     A change of voters needs a quorum of the new set as soon as it begins, so depending on a dead node would
     block both writes and elections.
@@ -243,8 +240,7 @@ def has_stale_disk(node: NodeId, status: VoterStatus, watermarks: Iterable[Voter
 
 
 def may_rejoin(configuration: VolumeConfiguration, node: NodeId, *, leased: bool) -> bool:
-    """Return whether a node that knows nothing about a volume may accept this list of replicas from its
-    primary.
+    """Return whether a node that does not know a volume may accept this configuration from its primary.
 
     If the list names the node as a voter, the node must have lost its disk, and may have forgotten a vote for
     a newer primary. It may then accept only if the primary holds a lease from other voters (`leased`), which

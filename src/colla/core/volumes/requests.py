@@ -39,8 +39,7 @@ class SuspendProgram(CoreRequest, frozen=True):
 
 
 class HandOverVolumes(CoreRequest, frozen=True):
-    """A request to move this node's roles as volume primary and voter to other nodes, before a shutdown or
-    sleep.
+    """A request to move this node's primary and voter roles to other nodes, before a shutdown or sleep.
 
     All local programs with a volume are stopped. The response is None, and comes when the handover is done or
     no other node can take over. The node accepts no new roles until it has slept or restarted, or until the

@@ -267,8 +267,7 @@ class VolumeStatusCollector:
 
     @handles(DescribeVolume)
     def on_describe(self, request_id: int, request: DescribeVolume, now: Instant) -> None:
-        """Start collecting the status of a service's volume from all eligible online nodes, for an API
-        request.
+        """Start collecting a service's volume status from all eligible online nodes, for an API request.
 
         The request is answered with `VolumeStatus` when all have responded, or on timeout. This also works
         for a removed service.

@@ -168,8 +168,7 @@ class VolumeVoter:
         self.run_operation(partial(FenceVolume, reader=self.state.promised.node), done)
 
     def record_failure(self, why: str, now: Instant) -> None:
-        """Record that a storage operation failed for the reason `why`. An empty `why` means success and is
-        ignored.
+        """Record `why` a storage operation failed. An empty `why` means success and is ignored.
 
         For the next `disk_failure_backoff_s` seconds, this node does not run for primary or start replicating
         this volume.
@@ -178,9 +177,7 @@ class VolumeVoter:
             self._failure, self._failure_s = why[:REASON_CHARS_MAX], now.boot_s
 
     def recent_failure(self, now: Instant) -> str:
-        """Return why a storage operation failed within the last `disk_failure_backoff_s` seconds, or "" if
-        none did.
-        """
+        """Return why a storage operation failed in the last `disk_failure_backoff_s` seconds, or else ""."""
         return self._failure if now.boot_s - self._failure_s < self._config.disk_failure_backoff_s else ""
 
     def store(self, state: StoredVoterState, now: Instant) -> None:
@@ -213,9 +210,7 @@ class VolumeVoter:
 
     @property
     def lineage(self) -> Lineage:
-        """The write history of this node's copy: what each primary wrote, oldest first, or `()` if it has no
-        data.
-        """
+        """This node's write history: what each primary wrote, oldest first, or `()` if it has no data."""
         at = self.contents.position
         if at == NO_POSITION:
             return ()
@@ -245,8 +240,7 @@ class VolumeVoter:
         return configuration.revision if configuration is not None and configuration.ballot == ballot else -1
 
     def raise_watermarks(self, observed: Iterable[VoterWatermark]) -> None:
-        """Merge `observed` into the record of the furthest progress that each of the volume's voters has
-        reached.
+        """Merge `observed` into the record of the furthest progress that each voter has reached.
 
         A voter that later reports less has been restored from an old disk. Entries for nodes that no longer
         vote are dropped. Only memory changes; `store` writes the result to disk.
@@ -270,8 +264,7 @@ class VolumeVoter:
         self.state = replace(self.state, watermarks=tuple(highest.values()))
 
     def record_progress(self, renewal: LeaseRenew, now: Instant, *, at_once: bool = False) -> None:
-        """Record, from the primary's heartbeat, how far each voter has got and how many writes were
-        acknowledged.
+        """Record, from the primary's heartbeat, each voter's progress and how many writes were acknowledged.
 
         This later reveals restored disks, and helps decide which diverged copy survives. It is written to
         disk periodically, but immediately if `at_once` is true or this primary has acknowledged its first
@@ -324,8 +317,7 @@ class VolumeVoter:
     # Promises.
 
     def leased_to(self, now: Instant) -> NodeId | None:
-        """Return the other node that may still be acting as primary on a lease that this node granted, or
-        None.
+        """Return the other node that may still act as primary on a lease that this node granted, or None.
 
         Until that lease expires, this node must not vote for anyone else.
         """
@@ -368,9 +360,7 @@ class VolumeVoter:
 
     @property
     def has_primary_stepped_down(self) -> bool:
-        """Whether the primary that this node last voted for or followed is known to have given up its
-        role.
-        """
+        """Whether the primary that this node last voted for or followed is known to have stepped down."""
         return self._stepped_down == self.state.promised
 
     # Replication.
@@ -409,8 +399,7 @@ class VolumeVoter:
         return True
 
     def on_lease_renew(self, renewal: LeaseRenew, now: Instant) -> None:
-        """Accept a heartbeat from the volume's primary, and extend the lease during which no rival gets a
-        vote.
+        """Accept the primary's heartbeat, and extend the lease during which no rival gets a vote.
 
         If the primary is new, its fencing token is written to disk. The caller must have checked the token
         with `reject_if_fenced`, and must call `follow_primary` to send the acknowledgment.
@@ -482,9 +471,7 @@ class VolumeVoter:
             self._context.outbox.send(ballot.node, ack, unbarriered=True)
 
     def _retire(self, now: Instant) -> None:
-        """Finish an interrupted removal from the configuration, because a removed node gets no more
-        renewals.
-        """
+        """Finish an interrupted removal from the configuration, as a removed node gets no more renewals."""
         configuration = self.state.configuration
         if configuration is None or self._context.me in (*configuration.data_nodes, self.state.promised.node):
             return
