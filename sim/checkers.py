@@ -111,15 +111,11 @@ class SafetyChecker(HostObserver):
         self.group = group
         self.steps_checked = 0
         self.faults_expected = False
-        """Whether the scenario deliberately injects unreadable records, so that quarantining one is no
-        violation.
-        """
+        """Whether the scenario injects unreadable records on purpose, so that quarantine is no violation."""
         self.acknowledged: list[AcknowledgedWrite] = []
         self._ledgers: dict[str, HostLedger] = {}
         self._records: dict[LogId, dict[bytes, Record]] = {}
-        """Every record written to each log: those on disk when the checker started, and those persisted
-        since.
-        """
+        """Every record written to each log: those on disk at the checker's start, and all persisted since."""
         for host in group.hosts:
             for signed in host.disk.snapshot().records.values():
                 record = parse_record(signed)
@@ -506,9 +502,7 @@ class ChurnMonitor(HostObserver):
         """One description per replica launched. Repeated launches of the same replica are not counted."""
         self.takeovers: list[str] = []
         self.false_absences: list[str] = []
-        """One description per report that a node is offline while it was up and reachable from the
-        reporter.
-        """
+        """One description per report that a node is offline while it was up and in the reporter's reach."""
 
     def assert_at_most(self, *, launches: int = 0, takeovers: int = 0, false_absences: int = 0) -> None:
         """Raise `SimulationFailedError` if any count since the last `reset` exceeds its limit."""

@@ -102,9 +102,7 @@ def _is_expelled(host: SimHost, others: list[SimHost]) -> bool:
 
 
 def _knows_of_removal(other: SimHost, host: SimHost) -> bool:
-    """Return whether `other` knows that `host` was removed, or does not know it while it trusts a removed
-    node.
-    """
+    """Return whether `other` knows of `host`'s removal, or does not know it but trusts a removed node."""
     theirs, mine = other.core.membership, host.core.membership
     is_unknown = theirs.node(host.node) is None
     return theirs.former_node(host.node) is not None or (

@@ -60,9 +60,7 @@ class SimDisk:
         """
         self.flushes = 0
         self._recent_states: deque[tuple[float, DurableState]] = deque()
-        """The flush time and the previous disk contents of each transaction that a power loss could still
-        undo.
-        """
+        """The flush time and prior disk contents of each transaction that a power loss could still undo."""
         self._world = world
         self._rng = rng
         self._durable = DurableState({}, {})
@@ -80,9 +78,7 @@ class SimDisk:
         return self.snapshot()
 
     def persist(self, effect: Persist, done: PersistCallback) -> None:
-        """Queue the effect's writes, and call `done` with the outcome once they are flushed or have
-        failed.
-        """
+        """Queue the effect's writes, and call `done` with the outcome once they are flushed or fail."""
         self._waiting.append((effect, done))
         if not self._flushing:
             self._flush()
@@ -96,8 +92,7 @@ class SimDisk:
     # -- faults ---------------------------------------------------------------------------------------------
 
     def crash(self, *, power: bool = False) -> bool:
-        """Simulate a process crash, or a power loss if `power` is set, and return whether flushed data was
-        lost.
+        """Simulate a process crash, or with `power` a power loss, and return whether flushed data was lost.
 
         The transaction in flight is applied completely or not at all. Some writes queued behind it may be
         applied too, which models a crash slightly later but before any acknowledgment.

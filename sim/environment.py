@@ -133,8 +133,7 @@ class SimEnvironment:
     # -- effects --------------------------------------------------------------------------------------------
 
     def launch(self, effect: LaunchReplica, has_object: bool, done: Callable[[CoreEvent], None]) -> None:
-        """Start a replica and call `done` with the outcome. Launching the same replica ID again is
-        idempotent.
+        """Start a replica and call `done` with the outcome. Launching the same ID again is idempotent.
 
         The launch of a new replica fails unless `has_object` says that the service's object is on this host.
         """
@@ -225,9 +224,7 @@ class SimEnvironment:
             self._world.after(self.behavior.release_s, finish)
 
     def survey(self, effect: SurveyReplicas, done: Callable[[CoreEvent], None]) -> None:
-        """Call `done` with the list of replicas on this host, which is empty while the environments are
-        detached.
-        """
+        """Call `done` with this host's replicas, or with none while the environments are detached."""
         found = tuple(
             SurveyedReplica(
                 running.replica, running.service, running.specification.version, running.listening

@@ -345,16 +345,13 @@ class SimGroup:
         return took_s
 
     def fail(self, reason: str, hosts: Iterable[SimHost] | None = None) -> NoReturn:
-        """Raise `SimulationFailedError` with the seed, the replay command and the history of `hosts`
-        (default: all).
-        """
+        """Raise `SimulationFailedError` with the seed, replay command and history of `hosts` (or of all)."""
         raise SimulationFailedError(
             self.describe_failure(reason, list(self.hosts if hosts is None else hosts))
         )
 
     def describe_failure(self, reason: str, hosts: Sequence[SimHost], lines_max: int = 60) -> str:
-        """Return a failure report with `reason`, the seed, the replay command and each host's recent node
-        events.
+        """Return a failure report with `reason`, the seed, replay command and each host's recent events.
 
         For the first three hosts, the report includes the last `lines_max` lines of the core's history.
         """
@@ -375,9 +372,7 @@ class SimGroup:
         return "\n".join(parts)
 
     def _replace_ids_with_names(self, line: str) -> str:
-        """Return a history line with node and service IDs replaced by names, truncated to the maximum
-        length.
-        """
+        """Return a history line with node and service IDs replaced by names, cut to the maximum length."""
         for host in self.hosts:
             line = line.replace(repr(host.node), host.name)
         for service, name in self.services.items():

@@ -403,9 +403,7 @@ class SimHost:
             self.submit(self.settings.join)
 
     def _post_contacts(self, process: SimProcess) -> None:
-        """Post the peers from the settings, and repeat until the node has records that prove its
-        membership.
-        """
+        """Post the peers from the settings repeatedly, until the node has proof of its membership."""
         for node, addresses in self.settings.peers:
             process.post(PeerFound(node, addresses))
         if self.process is process and self.settings.peers and not process.core.joined:
@@ -479,9 +477,7 @@ class SimHost:
             self.world.after(seconds, self.process.resume)
 
     def suspend(self) -> None:
-        """Suspend the host like a closed laptop: the node pauses and no packets arrive, but clocks keep
-        running.
-        """
+        """Suspend the host like a closed laptop: the node pauses and no packets arrive, but clocks run on."""
         if not self.asleep:
             self.asleep = True
             if self.process is not None:
@@ -538,9 +534,7 @@ class SimHost:
     # -- requests from the owner and from programs ----------------------------------------------------------
 
     def submit(self, request: CoreRequest) -> SimRequest:
-        """Submit an API request to the core without waiting, and return a handle that will hold the
-        response.
-        """
+        """Submit an API request to the core without waiting, and return a handle for the response."""
         pending = SimRequest(request)
         if self.process is None:
             pending.answered, pending.result = True, RequestRefusal("not_running", "No node runs here.")
@@ -551,9 +545,7 @@ class SimHost:
         return pending
 
     def contribute(self, contribution: Contribution) -> SimRequest:
-        """Change the host's contribution in its settings, core and environments, and return the pending
-        request.
-        """
+        """Change the host's contribution in its settings, core and environments, and return the request."""
         self.settings.contribution = contribution
         self.reachability.update_own_relay()
         pending = self.submit(SetContribution(contribution))

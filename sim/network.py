@@ -50,9 +50,7 @@ PACKET_OVERHEAD_BYTES = 50
 """The size of the IP, UDP and QUIC headers of one packet."""
 
 NAT_MAPPING_TIMEOUT_S = 30.0
-"""How long a router keeps the mapping of an unanswered packet (Linux's default for UDP; RFC 4787 asks for two
-minutes).
-"""
+"""How long a router keeps an unanswered packet's mapping (Linux's UDP default; RFC 4787 asks for 120 s)."""
 NAT_MAPPINGS_MAX = 1024
 """The size of a router's mapping table. As in small routers, the oldest mapping is evicted first."""
 PORT = 4000
@@ -239,9 +237,7 @@ class PartitionRule(NetworkRule):
 
 
 class OneWayRule(NetworkRule):
-    """An asymmetric partition: packets from `sources` to `targets` are blocked, and the reverse direction
-    works.
-    """
+    """An asymmetric partition: packets from `sources` to `targets` are blocked, but not the reverse."""
 
     def __init__(self, sources: Iterable[str], targets: Iterable[str]) -> None:
         self._sources = tuple(sources)
@@ -263,9 +259,7 @@ class MessageLossRule(NetworkRule):
         count: int = 1 << 62,
         verdict: PacketVerdict = DROP,
     ) -> None:
-        """Create the rule. If `sources` or `targets` is not empty, only packets from or to those
-        hosts match.
-        """
+        """Create the rule. If `sources` or `targets` is given, only packets from or to those hosts match."""
         self.remaining = count
         self._kinds = kinds
         self._sources = tuple(sources)
@@ -339,9 +333,7 @@ class NetworkPath(msgspec.Struct):
 
 
 class SimNetwork:
-    """The simulated network: the address of every host, NAT sites, relays, fault rules and traffic
-    counters.
-    """
+    """The simulated network: every host's address, NAT sites, relays, fault rules and traffic counters."""
 
     def __init__(self, world: SimWorld) -> None:
         self.world = world
@@ -505,9 +497,7 @@ class SimNetwork:
     def transmit_datagram(
         self, source: NetworkEndpoint, target: NetworkEndpoint, size_bytes: int, via: SimRelay | None = None
     ) -> float | None:
-        """Queue a datagram on the sender's uplink, and return the seconds until it arrives, or None if it is
-        lost.
-        """
+        """Queue a datagram on the sender's uplink, and return its delay in seconds, or None if lost."""
         if via is not None:
             queue_s = self.enqueue_upload(source, target, size_bytes, via)
             lost = queue_s > QUEUE_S_MAX or self.is_lost(source, target, via)
@@ -524,9 +514,7 @@ class SimNetwork:
     def transmit_frame(
         self, source: NetworkEndpoint, target: NetworkEndpoint, size_bytes: int, via: SimRelay | None = None
     ) -> float:
-        """Queue a frame on an open path, and return the seconds until it arrives, including
-        retransmissions.
-        """
+        """Queue a frame on an open path, and return the seconds until it arrives, with retransmissions."""
         if via is None:
             path = self._paths.get((source.name, target.name)) or self.get_path(source, target)
             if not path.loss:
@@ -539,9 +527,7 @@ class SimNetwork:
     def enqueue_upload(
         self, source: NetworkEndpoint, target: NetworkEndpoint, size_bytes: int, via: SimRelay | None = None
     ) -> float:
-        """Queue `size_bytes` behind the sender's earlier uploads, and return the seconds until all have been
-        sent.
-        """
+        """Queue `size_bytes` behind the sender's uploads, and return the seconds until all are sent."""
         if via is not None:
             there_s = self.enqueue_upload(source, via.endpoint, size_bytes)
             return there_s + self.enqueue_upload(via.endpoint, target, size_bytes)
@@ -680,9 +666,7 @@ class SimLinkListener(Protocol):
 
 @dataclass(slots=True, eq=False)
 class SimLinkEnd:
-    """One end of a link. `last_arrival_s` is when the last in-order frame in flight to this end will
-    arrive.
-    """
+    """One end of a link. `last_arrival_s` is when the last in-order frame in flight to this end arrives."""
 
     links: SimLinks
     up: bool = False
@@ -827,9 +811,7 @@ class SimLink:
             self.recheck_connectivity()
 
     def get_peer_address(self, by: SimLinks) -> str:
-        """Return the address of the other end as the process `by` sees it, or the relay's address if
-        relayed.
-        """
+        """Return the other end's address as the process `by` sees it, or the relay's address if relayed."""
         if self.via is not None:
             return RELAY_PREFIX + self.via.url
         return self._network.get_observed_address(
@@ -1083,9 +1065,7 @@ class SimLinks:
         return True
 
     def on_handshake(self, dialer: SimLinks, dial_attempt: DialAttempt, via: SimRelay | None) -> None:
-        """Accept an incoming dial with a new link, unless the dialer already has one or is about to
-        get one.
-        """
+        """Accept an incoming dial with a new link, unless the dialer has one or is about to get one."""
         if (
             not self.alive
             or dial_attempt.finished

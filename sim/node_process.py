@@ -140,9 +140,7 @@ class SimProcess:
             self._paused_since_s = self._clock.boot_s()
 
     def resume(self) -> None:
-        """Undo one `pause`. After the last, deliver `NodeResumed` if due, then overdue timers, then queued
-        events.
-        """
+        """Undo one `pause`. The last delivers `NodeResumed` if due, overdue timers, then queued events."""
         self._pause_depth -= 1
         assert self._pause_depth >= 0, "it did not stand still"
         if self._pause_depth or not self.alive or self._paused_since_s is None:

@@ -187,9 +187,7 @@ class SimObjectStore:
         return holder if self._is_reachable(holder) else None
 
     def _is_reachable(self, holder: ObjectHolder) -> bool:
-        """Return whether packets pass in both directions, over an existing link or one that could be
-        opened.
-        """
+        """Return whether packets pass in both directions, over an existing link or a possible new one."""
         own, there, network = self._endpoint.links, holder.links, self._network
         if own is None or there is None:
             return False

@@ -316,9 +316,7 @@ def find_scenario_errors(scenario: Scenario) -> Iterator[str]:
 
 
 def _add_line_number(message: str, text: str) -> str:
-    """Append the line number of the TOML table that the message's path, such as `$.actions[3].at_s`, refers
-    to.
-    """
+    """Append the line number of the TOML table at the message's path, such as `$.actions[3].at_s`."""
     found = re.search(r"`\$\.(\w+)\[(\d+)\]", message)
     if found is None:
         return message
@@ -362,9 +360,7 @@ class ScenarioResult(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def failure_signature(self) -> str:
-        """The verdict and reason with IDs and numbers masked, so that failures with one cause compare
-        equal.
-        """
+        """The verdict and reason with IDs and numbers masked, so that failures with one cause are equal."""
         return f"{self.verdict}: {IDENTIFIERS.sub('#', self.reason)}"
 
 

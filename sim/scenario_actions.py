@@ -304,9 +304,7 @@ class ScenarioContext:
         )
 
     def set_known_peers(self, host: SimHost) -> None:
-        """Put the addresses of all other hosts into the host's settings, as a long-time member would have
-        them.
-        """
+        """Put all other hosts' addresses into the host's settings, as if it were a long-time member."""
         others = [one for one in self.group.hosts if one is not host and one.name not in self.departed]
         host.settings.peers = tuple((one.node, (one.address,)) for one in others)
 
@@ -319,9 +317,7 @@ class ScenarioContext:
         self.set_network_profile(host, self._initial_profiles.get(host.name, host.network_profile))
 
     def repair_environment(self, host: SimHost) -> None:
-        """Make future replicas on the host well-behaved, and crash flapping ones, which would never stop
-        flapping.
-        """
+        """Make the host's new replicas well-behaved, and crash flapping ones, which would never recover."""
         environment = host.environment
         if environment.behavior.flap_s is not None:
             for service in self.group.services:
@@ -359,9 +355,7 @@ class ScenarioContext:
     # -- services -------------------------------------------------------------------------------------------
 
     def find_replicas(self, name: str, node: str | None) -> list[tuple[SimHost, ServiceId]]:
-        """Return the host and service ID wherever the named service runs, or only on the host `node` if
-        given.
-        """
+        """Return the host and service ID wherever the named service runs, or only on `node` if given."""
         service = self.services.get(name)
         if service is None:
             return []
@@ -427,9 +421,7 @@ class ScenarioContext:
     def start_joiner(
         self, pending: SimRequest, name: str, inviter: SimHost, own: bool, overrides: ContributionOverrides
     ) -> None:
-        """Create and start the host `name` with the join token that `pending` returned, if it
-        returned one.
-        """
+        """Create and start the host `name` with the join token that `pending` returned, if any."""
         if not isinstance(pending.result, JoinTokenIssued) or self.get_host(name) is not None:
             return
         person = self.group.get_owner(inviter) if own else None
@@ -610,9 +602,7 @@ class Stall(NodeAction, frozen=True, kw_only=True):
 
 
 class StarveCpu(NodeFault, frozen=True, kw_only=True):
-    """An action that repeatedly pauses the node process for `stall_s` seconds, with `between_s` between
-    pauses.
-    """
+    """An action that repeatedly pauses the node process for `stall_s` seconds, `between_s` seconds apart."""
 
     stall_s: Seconds = 0.8
     between_s: Annotated[float, Meta(ge=0.05, le=3600.0)] = 0.4
@@ -687,9 +677,7 @@ class SlowDisk(NodeFault, frozen=True, kw_only=True):
 
 
 class VolatileDisk(NodeFault, frozen=True, kw_only=True):
-    """An action that makes a disk acknowledge flushes early: a power loss drops the last `window_s`
-    seconds.
-    """
+    """An action that makes a disk confirm flushes early: a power loss drops the last `window_s` seconds."""
 
     window_s: Annotated[float, Meta(ge=0.0, le=3600.0)] = 2.0
 
@@ -783,9 +771,7 @@ class PartialPartition(NetworkFault, frozen=True, kw_only=True):
 
 
 class OneWayPartition(NetworkFault, frozen=True, kw_only=True):
-    """An action that blocks packets from `sources` to `targets` (all others if empty), but not the
-    reverse.
-    """
+    """An action that blocks packets one way, from `sources` to `targets` (all others if empty)."""
 
     sources: tuple[NodeName, ...]
     targets: tuple[NodeName, ...] = ()
@@ -935,8 +921,7 @@ class HangReplicas(ServiceAction, frozen=True, kw_only=True):
 
 
 class BadEnvironment(NodeFault, frozen=True, kw_only=True):
-    """An action that makes the replicas started on a host slow or faulty. The fields are those of
-    `ReplicaBehavior`.
+    """An action that makes a host's new replicas slow or faulty. The fields are those of `ReplicaBehavior`.
 
     `crash_after_s` and `hang_after_s` count from when a replica becomes ready. `flap_s` gives the seconds of
     serving and of hanging, which alternate.
@@ -996,9 +981,7 @@ class Create(MemberAction, frozen=True, kw_only=True):
 
 
 class ServiceChange(ServiceAction, frozen=True, kw_only=True):
-    """An action that requests a change to a service on the host `node`, by default the one that
-    created it.
-    """
+    """An action that requests a service change on the host `node`, by default the one that created it."""
 
     def apply(self, context: ScenarioContext) -> bool:
         service = context.services.get(self.service)
@@ -1112,9 +1095,7 @@ class Failover(ServiceChange, frozen=True, kw_only=True):
 
 
 class PauseProgram(ServiceChange, frozen=True, kw_only=True):
-    """An action that stops a service's program for `seconds` while its host stays primary, as a
-    restore does.
-    """
+    """An action that stops a service's program for `seconds`, as a restore does. Its host stays primary."""
 
     seconds: Seconds
 
@@ -1188,9 +1169,7 @@ class TriggeredFault(Action, frozen=True, kw_only=True):
 
 
 def make_fault(kind: FaultKind, node: str, at_s: float, lasts_s: float | None) -> AnyAction:
-    """Return the action that injects a fault of this kind on the host `node` at `at_s`, for `lasts_s`
-    seconds.
-    """
+    """Return the action that injects a fault of this kind on `node` at `at_s`, for `lasts_s` seconds."""
     faults: dict[FaultKind, AnyAction] = {
         "power-off": PowerOff(at_s=at_s, node=node, lasts_s=lasts_s),
         "kill": Kill(at_s=at_s, node=node, lasts_s=lasts_s),
@@ -1249,9 +1228,7 @@ class ChangeContribution(NodeFault, frozen=True, kw_only=True):
 
 
 class Leave(MemberAction, frozen=True, kw_only=True):
-    """An action that runs `colla group leave`: drain for `drain_s` seconds, shut down, and delete all
-    data.
-    """
+    """An action that runs `colla group leave`: drain for `drain_s` seconds, shut down, and erase data."""
 
     drain_s: Annotated[float, Meta(ge=0.0, le=3600.0)] = 5.0
 
@@ -1284,9 +1261,7 @@ class Join(Action, frozen=True, kw_only=True):
 
 
 class PostMessage(MemberAction, frozen=True, kw_only=True):
-    """An action that sends a message to the owners of the hosts in `to`, or to all members if `to` is
-    empty.
-    """
+    """An action that sends a message to the owners of the hosts in `to`, or to all members if it is empty."""
 
     to: tuple[NodeName, ...] = ()
     text: Annotated[str, Meta(min_length=1, max_length=200)] = "hello"

@@ -354,9 +354,7 @@ class VolumeClients(HostObserver):
         return ""
 
     def try_settle(self, within_s: float) -> float | None:
-        """Run until the volume has recovered, and return the virtual seconds that took, or None on
-        timeout.
-        """
+        """Run until the volume has recovered, and return the virtual seconds taken, or None on timeout."""
         world = self.group.world
         since_s, write_interval_s, self.write_interval_s = world.now_s, self.write_interval_s, None
         took_s = world.run_until(lambda: not self.find_problem(since_s), within_s, POLL_INTERVAL_S)

@@ -247,9 +247,7 @@ class SimVolumeStore:
         self.host.on_volume_changed(service, before, by_fault=by_fault)
 
     def materialize(self, effect: LaunchReplica) -> bool:
-        """Give a program that is about to start its live data, and return False if this host is not the
-        primary.
-        """
+        """Give a starting program its live data, and return False if this host is not the primary."""
         volume_replica, program = self.get_replica(effect.service), self.programs.get(effect.service)
         if program is not None and program.replica == effect.replica and volume_replica.is_running(program):
             return True
@@ -264,9 +262,7 @@ class SimVolumeStore:
         return make_note(-1 - self.rng.getrandbits(40), size_bytes)
 
     def post_after_final_capture(self, post_event: Callable[[CoreEvent], None], event: CoreEvent) -> None:
-        """Forward an environment's event to `post_event`, delaying a program's exit until its writes are
-        logged.
-        """
+        """Forward an environment's event to `post_event`, delaying an exit until its writes are logged."""
         if isinstance(event, ReplicaExited | ReplicaStopped):
             for service, program in self.programs.items():
                 if program.replica == event.replica:
@@ -352,9 +348,7 @@ class SimVolumeReplica:
             self._world.after(seconds, self._host.process.call_when_running, partial(call, *arguments))
 
     def _post_event(self, event: CoreEvent) -> None:
-        """Post an event from a later callback, because the core may react by crashing or by calling
-        back in.
-        """
+        """Post an event from a later callback, because the core may react by crashing or calling back in."""
         self._schedule(0.0, self._host.post, event)
 
     # -- effects --------------------------------------------------------------------------------------------
@@ -439,9 +433,7 @@ class SimVolumeReplica:
     def _write(
         self, change: Callable[[SimVolumeState], SimVolumeState], then: Callable[[bool], None]
     ) -> None:
-        """Queue a write of `change(state)`, and call `then` with True once it is synced, or False if the disk
-        is full.
-        """
+        """Queue a write of `change(state)`. `then` gets True once it is synced, or False on a full disk."""
         self._pending_writes.append((change, then))
         if len(self._pending_writes) == 1:
             self._sync()
@@ -498,8 +490,7 @@ class SimVolumeReplica:
     # -- the program ----------------------------------------------------------------------------------------
 
     def handle_request(self, note: int | None, respond: Callable[[Notes], None]) -> bool:
-        """Append `note` to the program's data, or only read if it is None, and return whether a program
-        received it.
+        """Append `note` to the program's data (None only reads), and return whether a program received it.
 
         `respond` is called with all notes if and when the output gate releases the response.
         """
@@ -515,9 +506,7 @@ class SimVolumeReplica:
         return True
 
     def capture(self) -> None:
-        """Start logging the program's latest writes, if this host is the primary and no capture is in
-        progress.
-        """
+        """Start logging the program's latest writes, if this host is the primary and is not capturing."""
         role, program = self.role, self._volumes.programs.get(self._service)
         if role.primary_ballot is None or role.capturing or program is None or not self.is_running(program):
             return

@@ -192,8 +192,7 @@ class ObjectChangeResponse(msgspec.Struct, frozen=True):
 
 
 class ObjectShareRequest(msgspec.Struct, frozen=True):
-    """A request to let more members decrypt the encrypted file or directory that the group stores under
-    `name`.
+    """A request to let more members decrypt the encrypted file or directory stored under `name`.
 
     `members` are the members to add. If it is empty, the whole group gets access.
     """

@@ -430,8 +430,7 @@ class RollbackResponse(msgspec.Struct, frozen=True):
 
 
 class PortForwardRequest(msgspec.Struct, frozen=True):
-    """A request to forward a port on this machine to a service's running replicas, like `kubectl
-    port-forward`.
+    """A request to forward a local port to a service's running replicas, like `kubectl port-forward`.
 
     `port` is the local port to listen on. With 0, a free one is chosen.
     """

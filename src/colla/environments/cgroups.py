@@ -114,8 +114,7 @@ class CgroupManager:
 
     @classmethod
     def find(cls, root: Path = ROOT, proc: Path = OWN_CGROUP_FILE) -> CgroupManager:
-        """Return a manager for the resource limits that cgroups can really enforce on this node, possibly
-        none.
+        """Return a manager for the resource limits that cgroups can enforce on this node, possibly none.
 
         Each controller is tested by moving a process into a temporary cgroup. On version 2, this first tries
         to enable the controllers for child cgroups.

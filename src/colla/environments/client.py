@@ -467,8 +467,7 @@ class EnvironmentClient:
         return last
 
     async def start(self, spec: ReplicaSpec) -> StartReplicaResponse:
-        """Ask the environment server to launch a replica, and return its address without waiting for
-        readiness.
+        """Ask the environment server to launch a replica, and return its address before it is ready.
 
         Repeating the call with the same replica ID and `spec` returns the same response and launches nothing.
 

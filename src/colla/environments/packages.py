@@ -147,8 +147,7 @@ class VirtualenvCache:
         return (self._directory / bundle.key / "complete").exists()
 
     async def install(self, bundle: WheelBundle) -> Path:
-        """Return the path of a virtual environment with the wheels in `bundle`, building it unless it is
-        cached.
+        """Return the path of a virtual environment with the wheels in `bundle`, building it unless cached.
 
         Raises:
             EnvironmentCallError: uv is missing, the wheels are invalid or too large, or the installation
@@ -162,9 +161,7 @@ class VirtualenvCache:
         return self.path(bundle)
 
     def pin(self, replica: str, bundle: WheelBundle) -> None:
-        """Keep the virtual environment for `bundle` in the cache until `release` is called for this
-        replica.
-        """
+        """Keep the virtual environment for `bundle` cached until `release` is called for this replica."""
         self._holders[replica] = bundle.key
 
     def release(self, replica: str) -> None:

@@ -127,8 +127,7 @@ class RuntimeDirectory:
 
     @property
     def sockets(self) -> Path:
-        """The directory for the Unix sockets of the server and its replicas, which is created if it is
-        missing.
+        """The directory for the Unix sockets of the server and its replicas, which is created if missing.
 
         It is in the system's temporary directory if socket paths would otherwise be too long. It stays the
         same across restarts of the server.

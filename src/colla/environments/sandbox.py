@@ -337,8 +337,7 @@ class Bubblewrap:
         packages: Path | None = None,
         volume_mounts: Sequence[tuple[str, Path, str]] = (),
     ) -> list[str]:
-        """Return the command that starts the shim, the parent process of a replica's program, in a new
-        sandbox.
+        """Return the command that starts the shim (the parent of a replica's program) in a new sandbox.
 
         The caller appends the shim's own arguments.
 

@@ -268,9 +268,7 @@ class EnvironmentDriver(Protocol):
         """Stop the driver's helper processes. This is called after the last replica has stopped."""
 
     def logs(self, paths: ReplicaPaths, after: int) -> list[ReplicaLogLine]:
-        """Return the stored lines of the replica's output whose line number is greater than `after`, in
-        order.
-        """
+        """Return the replica's stored output lines whose number is greater than `after`, in order."""
 
 
 # -- health probes: a minimal HTTP request over the replica's socket (RFC 9112) --
@@ -430,8 +428,7 @@ class ManagedReplica:
         self._monitoring_failed = False
 
     def start_monitoring(self, recovered: bool) -> None:
-        """Emit a `ReplicaStartedEvent`, and start a background task that watches the replica's health and
-        exit.
+        """Emit a `ReplicaStartedEvent`, and start a task that watches the replica's health and exit.
 
         For a replica whose exit was already recorded before a restart, there is no event and no task.
 
@@ -459,9 +456,7 @@ class ManagedReplica:
 
     @property
     def running(self) -> RunningReplica | None:
-        """The object with which to signal, inspect or stop the replica's processes, or None after its
-        exit.
-        """
+        """The object with which to signal, inspect or stop the replica's processes, or None after exit."""
         return None if self.record.exit is not None else self._running
 
     @property
@@ -618,8 +613,7 @@ class ManagedReplica:
     # --- operations ---
 
     async def stop(self, signal: StopSignal, grace_s: float) -> None:
-        """Send `signal` to the replica, kill it if it still runs after `grace_s` seconds, and wait for its
-        exit.
+        """Send `signal` to the replica, kill it if it outlasts `grace_s` seconds, and wait for its exit.
 
         This does nothing if it has already exited. With concurrent calls, the earliest deadline applies.
         """
@@ -642,8 +636,7 @@ class ManagedReplica:
         await asyncio.to_thread(self.paths.delete)
 
     async def detach(self) -> None:
-        """Stop watching the replica's health and exit without stopping it, because the server is about to
-        exit.
+        """Stop watching the replica's health and exit without stopping it, because the server is exiting.
 
         Programs and containers keep running, and the next environment server takes them over.
         """

@@ -205,8 +205,7 @@ class StaticSite:
         self._bytes = 0
 
     def find(self, path: str) -> StaticFile | str | None:
-        """Return the file to serve for a URL path, a URL path to redirect to (a string), or None if not
-        found.
+        """Return the file to serve for a URL path, a URL path to redirect to (a string), or None for a 404.
 
         `/a/` is served from `a/index.html`. `/a` is served from the file `a`, or else redirected to `/a/` if
         that has an index, or else served from `a.html`. Hidden files, except in `.well-known`, and files
@@ -554,9 +553,7 @@ class StaticDriver:
         return await self.launch(spec, paths)
 
     async def abandon(self, paths: ReplicaPaths) -> None:
-        """Do nothing, because a static site has no processes that an earlier server could have left
-        behind.
-        """
+        """Do nothing, because a static site has no processes that an earlier server could leave behind."""
 
     async def close(self) -> None:
         """Do nothing, because this driver has no helper processes."""

@@ -168,9 +168,7 @@ _INTERPRETED_HEADERS = frozenset(
 def _interpret_headers(
     head: UpstreamResponseHead, is_1_1: bool, method: str, values_by_name: dict[str, list[str]]
 ) -> None:
-    """Set the framing, reusability and content type of `head`, and drop headers that must not be
-    forwarded.
-    """
+    """Set the framing, reusability and content type of `head`, and drop headers not to be forwarded."""
     connection = (
         split_header_list(",".join(values_by_name["connection"])) if "connection" in values_by_name else []
     )

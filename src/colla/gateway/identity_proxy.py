@@ -352,9 +352,7 @@ class IdentityProxyStream:
                 await self._wait_for_change()
 
     async def _start_request(self, data: bytes) -> bytes:
-        """Forward the request at the start of `data` once its head is complete, and return the remaining
-        bytes.
-        """
+        """Forward the request at the start of `data` once its head is complete, and return the rest."""
         raw, is_complete, rest = data.lstrip(b"\r\n").partition(HEAD_END)
         if len(raw) > HEAD_BYTES_MAX:
             raise RequestRejectedError(

@@ -40,9 +40,7 @@ CONNECTION_TABLES = (Path("/proc/net/tcp"), Path("/proc/net/tcp6"))
 _LISTENING = b"0A"
 NETLINK_SOCK_DIAG, SOCK_DIAG_BY_FAMILY, NLM_F_REQUEST = 4, 20, 1
 _DIAG_REQUEST = struct.Struct("=IHH8x BB2xi 4s16s16s4xq")
-"""`nlmsghdr` and `inet_diag_req_v2`: length, type, flags; family, protocol, states; ports, addresses,
-cookie.
-"""
+"""`nlmsghdr` (length, type, flags) and `inet_diag_req_v2` (family, protocol, states, endpoints, cookie)."""
 _DIAG_RESPONSE = struct.Struct("=4xH10x 4x 4s44x 12xII")
 """Selected fields of `nlmsghdr` and `inet_diag_msg`: type; ports; UID, inode."""
 

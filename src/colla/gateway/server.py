@@ -464,9 +464,7 @@ CLIENT_READ_TIMEOUT_S = 60.0
 
 IDEMPOTENT = SAFE_METHODS | {"PUT", "DELETE"}
 CONDITIONAL_HEADERS = ("If-Match", "If-None-Match", "If-Unmodified-Since")
-"""A write with one of these headers is never replayed, because the replay would get a 412 although the write
-succeeded.
-"""
+"""A write with one of these headers is never replayed, because a replay gets 412 after a successful write."""
 STICKY_COOKIE_PREFIX = "colla-replica-"
 """The name prefix of the sticky session cookie, which pins a client to a replica. Replicas never see it."""
 _GATEWAY_COOKIES = (
@@ -588,9 +586,7 @@ def _make_rewriter(request: web.BaseRequest, host: str, base_url: str) -> UrlRew
 
 
 def _is_replayable(request: web.BaseRequest) -> bool:
-    """Return whether a second replica would respond the same way even if the first has executed the
-    request.
-    """
+    """Return whether a second replica would respond alike even if the first has executed the request."""
     writes = request.method in ("PUT", "DELETE")
     conditional = writes and any(name in request.headers for name in CONDITIONAL_HEADERS)
     return request.method in IDEMPOTENT and not conditional
@@ -810,9 +806,7 @@ class _UpgradeResponse(web.StreamResponse):
 
 
 class _UpgradedClientReader:
-    """Buffers the client's bytes after a protocol upgrade. aiohttp feeds it in place of a WebSocket
-    parser.
-    """
+    """Buffers client bytes after a protocol upgrade. aiohttp feeds it instead of a WebSocket parser."""
 
     def __init__(self, request: web.BaseRequest) -> None:
         self._protocol = request.protocol
@@ -1049,9 +1043,7 @@ class Gateway:
         listening.close()
 
     def _log_undelivered(self, what: str) -> None:
-        """Log a failed request, rate-limited per message, because a service that is down fails many per
-        second.
-        """
+        """Log a failed request, rate-limited per message, since a service that is down fails very many."""
         now = asyncio.get_running_loop().time()
         quiet_since, count = self._logged.get(what, (float("-inf"), 0))
         if now - quiet_since < LOG_EVERY_S:
@@ -1261,9 +1253,7 @@ class Gateway:
     def _handle_login(
         self, request: web.BaseRequest, host: str, denial: GatewayErrorPage | None
     ) -> web.Response:
-        """Create a session for a browser that has a login code or a session, and redirect it to the service
-        `to`.
-        """
+        """Create a session for a browser with a login code or a session, and redirect it to service `to`."""
         if denial is CROSS_SITE_REQUEST:
             raise GatewayRejectionError(denial)
         query = request.rel_url.query
@@ -1284,9 +1274,7 @@ class Gateway:
         return reply
 
     def _redirect_to_login(self, request: web.BaseRequest, route: HostRoute) -> web.Response | None:
-        """Redirect a browser to `localhost`, where an existing session can get it a session for the
-        service.
-        """
+        """Redirect a browser to `localhost`, where an existing session can get it one for the service."""
         is_navigation = request.method == "GET" and "text/html" in request.headers.get("Accept", "")
         if not is_navigation or not isinstance(route, ServiceHost):
             return None

@@ -31,9 +31,7 @@ _RESPONSE_URL_HEADERS = frozenset(
 _BODY_DEPENDENT_HEADERS = frozenset(("content-length", "content-md5", "content-digest", "accept-ranges"))
 _ORIGIN_END = r"(?![\w.:@-])"
 _LINK_START = r"""(?:(?<=["'])(?<!\\.)(?<!value=.)|(?<=url\()|(?<=\d[wx], ))"""
-"""Matches where a link starts: in a quoted string that is not nested or a form value, in CSS `url(`, or in a
-`srcset`.
-"""
+"""Matches a link's start: in a quoted string (not nested, not a form value), CSS `url(` or a `srcset`."""
 
 
 class UrlRewriter:
@@ -144,9 +142,7 @@ class UrlRewriter:
 
 
 def _origin_pattern(origin: str) -> str:
-    """Return a regex that matches `origin` with either scheme, since programs often do not know the
-    client's.
-    """
+    """Return a regex that matches `origin` with either scheme, as programs often do not know the client's."""
     return "https?://" + re.escape(origin.partition("://")[2]) + _ORIGIN_END
 
 

@@ -146,8 +146,7 @@ class Contribution(msgspec.Struct, frozen=True):
 
     @property
     def share(self) -> Contribution | None:
-        """The quota of each member other than the node's owner, or None if `share_percent` is 100 and there
-        is none.
+        """The quota of each member but the node's owner, or None (no quota) if `share_percent` is 100.
 
         It is a copy of this offer of resources in which the CPUs, memory, disk and replicas are scaled to
         that percentage.
@@ -176,8 +175,7 @@ class Contribution(msgspec.Struct, frozen=True):
 
     @property
     def unresolved_names(self) -> list[str]:
-        """The entries of `allowed_members` and `denied_members` that are still names instead of hexadecimal
-        ids.
+        """The entries of `allowed_members` and `denied_members` that are still names, not hexadecimal ids.
 
         They are recognized by their length, because no name is as long as an id.
         """
@@ -209,9 +207,7 @@ class Contribution(msgspec.Struct, frozen=True):
         return self.voting is not False
 
     def has_agent(self, agent: AgentKind) -> bool:
-        """Return whether the node offers to perform the role `agent` for the group, such as storing files or
-        running replicas.
-        """
+        """Return whether the node offers the role `agent`, such as storing files or running replicas."""
         return agent in self.agents
 
     def label(self, name: str) -> str:
@@ -309,8 +305,7 @@ def check_policy(
     owner_name: str,
     isolation: str | None,
 ) -> PolicyRefusal | None:
-    """Return why the rules that a node's owner has set forbid a service on that node, or None if they allow
-    it.
+    """Return why the rules of a node's owner forbid a service on that node, or None if they allow it.
 
     The rules cover members, labels, Internet access, the number of processes, and isolation, but not free
     capacity. The node enforces them itself, and schedulers use this function to predict its answer. The
@@ -401,8 +396,7 @@ class PolicyRefusal(msgspec.Struct, frozen=True):
 
 
 def is_weaker_isolation(isolation: str, wanted: str) -> bool:
-    """Return whether the sandboxing level `isolation` is weaker than `wanted`, by their order in
-    `ISOLATIONS`.
+    """Return whether the sandbox level `isolation` is weaker than `wanted`, by their order in `ISOLATIONS`.
 
     An empty or unknown `wanted` accepts every level. Otherwise an unknown `isolation` always counts as too
     weak.

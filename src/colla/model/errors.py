@@ -47,8 +47,7 @@ class InvariantViolationError(AssertionError):
 
 
 def install_hint(extra: str) -> str:
-    """Return a sentence for an error message that says how to install colla's optional dependency group
-    `extra`.
+    """Return a hint that says how to install colla's optional dependency group `extra`.
 
     It says to install from the source checkout, because the name `colla` on PyPI belongs to another project.
     """

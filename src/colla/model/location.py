@@ -59,8 +59,7 @@ class Ballot(msgspec.Struct, frozen=True, array_like=True, order=True):
 
 
 def first_ballot(epoch: int) -> Ballot:
-    """Return the lowest ballot (fencing token for a service's master) of `epoch`, as the state before any
-    election.
+    """Return the lowest ballot (a master's fencing token) of `epoch`, as the state before any election.
 
     It names no node, and outranks all ballots of earlier epochs. The epoch grows each time a user starts the
     service.

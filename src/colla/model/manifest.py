@@ -150,8 +150,7 @@ class DirectoryManifest(
 
 
 class PartsManifest(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag="parts"):
-    """Describes a stored directory whose list of files is too long for one manifest, by listing several
-    manifests.
+    """Describes a stored directory with too many files for one manifest, by listing several manifests.
 
     Each of `parts` covers a consecutive range of the sorted file paths. `version` is the version of the
     manifest format.
@@ -231,8 +230,7 @@ def decode_part(data: bytes, part: ManifestPart) -> DirectoryManifest:
 
 
 def check_parts(parts: Sequence[DirectoryManifest]) -> None:
-    """Validate a large stored directory as a whole, given the manifests (lists of files) of all its parts in
-    order.
+    """Validate a large stored directory as a whole, given the manifests of all its parts in order.
 
     Raises:
         BadManifestError: There are too many files, or their paths are invalid, unsorted or collide across the
@@ -380,9 +378,7 @@ class ChunkData(NamedTuple):
 
 
 class BuiltObject(msgspec.Struct, frozen=True):
-    """A finished object: its id, its manifests (the top-level one last), its size in bytes and its file
-    count.
-    """
+    """A finished object: its id, manifests (the top-level one last), size in bytes and file count."""
 
     object: ObjectId
     manifests: tuple[ChunkData, ...]
@@ -479,8 +475,7 @@ class DirectoryBuilder:
         return []
 
     def finish(self) -> tuple[list[ChunkData], BuiltObject]:
-        """Complete the directory, and return the last chunk of content (if one is left) and the finished
-        object.
+        """Complete the directory, and return the last chunk of content (if any) and the finished object.
 
         The caller must store that chunk and the object's manifests.
 

@@ -30,8 +30,7 @@ def enable_memoization() -> None:
 
 
 def memoized(function: Callable[P, T]) -> Callable[P, T]:
-    """Decorate a pure function so that its results are cached, but only after `enable_memoization` was
-    called.
+    """Decorate a pure function so that its results are cached, once `enable_memoization` has been called.
 
     Only simulations enable it, because their many nodes repeat the same work in one process. Exceptions and
     calls with keyword arguments are not cached.

@@ -54,8 +54,7 @@ class Stamp(msgspec.Struct, frozen=True, array_like=True):
 
 
 class RecordKey(msgspec.Struct, frozen=True, array_like=True, order=True):
-    """Says what a record (an entry of the group's replicated state) is about. Later records of a key replace
-    earlier ones.
+    """Says what a record (a replicated entry) is about. Later records of a key replace earlier ones.
 
     `kind` is a short type name, such as `spec` or `node`, and `subject` is the raw id of the service, node or
     other thing.
@@ -167,9 +166,7 @@ _decoder = msgspec.msgpack.Decoder(RecordPayload)
 
 
 def encode_body(body: msgspec.Struct) -> bytes:
-    """Encode a value as MessagePack, for use as the body of a record (an entry of the group's replicated
-    state).
-    """
+    """Encode a value as MessagePack, as the body of a record (an entry of the group's replicated state)."""
     return _encoder.encode(body)
 
 
@@ -184,8 +181,7 @@ def sign_record(group: GroupId, secret: SecretKey, content: RecordPayload) -> Re
 
 
 def parse_record(signed: SignedRecord) -> Record:
-    """Decode a record without verifying its signature, for bytes that were verified before, as on the local
-    disk.
+    """Decode a record without verifying its signature, for bytes verified before, as on the local disk.
 
     Raises:
         ValueError: The payload is malformed.

@@ -38,8 +38,7 @@ def rank_nodes_by_hash(subject: bytes, nodes: Iterable[NodeId]) -> list[NodeId]:
 def rank_nodes_across_members(
     subject: bytes, nodes: Iterable[NodeId], owner_of: Callable[[NodeId], bytes | None]
 ) -> list[NodeId]:
-    """Rank the nodes for `subject` (such as an object's id) so that the first ones belong to different
-    members.
+    """Rank the nodes for `subject` (such as an object's id) so that the first ones have different owners.
 
     Each member's node with the highest rendezvous hashing score comes first, then each member's second, and
     so on. That spreads copies over different people. `owner_of` returns the member who owns a node.

@@ -90,8 +90,7 @@ class ResourceLimits(msgspec.Struct, frozen=True):
 
     @property
     def bounds(self) -> dict[LimitName, float]:
-        """The limits that the runtime must enforce on a replica, keyed by `memory_bytes`, `processes` and
-        `cpus`.
+        """The limits to enforce on a replica, keyed by `memory_bytes`, `processes` and `cpus`.
 
         A value of 0 is omitted, and so is a CPU value below one core. No limit is enforced for those.
         """
@@ -261,9 +260,7 @@ class ContainerSpec(msgspec.Struct, frozen=True, omit_defaults=True):
     depends_on: Annotated[dict[_Host, Condition], Meta(max_length=PROGRAMS_MAX)] = {}
     """The containers that must reach a condition before this one starts. `completed` means exit status 0."""
     restart: Literal["always", "on-failure", "no"] = "on-failure"
-    """The restart policy. A container that fails and is not restarted, or that fails repeatedly, ends the
-    replica.
-    """
+    """The restart policy. A container that fails without a restart, or fails repeatedly, ends the replica."""
     essential: bool = True
     """Whether the container's health and failure affect the whole replica."""
     read_only: bool = False
@@ -299,9 +296,7 @@ class ContainerPort(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 def secret_placeholder(name: str) -> str:
-    """Return the placeholder `{{secret:NAME}}` that stands for a secret in a container's settings and
-    files.
-    """
+    """Return the placeholder `{{secret:NAME}}` for a secret in a container's settings and files."""
     return f"{{{{secret:{name}}}}}"
 
 
@@ -379,9 +374,7 @@ class Specification(msgspec.Struct, frozen=True):
     Names are replaced by hexadecimal ids at deploy.
     """
     allowed_origins: Annotated[tuple[_Origin, ...], Meta(max_length=16)] = ()
-    """Other web origins whose pages may call the service from a member's browser, with that member's
-    identity.
-    """
+    """Other web origins whose pages may call the service from a member's browser, as that member."""
     ports: Annotated[tuple[ContainerPort, ...], Meta(max_length=PORTS_MAX)] = ()
     """The ports of the pod's containers.
 
@@ -465,9 +458,7 @@ class SignedSpecification(Specification, frozen=True, kw_only=True):
 
     @property
     def unsigned(self) -> Specification:
-        """The service's definition as the user wrote it, without the owner, the version and the reference to
-        its files.
-        """
+        """The service's definition as the user wrote it, without its owner, version and file reference."""
         return msgspec.convert(self, Specification, from_attributes=True)
 
 
@@ -527,8 +518,7 @@ class VolumeOrigin(msgspec.Struct, frozen=True, array_like=True, order=True):
 
 
 class Service(msgspec.Struct, frozen=True):
-    """The current definition and desired state of a deployed service, merged from the group's replicated
-    records.
+    """The current definition and desired state of a deployed service, merged from the group's records.
 
     Attributes:
         active: Whether the service is meant to be running.
@@ -627,8 +617,7 @@ class Service(msgspec.Struct, frozen=True):
         return self.adopted_by or self.specification.owner
 
     def allows_caller(self, user: Service) -> bool:
-        """Return whether the programs of another service, `user`, may call this service under their own
-        identity.
+        """Return whether the programs of the service `user` may call this service under their own identity.
 
         If this service has a `used_by` list, `user` must be on it. Otherwise `user` must have the same owner,
         and must have been created by this service's owner or creator.

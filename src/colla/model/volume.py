@@ -137,8 +137,7 @@ class VolumeContents(msgspec.Struct, frozen=True):
 
 
 class GateState(msgspec.Struct, frozen=True):
-    """The state of the output gate, which holds back a program's responses until its earlier writes are
-    replicated.
+    """The state of the output gate, which holds a program's responses until earlier writes are replicated.
 
     Writes are replicated in numbered batches (log segments). A response that depends on segment n of `ballot`
     may be sent when `closed_reason` returns "" and n <= `confirmed`.

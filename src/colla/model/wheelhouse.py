@@ -27,9 +27,7 @@ _MACHINES: Final = {"amd64": "x86_64", "arm64": "aarch64"}
 
 
 class WheelTarget(msgspec.Struct, frozen=True, order=True):
-    """The platform that a wheel must support: Python version (such as "3.12"), operating system and
-    architecture.
-    """
+    """The platform that a wheel must support: Python version (such as "3.12"), OS and architecture."""
 
     python: str
     system: str
@@ -37,9 +35,7 @@ class WheelTarget(msgspec.Struct, frozen=True, order=True):
 
     @classmethod
     def from_platform(cls, version: tuple[int, int], system: str, machine: str) -> WheelTarget:
-        """Return the target for the values of `sys.version_info[:2]`, `sys.platform` and
-        `platform.machine()`.
-        """
+        """Return the target for `sys.version_info[:2]`, `sys.platform` and `platform.machine()`."""
         machine = machine.lower()
         return cls(f"{version[0]}.{version[1]}", system, _MACHINES.get(machine, machine))
 

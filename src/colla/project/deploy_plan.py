@@ -355,9 +355,7 @@ EXTRA_PROCESS_BYTES = 128 * MIB
 LARGE_EXECUTABLE_BYTES = 32 * MIB
 """A larger executable is a whole application, such as Gitea, and gets higher limits."""
 LARGE_START_S, LARGE_PROCESSES = 30.0, 256
-"""The limits for programs with dependencies, which load slowly on small machines and start a thread
-per core.
-"""
+"""The limits for programs with dependencies, which load slowly on small hosts and run a thread per core."""
 
 
 class LimitsSettings(ResourceLimits, frozen=True, forbid_unknown_fields=True):
@@ -1057,9 +1055,7 @@ def _detect_directory(
 def _detect_without_reading(
     path: Path, content: DirectoryContent, environment: str, command: tuple[str, ...]
 ) -> tuple[str, tuple[str, ...], str] | None:
-    """Return the environment, command and description if options and file names determine them, or
-    else None.
-    """
+    """Return the environment, command and description if options and file names determine them, or None."""
     modules = [name for name in sorted(content.top_level) if name.endswith(MODULE_SUFFIX)]
     if environment == WASM or (modules and not environment and not command):
         return _detect_wasm(path, modules, command)

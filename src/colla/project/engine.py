@@ -244,9 +244,7 @@ def _find_in_index(text: str, architecture: str) -> str:
 
 
 def _matches_platform(image_platform: str, platform: str) -> bool:
-    """Return whether an image for, say, `linux/arm64` satisfies `linux/arm64/v8`, `aarch64` or no
-    platform.
-    """
+    """Return whether an image fits a platform, as `linux/arm64` fits `linux/arm64/v8`, `aarch64` or none."""
     parts = platform.replace("x86_64", "amd64").replace("aarch64", "arm64").split("/")
     return platform in ("", "linux") or image_platform.partition("/")[2] in parts
 

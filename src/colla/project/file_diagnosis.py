@@ -1,6 +1,4 @@
-"""Diagnoses problems in the user's local files: programs that cannot be executed, and errors in
-colla.toml.
-"""
+"""Diagnoses problems in the user's local files: programs that cannot run, and errors in colla.toml."""
 
 from __future__ import annotations
 

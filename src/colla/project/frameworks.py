@@ -315,9 +315,7 @@ def _find_app_object(body: list[ast.stmt], framework: str) -> tuple[str, bool]:
 
 
 def _must_run_as_script(body: list[ast.stmt]) -> bool:
-    """Return whether importing the module would block forever, or would skip work that it does as a
-    script.
-    """
+    """Return whether importing the module would block forever, or skip work that it does as a script."""
     for statement in body:
         if isinstance(statement, ast.If) and "__main__" in ast.unparse(statement.test):
             if not all(SERVER_BOILERPLATE.match(ast.unparse(one)) for one in statement.body):
@@ -454,9 +452,7 @@ WRITE_SIGNATURES: Final = (
         ".",
     ),
 )
-"""For each: a regex for the command, dependencies or sources, an explanation, and the directory to
-persist.
-"""
+"""For each: a regex for the command, dependencies or sources, an explanation, and a directory to persist."""
 
 
 def detect_persistent_writes(directory: Path, command: tuple[str, ...]) -> tuple[str, str] | None:

@@ -534,9 +534,7 @@ def _build(
     directory: Path,
     temporary: Path,
 ) -> _LockedPackage:
-    """Build a wheel from the package's source, once for all targets, and return the package with that
-    wheel.
-    """
+    """Build a wheel from the package's source, once for all targets, and return the updated package."""
     work_directory = temporary / f"{package.name}-{package.version}"
     if not work_directory.exists():
         work_directory.mkdir()
@@ -611,9 +609,7 @@ def _fetch(
     fetched: dict[str, int],
     report: ProgressCallback,
 ) -> LockedWheel:
-    """Download a package's wheel into the wheelhouse, unless `fetched` (file name -> bytes) already
-    has it.
-    """
+    """Download a wheel into the wheelhouse, unless `fetched` (file name -> bytes) already has it."""
     what = f"{package.name} {package.version}".strip()
     if not package.wheels or not package.version:
         raise CollaError(

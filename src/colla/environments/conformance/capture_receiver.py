@@ -37,8 +37,7 @@ class InMemoryCaptureReceiver:
         self._barrier_count = 0
 
     def connect(self, path: str, *, warm: bool = False) -> None:
-        """Connect to the process that captures a volume's changes, at the Unix socket `path`, as a node
-        would.
+        """Connect to the capture sidecar of a volume at the Unix socket `path`, as a node would.
 
         If the service's program has already started, this sends a listing of the files held in memory.
         Otherwise it sends the files that differ on disk and tells the program to start, with a new volume if

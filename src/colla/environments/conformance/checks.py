@@ -196,9 +196,7 @@ async def private_sockets(subject: EnvironmentUnderTest) -> None:
 
 @rule()
 async def content_types(subject: EnvironmentUnderTest) -> None:
-    """Responses are application/json, streams are application/x-ndjson, and errors have a code and
-    message.
-    """
+    """Responses are application/json, streams application/x-ndjson, and errors have a code and message."""
     for path in ("/v1/info", "/v3/health", "/v3/replicas"):
         status, kind, _ = await subject.send_request("GET", path)
         expect((status, kind), (200, "application/json"), f"GET {path}")
@@ -651,9 +649,7 @@ QUIET_S_MAX: Final = 10.0
 
 @rule()
 async def event_sequence(subject: EnvironmentUnderTest) -> None:
-    """Events are numbered from 1 in each run of the server, and are replayed to a client that
-    connects later.
-    """
+    """Events are numbered from 1 in each run of the server, and replayed to a client that connects later."""
     spec = subject.make_spec()
     await subject.start_until_ready(spec)
     await subject.client.stop(spec.replica_id, 1.0)

@@ -525,8 +525,7 @@ class ContainerDriver:
             validate_command((*(program.entrypoint or ()), *program.command), program.env)
 
     async def prepare(self, artifact: str) -> AsyncIterator[PrepareProgress]:
-        """Load a service's container images into Podman or Docker in advance, so that its replicas start
-        quickly.
+        """Load a service's container images into Podman or Docker in advance, so that replicas start quickly.
 
         `artifact` is the directory with the service's files. It is itself an image, or contains images at
         most two levels down. Images that the engine already has are skipped. Afterward, this yields counts of

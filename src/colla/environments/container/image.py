@@ -123,9 +123,7 @@ class ContainerImage(msgspec.Struct, frozen=True):
 
     @property
     def port(self) -> int:
-        """The port on which the image is assumed to listen: the one it exposes, or 8080 if none or
-        several.
-        """
+        """The image's assumed listening port: the one it exposes, or 8080 if none or several."""
         return self.ports[0] if len(self.ports) == 1 else PORT_DEFAULT
 
     def write_archive(self, file: IO[bytes], name: str = "") -> None:

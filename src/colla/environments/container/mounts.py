@@ -70,8 +70,7 @@ class PodMounts:
         self._copied_bytes = 0
 
     def prepare_mounts(self, program: ContainerSpec, etc: dict[str, str]) -> list[dict[str, Any]]:
-        """Create the host side of the mounts of the container `program`, and return them in Podman's API
-        format.
+        """Create the host side of the container `program`'s mounts, and return them in Podman's API format.
 
         This creates missing volume directories, and copies mounted files from the service's files, filling in
         secrets.

@@ -51,8 +51,7 @@ def list_hostnames(program: ContainerSpec) -> list[str]:
 
 
 class PodAddressTable:
-    """Assigns private IP addresses to the containers of one replica, and lists the names that each can
-    resolve.
+    """Assigns private IP addresses to one replica's containers, and lists the names that each can resolve.
 
     A container gets one address per Compose network, and the result is the same on every node. In `programs`,
     a container that shares another's network namespace must come after that container.
@@ -378,8 +377,7 @@ class PodConnectionLimiter:
         return accepted
 
     def proxy_to(self, socket_path: str, preamble: str = "") -> ConnectionHandler:
-        """Return a handler that forwards a container's connections to the node's Unix socket at
-        `socket_path`.
+        """Return a handler that forwards a container's connections to the node's Unix socket `socket_path`.
 
         `preamble` is sent ahead of each connection's data, to tell the node the caller and the destination.
         The connections count toward this object's limit.

@@ -447,8 +447,7 @@ class PodContainer:
         self.pod.publish_report()
 
     def expected_ports(self, port: ContainerPort) -> list[int]:
-        """Return the port numbers on which the container probably listens for the service's `port`, best
-        first.
+        """Return the ports on which the container probably listens for the service's `port`, best first.
 
         That is the number that `port` specifies, or else the container's `PORT` variable, or else the ports
         that its image exposes, with common HTTP ports first. The list may be empty.
@@ -574,8 +573,7 @@ class Pod:
     # --- lifecycle ---
 
     async def run(self, channel: socket.socket | None = None) -> int:
-        """Run the replica's containers until SIGTERM arrives or they end, and return the main one's exit
-        code.
+        """Run the replica's containers until SIGTERM or their end, and return the main one's exit code.
 
         Before returning, this stops the containers, waits for the volume's last changes to be sent to the
         node, removes the containers, and writes the reason for the exit to the status file.

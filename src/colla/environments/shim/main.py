@@ -132,8 +132,7 @@ class Shim:
             os.write(self.config["status"], json.dumps(facts).encode() + b"\n")
 
     def update_selector(self, sock: Any, before: int, after: int, relay: SocketRelay) -> None:
-        """Change which I/O events on `sock` make the event loop call `relay`, which forwards the socket's
-        data.
+        """Change which I/O events on `sock` make the event loop call `relay`, which forwards its data.
 
         `before` is the current `selectors` event mask and `after` is the wanted one. A mask of 0 means that
         the socket is not watched.
@@ -278,8 +277,7 @@ class Shim:
                 return
 
     def on_signals(self, _fd: Any, _mask: int) -> None:
-        """Forward the signals that this process has received to the program's process group, and reap
-        children.
+        """Forward this process's received signals to the program's process group, and reap children.
 
         SIGALRM is forwarded as SIGKILL, and SIGCHLD is not forwarded. Nothing is forwarded once the program
         has exited. The workers get only SIGTERM and SIGKILL.
@@ -696,9 +694,7 @@ class ShimControlServer:
             self.open.append(ShimControlRequest(self, connection))
 
     def on_child_exit(self, pid: int, status: int) -> None:
-        """Pass the `waitpid` status of an exited child to the exec request that started it, if there
-        is one.
-        """
+        """Pass the `waitpid` status of an exited child to the exec request that started it, if any."""
         for request in self.open:
             if request.pid == pid:
                 request.on_exit(status)

@@ -99,8 +99,7 @@ class PortFinder:
         return self.chosen, False
 
     def is_serving(self, target: ListenAddress, now: float) -> bool:
-        """Return whether the program serves at `target`, an address that it opened instead of the assigned
-        one.
+        """Return whether the program serves at `target`, an address that it chose over the assigned one.
 
         An HTTP service must have answered a test request in HTTP; the first call sends that request and
         returns False. A raw TCP service must accept a connection, and the port must have been found at least

@@ -1,5 +1,4 @@
-"""The child process that speaks ACME (RFC 8555) through Certbot's library. `acme_jobs` describes its
-protocol.
+"""The child process that speaks ACME (RFC 8555) through Certbot's library. See `acme_jobs` for its protocol.
 
 It keeps no state. The authority's TLS certificate is checked against Mozilla's roots, or against the file
 that `SSL_CERT_FILE` names.

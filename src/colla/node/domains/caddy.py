@@ -212,8 +212,7 @@ class CaddyProcess:
     async def start(
         self, program: Path, listeners: Sequence[socket.socket], certificates: Sequence[ServedCertificate]
     ) -> None:
-        """Start Caddy on the sockets for HTTP and HTTPS, which the caller then closes, and wait until it
-        serves.
+        """Start Caddy on the HTTP and HTTPS sockets, which the caller then closes, and wait until it serves.
 
         Raises:
             CollaError: `caddy_failed`.

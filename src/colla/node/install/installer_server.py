@@ -47,9 +47,7 @@ from colla.tasks import BackgroundTasks
 log = logging.getLogger(__name__)
 
 BUNDLE_STREAM = "bundle"
-"""Stream kind. The request is a bundle hash and a path; the response is the public download address
-or empty.
-"""
+"""Stream kind. The request is a bundle hash and a path; the response is the public address or empty."""
 REFRESH_S = 5.0
 JOIN_TOKEN_POLL_S = 0.2
 QUERY_TIMEOUT_S = 6.0

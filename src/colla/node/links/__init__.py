@@ -74,9 +74,7 @@ class LinkCounters(msgspec.Struct):
     links_closed: int = 0
     dials_failed: int = 0
     drops: dict[str, int] = {}
-    """Counts of rejected or lost frames, links and streams by reason code, such as `queue_full` or
-    `malformed`.
-    """
+    """Counts of rejected or lost frames, links and streams by reason, such as `queue_full` or `malformed`."""
 
     def count_drop(self, reason: str, count: int = 1) -> None:
         """Count frames, links or streams that were rejected or lost for `reason`."""

@@ -59,9 +59,7 @@ def encrypt_announcement(group: GroupId, node: NodeId, port: int, ips: Sequence[
 
 
 def decrypt_announcement(group: GroupId, encrypted: bytes) -> tuple[NodeId, tuple[str, ...]] | None:
-    """Decrypt an untrusted mDNS announcement into (node ID, addresses), or None if it is not from
-    this group.
-    """
+    """Decrypt an untrusted mDNS announcement into (node ID, addresses), or None if not from this group."""
     try:
         plaintext = _cipher(group, encrypted[:SALT_BYTES]).decrypt(0, True, encrypted[SALT_BYTES:])
         endpoint = msgspec.msgpack.decode(plaintext, type=_AnnouncedEndpoint)

@@ -116,8 +116,6 @@ def describe_error(error: BaseException) -> str:
 
 
 def parse_close_reason(text: str) -> str:
-    """Extract the peer's reason from iroh's description of a closed connection, or return `text`
-    unchanged.
-    """
+    """Extract the peer's reason from iroh's text about a closed connection, or return `text` unchanged."""
     found = _CLOSED_BY_PEER.match(text)
     return found["reason"] if found else text

@@ -65,9 +65,7 @@ PEERS_MAX = 10_000
 REDIAL_PAUSE_S = 1.0
 """After a failed dial, `send` waits this long before dialing the peer again. `dial` is not limited."""
 DUPLICATE_WAIT_S = 1.0
-"""After the peer rejects a connection as a duplicate, how long to wait for the other link before forcing this
-one.
-"""
+"""How long to wait for the other link before forcing a connection that the peer rejected as a duplicate."""
 SLOW_DIAL_S = 0.3
 """A dial that takes longer than this may be blocked by a NAT."""
 NAT_MAPPING_TIMEOUT_S = 300.0
@@ -880,9 +878,7 @@ class IrohLinks:
         await self._reachability.drop_relay(url)
 
     async def add_external_address(self, address: str) -> None:
-        """Advertise an `ip:port` at which a peer has observed this node, so that others can dial it
-        directly.
-        """
+        """Advertise an `ip:port` at which a peer has observed this node, so that others can dial it."""
         await self._reachability.add_external_address(address)
 
     def set_public_address(self, address: str) -> None:

@@ -108,9 +108,7 @@ class LinkTokenBucket:
         self._since = now
 
     def take(self, amount: float, now: float) -> bool:
-        """Take `amount` tokens if they are available at time `now` (in seconds), and return whether they
-        were.
-        """
+        """Take `amount` tokens if available at time `now` (in seconds), and return whether they were."""
         self._tokens = min(self._burst, self._tokens + (now - self._since) * self._per_s)
         self._since = now
         if amount > self._tokens:
@@ -187,9 +185,7 @@ class FrameQueue:
         return True
 
     def take(self, bytes_max: int) -> list[bytes]:
-        """Remove and return the next frames, up to `bytes_max` in total, but at least one if any is
-        queued.
-        """
+        """Remove and return the next frames, up to `bytes_max` in total, but at least one if possible."""
         taken: list[bytes] = []
         size = 0
         while self._frames and (not taken or size + len(self._frames[0]) <= bytes_max):

@@ -50,9 +50,7 @@ class Reachability:
     def __init__(
         self, endpoint: iroh.Endpoint, bind_host: str, port: int, on_changed: Callable[[], None]
     ) -> None:
-        """`on_changed` is called when `addresses` or `is_reachable` changes, except for local interface
-        changes.
-        """
+        """`on_changed` is called when `addresses` or `is_reachable` changes, except by a local interface."""
         self._on_changed = on_changed
         self._configured_address = ""
         self._mapping = PortMapping()
@@ -224,9 +222,7 @@ class Reachability:
         return not own and address not in self._external
 
     async def add_external_address(self, address: str) -> None:
-        """Advertise an `ip:port` at which a peer has observed this node, so that others can dial it
-        directly.
-        """
+        """Advertise an `ip:port` at which a peer has observed this node, so that others can dial it."""
         for numeric in classify_addresses((address,)).numeric:
             if self._endpoint is None or numeric in self._external:
                 continue

@@ -194,9 +194,7 @@ class RelayServer:
         return True
 
     async def disconnect_disallowed(self) -> None:
-        """Disconnect the clients that are no longer allowed, for example after their removal from the
-        group.
-        """
+        """Disconnect the clients that are no longer allowed, as after their removal from the group."""
         removed = [client for client in self._clients.values() if not self._is_allowed(client.node_id)]
         await asyncio.gather(*(client.socket.close() for client in removed))
 
@@ -491,9 +489,7 @@ class RelayManager:
         return list(dict.fromkeys(filter(None, resolved.values())))[:RELAYS_MAX]
 
     def _offered_relays(self) -> dict[str, bool]:
-        """Map the external relay, then the sorted relays of online nodes, to whether this node's member
-        offers each.
-        """
+        """Map the external relay, then online nodes' sorted relays, to whether this member offers each."""
         core = self._core()
         me, owner_of = core.identity.node, core.membership.owner_of
         urls: dict[str, bool] = {}

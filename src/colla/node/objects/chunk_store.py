@@ -94,9 +94,7 @@ class ObjectIncompleteError(CollaError):
 
 
 class QuotaExceededError(CollaError):
-    """The object does not fit into the disk space that this node contributes (error code
-    `quota_exceeded`).
-    """
+    """The object does not fit in the disk space that this node contributes (error code `quota_exceeded`)."""
 
     def __init__(self, wanted_bytes: int, quota_bytes: int) -> None:
         message = (

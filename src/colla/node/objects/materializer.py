@@ -573,9 +573,7 @@ class EncryptedObjectReader:
 def write_decrypted(
     reader: EncryptedObjectReader, destination: Path, on_bytes: Callable[[int], None]
 ) -> None:
-    """Decrypt an object into the new file or directory `destination`, calling `on_bytes` with each piece's
-    size.
-    """
+    """Decrypt an object into the new path `destination`, calling `on_bytes` with each piece's size."""
 
     def content(entry: ManifestEntry) -> Iterator[bytes]:
         for data in reader.read(entry.size):

@@ -75,9 +75,7 @@ WRITES_WAITING_MAX = 8
 REPORT_BYTES = 8 * 1024 * 1024
 """Progress is reported after this many bytes instead of after each chunk, to spare the event loop."""
 NON_RESUMABLE_CODES = ("disk_full", "quota_exceeded")
-"""A put that fails with one of these codes is discarded, because its chunks occupy the space that is
-lacking.
-"""
+"""A put that fails with one of these codes is discarded, because its chunks occupy the scarce space."""
 JOURNAL_RETENTION_S = 24 * 3600.0
 JOURNALS_MAX = 64
 KEY_SUFFIX = ".key"
@@ -603,8 +601,7 @@ class ObjectStore:
         bytes_max: int | None = None,
         links: bool = False,
     ) -> Path:
-        """Atomically write the object to `target` as a read-only file or directory, unless it is already
-        there.
+        """Atomically write the object to `target` as a read-only file or directory, unless it is there.
 
         Args:
             replace: Overwrite a `target` that has different contents.

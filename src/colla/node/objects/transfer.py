@@ -229,9 +229,7 @@ async def fetch_object(
 
 @dataclass(slots=True, eq=False)
 class _MissingChunk:
-    """A chunk to fetch: when it was requested from each holder (event loop time), and which holders
-    lack it.
-    """
+    """A chunk to fetch: when each holder was asked for it (event loop time), and which holders lack it."""
 
     chunk: Chunk
     requested_at_s: dict[NodeId, float] = field(default_factory=dict)
@@ -323,9 +321,7 @@ class _Fetch:
             raise self._error
 
     async def _end(self) -> None:
-        """Close the streams cleanly, but cancel holders with unanswered requests, because they may be
-        dead.
-        """
+        """Close the streams cleanly, but cancel holders with unanswered requests, as they may be dead."""
         async with self._changed:
             self._finished = True
             self._changed.notify_all()

@@ -118,8 +118,7 @@ class RecordStore:
 
     @classmethod
     def open(cls, path: Path, notify: Callable[[LocalEvent], None]) -> RecordStore:
-        """Lock the database at `path` for this process and return the store. `load` creates the file.
-        Blocking.
+        """Lock the database at `path` and return the store. `load` creates the file. Blocking.
 
         Args:
             notify: Called by `load` after it has repaired a corrupt database.
@@ -204,9 +203,7 @@ class RecordStore:
             self._queue.put(None)
 
     def _next_batch(self) -> tuple[list[_QueuedPersist], bool]:
-        """Wait for a write, then return all queued writes up to the limits, and whether the store is
-        closing.
-        """
+        """Wait for a write, then return the queued writes up to the limits, and whether to close."""
         batch = self._batch = []
         size = 0
         queued = self._wait_for_persist()

@@ -704,9 +704,7 @@ class VolumeStore:
         return (row[0], row[2]) if row and (row[1] is None or row[1] > version) else (0, None)
 
     def get_entry(self, version: int, path: bytes) -> FileEntry | None:
-        """Return the metadata of the file, directory or link at `path` in `version`, or None if there is
-        none.
-        """
+        """Return the metadata of the file, directory or link at `path` in `version`, or None if absent."""
         value = self._row(version, path, ENTRY_PAGE)[1]
         return None if value is None else _decode_entry(path, value)
 
@@ -933,9 +931,7 @@ class VolumeStore:
         )
 
     def _find_delta_base(self, base: int, version: int, entry: FileEntry) -> bytes:
-        """Return a file in `base` with the same first page as `entry`, which is likely its source in a rename
-        or copy.
-        """
+        """Return a file in `base` with `entry`'s first page, which is likely its rename or copy source."""
         if not base or not entry.size:
             return b""
         # The value of a chunk row continues after the hash, with bytes that depend on the path.

@@ -137,9 +137,7 @@ class VolumeReplica:
         self.unrepaired = 0
         """How many times a corrupt page could not be fetched from any other node."""
         self.cached_version: VolumeVersion | None = None
-        """The version that the warm cache moved into the live directories, until a sidecar session
-        uses it.
-        """
+        """The version that the warm cache moved into the live directories, until a sidecar uses it."""
         self.needs_comparison = False
         """Whether a segment failed to apply. The fault may be local, and a full comparison would find it."""
         self.fenceable_tasks = BackgroundTasks()
@@ -691,9 +689,7 @@ class VolumeReplica:
 
 
 async def run_until_first_completes(*awaitables: Awaitable[object]) -> None:
-    """Run the awaitables concurrently until one finishes, cancel the rest, and raise its exception,
-    if any.
-    """
+    """Run the awaitables concurrently until one finishes, cancel the rest, and propagate its exception."""
     await _run_together(awaitables, asyncio.FIRST_COMPLETED)
 
 

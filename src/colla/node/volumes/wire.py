@@ -52,9 +52,7 @@ READ_AHEAD_BYTES = 16384
 IDLE_TIMEOUT_S = 60.0
 """A peer that neither sends nor accepts an expected byte for this long is considered dead."""
 SLICE_BYTES = 4096
-"""Under a rate limit, streams take turns in slices of this size, so that a commit does not wait behind an
-initial copy.
-"""
+"""Rate-limited streams take turns in slices of this size, so that no commit waits behind an initial copy."""
 BURST_S = 0.1
 SPARE_SHARE_MIN = 0.1
 """The share of the limit that forwarded packets get while replication could use all of it.
@@ -394,9 +392,7 @@ class ReplicationChannel:
         return message
 
     async def wait_closed(self) -> None:
-        """Wait for the peer to close the stream, because closing it first would lose data that is in
-        flight.
-        """
+        """Wait for the peer to close the stream, because closing it first would lose data in flight."""
         with contextlib.suppress(LinkError):
             await self._reader.has_more(self.accept_timeout_s)
 

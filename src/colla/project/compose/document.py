@@ -224,9 +224,7 @@ class ComposeLoader:
         return chosen
 
     def _interpolate(self, value: Any, key_path: tuple[str, ...]) -> Any:
-        """Return a copy with variables interpolated, except in keys and in Coolify's inline files under
-        `volumes`.
-        """
+        """Return a copy with variables interpolated, except in keys and Coolify's inline `volumes` files."""
         self._check_limits(len(key_path))
         if isinstance(value, list):
             return [self._interpolate(each, key_path) for each in value]

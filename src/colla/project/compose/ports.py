@@ -204,9 +204,7 @@ class ComposePorts:
         )
 
     def _find_configured_base_url(self) -> str:
-        """Return the base URL that the file sets in the main container's environment, or "" if there
-        is none.
-        """
+        """Return the base URL that the file sets in the main container's environment, or else ""."""
         if not self.ports or self._declared:
             return ""
         front = self.ports[0]

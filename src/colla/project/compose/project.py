@@ -697,9 +697,7 @@ def write_content(project: ComposeProject, directory: Path) -> list[Path]:
 
 
 def _apply_image_metadata(project: ComposeProject, directory: Path) -> Specification:
-    """Return the specification with the images' digest and `VOLUME`s, and with an exposed port if the file
-    opens none.
-    """
+    """Return the specification with the images' digest, `VOLUME`s, and exposed port if the file has none."""
     specification = project.plan.specification
     containers = {one.name: one for one in specification.containers}
     if len(containers) == 1:

@@ -387,9 +387,7 @@ class ComposeVariables:
 
 
 def _find_closing_brace(raw_text: str, at: int) -> int:
-    """Return the index of the brace that closes the one open at `at`, or the text's length if there
-    is none.
-    """
+    """Return the index of the brace that closes the one open at `at`, or the text's length if none does."""
     depth = 1
     for place in range(at, len(raw_text)):
         depth += {"{": 1, "}": -1}.get(raw_text[place], 0)

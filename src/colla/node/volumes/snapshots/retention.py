@@ -28,9 +28,7 @@ POSTPONED_SNAPSHOTS_MAX: Final = 100
 """More snapshots than this are pruned even after a clock jump, so that there is always room for a new one."""
 
 SnapshotTrigger = Literal["hourly", "update", "restore", "import", "manual"]
-"""Why a snapshot was created: on schedule, before an operation, or on request. An import also restores
-secrets.
-"""
+"""Why a snapshot exists: a schedule, an upcoming operation, or a request. An import also restores secrets."""
 
 
 class SnapshotMetadata(msgspec.Struct, frozen=True, array_like=True):
