@@ -29,7 +29,7 @@ import msgspec
 import reference_words as words
 import typer.main
 
-from colla.api.common import API_VERSION
+from colla.api.protocol import API_VERSION
 from colla.cli.app import ALIASES, COMMAND_GROUPS, COMMANDS, EXIT_CODE_MEANINGS, build_cli
 from colla.cli.command import GLOBAL_OPTIONS_PANEL
 from colla.cli.context import EXIT_CODES

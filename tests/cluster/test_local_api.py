@@ -33,7 +33,7 @@ from schemathesis.checks import (
 )
 from urllib3 import HTTPResponse
 
-from colla.api.common import SOCKET_NAME, TOKEN_FILE_NAME, TOKEN_HEADER
+from colla.api.protocol import SOCKET_NAME, TOKEN_FILE_NAME, TOKEN_HEADER
 from colla.node.api import ROUTES
 from colla.node.api.routes import build_openapi_document
 

@@ -175,7 +175,7 @@ def block(commands: str) -> Any:
 
 def test_the_architecture_names_files_that_exist(root: Path) -> None:
     named = re.findall(
-        r"`((?:api|capture|client|cli|core|dashboard|environments|gateway|model|node)/[a-z_/]*(?:\.py)?)`",
+        r"`((?:api|capture|client|cli|core|environments|files|gateway|host|http|model|node|project)/[a-z_/]*(?:\.py)?)`",
         (root / "ARCHITECTURE.md").read_text("utf-8"),
     )
     assert len(named) > 20

@@ -7,7 +7,7 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
-from colla.api.common import ApiError
+from colla.api.protocol import ApiError
 
 TRASH_RETENTION_DAYS = 30
 """The number of days for which a removed service's volume stays in the trash."""

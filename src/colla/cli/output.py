@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any, TextIO, TypeVar
 
 import msgspec
 
-from colla.api.common import ApiError
+from colla.api.protocol import ApiError
 from colla.cli.advice import add_global_options
 from colla.cli.wrapping import COLUMN_GAP, fit_columns, wrap_words
 from colla.model.errors import CollaError

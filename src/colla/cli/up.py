@@ -24,9 +24,9 @@ from typing import Annotated
 import msgspec
 import typer
 
-from colla.api.common import ApiError
 from colla.api.local_node import LocalNodeInfo
 from colla.api.paths import LOG_NAME, NODE_MODULE_ARGUMENTS, START_ERRORS_NAME, list_group_directories
+from colla.api.protocol import ApiError
 from colla.cli.autostart import AutostartOption, enable_autostart, offer_autostart
 from colla.cli.command import identify_node, wait_for_exit
 from colla.cli.context import CommandContext, poll_until

@@ -8,8 +8,8 @@ from typing import Annotated
 
 import typer
 
-from colla.api.common import SOCKET_NAME
 from colla.api.paths import LOG_NAME, START_CHECK_LOG_NAME
+from colla.api.protocol import SOCKET_NAME
 from colla.api.upgrades import PublishReleaseResponse, UpgradeStatus
 from colla.cli.command import TimeoutOption, YesOption, read_node_identity
 from colla.cli.context import CommandContext, poll_until

@@ -34,16 +34,6 @@ from colla.api.backups import (
     BackupRunResponse,
     BackupScheduleInfo,
 )
-from colla.api.common import (
-    API_VERSION,
-    OPERATION_HEADER,
-    SOCKET_NAME,
-    TOKEN_FILE_NAME,
-    TOKEN_HEADER,
-    ApiError,
-    EmptyResponse,
-    OperationCancelResponse,
-)
 from colla.api.dashboard import LoginLinkResponse, QrCodeRequest, QrCodeResponse, RollbackPreview
 from colla.api.deploy_keys import DeployKeyCreateRequest, DeployKeyCreateResponse, DeployKeyInfo
 from colla.api.domains import (
@@ -115,6 +105,16 @@ from colla.api.objects import (
     ObjectShareRequest,
     ObjectVersionInfo,
     TransferInfo,
+)
+from colla.api.protocol import (
+    API_VERSION,
+    OPERATION_HEADER,
+    SOCKET_NAME,
+    TOKEN_FILE_NAME,
+    TOKEN_HEADER,
+    ApiError,
+    EmptyResponse,
+    OperationCancelResponse,
 )
 from colla.api.release_phase import ReleasePhaseInfo
 from colla.api.secrets import SecretInfo, SecretValuesResponse, SetSecretsRequest

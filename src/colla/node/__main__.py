@@ -15,7 +15,7 @@ from pathlib import Path
 
 import msgspec
 
-from colla.api.common import ApiError
+from colla.api.protocol import ApiError
 from colla.model.errors import CollaError
 from colla.node.daemon import run_node
 from colla.node.install.upgrades.program_switch import UPGRADE_OPTION, choose_program, execute_node

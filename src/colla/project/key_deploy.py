@@ -18,7 +18,6 @@ import aiohttp
 import msgspec
 from msgspec.structs import replace
 
-from colla.api.common import ApiError
 from colla.api.deploy_keys import (
     DEPLOY_PATH,
     DeployCredential,
@@ -27,6 +26,7 @@ from colla.api.deploy_keys import (
     build_authorization,
     format_service_kind,
 )
+from colla.api.protocol import ApiError
 from colla.files.source_files import scan, split_into_chunks
 from colla.model.deploy_keys import Deployment, list_fixed_differences, sign_deployment, with_program_of
 from colla.model.domains import list_valid_domains

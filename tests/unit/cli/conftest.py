@@ -17,7 +17,14 @@ from aiohttp import web
 from api_samples import Samples
 from typer.testing import CliRunner, Result
 
-from colla.api.common import API_VERSION, SOCKET_NAME, TOKEN_FILE_NAME, TOKEN_HEADER, ApiError, EmptyResponse
+from colla.api.protocol import (
+    API_VERSION,
+    SOCKET_NAME,
+    TOKEN_FILE_NAME,
+    TOKEN_HEADER,
+    ApiError,
+    EmptyResponse,
+)
 from colla.cli.app import build_cli
 from colla.node.storage.settings import write_directory_version
 

@@ -12,8 +12,8 @@ import wheels
 from msgspec.structs import replace
 from typer.testing import Result
 
-from colla.api.common import ApiError
 from colla.api.objects import ObjectPutResponse
+from colla.api.protocol import ApiError
 from colla.api.services import ServiceChangeResponse
 from colla.cli import grant_prompt
 from colla.cli.output import CommandOutput

@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 from typer.testing import Result
 
-from colla.api.common import ApiError
 from colla.api.invites import InviteInfo
 from colla.api.members import FormerMemberInfo, GroupChangeResponse
+from colla.api.protocol import ApiError
 
 RunColla = Callable[..., Result]
 CHANGED = GroupChangeResponse(2)

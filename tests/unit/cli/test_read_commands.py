@@ -15,9 +15,9 @@ import msgspec
 import pytest
 from typer.testing import Result
 
-from colla.api.common import ApiError
 from colla.api.local_node import DoctorCheck, NodeEventInfo
 from colla.api.members import GroupStatusResponse, MemberSummary
+from colla.api.protocol import ApiError
 from colla.api.services import NodePlacementInfo, PortForwardResponse, WhyResponse
 from colla.model.service import EGRESS_USE, Specification, VolumeSpec
 

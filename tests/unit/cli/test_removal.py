@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 from typer.testing import Result
 
-from colla.api.common import ApiError
 from colla.api.paths import VOLUMES_NAME
+from colla.api.protocol import ApiError
 from colla.cli import removal
 from colla.host import engine_images
 from colla.host.installation import Installation

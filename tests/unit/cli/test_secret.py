@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 from typer.testing import Result
 
-from colla.api.common import ApiError
 from colla.api.objects import ObjectPutResponse
+from colla.api.protocol import ApiError
 from colla.api.secrets import SecretInfo, SecretValuesResponse
 from colla.api.services import ServiceChangeResponse
 from colla.cli.secret import read_secret_values

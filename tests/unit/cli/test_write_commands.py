@@ -13,11 +13,11 @@ import msgspec
 import pytest
 from typer.testing import Result
 
-from colla.api.common import ApiError
 from colla.api.invites import InviteResponse
 from colla.api.local_node import ContributeResponse, LocalNodeInfo, LocalVolumeInfo
 from colla.api.members import MemberSummary
 from colla.api.objects import ObjectPutResponse
+from colla.api.protocol import ApiError
 from colla.api.release_phase import ReleasePhaseInfo
 from colla.api.services import (
     FailureForecastInfo,

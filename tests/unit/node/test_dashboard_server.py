@@ -14,8 +14,8 @@ import pytest
 from aiohttp.test_utils import make_mocked_request
 from waiting import eventually
 
-from colla.api.common import EmptyResponse
 from colla.api.dashboard import RollbackPreview
+from colla.api.protocol import EmptyResponse
 from colla.gateway.interface import ResolvedService
 from colla.model.service_settings import SettingChange
 from colla.node.api import ROUTES

@@ -26,7 +26,7 @@ FORGED = b"GET / HTTP/1.1\r\nremote-USER: root\r\nRemote-Groups: admins\r\nRemot
 
 def test_the_header_names_only_the_verified_user(monkeypatch: pytest.MonkeyPatch) -> None:
     for module in ("service_access", "single_sign_on"):
-        monkeypatch.setattr(f"colla.node.{module}.now", lambda: Instant(0.0, 0.0))
+        monkeypatch.setattr(f"colla.node.ingress.{module}.now", lambda: Instant(0.0, 0.0))
     group = start_sim_group(1, settle_s=1.0)
     host, request = group[0], group.make_create_request("wiki", group[0], 1)
     specification = replace(request.specification, user_header="Remote-User")

@@ -8,8 +8,8 @@ import time
 from collections.abc import AsyncIterator
 from typing import Any, Final
 
-from colla.api.common import EmptyResponse
 from colla.api.jobs import JobListResponse, JobStartedResponse, OneOffInput, OneOffRequest, SetJobRequest
+from colla.api.protocol import EmptyResponse
 from colla.api.services import ServiceChangeResponse, ServiceExecOutput
 from colla.core.services.discovery import LocateService
 from colla.core.services.job_consensus import FetchJobLedger

@@ -10,7 +10,6 @@ from functools import partial
 import msgspec
 import psutil
 
-from colla.api.common import EmptyResponse, OperationCancelResponse
 from colla.api.environments import AddEnvironmentRequest, EnvironmentSummary
 from colla.api.local_node import (
     ConnectRequest,
@@ -25,6 +24,7 @@ from colla.api.local_node import (
     NodeResources,
     ShutdownRequest,
 )
+from colla.api.protocol import EmptyResponse, OperationCancelResponse
 from colla.core.node import Core
 from colla.core.presence.messages import Reconnect
 from colla.core.services.replicas import ProgramPhase

@@ -32,7 +32,7 @@ import msgspec
 from aiohttp import web
 
 import colla
-from colla.api.common import (
+from colla.api.protocol import (
     API_VERSION,
     OPERATION_HEADER,
     SOCKET_NAME,

@@ -12,8 +12,8 @@ from typing import Any, Final
 
 import msgspec
 
-from colla.api.common import EmptyResponse
 from colla.api.dashboard import LoginLinkResponse
+from colla.api.protocol import EmptyResponse
 from colla.api.secrets import SecretInfo, SecretValuesResponse, SetSecretsRequest
 from colla.api.services import (
     DeployRequest,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import AsyncIterator
 
-from colla.api.common import ApiError
+from colla.api.protocol import ApiError
 from colla.api.volumes import DirectoryImportProgress, DirectoryImportRequest
 from colla.capture.protocol import is_valid_path, to_volume_path
 from colla.core.volumes.requests import DescribeVolume

@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
-from colla.api.common import EmptyResponse
+from colla.api.protocol import EmptyResponse
 from colla.api.services import RollbackRequest, RollbackResponse, ServiceChangeResponse
 from colla.api.volumes import (
     BranchInfo,

@@ -18,7 +18,7 @@ from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from typing import Final
 
-from colla.api.common import ApiError
+from colla.api.protocol import ApiError
 from colla.capture import protocol
 from colla.capture.protocol import FileChange, MalformedMessageError, VolumeInventory
 from colla.core.node import Core

@@ -18,10 +18,10 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from colla.api.common import EmptyResponse
 from colla.api.dashboard import DashboardDeployRequest
 from colla.api.members import NodeSummary
 from colla.api.objects import ObjectPutRequest, ObjectPutResponse
+from colla.api.protocol import EmptyResponse
 from colla.api.services import DeployRequest, PlacementCheckRequest, ServiceChangeResponse, ServiceInfo
 from colla.model.errors import CollaError
 from colla.model.service import AppOrigin, Service

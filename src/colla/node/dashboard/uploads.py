@@ -22,9 +22,9 @@ from typing import Final
 
 import msgspec
 
-from colla.api.common import EmptyResponse
 from colla.api.dashboard import DashboardDeployRequest, DashboardFileRequest
 from colla.api.objects import ObjectPutRequest, ObjectPutResponse
+from colla.api.protocol import EmptyResponse
 from colla.api.services import ServiceChangeResponse, ServiceInfo
 from colla.model.errors import CollaError
 from colla.node.api.objects import put_object

@@ -17,7 +17,7 @@ from typing import Annotated, Final
 
 import msgspec
 
-from colla.api.common import ApiError
+from colla.api.protocol import ApiError
 from colla.capture import protocol
 from colla.capture.file_import import COMPARE, SETTLE, WRITE
 from colla.core.node import Core

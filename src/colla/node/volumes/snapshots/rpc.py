@@ -20,7 +20,7 @@ from typing import Annotated, Final, Literal, TypeVar
 
 import msgspec
 
-from colla.api.common import ApiError
+from colla.api.protocol import ApiError
 from colla.capture import protocol
 from colla.capture.protocol import FileChange, FileEntry, PageWrite
 from colla.core.node import Core

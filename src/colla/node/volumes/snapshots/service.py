@@ -20,7 +20,7 @@ from typing import Final
 
 import msgspec
 
-from colla.api.common import ApiError
+from colla.api.protocol import ApiError
 from colla.api.volumes import TRASH_RETENTION_DAYS
 from colla.capture.protocol import FileChange
 from colla.core.contract.effects import LocalEvent
