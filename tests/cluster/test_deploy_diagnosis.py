@@ -16,6 +16,7 @@ import time
 import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import aiohttp
 import pytest
@@ -350,6 +351,18 @@ def test_failed_update_restarts_previous_version_on_single_node(attic: RealNode,
 @pytest.mark.nightly
 def test_failed_stateful_update_restarts_previous_version(attic: RealNode, tmp_path: Path) -> None:
     assert "is serving on" in update_fails(attic, tmp_path / "diary", "--volume", ".")
+
+
+@pytest.mark.nightly
+def test_update_that_no_node_accepts_is_canceled(
+    attic: RealNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert deploy(attic, tmp_path / "ledger", {"app.py": GOOD}, "--volume", ".").exit_code == 0
+    # The check before the upload reserves nothing, so the capacity may be gone when the version starts.
+    monkeypatch.setattr("colla.client.client.Client.check_placement", AsyncMock())
+    result = deploy(attic, tmp_path / "ledger", {}, "--memory", "8GiB")
+    assert result.exit_code == 1 and "The group has restored version 1." in result.stderr
+    assert asyncio.run(eventually(lambda: fetch_front_page(attic, "ledger"))) == "good"
 
 
 @pytest.mark.nightly

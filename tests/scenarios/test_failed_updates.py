@@ -6,6 +6,7 @@ import pytest
 from msgspec.structs import replace
 from sim_groups import start_sim_group
 
+from colla.core.services.release_phase import ReportReleasePhase
 from colla.core.services.requests import (
     CreateService,
     ModifyService,
@@ -13,6 +14,7 @@ from colla.core.services.requests import (
     SetActive,
     UpdateService,
 )
+from colla.model.release_phase import UPDATE_WATCH_S
 from colla.model.service import VolumeSpec
 from colla.model.service_settings import ServiceSettings
 from sim.environment import CRASHES, EXITS_AT_ONCE, SLOW_TO_START, WELL_BEHAVED
@@ -80,13 +82,34 @@ def test_version_that_crashes_after_its_release_command_is_restored():
 @pytest.mark.parametrize("nodes", [1, 4])
 def test_version_that_has_served_survives_later_crashes(nodes):
     shop = UpdatedService(nodes, VolumeSpec())
-    shop.set_behavior(replace(CRASHES, crash_after_s=0.01))
+    shop.set_behavior(replace(CRASHES, crash_after_s=UPDATE_WATCH_S + 0.01))
     shop.update("two")
     shop.group.run_until(lambda: shop.get_service().release.state == "passed", 30.0, "it has served")
     shop.set_behavior(EXITS_AT_ONCE)
     shop.group.run(30.0)
     shop.set_behavior(WELL_BEHAVED)
     shop.wait_for("two")
+
+
+@pytest.mark.parametrize("nodes", [1, 4])
+def test_version_that_crashes_just_after_its_health_check_is_restored(nodes):
+    shop = UpdatedService(nodes, VolumeSpec())
+    shop.set_behavior(replace(CRASHES, crash_after_s=UPDATE_WATCH_S / 2))
+    shop.update("two", environment="process")
+    shop.group.run_until(lambda: shop.get_service().release.reverted, 120.0, "it is given up")
+    shop.set_behavior(WELL_BEHAVED)
+    shop.wait_for("")
+
+
+def test_version_that_no_node_accepts_is_restored_when_it_is_canceled():
+    shop = UpdatedService(4, VolumeSpec())
+    limits = replace(shop.get_service().specification.limits, memory_bytes=2**39)
+    shop.update("two", limits=limits)
+    shop.group.run(30.0)
+    phase = shop.get_service().release
+    assert phase.state == "starting"
+    assert shop.group.call(shop.group[0], ReportReleasePhase(shop.id, phase.id, "failed", "Canceled."))
+    shop.wait_for("")
 
 
 @pytest.mark.parametrize(("stays_s", "expected"), [(1.0, "failed"), (None, "passed")])

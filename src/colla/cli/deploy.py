@@ -633,6 +633,7 @@ async def wait_until_ready(
         client, report.name, desired, wait_s, show_progress, old_replicas, monitor
     )
     running = sum(item.replica not in old_replicas for item in found.locations)
+    watched_s = time.monotonic() + watch_s
     # The new replicas may be those of a restored version, so only the release phase can tell.
     unfinished = await poll_until(
         monitor.fetch_unfinished_phase, lambda one: one is None, wait_s * bool(running)
@@ -646,7 +647,7 @@ async def wait_until_ready(
         )
     if watch_s and report.specification.environment != "static":
         progress.update(f"{report.name}: ready; checking that it stays up")
-        await _watch_startup(context, client, found, monitor, watch_s)
+        await _watch_startup(context, client, found, monitor, watched_s)
     if desired < report.desired_replicas:
         context.out.note("One replica runs for now. More will start automatically when other nodes join.")
     elif running < desired:
@@ -658,16 +659,16 @@ async def wait_until_ready(
 
 
 async def _watch_startup(
-    context: CommandContext, client: Client, report: ServiceInfo, monitor: RolloutMonitor, watch_s: float
+    context: CommandContext, client: Client, report: ServiceInfo, monitor: RolloutMonitor, until_s: float
 ) -> None:
-    """Request the home page and watch for failures for `watch_s` seconds.
+    """Request the home page and watch for failures until the monotonic time `until_s`.
 
     Raises as `RolloutMonitor.check`.
     """
     from colla.project.diagnosis import diagnose_failure
     from colla.project.egress_diagnosis import format_blocked_warning
 
-    until_s, monitor.was_ready, specification = time.monotonic() + watch_s, True, report.specification
+    monitor.was_ready, specification = True, report.specification
     has_pages = not specification.raw_tcp and (specification.ports or not specification.containers)
     has_pages = has_pages and not get_main_worker(specification)
     fails = has_pages and await _is_home_page_failing(report.url)
@@ -743,9 +744,13 @@ async def _report_failed_update(
 ) -> CollaError:
     """Return `error` with what the group has done about the failed update, or with what the user can do."""
     name = change.name
-    phase, report = await client.get_release_phase(name), await client.get_service(name)
+    phase = await client.get_release_phase(name)
     if not change.release or phase.id != change.release:
         return error
+    if error.code == "no_capacity":
+        # The group would wait for a node that has the capacity, and the service would be down until then.
+        phase = await client.cancel_release_phase(name)
+    report = await client.get_service(name)
     lines, has_volume = [error.message], report.specification.volume is not None
     if not phase.restored_version and (phase.state == "passed" or phase.has_fallback):
         command = (
@@ -758,7 +763,7 @@ async def _report_failed_update(
     elif phase.restored_version:
         if error.code != "release_failed":
             lines.append(f"The group has restored version {phase.restored_version}.")
-        if has_volume and not phase.is_guarded:
+        if has_volume and not phase.is_guarded and error.code != "no_capacity":
             lines.append(
                 f"If the failed version damaged the volume, run `colla rollback {name} --with-volume`."
             )

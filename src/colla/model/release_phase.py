@@ -17,6 +17,8 @@ RELEASE_ID_MAX: Final = 2**53
 
 CRASHES_MAX: Final = 3
 """How many replicas of a version that has never served may crash before the version has failed."""
+UPDATE_WATCH_S: Final = 1.0
+"""How long the first replica of an update must stay up after its health check, for the update to pass."""
 WORKER_WATCH_S: Final = 3.0
 """How long a worker without a health check must run to pass. It counts as ready as soon as it has started."""
 
@@ -64,6 +66,11 @@ class ReleasePhase(msgspec.Struct, frozen=True):
     def is_proven(self) -> bool:
         """Whether the version in effect has passed, so that a later update may fall back to it."""
         return self.state == "passed" or self.reverted
+
+    @property
+    def is_cancelable(self) -> bool:
+        """Whether a user may still fail the phase. A release command that has succeeded stays in effect."""
+        return self.state == "pending" or (self.has_fallback and not self.is_guarded)
 
     @property
     def allows_rollback(self) -> bool:

@@ -38,7 +38,7 @@ from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ServiceId
 from colla.model.processes import get_main_worker
 from colla.model.record import TOPIC_CATALOG, RecordKey, encode_body
-from colla.model.release_phase import CRASHES_MAX, WORKER_WATCH_S, ReleaseState
+from colla.model.release_phase import CRASHES_MAX, UPDATE_WATCH_S, WORKER_WATCH_S, ReleaseState
 from colla.model.service import Service
 from colla.model.volume import COUNT_MAX, REASON_CHARS_MAX
 
@@ -167,7 +167,10 @@ class ReleasePhaseCoordinator:
             message = f"The service {service.name!r} belongs to another member."
             raise CollaError("not_owner", message, "Ask its owner or an administrator.")
         phase = service.release
-        if phase.state == "passed" or (phase.state != "pending" and request.state != "passed"):
+        is_canceled = request.state == "failed" and phase.is_cancelable
+        if phase.state == "passed" or not (
+            phase.state == "pending" or request.state == "passed" or is_canceled
+        ):
             context.outbox.put(Respond(request_id, 0))
             return
         attempt = min(phase.attempt + (request.state == "pending"), COUNT_MAX)
@@ -187,8 +190,7 @@ class ReleasePhaseCoordinator:
             return
         unrecorded = self._start_reports.get(service.id)
         known = unrecorded if unrecorded and unrecorded.id == phase.id else phase
-        is_unchecked = bool(get_main_worker(specification)) and not specification.healthcheck.command
-        served_s = inf if local.ready_since_s is None else local.ready_since_s + WORKER_WATCH_S * is_unchecked
+        served_s = inf if local.ready_since_s is None else local.ready_since_s + _choose_watch_s(service)
         report = ReleaseReportBody(phase.id, "passed", phase.attempt, phase.node)
         if now.boot_s + TIMER_SLACK_S >= served_s:
             self._start_reports[service.id] = report
@@ -263,6 +265,14 @@ class ReleasePhaseCoordinator:
                 self._context.outbox.notify("release_not_recorded", text, service=service.id)
             return False
         return True
+
+
+def _choose_watch_s(service: Service) -> float:
+    """Return how long a ready replica of a starting version must stay up to count as having served."""
+    specification = service.specification
+    if get_main_worker(specification) and not specification.healthcheck.command:
+        return WORKER_WATCH_S
+    return UPDATE_WATCH_S if service.release.has_fallback and specification.environment != "static" else 0.0
 
 
 def _awaits_command(service: Service) -> bool:

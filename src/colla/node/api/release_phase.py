@@ -86,13 +86,13 @@ async def _get_release_phase(call: ApiCall[ReleasePhaseQuery]) -> ReleasePhaseIn
 
 @routes.post("services/{name}/release/cancel", "not_found", "not_owner", *WRITE_ERRORS, dashboard="write")
 async def _cancel_release_phase(call: ApiCall[None]) -> ReleasePhaseInfo:
-    """Fail a pending release phase, so that the service returns to the version before.
+    """Fail an unfinished release phase, so that the service returns to the version before.
 
     A phase that has ended, or that is just passing on a volume, keeps its outcome.
     """
     member = call.core.context.require_member()
     service = call.core.catalog.require_changeable(call.resolve_service().id, member)
-    if service.release.state == "pending":
+    if service.release.is_cancelable:
         reason = f"{call.core.member_name(member)} canceled the release."
         await call.submit(ReportReleasePhase(service.id, service.release.id, "failed", reason))
     return await _describe_phase(call, 0)
