@@ -169,7 +169,7 @@ class SimDisk:
         if self._loaded and self._apply(effect.writes):
             return Persisted(effect.id)
         self._loaded = False
-        return PersistFailed(effect.id, "the disk is full")
+        return PersistFailed(effect.id, "the disk is full", is_disk_full=True)
 
     def _apply(self, writes: Iterable[DiskWrite]) -> bool:
         """Apply all writes and return True, or apply none and return False if they do not fit."""

@@ -73,7 +73,7 @@ def test_placement_follows_the_platforms(
 
 
 def test_executor_refuses_a_master_that_ignores_platforms(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("colla.core.services.placement.unfit_reason", lambda *_: "")
+    monkeypatch.setattr("colla.core.services.placement.unfit_reason", lambda *_: None)
     group, service, _ = deploy_then_add((PC.name,), 2, PI)
     assert list_running(group, service) == {group[0].node}
 

@@ -10,7 +10,6 @@ import re
 
 PRODUCERS = {
     "capture/engine.py": "error",
-    "capture/protocol.py": "OVER_LIMIT_ERROR",
     "core/objects/repository.py": "loss_error",
     "core/presence/anomalies.py": "find_skewed warnings _text CLOCK_HINT DUPLICATE_KEY_HINT",
     "core/services/executor.py": "on_write_outside_volume",

@@ -40,11 +40,13 @@ class AlertSenderInfo(msgspec.Struct, frozen=True):
         state: `ready` means that it has the URL and is willing to use it. `failing` means that its latest
             delivery failed. An `unconfirmed` node has not said that it can send.
         reason: Why it is `failing` or `refusing`, as a clause.
+        lacks_egress: Whether it is `refusing` only because its owner does not allow egress.
     """
 
     node: str
     state: Literal["ready", "failing", "refusing", "offline", "unconfirmed"]
     reason: str = ""
+    lacks_egress: bool = False
 
 
 class SentAlertInfo(msgspec.Struct, frozen=True):

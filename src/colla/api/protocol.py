@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
+from colla.model.errors import ErrorDetail
+
 API_VERSION = "v1"
 
 
@@ -27,11 +29,14 @@ class ApiError(msgspec.Struct, frozen=True):
         code: A stable identifier for programs, such as `not_found`.
         message: What failed, for people to read.
         hint: What to do about it. May be empty.
+        details: The things that `message` lists: the variables of `values_missing`, the permissions of
+            `grant_required`, or the problems of `compose_unsupported`.
     """
 
     code: str
     message: str
     hint: str = ""
+    details: tuple[ErrorDetail, ...] = ()
 
 
 class EmptyResponse(msgspec.Struct, frozen=True):

@@ -86,12 +86,18 @@ class NodePlacementInfo(msgspec.Struct, frozen=True):
         status: A stable identifier, such as `running`, `preparing`, `unresponsive` or `ineligible`.
         reason: The explanation, as a sentence.
         score: The scheduler's rating of the node. A higher score means a better candidate.
+        code: The phase of the node's replica. If the node is `refused` or `ineligible`, a stable identifier
+            of the reason, such as `paused` or `no_memory`.
+        needed: What the node would have to contribute, if that is known: the further MiB for `no_memory`,
+            the limit for `replicas_max`, or `KEY=VALUE` for `label_missing`.
     """
 
     node: str
     status: str
     reason: str
     score: float
+    code: str = ""
+    needed: str = ""
 
 
 class ReplicaFailureInfo(msgspec.Struct, frozen=True):

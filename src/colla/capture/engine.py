@@ -56,7 +56,6 @@ from .protocol import (
     ENTRIES_MAX,
     FILE,
     HASH_BYTES,
-    OVER_LIMIT_ERROR,
     PAGE_BYTES,
     CapturedChange,
     CaptureMessage,
@@ -198,8 +197,9 @@ class CaptureEngine:
         """
         if self._over_quota:
             return (
-                f"{OVER_LIMIT_ERROR} ({self.bytes_max:,} bytes with its reserve, or {ENTRIES_MAX:,} files), "
-                "so new writes are not saved, and only GET, HEAD and DELETE requests reach the service. Run "
+                f"The volume exceeds its limit ({self.bytes_max:,} bytes with its reserve, or "
+                f"{ENTRIES_MAX:,} files), so new writes are not saved, and only GET, HEAD and DELETE "
+                "requests reach the service. Run "
                 "`colla volume resize SERVICE SIZE`, delete files with `colla exec SERVICE -- rm FILE`, "
                 "or discard the unsaved writes with `colla restart SERVICE`."
             )
@@ -249,6 +249,7 @@ class CaptureEngine:
             "sqlite" if self.databases else "freeze",
             "; ".join(reasons) or "the service has not written to a SQLite database",
             f"{trouble} {self._attributes.report}".strip(),
+            bool(self._over_quota),
         )
 
     def _record_untailed_reason(self, path: bytes, header: bytes) -> None:

@@ -75,8 +75,6 @@ LOCAL_PREFIX: Final = b".colla-"
 """Names in the root that begin with this belong to one node's copy, and are never replicated."""
 WARM_MARKER, STAT_CACHE = LOCAL_PREFIX + b"warm", LOCAL_PREFIX + b"stat-cache"
 APP, HOME = "app", "home"
-OVER_LIMIT_ERROR: Final = "The volume exceeds its limit"
-"""How a sidecar's error starts while the files exceed the size limit and its reserve."""
 SIZE_LIMIT_FILE: Final = "size-limit"
 """A file beside the volume's root, out of the workload's reach, with the current `SizeLimit` in decimal."""
 
@@ -262,6 +260,8 @@ class CaptureStatus:
     reason: str = ""
     error: str = ""
     """A message for the service's owner that says what is wrong and what to do, or "" if nothing is."""
+    is_over_limit: bool = False
+    """Whether the files exceed the volume's size and reserve, so that no write is saved."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -345,7 +345,7 @@ LENGTH: Final = struct.Struct("<I")
 _FIELDS: Final[dict[type[CaptureMessage], str]] = {
     FileEntry: "yBHIIqQy", PageWrite: "yQy", PathDeletion: "y", ConsistencyPoint: "Q", SidecarHello: "?",
     BlockHashes: "yy", InventoryEnd: "", StartWorkload: "?", FlushBarrier: "Q", FlushBarrierAck: "Qt",
-    CaptureStatus: "ttt", WorkloadExited: "", PrecopyData: "y", PrecopyDone: "", FileCopy: "yy",
+    CaptureStatus: "ttt?", WorkloadExited: "", PrecopyData: "y", PrecopyDone: "", FileCopy: "yy",
     SizeLimit: "Q", ImportRequest: "QB?y", ImportResult: "Qyt",
 }  # fmt: skip
 """Each message's field formats: `struct` codes, `y` for bytes, `t` for text. Add new kinds at the end."""

@@ -38,6 +38,7 @@ from colla.cli.context import CommandContext, poll_until, run_command
 from colla.cli.help_text import format_help
 from colla.cli.output import CommandOutput, format_stored_on
 from colla.client.client import Client
+from colla.model.contribution import TRANSIENT_REFUSALS
 from colla.model.errors import CollaError
 from colla.platforms.process_identity import ProcessIdentity
 
@@ -289,15 +290,8 @@ The second, longer value applies while an environment may still be starting or c
 """
 RESTART_BACKOFF_MAX_S = 65.0
 """A failure of up to this age may be the reason why a node is still backing off."""
-TRANSIENT_REFUSALS = (
-    "failed",
-    "backing_off",
-    "no_answer",
-    "not_ready",
-    "unknown_service",
-    "old_version",
-    "already_here",
-)
+STALE_REFUSALS = ("no_memory", "no_disk", "replicas_max", "no_volume_replica", "environment_missing")
+"""The refusal codes that get the longer grace period."""
 
 
 def print_remarks(out: CommandOutput, staged: StagedDirectory) -> None:
@@ -365,7 +359,7 @@ class RolloutMonitor:
         failed = {item.node for item in failures if item in exited or item.node in refusing}
         others = [line for line in why.nodes if line.node not in failed]
         for line in others:
-            if line.reason.startswith("preparing"):
+            if line.code == "preparing":
                 self.on_preparing(f"{line.node} is {line.reason}")
         if version in why.serving_versions or any(_may_still_start(line, bool(failed)) for line in others):
             self._last_viable_s = now
@@ -403,14 +397,8 @@ class RolloutMonitor:
         from colla.project.diagnosis import no_capacity_error
 
         await self._client.check_placement(PlacementCheckRequest(self._report.specification))
-        # The master's figures for free capacity may be stale, so such refusals get the longer grace period.
-        reasons = " ".join(line.reason for line in why.nodes)
-        if refused_s >= ENVIRONMENT_START_GRACE_S or not any(
-            word in reasons for word in ("free", "allows", "attached")
-        ):
-            raise no_capacity_error(
-                self._report.specification, [(line.node, line.reason) for line in why.nodes]
-            )
+        if refused_s >= ENVIRONMENT_START_GRACE_S or not any(one.code in STALE_REFUSALS for one in why.nodes):
+            raise no_capacity_error(self._report.specification, why.nodes)
 
     def _build_start_error(self, failure: ReplicaFailureInfo, why: WhyResponse) -> CollaError:
         if self._directory is not None and self._report.specification.environment == "process":
@@ -434,12 +422,8 @@ class RolloutMonitor:
 def _may_still_start(line: NodePlacementInfo, failed_elsewhere: bool) -> bool:
     if failed_elsewhere:
         # Count only nodes that are starting it now. An older version is not stopped for one that has failed.
-        return line.status == "chosen" or line.reason.startswith(("preparing", "starting"))
-    return (
-        line.reason.startswith(TRANSIENT_REFUSALS)
-        if line.status == "refused"
-        else line.status != "ineligible"
-    )
+        return line.status == "chosen" or line.code in ("preparing", "starting")
+    return line.code in TRANSIENT_REFUSALS if line.status == "refused" else line.status != "ineligible"
 
 
 async def wait_for_replicas(

@@ -209,7 +209,7 @@ class CommandOutput:
     def print_error(self, error: CollaError) -> None:
         """Print an error's message and hint on stderr, as text or as JSON."""
         if self.json:
-            report = ApiError(error.code, error.message, error.hint)
+            report = ApiError(error.code, error.message, error.hint, error.details)
             sys.stderr.write(escape_json_controls(msgspec.json.encode(report).decode()) + "\n")
             return
         # Further lines are indented, so that untrusted text cannot pose as a separate message.

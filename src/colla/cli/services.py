@@ -637,15 +637,10 @@ def _show_why_plainly(context: CommandContext, report: WhyResponse) -> None:
     context.out.print_text(_format_running(report, format_replicas(report.desired_replicas)))
     context.out.print_table(
         ("NODE", "RESULT", "REASON"),
-        [(line.node, line.status, _strip_error_code(line)) for line in report.nodes],
+        [(line.node, line.status, line.reason) for line in report.nodes],
     )
     if report.history:
         context.out.print_text(f"Run `colla why {report.service} --verbose` to see recent decisions.", "dim")
-
-
-def _strip_error_code(line: NodePlacementInfo) -> str:
-    """Return the reason without the error code that precedes the text of a refusal."""
-    return re.sub(r"^[a-z_]+: ", "", line.reason) if line.status == "refused" else line.reason
 
 
 def _format_running(report: WhyResponse, desired: str) -> str:
@@ -657,6 +652,10 @@ def _format_running(report: WhyResponse, desired: str) -> str:
     return f"{report.service}: {report.running_replicas} of {desired} running{missing}."
 
 
+def _format_with_code(line: NodePlacementInfo) -> str:
+    return f"{line.code}: {line.reason}" if line.status == "refused" and line.code else line.reason
+
+
 def _show_why(context: CommandContext, report: WhyResponse) -> None:
     out = context.out
     if out.is_terminal:
@@ -664,7 +663,7 @@ def _show_why(context: CommandContext, report: WhyResponse) -> None:
         out.print_text(f"{running} Master: {report.master or 'unknown'} (term {report.term}).")
     out.print_table(
         ("NODE", "RESULT", "REASON", "SCORE"),
-        [(line.node, line.status, line.reason, f"{line.score:.2f}") for line in report.nodes],
+        [(line.node, line.status, _format_with_code(line), f"{line.score:.2f}") for line in report.nodes],
     )
     if out.is_terminal and report.history:
         out.print_text("")

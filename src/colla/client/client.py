@@ -308,7 +308,7 @@ class Client:
                 chunks = _read_body(reader, response)
                 if response.status >= 400:
                     error = msgspec.json.decode(b"".join([one async for one in chunks]), type=ApiError)
-                    raise CollaError(error.code, error.message, error.hint)
+                    raise CollaError(error.code, error.message, error.hint, error.details)
                 async for chunk in chunks:
                     yield chunk
             finally:

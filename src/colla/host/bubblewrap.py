@@ -14,7 +14,6 @@ from pathlib import Path
 
 PROBE_COMMAND = ("bwrap", "--unshare-all", "--unshare-user", "--ro-bind", "/", "/", "true")
 PROBE_TIMEOUT_S = 10
-NOT_INSTALLED_MESSAGE = "bubblewrap is not installed"
 APPARMOR_DENIALS = ("setting up uid map: Permission denied", "RTM_NEWADDR: Operation not permitted")
 """The errors that bubblewrap prints when AppArmor blocks it."""
 APPARMOR_RESTRICTION_PATH = Path("/proc/sys/kernel/apparmor_restrict_unprivileged_userns")
@@ -35,7 +34,7 @@ APPARMOR_PROFILE_COMMAND = (
 def find_problem() -> str:
     """Run bubblewrap once. Return why it does not work (without a final period), or "" if it works."""
     if shutil.which("bwrap") is None:
-        return NOT_INSTALLED_MESSAGE
+        return "bubblewrap is not installed"
     try:
         result = subprocess.run(
             PROBE_COMMAND, capture_output=True, text=True, timeout=PROBE_TIMEOUT_S, check=False
@@ -48,7 +47,7 @@ def find_problem() -> str:
 def suggest_fix(problem: str) -> str:
     """Return a shell command, or else an instruction, that fixes a problem reported by `find_problem`."""
     steps = []
-    if problem == NOT_INSTALLED_MESSAGE:
+    if shutil.which("bwrap") is None:
         steps = [f"{one} bubblewrap" for one in INSTALL_COMMANDS if shutil.which(one.split()[0])][:1]
         if not steps:
             return "Install the package bubblewrap."

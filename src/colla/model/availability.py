@@ -11,6 +11,7 @@ Invariants: the spans of a timeline are sorted and do not overlap. Time that no 
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
+from collections.abc import Iterable
 from typing import Annotated, Final, Literal
 
 import msgspec
@@ -29,6 +30,11 @@ _STATE_ORDER: Final = {"down": 0, "inactive": 1, "up": 2}
 _CRASH_LOOP_ORDER: Final = 3
 
 
+def join_causes(causes: Iterable[str]) -> str:
+    """Return the successive causes of an outage as one clause. Empty ones are left out."""
+    return "; then ".join(filter(None, causes))
+
+
 class AvailabilitySpan(msgspec.Struct, frozen=True, array_like=True):
     """The observation that a service was in one state from `start_ms` until just before `end_ms` (Unix time).
 
@@ -40,6 +46,7 @@ class AvailabilitySpan(msgspec.Struct, frozen=True, array_like=True):
         is_trusted: Whether the observation came from nodes that may be the service's master.
         since_ms: When the observer began to see this outage. A merge can move `start_ms`, but not this.
         is_crash_loop: Whether the outage includes short periods that its observer had recorded as `up`.
+        later_cause: Why the service stayed down, if that differs from `cause`.
     """
 
     start_ms: _Count
@@ -52,9 +59,15 @@ class AvailabilitySpan(msgspec.Struct, frozen=True, array_like=True):
     is_trusted: bool = True
     since_ms: _Count = 0
     is_crash_loop: bool = False
+    later_cause: Annotated[str, Meta(max_length=CAUSE_CHARS_MAX)] = ""
 
     @property
-    def precedence(self) -> tuple[bool, bool, int, int, int, str, int, bool]:
+    def description(self) -> str:
+        """Both causes, as a clause for users."""
+        return join_causes((self.cause, self.later_cause))
+
+    @property
+    def precedence(self) -> tuple[bool, bool, int, int, int, str, str, int, bool]:
         """The key that decides between two observations of the same moment. The higher one wins.
 
         The larger side of a partition wins. Otherwise `up` wins, because the node that saw the service down
@@ -62,7 +75,7 @@ class AvailabilitySpan(msgspec.Struct, frozen=True, array_like=True):
         two crashes that had been recorded as `up`.
         """
         order = _CRASH_LOOP_ORDER if self.state == "down" and self.is_crash_loop else _STATE_ORDER[self.state]
-        details = self.failures, self.cause, self.since_ms, self.is_crash_loop
+        details = self.failures, self.cause, self.later_cause, self.since_ms, self.is_crash_loop
         return self.is_trusted, self.has_majority, order, self.revision, *details
 
 

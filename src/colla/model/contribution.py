@@ -389,10 +389,30 @@ def check_unbounded_policy(
 
 
 class PolicyRefusal(msgspec.Struct, frozen=True):
-    """Why a node's policy forbids a service: a stable code, and a clause to show to users."""
+    """Why a node's policy or capacity rules out a service.
+
+    Attributes:
+        code: A stable identifier for programs.
+        reason: A clause for users.
+        needed: What the owner would have to contribute: the further MiB for `no_memory`, the limit for
+            `replicas_max`, or `KEY=VALUE` for `label_missing`.
+    """
 
     code: str
     reason: str
+    needed: str = ""
+
+
+TRANSIENT_REFUSALS = (
+    "failed",
+    "backing_off",
+    "no_answer",
+    "not_ready",
+    "unknown_service",
+    "old_version",
+    "already_here",
+)
+"""The refusal codes of temporary conditions, as opposed to limits set by the node's owner."""
 
 
 def is_weaker_isolation(isolation: str, wanted: str) -> bool:

@@ -7,24 +7,38 @@ invariant raises `InvariantViolationError`.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 import msgspec
 
 DECODE_ERRORS = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
 """All exceptions that msgspec raises for input that is malformed, not UTF-8, or nested too deeply."""
 
 
+class ErrorDetail(msgspec.Struct, frozen=True):
+    """One of the things that an error lists, such as a missing variable. Either field may be empty."""
+
+    name: str
+    description: str
+
+    def __str__(self) -> str:
+        return ": ".join(filter(None, (self.name, self.description)))
+
+
 class CollaError(Exception):
     """A request cannot be carried out.
 
     `code` is stable and machine-readable (such as `name_taken`), `message` explains the failure to users, and
-    `hint` says what to do.
+    `hint` says what to do. If the message has a list, `details` repeats it for programs, which never read the
+    message or the hint (decision 0112).
     """
 
-    def __init__(self, code: str, message: str, hint: str = "") -> None:
+    def __init__(self, code: str, message: str, hint: str = "", details: Iterable[ErrorDetail] = ()) -> None:
         super().__init__(message)
         self.code = code
         self.message = message
         self.hint = hint
+        self.details = tuple(details)
 
     def __str__(self) -> str:
         return f"{self.message} {self.hint}".strip()

@@ -48,6 +48,7 @@ class JobRun(msgspec.Struct, frozen=True, array_like=True):
         started_ms: Unix time in milliseconds by the clock of `node`, like `finished_ms`.
         renewals: How often `node` has renewed its lease on the run.
         detail: Why the run failed or was skipped, as a clause. It never quotes the command's output.
+        is_overlap: Whether it was skipped because the previous run was still in progress.
     """
 
     token: Count
@@ -59,6 +60,7 @@ class JobRun(msgspec.Struct, frozen=True, array_like=True):
     finished_ms: _Time = 0
     exit_code: Annotated[int, Meta(ge=-255, le=255)] | None = None
     detail: Annotated[str, Meta(max_length=DETAIL_CHARS_MAX, pattern=r"^[ -~]*$")] = ""
+    is_overlap: bool = False
 
 
 class JobHistory(msgspec.Struct, frozen=True, array_like=True):

@@ -72,7 +72,8 @@ def main() -> int:
     if options.json:
         output = msgspec.json.encode(ApiError(failure.code, failure.message, failure.hint)).decode()
     else:
-        output = f"colla: {failure}"
+        # In a start check, the hint would refer to a copy of the data that is about to be deleted.
+        output = f"colla: {failure.message if is_start_check() else failure}"
     if options.quiet:
         log.error("the node failed: %s", failure)
     print(output, file=sys.stderr)

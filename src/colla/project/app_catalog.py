@@ -266,7 +266,7 @@ def _build_app(name: str, entry: _CatalogEntry, validate: bool) -> CatalogApp:
     except CollaError as error:
         if error.code == "not_installed":
             raise
-        return replace(app, unsupported=tuple(error.message.split("\n- ")[1:] or [error.message]))
+        return replace(app, unsupported=tuple(map(str, error.details)) or (error.message,))
     return replace(
         app,
         images=tuple(one.name for one in project.images.values()),

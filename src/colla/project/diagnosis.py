@@ -14,6 +14,7 @@ from collections.abc import Sequence
 from itertools import groupby
 from typing import Final, NamedTuple
 
+from colla.api.services import NodePlacementInfo
 from colla.model.errors import CollaError
 from colla.model.processes import JOB_LOG_PREFIX, get_main_worker
 from colla.model.service import Specification
@@ -511,64 +512,62 @@ def _template_values(specification: Specification, line: str, log_lines: Sequenc
 
 
 def no_capacity_error(
-    specification: Specification, reasons: Sequence[tuple[str, str]], local_node: str = ""
+    specification: Specification, nodes: Sequence[NodePlacementInfo], local_node: str = ""
 ) -> CollaError:
     """Return the `no_capacity` error for a service that no node accepts, with a hint for the likely fix.
 
     Args:
-        reasons: Pairs of a node's name and its reason for refusing.
+        nodes: Each node's reason for refusing.
         local_node: The name of the user's node, whose fix is preferred.
     """
     fixes = (
-        _suggest_node_change(specification, name, reason, "" if name == local_node else f" on {name}")
-        for name, reason in sorted(reasons, key=lambda one: one[0] != local_node)
+        _suggest_node_change(specification, one, "" if one.node == local_node else f" on {one.node}")
+        for one in sorted(nodes, key=lambda one: one.node != local_node)
     )
     hint = next(filter(None, fixes), "") or (
         "Ask the owner of one of these nodes to change that setting, which `colla node contribute` shows."
-        if reasons
+        if nodes
         else "Run `colla node contribute --agents all` to let this node run services."
     )
-    lines = "".join(f"\n  {name}: {reason}" for name, reason in reasons)
+    lines = "".join(f"\n  {one.node}: {one.reason}" for one in nodes)
     return CollaError("no_capacity", f"No online node has capacity for {specification.name}.{lines}", hint)
 
 
-def _suggest_node_change(specification: Specification, node: str, reason: str, where: str) -> str:
+def _suggest_node_change(specification: Specification, refusal: NodePlacementInfo, where: str) -> str:
     """Return the advice that removes a node's reason for refusing a service, or "" if there is none.
 
     Every command only adds to the node's contribution. `where` is the text that follows the command.
     """
     mib, kind = specification.limits.memory_bytes >> 20, specification.environment
-    if found := re.search(r"not enough free memory(?: \((\d{1,9}) MiB)?", reason):
-        lacking_mib = max(1, mib - int(found[1] or 0))
-        return (
-            f"The service requests {mib} MiB. Request less with --memory, deactivate another service, or run "
-            f"`colla node contribute --memory +{lacking_mib}MiB`{where}."
-        )
-    if found := re.search(r"it runs (\d{1,9}) replicas", reason):
-        return f"Run `colla node contribute --replicas-max {int(found[1]) + 1}`{where}."
-    for key, value in specification.labels.items():
-        if f"lacks the label {key}={value}" in reason:
-            return (
-                "Remove the label from [labels] in colla.toml, or run "
-                f"`colla node contribute --label {shlex.quote(f'{key}={value}')}`{where}."
-            )
+    needed = shlex.quote(refusal.needed)  # It may come from another member's node.
+    if refusal.code == "replicas_max" and not refusal.needed:
+        return ""
     steps = {
-        "files are built for": "Build the program or image for the platform of one of these nodes. If the "
+        "no_memory": (
+            f"The service requests {mib} MiB. Request less with --memory, deactivate another service, or run "
+            f"`colla node contribute --memory +{needed if refusal.needed else mib}MiB`{where}."
+        ),
+        "replicas_max": f"Run `colla node contribute --replicas-max {needed}`{where}.",
+        "label_missing": (
+            "Remove the label from [labels] in colla.toml, or run "
+            f"`colla node contribute --label {needed}`{where}."
+        ),
+        "platform": "Build the program or image for the platform of one of these nodes. If the "
         'files do run there, write platforms = ["any"] in colla.toml.',
-        "free disk": f"Make the service smaller, or run `colla node contribute --disk +SIZE`{where}.",
-        "not contribute the environment": f"Run `colla node contribute --environments +{kind}`{where}.",
-        "is not available there": f"Run `colla doctor`{where} to see why {kind} does not work.",
-        "Internet": f"Run `colla node contribute --egress`{where}.",
-        "port 25": f"Run `colla node contribute --egress --port-25`{where}.",
+        "no_disk": f"Make the service smaller, or run `colla node contribute --disk +SIZE`{where}.",
+        "environment_not_given": f"Run `colla node contribute --environments +{kind}`{where}.",
+        "environment_missing": f"Run `colla doctor`{where} to see why {kind} does not work.",
+        "no_egress": f"Run `colla node contribute --egress`{where}.",
+        "port_25": f"Run `colla node contribute --egress --port-25`{where}.",
         "paused": f"Run `colla node resume`{where}.",
         "draining": f"Run `colla node drain --undo`{where}.",
-        "no CPU": f"Run `colla node contribute --cpus 1`{where}.",
-        "does not allow this node": (
-            f"Run `colla service allow {specification.name} --add {shlex.quote(f'node:{node}')}`, which also "
-            "lets that node read the service's secrets."
+        "no_cpu": f"Run `colla node contribute --cpus 1`{where}.",
+        "node_not_allowed": (
+            f"Run `colla service allow {specification.name} --add {shlex.quote(f'node:{refusal.node}')}`, "
+            "which also lets that node read the service's secrets."
         ),
     }
-    return next((step for words, step in steps.items() if words in reason), "")
+    return steps.get(refusal.code, "")
 
 
 def format_unpersisted_warning(specification: Specification, files: Sequence[str]) -> str:

@@ -35,13 +35,12 @@ _COPY_FROM: Final = re.compile(r"^([ \t]*COPY\s+(?:--\S+\s+)*--from=)(\S+)", re.
 _STAGE: Final = re.compile(r"^[ \t]*FROM\s.*\sAS\s+(\S+)", re.IGNORECASE | re.MULTILINE)
 _NO_CONNECTION: Final = re.compile(r"dial tcp|toomanyrequests|rate limit|timeout|unauthorized|denied")
 _FILE_TRANSPORTS: Final = ("dir", "oci", "oci-archive", "docker-archive", "tarball", "sif", "ostree")
-OTHER_ARCHITECTURE_HINT: Final = "The image is not available for this CPU architecture. Choose another tag."
+_OTHER_ARCHITECTURE: Final = re.compile("no image found in|no matching manifest", re.IGNORECASE)
 _HINTS: Final = (
     (
         "toomanyrequests|rate limit",
         "The registry's rate limit was reached. Try again later, or log in with `{engine} login`.",
     ),
-    ("no image found in|no matching manifest", OTHER_ARCHITECTURE_HINT),
     ("docker daemon|docker.sock", "Start Docker, and check that `docker ps` works for your user."),
     ("denied|unauthorized|authentication", "Check its name; if it is private, log in with `{engine} login`."),
     ("manifest unknown|name unknown|not found", "Check its name and its tag."),
@@ -92,7 +91,7 @@ def pull_image(name: str, directory: Path, report: ProgressReporter, platform: s
         The engine's reference to the image.
 
     Raises:
-        CollaError: `bad_image`, `no_engine` or `image_not_pulled`.
+        CollaError: `bad_image`, `no_engine`, `image_other_architecture` or `image_not_pulled`.
     """
     _check_image_name(name)
     engine, full = _engine(), qualify_image_name(name)
@@ -126,8 +125,11 @@ def _check_image_name(name: str) -> None:
 
 
 def _not_pulled_error(engine: str, name: str, last_line: str) -> CollaError:
-    hint = next(hint for signs, hint in _HINTS if re.search(signs, last_line, re.IGNORECASE))
     text = f"The image {name} cannot be fetched: {last_line.removeprefix('Error: ')}"
+    if _OTHER_ARCHITECTURE.search(last_line):
+        hint = "The image is not available for this CPU architecture. Choose another tag."
+        return CollaError("image_other_architecture", text, hint)
+    hint = next(hint for signs, hint in _HINTS if re.search(signs, last_line, re.IGNORECASE))
     return CollaError("image_not_pulled", text, hint.format(engine=engine, name=qualify_image_name(name)))
 
 
@@ -137,7 +139,7 @@ def refresh_image(name: str, report: ProgressReporter, platform: str = "") -> No
     An image below `localhost/` has no registry and stays as it is.
 
     Raises:
-        CollaError: `bad_image`, `no_engine` or `image_not_pulled`.
+        CollaError: `bad_image`, `no_engine`, `image_other_architecture` or `image_not_pulled`.
     """
     _check_image_name(name)
     engine, full = _engine(), qualify_image_name(name)

@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from colla.api.services import ServiceInfo
-from colla.model.errors import CollaError
+from colla.model.errors import CollaError, ErrorDetail
 
 BUILD: Final = "build"
 ServiceFinder = Callable[[str], Awaitable[ServiceInfo | None]]
@@ -58,6 +58,7 @@ class GrantRequiredError(CollaError):
             "grant_required",
             "\n".join([*lines, *(f"- {one}" for one in self.requests)]),
             f"Nothing was deployed. If you trust the project with them, deploy again with {flags}",
+            [ErrorDetail(*one) for one in self.requests],
         )
 
 

@@ -45,7 +45,7 @@ def pull_variants(
     try:
         pulled = engine.pull_image(name, directory, report, _format_engine_platform(first))
     except CollaError as error:
-        if not others or error.hint != engine.OTHER_ARCHITECTURE_HINT:
+        if not others or error.code != "image_other_architecture":
             raise
         return [_format_missing(name, first, error), *pull_variants(name, directory, report, others)]
     warnings = []
@@ -73,7 +73,7 @@ def refresh_first_variant(name: str, report: engine.ProgressReporter, platforms:
     try:
         engine.refresh_image(name, report, _format_engine_platform(first))
     except CollaError as error:
-        if not others or error.hint != engine.OTHER_ARCHITECTURE_HINT:
+        if not others or error.code != "image_other_architecture":
             raise
         refresh_first_variant(name, report, others)
 

@@ -107,7 +107,7 @@ def test_a_terminal_shows_internal_details_only_with_verbose(
 ) -> None:
     blog = samples.service("blog", "vps")
     refusal = NodePlacementInfo(
-        "old", "refused", "replicas_max: the owner allows 1 replicas, all are taken", 0
+        "old", "refused", "the owner allows 1 replicas, all are taken", 0, "replicas_max"
     )
     node.respond("GET services/blog", blog)
     node.respond(

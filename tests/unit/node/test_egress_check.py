@@ -16,7 +16,7 @@ async def test_doctor_names_the_setting_and_the_missing_sandbox(monkeypatch: pyt
     assert await diagnose_egress(Contribution(environments=("static",))) == []
     (check,) = await diagnose_egress(Contribution(environments=("process",)))
     assert "`colla node contribute --egress`" in check.text
-    monkeypatch.setattr(bubblewrap, "find_problem", lambda: bubblewrap.NOT_INSTALLED_MESSAGE)
+    monkeypatch.setenv("PATH", "")
     (check,) = await diagnose_egress(ALLOWED)
     assert check.status == "warning" and "$HTTPS_PROXY" in check.text and "bubblewrap" in check.hint
 

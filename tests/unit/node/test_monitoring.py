@@ -95,7 +95,7 @@ def test_unobserved_and_inactive_time_is_not_uptime() -> None:
 def test_incident_joins_the_spans_of_several_masters(after, now_ms, status) -> None:
     timeline = [
         AvailabilitySpan(0, 2000, "down", cause="a"),
-        AvailabilitySpan(3000, 5000, "down", cause="a; then b"),
+        AvailabilitySpan(3000, 5000, "down", cause="a", later_cause="b"),
     ]
     timeline += [AvailabilitySpan(5000, 9000, after)] if after else []
     (incident,) = list_incidents(timeline, now_ms, is_active=True)

@@ -45,7 +45,9 @@ HOUR_S, DAY_S = 3600, 86400
 def find_incident_cause(timeline: Sequence[AvailabilitySpan], now_ms: int) -> str:
     """Return the cause of the incident that is under way or has just ended at `now_ms` (Unix time), or ""."""
     latest = next((one for one in reversed(timeline) if one.state == "down" and one.is_trusted), None)
-    return latest.cause.removesuffix(".") if latest and now_ms - latest.end_ms < RECENT_INCIDENT_MS else ""
+    if latest is None or now_ms - latest.end_ms >= RECENT_INCIDENT_MS:
+        return ""
+    return latest.description.removesuffix(".")
 
 
 def is_first_start_under_way(
@@ -386,7 +388,7 @@ class ConditionEvaluator:
             return None
         label, members = self._label(service), (service.owner, *service.delegates)
         if cause == "job":
-            if text.startswith(("skipped: ", "lost: ")):
+            if problem.is_missed:
                 text = f"Its last run was {text}. Run `colla job ls {label}` to see what to do."
             else:
                 text = f"Its last run failed: {text}. Run `colla logs {label}` to see its output."

@@ -61,13 +61,13 @@ from colla.core.contract.time import NEVER, Instant
 from colla.core.contract.views import RecordChange
 from colla.core.records.gossip import RecordWriter
 from colla.core.records.topic import WALL_MS_MAX, undominated
+from colla.model.contribution import PolicyRefusal
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId
 from colla.model.record import TOPIC_ALERTS, RecordKey, encode_body
 
 CHANGES_PER_MESSAGE_MAX = 20
 CHECK_PAUSE_S_MIN = 1.0
-NO_EGRESS = "its owner does not allow egress"
 RETRY_DELAYS_S = (15, 15, 30, 30, 60)
 """The pauses after consecutive failed deliveries. The last one leaves time to report a new cause."""
 ENDED_TEXT = "It was stopped or removed, or this subscription no longer covers it."
@@ -204,7 +204,12 @@ class AlertNotifier:
         """Return the statuses of the allowed nodes. This node's own may not be published yet."""
         if (state := self._states.get(subscription.id)) is None:
             return subscription.statuses
-        own = SenderStatusBody(self._find_refusal(subscription), state.error)
+        refusal = self._find_refusal(subscription)
+        own = SenderStatusBody(
+            refusal.reason if refusal else "",
+            state.error,
+            refusal is not None and refusal.code == "no_egress",
+        )
         return {**subscription.statuses, self._context.me: own}
 
     def read_log(self, subscription: AlertSubscription) -> dict[bytes, NotificationEntry]:
@@ -218,21 +223,21 @@ class AlertNotifier:
         bodies = decode_bodies(records, logs.NotificationLogBody)
         return logs.merge_entries(one for body in bodies for one in body.entries)
 
-    def _find_refusal(self, subscription: AlertSubscription) -> str:
-        """Return why this node does not use the URL, or "". The rules are those for a member's services."""
+    def _find_refusal(self, subscription: AlertSubscription) -> PolicyRefusal | None:
+        """Return why this node does not use the URL, or None. The rules are those for a member's services."""
         context = self._context
         if self._subscriptions.decrypt_url(subscription) is None:
-            return "it has not received the URL yet"
+            return PolicyRefusal("not_ready", "it has not received the URL yet")
         member = context.membership.member(subscription.member)
         if member is None or member.id == context.membership.owner_of(context.me):
-            return ""
+            return None
         offer, member_id = context.own.contribution, member.id.hex()
         is_denied = member_id in offer.denied_members or member.name in offer.denied_members
         if offer.own_only or is_denied or (offer.allowed_members and member_id not in offer.allowed_members):
-            return "its owner does not let it work for you"
+            return PolicyRefusal("member_not_allowed", "its owner does not let it work for you")
         if offer.paused:
-            return "it is paused"
-        return "" if offer.allows_egress else NO_EGRESS
+            return PolicyRefusal("paused", "it is paused")
+        return None if offer.allows_egress else PolicyRefusal("no_egress", "its owner does not allow egress")
 
     # The periodic check.
 
@@ -609,8 +614,9 @@ class AlertNotifier:
             context.outbox.send(peer, AlertTestReply(order.nonce, "it does not know the subscription yet"))
             return
         state = self._states[subscription.id]
-        if refusal := "another test is running" if state.is_testing else self._find_refusal(subscription):
-            context.outbox.send(peer, AlertTestReply(order.nonce, refusal))
+        busy = PolicyRefusal("busy", "another test is running")
+        if refusal := busy if state.is_testing else self._find_refusal(subscription):
+            context.outbox.send(peer, AlertTestReply(order.nonce, refusal.reason))
             return
 
         def on_delivered(outcome: EffectOutcome, now: Instant) -> None:

@@ -64,13 +64,14 @@ def make_alert_key(cause: str, subject: bytes, name: str = "") -> bytes:
 class ProblemBody(msgspec.Struct, frozen=True):
     """The body of a `problem` record. `text` describes the problem to all members, or is "" once it is over.
 
-    The other fields are the arguments of `make_alert_key`.
+    `is_missed` is as in `JobOutcomeReported`. The other fields are the arguments of `make_alert_key`.
     """
 
     cause: Annotated[str, Meta(max_length=12)]
     subject: Annotated[bytes, Meta(max_length=KEY_BYTES)]
     name: Annotated[str, Meta(max_length=NAME_CHARS_MAX)] = ""
     text: AlertReason = ""
+    is_missed: bool = False
 
     @property
     def key(self) -> bytes:
@@ -180,8 +181,10 @@ class ProblemRegistry:
             self._cached_failures = None
 
     @handles(JobOutcomeReported)
-    def on_job_outcome(self, service: ServiceId, job: str, failure: str, now: Instant) -> None:
-        self._publish([ProblemBody("job", service, job, failure)], now)
+    def on_job_outcome(
+        self, service: ServiceId, job: str, failure: str, is_missed: bool, now: Instant
+    ) -> None:
+        self._publish([ProblemBody("job", service, job, failure, is_missed)], now)
 
     @handles(BackupOutcomeReported)
     def on_backup_outcome(self, service: ServiceId, failure: str, now: Instant) -> None:
@@ -223,7 +226,9 @@ class ProblemRegistry:
 
     def _publish(self, problems: Sequence[ProblemBody], now: Instant) -> None:
         for one in problems:
-            body = ProblemBody(one.cause, one.subject, one.name[:NAME_CHARS_MAX], one.text[:REASON_CHARS_MAX])
+            body = msgspec.structs.replace(
+                one, name=one.name[:NAME_CHARS_MAX], text=one.text[:REASON_CHARS_MAX]
+            )
             if body.key in self._unwritten or len(self._unwritten) < UNWRITTEN_MAX:
                 self._unwritten[body.key] = body
         stored = {key: self._read(key)[0] for key in self._unwritten}

@@ -94,10 +94,12 @@ class SenderStatusBody(msgspec.Struct, frozen=True):
     Attributes:
         refusal: Why the node does not use the URL, as a clause, or "".
         error: Why its latest delivery failed, as a clause that quotes no part of the URL, or "".
+        lacks_egress: Whether the only reason for its refusal is that its owner does not allow egress.
     """
 
     refusal: AlertReason = ""
     error: AlertReason = ""
+    lacks_egress: bool = False
 
 
 class AlertSubscription(msgspec.Struct, frozen=True):

@@ -80,11 +80,13 @@ class JobOutcomeReported(CoreEvent, frozen=True):
         job: The job's name, which is unique in its service.
         failure: Why the run failed, as a clause such as "exit code 1", or "" if it succeeded. All members can
             read it, so it must not quote the job's output.
+        is_missed: Whether the run was skipped or lost, so that no output explains the failure.
     """
 
     service: ServiceId
     job: str
     failure: str = ""
+    is_missed: bool = False
 
 
 class BackupOutcomeReported(CoreEvent, frozen=True):
@@ -188,6 +190,7 @@ class PersistFailed(EffectOutcome, frozen=True):
     """
 
     why: str
+    is_disk_full: bool = False
 
 
 class ReplicaLaunched(EffectOutcome, frozen=True):

@@ -179,29 +179,31 @@ class LocationServer:
                 continue
             refused = mastership.refusals.get(verdict.node)
             if refused is not None:
-                lines.append(PlacementReason(verdict.node, "refused", f"{refused.code}: {refused.reason}"))
+                lines.append(PlacementReason(verdict.node, "refused", refused.reason, code=refused.code))
             elif verdict.fit:
                 lines.append(PlacementReason(verdict.node, "candidate", verdict.reason, verdict.score))
             else:
-                lines.append(PlacementReason(verdict.node, "ineligible", verdict.reason))
+                lines.append(
+                    PlacementReason(
+                        verdict.node, "ineligible", verdict.reason, 0.0, verdict.code, verdict.needed
+                    )
+                )
         return lines
 
     def _running_line(
         self, mastership: Mastership, node: NodeId, verdict: PlacementVerdict | None, now: Instant
     ) -> PlacementReason:
         reported = mastership.replicas[node]
-        score = verdict.score if verdict is not None else 0.0
+        score, phase = verdict.score if verdict is not None else 0.0, reported.replica.phase.value
+        verb = "running" if reported.replica.phase in SERVING else phase
         if self._supervisor.executors.is_suspect(node, now):
-            phase = "running" if reported.replica.phase in SERVING else reported.replica.phase.value
-            return PlacementReason(
-                node, "unresponsive", f"{phase}, but its node has not responded recently", score
-            )
-        parts = [reported.replica.phase.value, f"version {reported.replica.version}", reported.replica.detail]
+            text = f"{verb}, but its node has not responded recently"
+            return PlacementReason(node, "unresponsive", text, score, phase)
+        parts = [phase, f"version {reported.replica.version}", reported.replica.detail]
         if reported.stop_ordered_s is not None:
             parts.append(f"stopping: {reported.why}")
-        verb = "running" if reported.replica.phase in SERVING else reported.replica.phase.value
         verb = "spare" if reported.spare else verb
-        return PlacementReason(node, verb, ", ".join(part for part in parts if part), score)
+        return PlacementReason(node, verb, ", ".join(part for part in parts if part), score, phase)
 
 
 class LocateService(CoreRequest, frozen=True):

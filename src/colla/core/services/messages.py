@@ -509,13 +509,16 @@ class PlacementReason(msgspec.Struct, frozen=True, array_like=True):
     """The scheduler's explanation of why one node does or does not run a replica, as shown by `colla why`.
 
     `verdict` is the outcome in one word, such as `running`, `chosen`, `candidate`, `refused` or
-    `ineligible`, and `reason` gives the details. A higher `score` means a better candidate.
+    `ineligible`, and `reason` gives the details. A higher `score` means a better candidate. `code` is the
+    phase of the node's replica, or else the code of its refusal. `needed` is as in `PolicyRefusal`.
     """
 
     node: NodeId
     verdict: str
     reason: str
     score: float = 0.0
+    code: str = ""
+    needed: str = ""
 
 
 class PlacementExplanation(PeerMessage, frozen=True, tag="why!"):

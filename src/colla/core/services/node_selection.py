@@ -36,20 +36,10 @@ from colla.core.services.placement import (
     rank_candidates,
     unfit_reason,
 )
+from colla.model.contribution import TRANSIENT_REFUSALS
 from colla.model.ids import NodeId
 from colla.model.location import ReplicaPhase
 from colla.model.service import Service, held_back_message, unset_secrets_message
-
-TRANSIENT_REFUSALS = (
-    "failed",
-    "backing_off",
-    "no_answer",
-    "not_ready",
-    "unknown_service",
-    "old_version",
-    "already_here",
-)
-"""The refusal codes of temporary conditions, as opposed to limits set by the node's owner."""
 
 
 class VolumeView(Protocol):
@@ -107,7 +97,9 @@ class NodeSelector:
             PlacementVerdict(n, False, 0.0, no_link) for n in allowed if not self._context.can_reach(n)
         ]
         return ranked + [
-            PlacementVerdict(node, False, 0.0, NODE_NOT_ALLOWED) for node in executors if node not in allowed
+            PlacementVerdict(node, False, 0.0, NODE_NOT_ALLOWED, code="node_not_allowed")
+            for node in executors
+            if node not in allowed
         ]
 
     def _candidate(

@@ -260,8 +260,7 @@ class OutageObserver:
             # The time so far must keep its precedence, or a node that reconnects would overrule the others.
             if outage.span is not None and outage.cut_off_s > -inf:
                 outage.start_ms = outage.span.end_ms
-        is_repeated = outage.latest_cause in ("", outage.first_cause)
-        cause = outage.first_cause if is_repeated else f"{outage.first_cause}; then {outage.latest_cause}"
+        later_cause = "" if outage.latest_cause == outage.first_cause else outage.latest_cause
         # The span replaces all earlier ones of the outage, so a long crash loop takes only one.
         while state.spans and state.spans[-1].start_ms >= outage.start_ms:
             state.spans.pop()
@@ -270,13 +269,14 @@ class OutageObserver:
             now.wall_ms,
             "down",
             outage.has_majority,
-            cause[:CAUSE_CHARS_MAX],
+            outage.first_cause[:CAUSE_CHARS_MAX],
             outage.failures,
             since_ms=outage.since_ms,
             is_crash_loop=outage.is_crash_loop,
+            later_cause=later_cause[:CAUSE_CHARS_MAX],
         )
         if (before := outage.span) is not None:
-            is_new = (span.cause, span.failures) != (before.cause, before.failures)
+            is_new = (span.description, span.failures) != (before.description, before.failures)
             span = replace(span, revision=before.revision + is_new)
         state.spans.append(span)
         outage.span, state.last_outage = span, outage

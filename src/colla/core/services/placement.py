@@ -33,7 +33,13 @@ from random import Random
 import msgspec
 
 from colla.core.services.messages import ExecutorCapacity
-from colla.model.contribution import HOST_ROOT_ISOLATION, PORT_25_LABEL, Contribution, check_policy
+from colla.model.contribution import (
+    HOST_ROOT_ISOLATION,
+    PORT_25_LABEL,
+    Contribution,
+    PolicyRefusal,
+    check_policy,
+)
 from colla.model.ids import MemberId, NodeId
 from colla.model.kubernetes import KUBERNETES, choose_environment, find_kubernetes_obstacle
 from colla.model.node_platform import UNKNOWN_PLATFORM, NodePlatform
@@ -299,6 +305,7 @@ class PlacementVerdict(msgspec.Struct, frozen=True):
         reason: An explanation for users.
         spread: How many replicas of the service are already on nodes of the same owner, and at the same site.
         missing_links: To how many other nodes it has no link.
+        code: If it is not fit, the code of the refusal. `needed` is also as in `PolicyRefusal`.
     """
 
     node: NodeId
@@ -307,10 +314,14 @@ class PlacementVerdict(msgspec.Struct, frozen=True):
     reason: str
     spread: tuple[int, int] = (0, 0)
     missing_links: int = 0
+    code: str = ""
+    needed: str = ""
 
 
-def unfit_reason(candidate: PlacementCandidate, specification: SignedSpecification, owner_name: str) -> str:
-    """Return the first hard constraint that the executor violates, as a clause for users, or "" if it is fit.
+def unfit_reason(
+    candidate: PlacementCandidate, specification: SignedSpecification, owner_name: str
+) -> PolicyRefusal | None:
+    """Return the first hard constraint that the executor violates, or None if it is fit.
 
     `owner_name` is the name of the service's owner, which is checked against the executor's deny list.
     """
@@ -320,39 +331,43 @@ def unfit_reason(candidate: PlacementCandidate, specification: SignedSpecificati
     ]
     capacity = candidate.capacity
     if contribution.paused:
-        return "its owner paused it"
+        return PolicyRefusal("paused", "its owner paused it")
     if contribution.draining:
-        return "it is draining"
+        return PolicyRefusal("draining", "it is draining")
     environment = choose_environment(specification, contribution.environments)
     if environment not in contribution.environments:
-        return f"its owner does not contribute the environment {environment}"
+        return PolicyRefusal(
+            "environment_not_given", f"its owner does not contribute the environment {environment}"
+        )
     if environment == KUBERNETES and (obstacle := find_kubernetes_obstacle(specification)):
-        return obstacle
+        return PolicyRefusal("kubernetes", obstacle)
     if environment not in candidate.environments:
-        return f"the environment {environment} is not available there"
+        return PolicyRefusal("environment_missing", f"the environment {environment} is not available there")
     if mismatch := candidate.platform.find_mismatch(specification.platforms):
-        return mismatch
+        return PolicyRefusal("platform", mismatch)
     if PORT_25_LABEL in specification.labels and not contribution.label(PORT_25_LABEL):
-        return "its owner has not opened port 25"
+        return PolicyRefusal("port_25", "its owner has not opened port 25")
     if labels:
-        return f"it lacks the label {labels[0]}"
+        return PolicyRefusal("label_missing", f"it lacks the label {labels[0]}", labels[0])
     is_host_root = specification.environment == "container" and contribution.root_containers is False
     isolation = HOST_ROOT_ISOLATION if is_host_root else None
     refused = check_policy(contribution, candidate.member, specification, owner_name, isolation)
     if refused is not None:
-        return refused.reason
+        return refused
     if contribution.cpus <= 0:
-        return "it contributes no CPU"
+        return PolicyRefusal("no_cpu", "it contributes no CPU")
     if capacity is None:
-        return ""
+        return None
     if capacity.replicas >= capacity.replicas_max:
-        return f"it runs {capacity.replicas} replicas, which is its owner's limit"
+        text = f"it runs {capacity.replicas} replicas, which is its owner's limit"
+        return PolicyRefusal("replicas_max", text, str(capacity.replicas + 1))
     if capacity.memory_reserved_bytes + limits.memory_bytes > capacity.memory_bytes:
         free_mib = (capacity.memory_bytes - capacity.memory_reserved_bytes) // 2**20
-        return f"not enough free memory ({free_mib} MiB)"
+        lacking_mib = max(1, limits.memory_bytes // 2**20 - free_mib)
+        return PolicyRefusal("no_memory", f"not enough free memory ({free_mib} MiB)", str(lacking_mib))
     if not candidate.has_object and specification.object_bytes > capacity.disk_free_bytes:
-        return "not enough free disk space"
-    return ""
+        return PolicyRefusal("no_disk", "not enough free disk space")
+    return None
 
 
 def rank_candidates(
@@ -372,9 +387,10 @@ def rank_candidates(
     """
     verdicts = []
     for candidate in candidates:
-        reason = unfit_reason(candidate, specification, owner_name)
-        if reason:
-            verdicts.append(PlacementVerdict(candidate.node, False, 0.0, reason))
+        if why := unfit_reason(candidate, specification, owner_name):
+            verdicts.append(
+                PlacementVerdict(candidate.node, False, 0.0, why.reason, code=why.code, needed=why.needed)
+            )
             continue
         verdicts.append(_score_candidate(candidate, placed))
     return sorted(verdicts, key=lambda v: (not v.fit, v.missing_links, v.spread, -v.score, v.node))

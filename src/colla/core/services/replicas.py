@@ -1275,7 +1275,7 @@ def check_owner_policy(
             "environment_not_given", f"the owner does not contribute the environment {environment}"
         )
     if environment == KUBERNETES and (obstacle := find_kubernetes_obstacle(specification)):
-        return AdmissionRefusal("platform", obstacle)
+        return AdmissionRefusal("kubernetes", obstacle)
     # An attached environment that reports no isolation level counts as the weakest. A detached one is not
     # checked here.
     attached = environment in owner.environments

@@ -17,7 +17,7 @@ from colla.api.alerts import (
     SentAlertInfo,
 )
 from colla.core.alerts.notification_log import TOLERANT_MS
-from colla.core.alerts.notifier import NO_EGRESS, SendTestAlert
+from colla.core.alerts.notifier import SendTestAlert
 from colla.core.alerts.subscriptions import (
     AddSubscription,
     AlertSubscription,
@@ -137,7 +137,7 @@ def _describe_id(call: ApiCall[Any], subscription_id: bytes) -> AlertSubscriptio
 def _describe_sender(core: Core, subscription: AlertSubscription, node: NodeId) -> AlertSenderInfo:
     name, status = core.node_name(node), core.alerts.get_statuses(subscription).get(node)
     if status is not None and status.refusal:
-        return AlertSenderInfo(name, "refusing", escape_controls(status.refusal))
+        return AlertSenderInfo(name, "refusing", escape_controls(status.refusal), status.lacks_egress)
     if status is not None and status.error:
         return AlertSenderInfo(name, "failing", escape_controls(status.error))
     if not core.presence.is_present(node):
@@ -206,7 +206,7 @@ def _describe_single_sender(
         sentences = [
             f"Only {ready[0]} can send to {options.name} now, so if {ready[0]} fails or sleeps, {effect}."
         ]
-    if closed := [one.node for one in senders if one.reason == NO_EGRESS]:
+    if closed := [one.node for one in senders if one.lacks_egress]:
         sentences.append(f"Run `colla node contribute --egress` on {closed[0]}.")
     elif failing := [one.node for one in senders if one.state == "failing"]:
         sentences.append(f"Run `colla alert test {options.name} --via {failing[0]}` to try that node again.")

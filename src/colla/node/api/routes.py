@@ -444,7 +444,7 @@ async def respond_or_report_error(
         return await work
     except CollaError as error:
         status = STATUS_OF_CODE.get(error.code, 400)
-        return _json_response(ApiError(error.code, error.message, error.hint), status)
+        return _json_response(ApiError(error.code, error.message, error.hint, error.details), status)
     except DECODE_ERRORS as error:
         return _json_response(ApiError("bad_request", f"Invalid request: {error}."), 400)
     except web.HTTPException as error:

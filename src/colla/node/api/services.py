@@ -55,6 +55,7 @@ from colla.core.services.requests import (
 )
 from colla.core.volumes.requests import DescribeVolume
 from colla.gateway.local_auth import can_identify_peers
+from colla.model.contribution import PolicyRefusal
 from colla.model.domains import canonicalize_domain, check_domains
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId, ObjectId, ServiceId
@@ -258,6 +259,8 @@ async def _explain_placement(call: ApiCall[WhyQuery]) -> WhyResponse:
             line.verdict,
             line.reason,
             line.score,
+            line.code,
+            line.needed,
         )
         for line in found.lines
     )
@@ -350,7 +353,7 @@ async def check_placement(call: ApiContext, body: PlacementCheckRequest) -> None
     existing = core.catalog.by_name(wanted.name)
     service = existing.id if existing is not None and existing.owner == me else ServiceId(b"")
 
-    async def reason(node: NodeId) -> str:
+    async def reason(node: NodeId) -> PolicyRefusal | None:
         is_local = node == context.me
         capacity = (
             core.executor.capacity_for_update(service)
@@ -358,7 +361,7 @@ async def check_placement(call: ApiContext, body: PlacementCheckRequest) -> None
             else await call.node.replica_rpc.fetch_capacity(service, node)
         )
         if (entry := context.presence.entry(node)) is None:
-            return "it has just gone offline"
+            return PolicyRefusal("no_answer", "it has just gone offline")
         contributed, member = entry.announcement.contribution, core.membership.owner_of(node) or me
         runs_replica = any(one.node == node for one in core.user.locations(service))
         # Use the contributed environments instead of the running ones, because one may still be starting.
@@ -380,10 +383,13 @@ async def check_placement(call: ApiContext, body: PlacementCheckRequest) -> None
     if len(nodes) > PLACEMENT_CHECK_NODES_MAX or (context.me in nodes and not await reason(context.me)):
         return
     reasons = await asyncio.gather(*map(reason, nodes))
-    if all(reasons):
-        raise no_capacity_error(
-            wanted, list(zip(map(core.node_name, nodes), reasons, strict=True)), core.node_name(context.me)
-        )
+    refusals = [
+        NodePlacementInfo(core.node_name(node), "ineligible", why.reason, 0.0, why.code, why.needed)
+        for node, why in zip(nodes, reasons, strict=True)
+        if why is not None
+    ]
+    if len(refusals) == len(nodes):
+        raise no_capacity_error(wanted, refusals, core.node_name(context.me))
 
 
 @routes.get("services/{name}/logs", "not_found", dashboard="write")

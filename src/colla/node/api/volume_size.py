@@ -7,7 +7,6 @@ import contextlib
 from typing import Final
 
 from colla.api.volumes import VolumeResizeRequest, VolumeResizeResponse
-from colla.capture.protocol import OVER_LIMIT_ERROR
 from colla.core.services.requests import ResizeVolume
 from colla.core.volumes.requests import DescribeVolume
 from colla.model.contribution import AgentKind
@@ -38,12 +37,9 @@ def list_contributed_disks(call: ApiContext, specification: SignedSpecification)
 
 async def describe_fullness(call: ApiContext, service: Service, status: VolumeStatus) -> str:
     """Return a sentence that says that the volume is over its limit or nearly full, or ""."""
-    name, problem = (
-        call.core.display_name(service),
-        (await fetch_capture_report(call, service, status.primary)).problem,
-    )
-    if problem.startswith(OVER_LIMIT_ERROR):
-        return f"{name}: {problem}"
+    name, report = call.core.display_name(service), await fetch_capture_report(call, service, status.primary)
+    if report.is_over_limit:
+        return f"{name}: {report.problem}"
     share = _measure_use(status) / max(1, (service.specification.volume or VolumeSpec()).max_size_bytes)
     return f"{name}: {nearly_full_warning(share, name)}." if share >= NEARLY_FULL else ""
 
@@ -94,7 +90,7 @@ async def _check_shrink(call: ApiCall[VolumeResizeRequest], service: Service, st
         text = f"The volume of {service.name} cannot shrink, because some of its nodes are offline."
         raise CollaError("unreachable", text, f"`colla volume inspect {service.name}` shows which.")
     used_bytes, report = _measure_use(status), await fetch_capture_report(call, service, status.primary)
-    if call.body.size_bytes < used_bytes or report.problem.startswith(OVER_LIMIT_ERROR):
+    if call.body.size_bytes < used_bytes or report.is_over_limit:
         text = f"The volume of {service.name} holds more than {call.body.size_bytes:,} bytes."
         hint = f"Delete some data first. `colla volume inspect {service.name}` shows its size."
         raise CollaError("bad_volume", text, hint)

@@ -33,7 +33,7 @@ from colla.api.volumes import (
     VolumeRestoreResponse,
     VolumeStatusResponse,
 )
-from colla.capture.protocol import OVER_LIMIT_ERROR, FileChange
+from colla.capture.protocol import FileChange
 from colla.core.contract.effects import LocalEvent
 from colla.core.node import Core
 from colla.core.services.catalog import with_program
@@ -241,7 +241,7 @@ async def list_capture_warnings(call: ApiCall[Any]) -> list[str]:
         f"{core.display_name(service)}: {answer.problem}"
         for (service, _), answer in zip(running, answers, strict=True)
         # The assessment of fault tolerance reports a volume that is over its limit.
-        if answer.problem and not answer.problem.startswith(OVER_LIMIT_ERROR)
+        if answer.problem and not answer.is_over_limit
     ]
 
 

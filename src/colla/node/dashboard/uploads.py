@@ -208,8 +208,11 @@ class UploadManager:
                     text = f"The dashboard cannot let the project {error.requests[0].description}."
                     raise CollaError("not_built", text, "Deploy it with `colla deploy PATH`.") from None
                 if new := [one for one in await list_new_requests(error, find_service) if one.name in names]:
-                    text = GrantRequiredError(error.service, new).message
-                    raise CollaError(error.code, text, "Grant them below, and deploy again.") from None
+                    asked, hint = (
+                        GrantRequiredError(error.service, new),
+                        "Grant them below, and deploy again.",
+                    )
+                    raise CollaError(asked.code, asked.message, hint, asked.details) from None
                 body = replace(body, grants=(*body.grants, *names))
 
     async def _get_or_create_upload(self, upload_id: str) -> PendingUpload:

@@ -117,7 +117,7 @@ class MonitoringService:
         now_ms = now().wall_ms
         for span in [one for one in self.history.get_timeline(service) if one.start_ms <= now_ms][-1:]:
             if span.state == "down" and now_ms - span.end_ms < 2000 * PUSH_S:
-                return f"No replica is running: {span.cause.removesuffix('.')}."
+                return f"No replica is running: {span.description.removesuffix('.')}."
         return ""
 
     # Metrics.

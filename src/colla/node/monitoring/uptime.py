@@ -11,7 +11,7 @@ from datetime import date, datetime, time, timedelta
 from typing import Final, Literal
 
 from colla.api.monitoring import IncidentInfo, UptimeDay, UptimeResponse
-from colla.model.availability import CLOCK_SKEW_MS, AvailabilitySpan
+from colla.model.availability import CLOCK_SKEW_MS, AvailabilitySpan, join_causes
 
 DAYS: Final = 90
 GAP_MS: Final = 45_000
@@ -93,5 +93,5 @@ def list_incidents(
 
 
 def _join_causes(spans: Sequence[AvailabilitySpan]) -> str:
-    causes = list(dict.fromkeys(part for one in spans for part in one.cause.split("; then ")))
-    return "; then ".join(causes if len(causes) <= CAUSES_MAX else [*causes[: CAUSES_MAX - 1], causes[-1]])
+    causes = list(dict.fromkeys(part for one in spans for part in (one.cause, one.later_cause) if part))
+    return join_causes(causes if len(causes) <= CAUSES_MAX else [*causes[: CAUSES_MAX - 1], causes[-1]])

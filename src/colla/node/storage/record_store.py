@@ -64,7 +64,6 @@ CORRUPT_COPIES_MAX = 3
 """How many corrupt databases are retained for inspection. The oldest are deleted first."""
 REPAIRED_SUFFIX = ".repaired"
 """The suffix of a completely salvaged database that is about to replace the corrupt one."""
-DISK_FULL_REASON = "the disk is full"
 """The reason in a `PersistFailed` event when the disk is full."""
 _HASH_BYTES = 16
 _CORRUPTION_CODES = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR)
@@ -109,6 +108,8 @@ class RecordStore:
         self._waiting = 0
         self._generation = 0
         self._failure = "the store was not loaded"
+        self._is_disk_full = False
+        """Whether the latest commit failed for lack of space."""
         self._closed = False
         self._thread: threading.Thread
         self._batch: list[_QueuedPersist] = []
@@ -150,7 +151,7 @@ class RecordStore:
                     raise
                 self._repair(str(error))
                 durable = self._read()
-            self._failure = ""
+            self._failure, self._is_disk_full = "", False
         return durable
 
     def persist(self, effect: Persist) -> asyncio.Future[PersistOutcome]:
@@ -253,13 +254,15 @@ class RecordStore:
             if not self._failure:
                 self._failure = self._try_commit(effect.writes)
             outcomes.append(
-                PersistFailed(effect.id, self._failure) if self._failure else Persisted(effect.id)
+                PersistFailed(effect.id, self._failure, self._is_disk_full)
+                if self._failure
+                else Persisted(effect.id)
             )
         return outcomes
 
     def _try_commit(self, writes: Sequence[DiskWrite]) -> str:
         """Commit the writes atomically. Return the reason for a failure, or "" on success."""
-        connection = self._connection
+        connection, self._is_disk_full = self._connection, False
         if connection is None:
             return "the database is not open"
         try:
@@ -271,7 +274,8 @@ class RecordStore:
             # A failed COMMIT may have ended the transaction already; then there is nothing to roll back.
             with contextlib.suppress(sqlite3.Error):
                 connection.execute("ROLLBACK")
-            return _describe_error(error)
+            self._is_disk_full = _code(error) == sqlite3.SQLITE_FULL
+            return str(error) or type(error).__name__
         self.commits += 1
         self._needs_checkpoint = True
         return ""
@@ -508,10 +512,6 @@ def _code(error: BaseException) -> int:
 def _is_corruption(error: BaseException) -> bool:
     # A generic SQLite error during these fixed queries means that a table is missing.
     return isinstance(error, _CorruptDatabaseError) or _code(error) in _CORRUPTION_CODES
-
-
-def _describe_error(error: BaseException) -> str:
-    return DISK_FULL_REASON if _code(error) == sqlite3.SQLITE_FULL else str(error) or type(error).__name__
 
 
 def _store_error(path: Path, error: sqlite3.Error) -> CollaError:

@@ -72,6 +72,10 @@ BACKGROUND_BACKLOG_S = 0.2
 SUPERSEDED = "another node has written to the volume in the meantime"
 
 
+class VolumeOverLimitError(CollaError):
+    """The program's writes were not saved, because its files exceed the volume's size and reserve."""
+
+
 class SidecarSocket:
     """The Unix socket connection to a capture sidecar, the process that reports a replica's file changes.
 
@@ -275,7 +279,7 @@ class ChangeIngest:
     @property
     def is_over_limit(self) -> bool:
         """Whether the program's files exceed the volume's size and reserve, so that no write is saved."""
-        return bool(self.capture_status and self.capture_status.error.startswith(protocol.OVER_LIMIT_ERROR))
+        return bool(self.capture_status and self.capture_status.is_over_limit)
 
     @property
     def lag_since_s(self) -> float:
@@ -363,10 +367,10 @@ class ChangeIngest:
         if self._completed_barrier < barrier and not self._ended:
             if self.is_over_limit and may_skip():
                 return False
-            reason = "the service exited before its writes were stored"
-            raise CollaError(
-                "volume_unavailable", self._problem if self._failed_barrier >= barrier else reason
-            )
+            if self._failed_barrier < barrier:
+                raise CollaError("volume_unavailable", "the service exited before its writes were stored")
+            error_type = VolumeOverLimitError if self.is_over_limit else CollaError
+            raise error_type("volume_unavailable", self._problem)
         return True
 
     def _request_barrier(self) -> int:

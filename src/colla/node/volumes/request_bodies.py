@@ -29,7 +29,7 @@ import tempfile
 import time
 from collections.abc import Awaitable, Callable, Hashable
 
-from colla.capture.protocol import BLOCK_BYTES, OVER_LIMIT_ERROR, PAGE_BYTES
+from colla.capture.protocol import BLOCK_BYTES, PAGE_BYTES
 from colla.gateway.http1 import SAFE_METHODS, ChunkedDecoder
 from colla.gateway.identity_proxy import RequestRejectedError, RequestSummary
 from colla.gateway.interface import ByteStream
@@ -41,7 +41,7 @@ from colla.model.errors import CollaError
 from colla.model.ids import short_id
 from colla.model.volume import VOLUME_RESERVE_BYTES
 from colla.node.volumes.chunk_transfer import ChunkTransfer
-from colla.node.volumes.ingest import BULK_BYTES, GATE_POLL_S, ChangeIngest
+from colla.node.volumes.ingest import BULK_BYTES, GATE_POLL_S, ChangeIngest, VolumeOverLimitError
 from colla.node.volumes.relaxed_reads import RelaxedRead
 from colla.node.volumes.spools import Spool, choose_spool_to_evict
 from colla.node.volumes.store import RESERVE_BYTES
@@ -239,7 +239,7 @@ class UnsavedWriteStream:
                 self.has_response = True
                 return data
             except ConnectionResetError as error:
-                if self.has_response or not str(error).startswith(OVER_LIMIT_ERROR):
+                if self.has_response or not isinstance(error.__cause__, VolumeOverLimitError):
                     raise
                 self._substitute = _over_limit_error(
                     "The service handled the request, but its changes are not saved yet and may be lost,"

@@ -16,7 +16,7 @@ from typing import Any, Final
 
 import msgspec
 
-from colla.model.errors import CollaError
+from colla.model.errors import CollaError, ErrorDetail
 from colla.model.service import SettingOrigins, Specification
 from colla.project.deploy_plan import DEFAULT_OPTIONS, DeployOptions
 from colla.project.grants import GrantRequest, request_read
@@ -136,7 +136,8 @@ class ComposeContext:
                 *(f"- {one}" for one in self.errors),
             ]
             hint = "Change these keys, or remove them if the app works without them."
-            raise CollaError("compose_unsupported", "\n".join(lines), hint)
+            details = [ErrorDetail("", one) for one in self.errors]
+            raise CollaError("compose_unsupported", "\n".join(lines), hint, details)
 
     def resolve_path(self, named: str, directory: Path | None = None) -> Path:
         """Return the absolute path for the file name `named` from a Compose file, with symlinks resolved.

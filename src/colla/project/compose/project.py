@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from colla.api.dashboard import AppVariable
 from colla.api.members import NodeSummary
 from colla.model.contribution import UNTRUSTED_PROCESSES_MAX
-from colla.model.errors import CollaError
+from colla.model.errors import CollaError, ErrorDetail
 from colla.model.ids import check_name
 from colla.model.manifest import CACHE_NAMES, EXCLUDED_NAMES
 from colla.model.node_platform import NodePlatform
@@ -147,13 +147,14 @@ class ComposeProject(msgspec.Struct, frozen=True):
         Raises:
             CollaError: `values_missing`, with a list of the variables.
         """
-        if missing := [one for one in self.variables if one.required]:
-            lines = [f"- {one.name}" + (f": {one.description}" if one.description else "") for one in missing]
+        if missing := [ErrorDetail(one.name, one.description) for one in self.variables if one.required]:
+            lines = [f"- {one}" for one in missing]
             hint = f"Set each one with --env {missing[0].name}=…, or in a file passed with --secrets."
             raise CollaError(
                 "values_missing",
                 "\n".join([f"{self.plan.specification.name} needs values for:", *lines]),
                 hint,
+                missing,
             )
 
 

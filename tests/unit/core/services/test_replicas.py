@@ -134,8 +134,8 @@ def test_masters_know_which_nodes_refuse_root_containers(isolation: str, setting
     own.attach(kinds, (("container", isolation),))
     candidate = PlacementCandidate(NodeId(b"n" * 32), ME, own.announced, kinds, None, True, 0.0)
     theirs = msgspec.structs.replace(SPECIFICATION, environment="container")
-    assert (unfit_reason(candidate, theirs, "otto") == "") == is_fit
-    assert unfit_reason(candidate, msgspec.structs.replace(theirs, owner=ME), "me") == ""
+    assert (unfit_reason(candidate, theirs, "otto") is None) == is_fit
+    assert unfit_reason(candidate, msgspec.structs.replace(theirs, owner=ME), "me") is None
 
 
 def test_unknown_isolation_counts_as_weakest() -> None:

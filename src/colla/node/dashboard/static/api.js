@@ -18,11 +18,11 @@ const parseJson = text => JSON.parse(text, (_, value) => sanitize(value))
  */
 export const session = { readOnly: false, member: '' }
 
-/** A failed request. `code` is the API's error code, and `hint` tells the user what to do. */
+/** A failed request, with the fields of the API's `ApiError`. `details` holds `{name, description}`. */
 export class ApiError extends Error {
-  constructor(code, message, hint = '') {
+  constructor(code, message, hint = '', details = []) {
     super(message)
-    Object.assign(this, { code, hint })
+    Object.assign(this, { code, hint, details })
   }
 }
 
@@ -46,8 +46,8 @@ async function send(method, path, body, signal) {
     body: body === undefined ? undefined : body instanceof Blob ? body : JSON.stringify(body),
   }))
   if (response.ok) return response
-  const { code, message, hint } = parseResponse(response, await overNetwork(response.text()))
-  throw new ApiError(code || 'failed', message || texts.unexpectedResponse(response.status), hint || '')
+  const { code, message, hint, details } = parseResponse(response, await overNetwork(response.text()))
+  throw new ApiError(code || 'failed', message || texts.unexpectedResponse(response.status), hint, details)
 }
 
 /**

@@ -52,14 +52,6 @@ function suggestName(files) {
 const isCompose = files => files.some(({ path }) => /^([^/]+\/)?(docker-)?compose\.ya?ml$/.test(path))
   || (files.length === 1 && /\.ya?ml$/.test(files[0].path))
 
-/** Extract the variables from a `values_missing` error, which has one `- NAME: description` line for each. */
-const parseMissingVariables = error => [...error.message.matchAll(/^- (\w+)(?:: (.*))?$/gm)]
-  .map(([, name, description]) => ({ name, description, required: true }))
-
-/** Extract the requests from a `grant_required` error, which has one `- NAME: description` line for each. */
-const parseRequests = error => [...error.message.matchAll(/^- (\S+): (.*)$/gm)]
-  .map(([, name, description]) => ({ name, description }))
-
 /** Upload the files and return the upload's ID. `onProgress` receives a percentage. */
 export async function upload(files, onProgress) {
   const id = crypto.randomUUID()
@@ -91,9 +83,11 @@ export function DeployView({ status, refresh }) {
     const body = { name, replace, grants, ...readInstallForm(form) }
     return request('POST', `uploads/${id}`, body).catch(failure => {
       if (failure.code === 'grant_required') {
-        setRequests([...requests.filter(({ name }) => grants.includes(name)), ...parseRequests(failure)])
+        setRequests([...requests.filter(({ name }) => grants.includes(name)), ...failure.details])
       }
-      if (failure.code === 'values_missing') setVariables([...variables, ...parseMissingVariables(failure)])
+      if (failure.code === 'values_missing') {
+        setVariables([...variables, ...failure.details.map(variable => ({ ...variable, required: true }))])
+      }
       throw failure
     })
   }, refresh)

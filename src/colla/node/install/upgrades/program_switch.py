@@ -228,10 +228,7 @@ def read_last_line(path: Path) -> str:
     with path.open("rb") as output:
         output.seek(max(0, path.stat().st_size - OUTPUT_TAIL_BYTES))
         lines = output.read().decode(errors="replace").strip().splitlines() or ["it printed nothing"]
-    # A hint after colla's error message refers to the copy of the data, which no longer exists.
-    line = next((one for one in reversed(lines) if one.startswith("colla: ")), lines[-1]).partition(" Run `")[
-        0
-    ]
+    line = next((one for one in reversed(lines) if one.startswith("colla: ")), lines[-1])
     return escape_controls(line.removeprefix("colla: ")[:REASON_CHARS_MAX]).rstrip(".")
 
 

@@ -113,7 +113,7 @@ class JobRunner:
                     log.debug("the job %s of %s cannot be scheduled: %s", name, service.name, error)
                     if self._find_replica(service.id) is not None:
                         failure = f"skipped: {UNREADABLE_DETAIL}"
-                        self._node.runner.post(JobOutcomeReported(service.id, name, failure))
+                        self._node.runner.post(JobOutcomeReported(service.id, name, failure, is_missed=True))
                     continue
                 if due_s:
                     self.tasks.spawn(self._run_scheduled(service.id, name, due_s, deadline_s - now_s))
@@ -146,7 +146,7 @@ class JobRunner:
     async def _run_scheduled(self, service: ServiceId, name: str, due_s: int, within_s: float) -> None:
         """Try for `within_s` seconds to claim and run one scheduled time, and report if nobody did."""
         run, began_s, asked_s = self._make_run(due_s), now().boot_s, None
-        detail = "no replica was ready"
+        detail, is_overlap = "no replica was ready", False
         known, runs = self._node.core.catalog.service(service), self._get_history(service, name).runs
         if known and known.replicas > 1 and not (runs and runs[-1].node == run.node):
             await asyncio.sleep(random.uniform(STAGGER_S / 3, STAGGER_S))
@@ -163,19 +163,29 @@ class JobRunner:
                     if await self._record(service, name, run):
                         await self._run_claimed(service, name, job, run, asked_s)
                         return
-                    detail = OVERLAP_DETAIL
+                    is_overlap = True
                 except CollaError as error:
-                    is_quorum = error.code == "no_quorum"
+                    is_overlap, is_quorum = False, error.code == "no_quorum"
                     detail = self._explain_no_quorum(service) if is_quorum else error.message.rstrip(".")
             await asyncio.sleep(POLL_S)
-        await self._skip(service, name, due_s, detail, has_tried=asked_s is not None)
+        await self._skip(service, name, due_s, detail, has_tried=asked_s is not None, is_overlap=is_overlap)
 
-    async def _skip(self, service: ServiceId, name: str, due_s: int, detail: str, *, has_tried: bool) -> None:
+    async def _skip(
+        self,
+        service: ServiceId,
+        name: str,
+        due_s: int,
+        detail: str,
+        *,
+        has_tried: bool,
+        is_overlap: bool = False,
+    ) -> None:
         history = self._get_history(service, name)
         if history.is_spent(due_s) or not (has_tried or await self._should_report_skip(service)):
             return
-        detail = OVERLAP_DETAIL if history.running and not has_tried else detail
-        run = replace(self._make_run(due_s), state="skipped", detail=to_detail(detail))
+        is_overlap = is_overlap or bool(history.running and not has_tried)
+        detail = OVERLAP_DETAIL if is_overlap else to_detail(detail)
+        run = replace(self._make_run(due_s), state="skipped", detail=detail, is_overlap=is_overlap)
         is_confirmed = False
         with contextlib.suppress(CollaError):  # Without a quorum, only this node's report remains.
             await self._record(service, name, run)
@@ -334,8 +344,9 @@ class JobRunner:
             self._node.node_events.publish(LocalEvent("job_skipped", f"{text} was {failure}.", service))
         else:
             self._node.node_events.publish(LocalEvent("job_failed", f"{text} failed: {run.detail}.", service))
-        if run.detail != OVERLAP_DETAIL:  # The outcome of the run in progress follows.
-            self._node.runner.post(JobOutcomeReported(service, name, failure))
+        if not run.is_overlap:  # The outcome of the run in progress follows.
+            is_missed = run.state in ("skipped", "lost")
+            self._node.runner.post(JobOutcomeReported(service, name, failure, is_missed))
 
     def _report_lost_run(
         self, service: ServiceId, history: JobHistory, reported: dict[tuple[ServiceId, str], int]

@@ -546,7 +546,11 @@ class SnapshotService:
         ingest = self._volumes.get_running_ingest(service.id)
         return (
             SnapshotResponse(
-                report.mode, report.reason, report.error or problem, bytes_max=ingest.sidecar_bytes_max
+                report.mode,
+                report.reason,
+                report.error or problem,
+                bytes_max=ingest.sidecar_bytes_max,
+                is_over_limit=report.is_over_limit,
             )
             if report and ingest
             else SnapshotResponse(problem=problem)
