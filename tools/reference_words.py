@@ -330,6 +330,7 @@ NODE_EVENTS = {
     "volume_branched": "Two histories of a volume diverged. The losing one is kept as a branch.",
     "volume_consistent": "A volume has switched to `consistent` mode, and all its volume replicas know it.",
     "volume_corrupt": "A page of a volume is corrupt on this disk, and no online volume replica has it.",
+    "volume_file_corrupt": "A scrub found a corrupt file in the warm cache or among a program's files.",
     "volume_nearly_full": "A volume has reached 80 % of its size limit.",
     "volume_capture_failed": (
         "Some of a program's writes are not being saved. The message says which, and what to do."

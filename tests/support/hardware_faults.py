@@ -93,6 +93,13 @@ def flip_bit(path: Path, offset: int) -> None:
     path.chmod(mode)
 
 
+def flip_bit_silently(path: Path, offset: int) -> None:
+    """Flip a bit and keep the file's mtime, as a disk does. Only the ctime, which nobody can set, changes."""
+    before = path.stat()
+    flip_bit(path, offset)
+    os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
+
+
 def _run_at_startup(node: RealNode, code: str) -> None:
     directory = node.home.with_name(f"{node.name}-hardware")
     directory.mkdir()

@@ -84,7 +84,7 @@ class BackgroundFiles:
             found = self._tree.stat(path)
             if found is not None and (stat.S_ISDIR(found.st_mode) or found.st_nlink > 1):
                 return False
-        if is_event or not (path in self._changing or path in self._closed or path in self._copying):
+        if is_event or not self.is_pending(path):
             earlier = (
                 self._changing.get(path, (0, 0.0))[0],
                 self._closed.pop(path, 0),
@@ -92,6 +92,10 @@ class BackgroundFiles:
             )
             self._changing[path] = (max(suspicion, *earlier), time.monotonic() + QUIET_S)
         return True
+
+    def is_pending(self, path: bytes) -> bool:
+        """Return whether `path` is a background path that may have changes that the node lacks."""
+        return path in self._changing or path in self._closed or path in self._copying
 
     @property
     def is_idle(self) -> bool:

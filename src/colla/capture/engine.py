@@ -48,7 +48,7 @@ from .file_tree import (
     strip_sqlite_suffix,
 )
 from .growing_files import GrowthMonitor
-from .inotify import MAPPED, OPEN, SUSPECT, WRITTEN, InotifyWatcher, probe_mmap_updates_ctime
+from .inotify import MAPPED, METADATA, OPEN, SUSPECT, WRITTEN, InotifyWatcher, probe_mmap_updates_ctime
 from .materialize import APP_PREFIX, mark_for_wal_switch
 from .protocol import (
     BLOCK_BYTES,
@@ -567,7 +567,13 @@ class CaptureEngine:
             return others
         self._observe(path, found)
         if entry.kind == FILE:
-            if known is None or known.stamp != make_stamp(found):
+            if suspicion == METADATA and known and known.stamp and known.stamp[:3] == make_stamp(found)[:3]:
+                # Reading the file would replicate whatever the disk has corrupted in it.
+                racy = known.racy or is_racy(found)
+                self._ledger.put(LedgerEntry(entry, bytearray(known.hashes), make_stamp(found), racy))
+                if entry != known.entry:
+                    self._emit_change(entry)
+            elif known is None or known.stamp != make_stamp(found):
                 if suspicion > SUSPECT or not self._copy_renamed(entry, make_stamp(found)):
                     self._read(path)
             elif suspicion > (OPEN if known.racy else SUSPECT):

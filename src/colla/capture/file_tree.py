@@ -83,11 +83,14 @@ def ignore_missing() -> Iterator[None]:
             raise
 
 
-def find_data_blocks(file: int, size: int) -> list[range]:
-    """Return the ascending, disjoint ranges of a file's 64 KiB blocks that are not entirely within holes."""
+def find_data_blocks(file: int, size: int, offset: int = 0) -> list[range]:
+    """Return the ascending, disjoint ranges of a file's 64 KiB blocks that are not entirely within holes.
+
+    The search covers the bytes from `offset`, which must be the start of a block, to before `size`.
+    """
     if size <= BLOCK_BYTES:
         return [range(count_blocks(size))]
-    ranges, offset = [], 0
+    ranges = []
     while offset < size:
         try:
             start = os.lseek(file, offset, os.SEEK_DATA)

@@ -21,11 +21,11 @@ import time
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-OPEN, SUSPECT, WRITTEN, MAPPED = 1, 2, 3, 4
+METADATA, OPEN, SUSPECT, WRITTEN, MAPPED = 1, 2, 3, 4, 5
 """Suspicion levels: how likely it is that a path has changed.
 
-`OPEN`: trust the file's stamp. `SUSPECT`: trust it unless it was racy, and rescan a directory. `WRITTEN` and
-`MAPPED`: read the file.
+`METADATA`: trust the file's stamp even if its ctime has changed. `OPEN`: trust its stamp. `SUSPECT`: trust it
+unless it was racy, and rescan a directory. `WRITTEN` and `MAPPED`: read the file.
 """
 IN_MODIFY, IN_ATTRIB, IN_CLOSE_WRITE, IN_OPEN = 0x2, 0x4, 0x8, 0x20
 IN_NAMES: Final = 0x40 | 0x80 | 0x100 | 0x200
@@ -72,9 +72,9 @@ class InotifyWatcher:
         """Yield the paths that inotify has reported since the last call, without blocking.
 
         Each comes with a level that says how thoroughly to check it: `WRITTEN` if it was written, created,
-        deleted or renamed, `SUSPECT` if a file's attributes changed or it was closed after writing, and
-        `OPEN` if a directory's attributes changed. If events were lost or arrive too fast, this yields the
-        root (the empty path), so that everything is rescanned.
+        deleted or renamed, `SUSPECT` if it was closed after writing, and `METADATA` if only its attributes
+        changed. If events were lost or arrive too fast, this yields the root (the empty path), so that
+        everything is rescanned.
         """
         if self.fd < 0:
             return
@@ -101,7 +101,13 @@ class InotifyWatcher:
                 self._directories.pop(number, None)
             elif length and not mask & IN_OPEN and (directory := self._directories.get(number)) is not None:
                 name = events[at - length : at].rstrip(b"\0")
-                suspicion = WRITTEN if mask & (IN_MODIFY | IN_NAMES) else OPEN if mask & IN_ISDIR else SUSPECT
+                suspicion = (
+                    WRITTEN
+                    if mask & (IN_MODIFY | IN_NAMES)
+                    else SUSPECT
+                    if mask & IN_CLOSE_WRITE
+                    else METADATA
+                )
                 yield directory + b"/" + name if directory else name, suspicion
 
 

@@ -93,6 +93,7 @@ class VolumeMaterializer:
         self._tree, self._scope, self._boot = tree, scope, boot
         self._is_warm = False
         """Whether the files come from the warm cache, so that the node knows their hashes."""
+        self._has_unread_files = False
         self.ledger = CaptureLedger()
         self._pending_metadata: dict[bytes, FileEntry] = {}
         """Entries whose mode, owner and time are set at the end.
@@ -119,6 +120,7 @@ class VolumeMaterializer:
         """
         cache, blocks = StatCache.load(self._tree, self._boot), itertools.count(1)
         self._is_warm = self._changed = self._tree.stat(WARM_MARKER) is not None
+        self._has_unread_files = self._is_warm or cache.is_loaded
         self._remove(WARM_MARKER)
         if not cache.is_loaded:
             self._remove(STAT_CACHE)
@@ -263,19 +265,29 @@ class VolumeMaterializer:
             with contextlib.closing(FileTree(artifact)) as deployed:
                 conflicts = self._merge_deployed(deployed)
         restorer.restore_times([entry.path for entry in self._copied if self._scope.includes(entry.path)])
+        linked = []
         for path, entry in sorted(self._pending_metadata.items(), reverse=True):
             found = self._apply_metadata(entry)
             restorer.check_time(path, found if entry.kind == FILE else None, entry.mtime_ns)
             if materialized.get(path) is entry and path in self.ledger.entries and found is not None:
-                self.ledger.put(
-                    LedgerEntry(entry, self.ledger.entries[path].hashes, make_stamp(found), is_racy(found))
-                )
+                self._record_stamp(entry, found)
+                linked += [entry] if entry.kind == FILE and found.st_nlink > 1 else []
+        # Each name of a file has changed the ctime of the others, and capture would read those again.
+        for entry in linked:
+            # If the program has closed a directory above it, capture reports that.
+            with contextlib.suppress(PermissionError):
+                if found := self._tree.stat(entry.path):
+                    self._record_stamp(entry, found)
         restorer.save_notes()
         self._wait_out_racy_stamps()
         # Any other database may be a user's upload, which must not be modified.
         for entry in [*self._find_journaled_databases(), *self._copied]:
             self._switch_to_wal(entry)
         return conflicts
+
+    def _record_stamp(self, entry: FileEntry, found: os.stat_result) -> None:
+        hashes = self.ledger.entries[entry.path].hashes
+        self.ledger.put(LedgerEntry(entry, hashes, make_stamp(found), is_racy(found)))
 
     def _prepare_change(self, entry: FileEntry) -> None:
         """Make an entry writable, and have its mode and stamp renewed at the end."""
@@ -301,9 +313,13 @@ class VolumeMaterializer:
         return found
 
     def _wait_out_racy_stamps(self) -> None:
-        """Wait until fresh timestamps are reliable, if that is faster than rereading those files later."""
+        """Wait until fresh timestamps are reliable, if that is faster than rereading those files later.
+
+        It is also safer if the files were not all read here. Capture would replicate a corrupt block in them.
+        """
         racy = [known for known in self.ledger.entries.values() if known.racy]
-        if sum(known.entry.size + BLOCK_BYTES for known in racy) > RACY_WAIT_BYTES_MIN:
+        cost = sum(known.entry.size + BLOCK_BYTES for known in racy)
+        if cost > RACY_WAIT_BYTES_MIN or (racy and self._has_unread_files):
             time.sleep(RACY_WINDOW_NS / 1e9)
             for known in racy:
                 known.racy = False

@@ -67,6 +67,8 @@ ENTRIES_MAX: Final = 500_000
 """The maximum number of files, directories and symlinks in one volume."""
 INVENTORY_BYTES_MAX: Final = 256 << 20
 """The maximum total size of the paths and hashes in one inventory."""
+SCRUB_BLOCKS: Final = 16
+"""How many blocks one `ScrubRequest` covers. A flush barrier may have to wait while they are read."""
 LINGER_S: Final = 2.0
 FILE, DIRECTORY, SYMLINK = 0, 1, 2
 """The kinds of entries. Sockets, pipes and devices are not captured. See also `attribute_files`."""
@@ -321,6 +323,25 @@ class ImportResult:
     error: str = ""
 
 
+@dataclass(frozen=True, slots=True)
+class ScrubRequest:
+    """The node's request to read and hash `SCRUB_BLOCKS` blocks of a file, while the program runs."""
+
+    path: bytes
+    first_block: int
+
+
+@dataclass(frozen=True, slots=True)
+class ScrubResponse:
+    """The reply to a `ScrubRequest`: the file's mtime after the read, and the hashes of the blocks.
+
+    `hashes` is empty if the file cannot be read, or is not expected to equal the node's copy.
+    """
+
+    mtime_ns: int = 0
+    hashes: bytes = b""
+
+
 CaptureMessage = (
     CapturedChange
     | ConsistencyPoint
@@ -337,6 +358,8 @@ CaptureMessage = (
     | SizeLimit
     | ImportRequest
     | ImportResult
+    | ScrubRequest
+    | ScrubResponse
 )
 
 # -- wire format: frame length, kind number, numeric fields and lengths of byte strings, then those strings --
@@ -346,7 +369,7 @@ _FIELDS: Final[dict[type[CaptureMessage], str]] = {
     FileEntry: "yBHIIqQy", PageWrite: "yQy", PathDeletion: "y", ConsistencyPoint: "Q", SidecarHello: "?",
     BlockHashes: "yy", InventoryEnd: "", StartWorkload: "?", FlushBarrier: "Q", FlushBarrierAck: "Qt",
     CaptureStatus: "ttt?", WorkloadExited: "", PrecopyData: "y", PrecopyDone: "", FileCopy: "yy",
-    SizeLimit: "Q", ImportRequest: "QB?y", ImportResult: "Qyt",
+    SizeLimit: "Q", ImportRequest: "QB?y", ImportResult: "Qyt", ScrubRequest: "yI", ScrubResponse: "qy",
 }  # fmt: skip
 """Each message's field formats: `struct` codes, `y` for bytes, `t` for text. Add new kinds at the end."""
 _KINDS: Final = list(_FIELDS)
@@ -410,10 +433,12 @@ def is_valid_path(path: bytes) -> bool:
 
 
 def _is_well_formed(message: CaptureMessage) -> bool:
-    if isinstance(message, FileEntry | PageWrite | PathDeletion | BlockHashes) and not is_valid_path(
-        message.path
-    ):
+    if isinstance(
+        message, FileEntry | PageWrite | PathDeletion | BlockHashes | ScrubRequest
+    ) and not is_valid_path(message.path):
         return False
+    if isinstance(message, ScrubResponse):
+        return len(message.hashes) <= SCRUB_BLOCKS * HASH_BYTES
     if isinstance(message, FileEntry):
         return (
             message.kind in (FILE, DIRECTORY, SYMLINK)

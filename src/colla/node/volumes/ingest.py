@@ -44,6 +44,7 @@ from colla.model.volume import VolumeBallot, VolumePosition, add_reserve
 from colla.node.volumes import wire
 from colla.node.volumes.chunk_transfer import ChunkTransfer
 from colla.node.volumes.import_channel import ImportChannel
+from colla.node.volumes.live_scrub import LiveScrub, ScrubSession
 from colla.node.volumes.progress_meter import ProgressMeter
 from colla.node.volumes.size_limit import send_size_limits
 from colla.node.volumes.spools import Spool
@@ -121,6 +122,7 @@ class ChangeIngest:
     def __init__(
         self,
         transfer: ChunkTransfer,
+        scrub: LiveScrub,
         get_socket_path: Callable[[], Awaitable[str]],
         replica: ReplicaId,
         trial: VolumeTrial | None = None,
@@ -129,6 +131,7 @@ class ChangeIngest:
 
         Args:
             transfer: Pre-copies background files, and leads to this node's stored copy of the volume.
+            scrub: Compares the program's files with that copy.
             get_socket_path: Returns the socket path of the process that reports file changes, or raises
                 `CollaError`.
             replica: The replica, for the events that report the progress of materializing its volume.
@@ -138,7 +141,7 @@ class ChangeIngest:
         self._is_discarding = trial is not None
         """Whether the changes of the current connection are discarded."""
         self.volume_replica = volume_replica = transfer.volume_replica
-        self._transfer = transfer
+        self._transfer, self._scrub = transfer, scrub
         self._precopy_request: bytes | None = None
         self._replica = replica
         self._meter = ProgressMeter(partial(volume_replica.context.post, ReplicaProgressed(replica)))
@@ -489,6 +492,9 @@ class ChangeIngest:
                 send_size_limits(
                     volume_replica, lambda: self.sidecar_bytes_max, connection.send_unless_closed
                 ),
+                self._scrub.run(
+                    ScrubSession(connection.send_unless_closed, lambda: not self.trial, self.wait_captured)
+                ),
                 new_corruption,
                 # The sidecar believes that the node has what it discarded, until a new connection compares.
                 volume_replica.wait_until(lambda: self._is_discarding and self.trial and self.trial.marker),
@@ -531,6 +537,7 @@ class ChangeIngest:
             return
         if from_warm_cache:
             await self._send(connection, protocol.vouch_for_unread_files(existing, wanted))
+        await self.volume_replica.run(partial(self._scrub.invalidate_corrupt, existing))
         if head.position.number:
             async for portion in self.volume_replica.read(head, diff_inventories(existing, wanted)):
                 await connection.send(b"".join(map(encode, portion)))
@@ -619,6 +626,8 @@ class ChangeIngest:
                 self.sidecar_bytes_max = bytes_max
             case protocol.ImportResult():
                 self.imports.on_result(message)
+            case protocol.ScrubResponse():
+                self._scrub.on_result(message)
             case protocol.WorkloadExited():
                 self._ended, self._barrier_segment = True, self.volume_replica.head.position.number
             case CaptureStatus(error=capture_error):

@@ -49,6 +49,7 @@ from colla.node.links import LinkStream
 from colla.node.volumes import replication, wire
 from colla.node.volumes.chunk_transfer import ChunkTransfer
 from colla.node.volumes.ingest import ChangeIngest, wait_at_gate
+from colla.node.volumes.live_scrub import LiveScrub
 from colla.node.volumes.retained_snapshots import RetainedSnapshots, prune_for_space
 from colla.node.volumes.size_limit import write_size_limit
 from colla.node.volumes.store import VolumeStore, VolumeVersion, diff_inventories
@@ -126,6 +127,9 @@ class VolumeManager:
         self._transfers: dict[ServiceId, ChunkTransfer] = {}
         self._snapshots: dict[ServiceId, RetainedSnapshots] = {}
         self._locks: defaultdict[ServiceId, asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._scrubs: dict[ServiceId, LiveScrub] = {}
+        self._suspension_locks: defaultdict[ServiceId, asyncio.Lock] = defaultdict(asyncio.Lock)
+        """The core keeps one suspension per service, so the end of a repair's would also end a restore's."""
         self._fence_counts: Counter[ServiceId] = Counter()
         self._replication_targets: dict[ServiceId, ReplicateToStandbys] = {}
         self._senders: defaultdict[ServiceId, dict[NodeId, asyncio.Task[None]]] = defaultdict(dict)
@@ -165,6 +169,10 @@ class VolumeManager:
             )
             self._transfers[service] = ChunkTransfer(self._volume_replicas[service])
             self._snapshots[service] = RetainedSnapshots(self._transfers[service])
+            self._scrubs[service] = LiveScrub(
+                self._volume_replicas[service],
+                lambda: self._background.spawn(self._restart_to_repair(service)),
+            )
             self._volume_replicas[service].prune_for_space = partial(
                 prune_for_space, self._snapshots.values()
             )
@@ -495,6 +503,7 @@ class VolumeManager:
                 del self._ingests[old]
             ingest = self._ingests[replica] = self._latest_ingest[service] = ChangeIngest(
                 self.get_chunk_transfer(service),
+                self._scrubs[service],
                 get_socket_path,
                 replica,
                 trial,
@@ -516,6 +525,27 @@ class VolumeManager:
         """
         if ingest := self._ingests.get(replica):
             await ingest.end()
+
+    async def _restart_to_repair(self, service: ServiceId) -> None:
+        async with self._suspension_locks[service]:
+            if not self._scrubs[service].corrupt_blocks:
+                return  # The program has started again meanwhile, which has repaired them.
+            try:
+                async with self._suspend_program(service):
+                    pass
+            except CollaError as error:
+                log.warning("volume of %s: cannot restart to repair its files: %s", short_id(service), error)
+
+    @contextlib.asynccontextmanager
+    async def _suspend_program(self, service: ServiceId) -> AsyncIterator[None]:
+        """Keep the program stopped during the context. The caller holds the service's suspension lock."""
+        try:
+            await self._submit(SuspendProgram(service, SUSPEND_S))
+            yield
+        finally:
+            # If the request is refused, there is no suspension to lift.
+            with contextlib.suppress(CollaError):
+                await self._submit(SuspendProgram(service, 0))
 
     def has_hosted_replica(self, service: ServiceId) -> bool:
         """Return whether an instance of the service has run here with a volume since the node started.
@@ -670,13 +700,8 @@ class VolumeManager:
         staged = await volume_replica.run(partial(VolumeStore, directory / "staged.db"))
         try:
             version = await _stage(volume_replica, staged, full_tree)
-            try:
-                await self._submit(SuspendProgram(service, SUSPEND_S))
+            async with self._suspension_locks[service], self._suspend_program(service):
                 return await _run_fenceable(volume_replica, _replace(volume_replica, staged, version, reason))
-            finally:
-                # If the request is refused, there is no suspension to lift.
-                with contextlib.suppress(CollaError):
-                    await self._submit(SuspendProgram(service, 0))
         finally:
             await volume_replica.run(staged.close)
             await _delete(directory)

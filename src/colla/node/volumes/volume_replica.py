@@ -648,7 +648,7 @@ class VolumeReplica:
             await self.build_inventory(head, invalidate_corrupt=False)
             began_s = time.monotonic()
             async for _ in self.read(head, self.store.plan_changes(0, head.number)):
-                await asyncio.sleep(min(1.0, (time.monotonic() - began_s) * (1 / VERIFY_SHARE - 1)))
+                await pace_scrub(began_s)
                 began_s = time.monotonic()
 
     @contextlib.asynccontextmanager
@@ -686,6 +686,11 @@ class VolumeReplica:
                 )
                 return True
         return False
+
+
+async def pace_scrub(began_s: float) -> None:
+    """Pause after a step that began at `began_s` (`time.monotonic()`), to stay within `VERIFY_SHARE`."""
+    await asyncio.sleep(min(1.0, (time.monotonic() - began_s) * (1 / VERIFY_SHARE - 1)))
 
 
 async def run_until_first_completes(*awaitables: Awaitable[object]) -> None:

@@ -16,11 +16,13 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from colla.capture import stat_cache
-from colla.capture.protocol import FILE, STAT_CACHE, WARM_MARKER, FileEntry
+from colla.capture.file_tree import format_path
+from colla.capture.protocol import FILE, STAT_CACHE, WARM_MARKER, FileEntry, VolumeInventory
+from colla.core.contract.effects import LocalEvent
 from colla.model.errors import CollaError
 from colla.model.ids import short_id
 from colla.node.volumes.progress_meter import ProgressMeter
-from colla.node.volumes.scrub_schedule import compute_scrub_delay_s
+from colla.node.volumes.scrub_schedule import LIVE_SCRUB_MARKER, compute_scrub_delay_s
 from colla.node.volumes.store import PlannedChange, VolumeStore, VolumeVersion, diff_inventories
 from colla.node.volumes.volume_replica import VolumeReplica
 from colla.node.volumes.warm_tree import WarmTree
@@ -151,6 +153,7 @@ class WarmCache:
                 (self._root / WARM_MARKER.decode()).touch()
                 self._delete_in_background(self._volume_replica.directory / LIVE_DIRECTORY)
                 (self._volume_replica.directory / REVOKED_MARKER).unlink(missing_ok=True)
+                (self._volume_replica.directory / LIVE_SCRUB_MARKER).unlink(missing_ok=True)
                 self._root.rename(self._volume_replica.directory / LIVE_DIRECTORY)
             except (OSError, CollaError) as error:
                 log.warning(
@@ -252,19 +255,34 @@ class WarmCache:
             with self._discard_on_error():
                 if scrub:
                     await self._write(store, version, diff_inventories(existing, wanted))
+                    self._report_repairs(existing, wanted)
                     marker.touch()
                 await asyncio.to_thread(tree.save_stat_cache, wanted, clock_ns)
         if not scrub:
             pause_s = max(SAVE_INTERVAL_S, stat_cache.SAVE_SPACING * (time.monotonic() - began_s))
             self._save_due_s = time.monotonic() + pause_s
 
+    def _report_repairs(self, scrubbed: VolumeInventory, wanted: VolumeInventory) -> None:
+        if corrupt := [
+            path for path, hashes in scrubbed.hashes.items() if hashes != wanted.hashes.get(path, b"")
+        ]:
+            more = f" and {len(corrupt) - 1} more" if len(corrupt) > 1 else ""
+            text = (
+                f"The warm cache had a corrupt copy of {format_path(corrupt[0])}{more}, which was written "
+                "again from the stored copy. Check this node's disk."
+            )
+            self._volume_replica.context.notify(
+                LocalEvent("volume_file_corrupt", text, self._volume_replica.service)
+            )
+
 
 def revoke_stat_cache(volume_directory: Path) -> None:
-    """Make the next start read all files in the live directories. Raises `OSError`.
+    """Make the next start read all files in the live directories, and then scrub them. Raises `OSError`.
 
     A program can forge its stat cache. Without this, it could keep a file through the restore of a snapshot.
     """
     (volume_directory / REVOKED_MARKER).touch()
+    (volume_directory / LIVE_SCRUB_MARKER).unlink(missing_ok=True)
 
 
 def remove_untrusted_caches(volume_directory: Path, delete_in_background: Callable[[Path], None]) -> None:

@@ -155,6 +155,16 @@ def test_write_with_a_restored_mtime_is_undone(volume: CapturedDirectory) -> Non
     volume.start()
 
 
+def test_write_with_a_restored_mtime_and_a_new_mode_is_captured(volume: CapturedDirectory) -> None:
+    before = volume.photo.stat()
+    with volume.photo.open("r+b") as opened, mmap.mmap(opened.fileno(), 0) as mapped:
+        mapped[:] = OTHER
+    os.utime(volume.photo, ns=(before.st_atime_ns, before.st_mtime_ns))
+    volume.photo.chmod(0o640)
+    volume.commit()
+    assert volume.node.contents[b"data/photo"] == OTHER
+
+
 def write_in_the_same_tick(volume: CapturedDirectory, monkeypatch: pytest.MonkeyPatch) -> None:
     ctime_ns = volume.photo.stat().st_ctime_ns
     with monkeypatch.context() as patch:
@@ -348,7 +358,8 @@ async def test_warm_cache_survives_a_restart_unread_and_is_scrubbed(hosts, monke
     assert not read
     overwrite(root / "photo")
     os.utime(b.volume_replica.directory / warm_cache.SCRUB_MARKER, (0, 0))
-    await eventually(lambda: (root / "photo").read_bytes() == PHOTO)
+    assert await eventually(lambda: b.notices) == ["volume_file_corrupt"]
+    assert (root / "photo").read_bytes() == PHOTO
 
 
 async def test_deleted_file_of_the_warm_cache_is_never_patched(hosts, monkeypatch) -> None:
