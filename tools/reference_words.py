@@ -347,7 +347,8 @@ NODE_EVENTS = {
     "chunk_corrupt": "A chunk of an object is corrupt on this disk and was quarantined.",
     "replica_files_corrupt": "A replica's files changed on this disk, so the replica is being replaced.",
     "dns_failed": "A DNS provider has refused to update a domain's records, or has failed for a day.",
-    "listener_failed": "The contributed gateway cannot listen on a LAN address or serve HTTPS. It retries.",
+    "listener_failed": "The node cannot serve HTTPS, DNS or a published port. It retries.",
+    "lan_gateway_failed": "The contributed gateway cannot listen on a LAN address. It retries.",
     "gateway_moved": (
         "The gateway's port is in use by another program, so the gateway moved to a different port."
     ),

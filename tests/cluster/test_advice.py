@@ -495,7 +495,7 @@ WITHOUT_CASE = {
         "domain add --dns", "node contribute --name-server",
     ),
     "The problem needs a server that receives alerts. `test_alerts.py` runs these commands.": (
-        "alert add", "alert add --heartbeat", "alert rm",
+        "alert add", "alert add --heartbeat", "alert add --via", "alert rm",
     ),
     "The problem needs a mail server outside. `test_direct_egress.py` runs this command.": (
         "node contribute --port-25",

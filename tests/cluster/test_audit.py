@@ -11,6 +11,7 @@ from pathlib import Path
 
 import psutil
 import pytest
+from finding_texts import join_findings
 from msgspec.structs import replace
 from real_nodes import NODE_MARKER_ENV, RealNode, deploy, everything, get_replica_locations
 from waiting import eventually
@@ -80,9 +81,9 @@ async def test_audit_log_shows_joins_key_sharing_and_exec(
         await eventually(heard, "the others hear of it")
         await anna.set_role("ben", "guest")
         assert "colla secret set shop PASSWORD" in await shell(attic, "colla member rm ben --yes")
-        assert any("colla secret set shop" in text for text in (await anna.get_status()).warnings)
+        assert "colla secret set shop" in join_findings((await anna.get_status()).findings)
         await anna.set_secrets("shop", {"PASSWORD": "second"})
-        assert not any("colla secret set" in text for text in (await anna.get_status()).warnings)
+        assert "colla secret set" not in join_findings((await anna.get_status()).findings)
 
     audit = await shell(attic, "colla group audit")
     expected = (

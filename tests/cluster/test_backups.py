@@ -164,7 +164,7 @@ async def test_a_backup_under_write_load_is_restored_from_s3_into_a_new_group(
     key = (await colla(laptop, f"backup enable wiki --to {address}", **CREDENTIALS)).split()[-1]
     await wait_for_schedule(laptop, lambda one: one.last_check_s and not one.running_on)
     backup, before = await cluster.back_up_under_load(laptop)
-    assert 0 < backup.files_read < backup.files and not backup.warning
+    assert 0 < backup.files_read < backup.files and not backup.findings
     await colla(laptop, "backup ls")
     assert not find_files_with(attic.home, key, CREDENTIALS["AWS_SECRET_ACCESS_KEY"])
     assert not find_files_with(base / "s3", SECRET, before[0])
@@ -251,7 +251,7 @@ async def test_the_schedule_survives_a_restart_another_member_and_the_loss_of_a_
     await colla(attic, f"object put {cluster.base}/forged {plan} --replace")
     await eventually(lambda: cluster.write(desk))
     second = await wait_for_schedule(desk, lambda one: one.last_node == "desk" and not one.running_on)
-    assert second.last_backup_s >= first.last_backup_s + 60 and not second.warning
+    assert second.last_backup_s >= first.last_backup_s + 60 and not second.findings
     assert {one.owner for one in await list_backup_names(attic)} == {"anna"}
     assert (await colla(desk, enable)).split()[-1] == key
     await colla(desk, "backup ls wiki")
@@ -261,11 +261,11 @@ async def test_the_schedule_survives_a_restart_another_member_and_the_loss_of_a_
     repository.parent.rename(cluster.base / "unmounted")
     assert "No repository" in await colla(desk, "backup run wiki", code=1)
     await wait_for_schedule(desk, lambda one: one.due_s < time.time())
-    await wait_for_schedule(desk, lambda one: one.warning)
+    await wait_for_schedule(desk, lambda one: one.findings)
     assert "wiki: 2 scheduled backups were missed" in await colla(desk, "status")
     assert not repository.exists()
     await colla(desk, "backup disable wiki")
-    assert "backup" not in str((await desk.ask(lambda client: client.get_status())).warnings)
+    assert "backup" not in str((await desk.ask(lambda client: client.get_status())).findings)
     await eventually(lambda: not list((desk.directory / "backups").glob("*/files")))
 
 
@@ -278,7 +278,7 @@ async def test_both_owners_learn_that_a_transfer_has_stopped_the_backups(cluster
     await wait_for_schedule(desk, lambda one: one.last_backup_s and not one.running_on)
     assert "backups of wiki have stopped" in await colla(desk, "service transfer wiki --to ben")
     for node in (desk, attic):
-        schedule = await wait_for_schedule(node, lambda one: one.warning)
+        schedule = await wait_for_schedule(node, lambda one: one.findings)
         assert (schedule.interval_s, schedule.due_s) == (0, 0)
         for line in ("status", "backup ls"):
             assert "wiki: Its backups have stopped" in await colla(node, line)
@@ -287,7 +287,7 @@ async def test_both_owners_learn_that_a_transfer_has_stopped_the_backups(cluster
     await wait_for_schedule(attic, lambda one: not one.service)
 
     assert "backups" not in await colla(attic, "service transfer wiki --to anna")
-    await wait_for_schedule(desk, lambda one: one.interval_s and not one.warning)
+    await wait_for_schedule(desk, lambda one: one.interval_s and not one.findings)
 
 
 async def test_a_stopped_service_is_backed_up_from_its_remote_primary(

@@ -13,8 +13,8 @@ from real_nodes import RealNode, deploy, everything, fetch_front_page
 from waiting import eventually
 
 from colla.api.invites import InviteRequest
-from colla.api.local_node import DoctorCheck
 from colla.model.errors import CollaError
+from colla.model.findings import Finding
 from colla.node.storage.settings import SettingsStore
 
 pytestmark = [pytest.mark.extended, pytest.mark.cluster]
@@ -27,9 +27,9 @@ def attic(tmp_path: Path) -> Iterator[RealNode]:
     node.cut_power()
 
 
-async def doctor_findings(node: RealNode, subject: str, status: str) -> list[DoctorCheck]:
+async def doctor_findings(node: RealNode, subject: str, status: str) -> list[Finding]:
     lines = await node.ask(lambda client: client.run_diagnostics())
-    return [line for line in lines if (line.subject, line.status) == (subject, status)]
+    return [line for line in lines if (line.code, line.status) == (subject, status)]
 
 
 def count_logged(node: RealNode, kind: str) -> int:

@@ -46,7 +46,7 @@ async def begin(attic: RealNode, cellar: RealNode, site: Path) -> None:
 
 
 async def reports_full_disk(node: RealNode) -> bool:
-    return any(FULL in warning for warning in (await node.ask(lambda client: client.get_status())).warnings)
+    return any(FULL in one.text for one in (await node.ask(lambda client: client.get_status())).findings)
 
 
 @pytest.mark.partition  # It needs namespaces.

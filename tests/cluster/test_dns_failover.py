@@ -49,7 +49,7 @@ async def wait_for_text(node: RealNode, text: str) -> str:
 
     async def find() -> str:
         checks = await node.ask(lambda client: client.check_domain(DOMAIN))
-        return next((one.hint or one.text for one in checks if text in one.text), "")
+        return next((one.advice or one.text for one in checks if text in one.text), "")
 
     return await eventually(find, f"the check reports {text!r}")
 

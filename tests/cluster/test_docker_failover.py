@@ -167,7 +167,7 @@ async def test_compose_app_fails_over_from_docker_to_podman_and_back() -> None:
         await cluster.colla(podman, "node", "contribute", "--environments", "none")
         await eventually(lambda: docker.ask(has_containers), "the probe container has run on Docker")
         diagnosis = await docker.ask(lambda api: api.run_diagnostics())
-        assert any(check.subject == "isolation" for check in diagnosis)
+        assert any(check.code == "isolation" for check in diagnosis)
         project = oci.write_directory(third.user_directory / "board", FILES)
         await cluster.colla(third, "deploy", str(project), "--timeout=900")
         await cluster.colla(podman, "node", "contribute", "--environments", "container")

@@ -141,7 +141,7 @@ async def test_forwarders_behind_nat_replace_each_other_until_the_direct_path_re
 
         async def has_warning() -> bool:
             report = await c.ask(lambda client: client.get_status())
-            return any("no link between b and c" in text for text in report.warnings)
+            return any("no link between b and c" in one.text for one in report.findings)
 
         await eventually(has_warning, "status names the missing connection")
         assert "colla node contribute --forwarding" in await run_cli(c, "status")

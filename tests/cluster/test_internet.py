@@ -14,9 +14,9 @@ from real_nodes import RealNode, deploy, everything
 from waiting import eventually
 
 from colla.api.domains import DomainAddRequest
-from colla.api.local_node import DoctorCheck
 from colla.host.bundle import get_local_platform
 from colla.model.bundle_header import BundleHeader, format_bundle_header
+from colla.model.findings import Finding
 from colla.version import build_version
 
 pytestmark = [
@@ -43,11 +43,11 @@ async def list_statuses(node: RealNode) -> dict[str, str]:
     return {one.node_name: one.status for one in domain.gateways}
 
 
-async def wait_for_finding(node: RealNode, status: str, text: str) -> DoctorCheck:
+async def wait_for_finding(node: RealNode, status: str, text: str) -> Finding:
     """Return the first finding with this status once it contains `text`."""
-    seen: list[DoctorCheck] = []
+    seen: list[Finding] = []
 
-    async def find() -> DoctorCheck | None:
+    async def find() -> Finding | None:
         seen[:] = [
             one for one in await node.ask(lambda client: client.check_domain(DOMAIN)) if one.status == status
         ]
@@ -202,7 +202,7 @@ async def test_the_check_names_each_missing_step(tmp_path: Path) -> None:
         assert (await list_statuses(vps)) == {"attic": "serving"}
         assert (await internet.fetch(URL)).returncode != 0, "the member's claim has no certificate"
         checks = await vps.ask(lambda client: client.check_domain(DOMAIN))
-        assert f"`colla domain bind {WIKI} wiki`" in checks[-1].hint
+        assert f"`colla domain bind {WIKI} wiki`" in checks[-1].advice
         bound = await internet.run_colla(vps, "domain", "bind", WIKI, "wiki")
         assert f"{URL} responds with a valid certificate" in bound.stdout
         unbound = await internet.run_colla(vps, "domain", "unbind", WIKI)

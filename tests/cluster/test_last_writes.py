@@ -121,7 +121,7 @@ async def test_unsent_writes_are_reported_and_kept(tmp_path: Path, how: str) -> 
 
         async def is_reported() -> bool:
             return any(
-                warning in one for one in (await other.ask(lambda client: client.get_status())).warnings
+                warning in one.text for one in (await other.ask(lambda client: client.get_status())).findings
             )
 
         assert await list_saved_sizes(cluster, other) == []

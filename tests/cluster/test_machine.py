@@ -88,7 +88,7 @@ def group(joined: MachineGroup, request: pytest.FixtureRequest) -> Iterator[Mach
 
 async def get_autostart_check(group: MachineGroup, options: str = "") -> dict[str, str]:
     checks = json.loads(await group.shell(f"colla doctor --json {options} || true"))
-    return next(check for check in checks if check["subject"] == "autostart")
+    return next(check for check in checks if check["code"] == "autostart")
 
 
 async def assert_runs_as_unit(group: MachineGroup) -> int:

@@ -68,7 +68,7 @@ async def nodes(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Mixed
                 colla deploy native --command './busybox httpd -f -p $PORT'
             """)
             install = json.loads(await attic.run("colla invite --json"))["install"]
-            assert not install["warning"]
+            assert not install["findings"]
             await pi.run(f"{install['command']} --member ben --node-name pi --contribute all {OPTIONS}")
             async with wine.windows_computer(base) as laptop:
                 await laptop.join(attic, "--contribute", "all")

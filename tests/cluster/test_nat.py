@@ -17,8 +17,8 @@ from real_nodes import RealNode, deploy, everything, get_replica_locations, sees
 from waiting import eventually
 
 from colla.api.invites import InviteRequest
-from colla.api.local_node import DoctorCheck
 from colla.model.contribution import AgentKind, Contribution
+from colla.model.findings import Finding
 
 pytestmark = [
     pytest.mark.cluster,
@@ -73,10 +73,10 @@ async def expect(node: RealNode, **expected: str) -> None:
         raise AssertionError(f"{error}; it is {seen}\n{node.log_tail()}") from None
 
 
-async def doctor(node: RealNode, subject: str) -> list[DoctorCheck]:
+async def doctor(node: RealNode, subject: str) -> list[Finding]:
     """Return the findings of `colla doctor` on one subject."""
     lines = await node.ask(lambda client: client.run_diagnostics())
-    return [line for line in lines if line.subject == subject]
+    return [line for line in lines if line.code == subject]
 
 
 async def is_reported_unreachable(node: RealNode, name: str) -> bool:

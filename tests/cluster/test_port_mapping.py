@@ -15,6 +15,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
+from finding_texts import join_findings
 from msgspec.structs import replace
 from namespaces import INTERNET, Network
 from real_nodes import NODE_MARKER_ENV, RealNode, everything, sees_nodes
@@ -122,7 +123,7 @@ async def invite(node: RealNode, external_relay: str = "") -> InviteResponse:
 async def doctor(node: RealNode, subject: str, text: str) -> None:
     async def is_reported() -> bool:
         lines = await node.ask(lambda client: client.run_diagnostics())
-        return any(line.subject == subject and text in line.text for line in lines)
+        return any(line.code == subject and text in line.text for line in lines)
 
     await eventually(is_reported, f"the doctor of {node.name} says {text!r}")
 
@@ -136,7 +137,7 @@ async def test_join_through_port_mapped_on_inviters_router(
     a = await nat.founder(inviter)
     await doctor(a, "reachable", f"({inviter}), so this node is reachable at {INTERNET}.1:")
     invited = await invite(a)
-    assert not invited.connectivity_warning
+    assert not invited.findings
     await nat.join(nat.add_node("b", joiner), invited).wait_for_output("is running in the group circle")
     assert nat.network.sites["home-a"].count_forwarded_ports() == 1
     await a.stop()
@@ -150,7 +151,7 @@ async def test_join_through_port_mapped_on_inviters_router(
 @pytest.mark.nightly
 async def test_the_inviters_firewall_lets_ipv6_through(nat: NatNetwork) -> None:
     invited = await invite(await nat.founder("ipv6 PCP6"))
-    assert "Nodes with IPv6 can still connect" in invited.connectivity_warning
+    assert "Nodes with IPv6 can still connect" in join_findings(invited.findings)
     await nat.join(nat.add_node("b", "ipv6"), invited).wait_for_output("is running in the group circle")
 
 
@@ -165,7 +166,7 @@ async def test_the_inviters_firewall_lets_ipv6_through(nat: NatNetwork) -> None:
 async def test_join_with_connect_back_code(nat: NatNetwork, inviter: str, joiner: str, why: str) -> None:
     a = await nat.founder(inviter)
     invited = await invite(a)
-    assert "connect-back code" in invited.connectivity_warning
+    assert "connect-back code" in join_findings(invited.findings)
     joining = nat.join(nat.add_node("b", joiner), invited)
     line = await joining.wait_for_output(rf"{why}\.\n.*\ncolla node connect \S+\n")
     await nat.colla(a, "node", "connect", line.split()[-1].strip("'")).wait_for_output("b has joined")
@@ -186,7 +187,7 @@ async def test_both_sides_are_warned_when_connect_back_cannot_work(
 ) -> None:
     a = await nat.founder(inviter)
     invited = await invite(a)
-    assert warned in invited.connectivity_warning
+    assert warned in join_findings(invited.findings)
     joining = nat.join(nat.add_node("b", joiner), invited)
     await joining.wait_for_output(why)
     line = await joining.wait_for_output(r"colla node connect \S+\n")
@@ -204,7 +205,7 @@ async def test_port_mapped_node_relays_between_symmetric_nats(nat: NatNetwork) -
     b, c = nat.add_node("b", "symmetric"), nat.add_node("c", "symmetric")
     for inviter, joiner in ((a, b), (b, c)):
         invited = await invite(inviter)
-        assert not invited.connectivity_warning
+        assert not invited.findings
         joiner.prepare_to_join(invited.join_token, DEFAULT_CONTRIBUTION, joiner.name)
         await joiner.up()
         await doctor(joiner, "reachable", "can join through: a")
@@ -219,7 +220,7 @@ async def test_external_relay_connects_symmetric_nats_if_both_opt_in(nat: NatNet
     with pytest.raises(CollaError, match="not the URL of a public host"):
         await invite(a, "http://10.1.0.1")
     invited = await invite(a, f"http://{nat.network.addresses['company']}:3340")
-    assert "never its content" in invited.connectivity_warning
+    assert "never its content" in join_findings(invited.findings)
     await nat.join(b, invited, "--timeout", "8").wait_for_output(
         "responded within 8 s.\n.*colla join --external-relay"
     )
@@ -228,7 +229,7 @@ async def test_external_relay_connects_symmetric_nats_if_both_opt_in(nat: NatNet
     await a.up()
     await eventually(lambda: sees_nodes(a, 2), "they meet again")
     await doctor(a, "external relay", "1 of 1")
-    assert "connect-back code" in (await invite(a, "none")).connectivity_warning
+    assert "connect-back code" in join_findings((await invite(a, "none")).findings)
 
 
 @pytest.mark.partition

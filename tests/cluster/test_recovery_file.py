@@ -11,6 +11,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from finding_texts import join_findings
 from real_nodes import NODE_MARKER_ENV, RealNode, deploy, get_replica_locations, make_group
 from waiting import eventually
 
@@ -36,7 +37,7 @@ async def colla(node: RealNode, *words: str, stdin: str = "", succeeds: bool = T
 async def is_warning(node: RealNode, expected: bool) -> bool:
     status = await node.ask(lambda client: client.get_status())
     checks = await node.ask(lambda client: client.run_diagnostics())
-    texts = (status.recovery_warning, " ".join(status.warnings), " ".join(one.hint for one in checks))
+    texts = (join_findings(status.findings, "administrator"), join_findings(checks))
     return all((ADVICE in text) == expected for text in texts)
 
 

@@ -166,5 +166,5 @@ async def test_node_owners_restriction_is_enforced_and_explained(pair: list[Real
 
     await eventually(explained, "why tells of the owner's decision")
     status = await left.ask(lambda client: client.get_status())
-    assert any("1 of 2 replicas" in warning for warning in status.warnings)
+    assert any("1 of 2 replicas" in one.text for one in status.findings)
     assert (await right.ask(lambda client: client.get_node())).replicas == 0

@@ -14,6 +14,7 @@ from typing import Any, Literal
 
 import psutil
 import pytest
+from finding_texts import join_findings
 from hardware_faults import record_low_uptime
 from msgspec.structs import replace
 from real_nodes import RealNode, get_replica_locations
@@ -220,7 +221,9 @@ async def test_witness_enables_automatic_failover_with_two_copies(tmp_path: Path
         await cluster.wait_for_volume(first, lambda data: any(one.role == "witness" for one in data.replicas))
         async with writes_during(cluster, witness, "the first one dies"):
             await fail_power(first, destroyed=first)
-        await cluster.wait_for_volume(witness, lambda data: "on only one disk" in "".join(data.advice))
+        await cluster.wait_for_volume(
+            witness, lambda data: "on only one disk" in join_findings(data.findings)
+        )
 
 
 @both_modes

@@ -12,6 +12,7 @@ from functools import partial
 from pathlib import Path
 
 import pytest
+from finding_texts import join_findings
 from hardware_faults import flip_bit_silently
 from real_nodes import RealNode, everything
 from waiting import eventually
@@ -45,7 +46,7 @@ HTTPServer(("127.0.0.1", int(os.environ["PORT"])), Handler).serve_forever()
 
 async def wait_for_warning(node: RealNode, text: str) -> None:
     async def is_reported() -> bool:
-        return any(text in one for one in (await node.ask(lambda client: client.get_volume("wiki"))).advice)
+        return text in join_findings((await node.ask(lambda client: client.get_volume("wiki"))).findings)
 
     await eventually(is_reported, text)
     for arguments in (["status"], ["volume", "inspect", "wiki"]):

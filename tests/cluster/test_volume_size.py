@@ -61,7 +61,7 @@ async def test_full_volume_explains_itself_and_is_resized_without_a_restart(tmp_
 
         async def warns_of_fullness() -> bool:
             # Volume replicas report their size once a second.
-            warning = "% full: delete some data, or run `colla volume resize wiki"
+            warning = "% full. Delete some data. To enlarge the volume, run `colla volume resize wiki"
             return warning in await run_colla(other, "status")
 
         await eventually(warns_of_fullness)
@@ -72,7 +72,9 @@ async def test_full_volume_explains_itself_and_is_resized_without_a_restart(tmp_
         assert (await cluster.ask(other, "GET", "/sentences")).status == 200
         assert (await cluster.ask(other, "POST", "/", data="note")).status == 507
         for command in (["status"], ["why", "wiki"], ["volume", "inspect", "wiki"]):
-            assert "reach the service. Run `colla volume resize wiki" in await run_colla(other, *command)
+            output = await run_colla(other, *command)
+            assert "reach the service." in output and "`colla volume resize wiki" in output
+            assert "`colla restart wiki" in output
 
         assert "not confirmed" not in await run_colla(other, "volume", "resize", "wiki", "100M")
         await cluster.write_until_confirmed(other)

@@ -6,6 +6,7 @@ from random import Random
 from typing import Any, NamedTuple
 
 import pytest
+from finding_texts import join_findings
 from msgspec.structs import replace
 from sim_groups import EffectRecorder, inject_message, start_sim_group
 
@@ -581,7 +582,7 @@ def test_subscriber_with_one_sender_is_told_what_to_do() -> None:
 
     def warn(**options: Any) -> str:
         subscription = group[0].core.subscriptions.get(subscribe(group, group[0], **options))
-        return describe_subscription(group[0].core, subscription).warning
+        return join_findings(describe_subscription(group[0].core, subscription).findings)
 
     alone = warn(allows_any_node=False)
     assert "if n0 fails or sleeps, you get no alerts" in alone

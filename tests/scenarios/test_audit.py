@@ -48,7 +48,7 @@ def test_rotation_is_suggested_for_exposed_secrets_until_done() -> None:
 
     def after(request: object) -> list[str]:
         group.call(ada, request)
-        return sorted(text.split()[2] for text in secret_rotation_warnings(ada.core))
+        return sorted(one.service for one in secret_rotation_warnings(ada.core))
 
     for service in (anywhere, pinned):
         assert after(SetSecrets(service, (("KEY", SecretText("one")),))) == []

@@ -18,7 +18,7 @@ from colla.core.services.fault_tolerance import (
 from colla.core.services.requests import CreateService
 from colla.model.contribution import AgentKind, Contribution
 from colla.model.service import EGRESS_USE, VolumeSpec
-from colla.node.api.fault_tolerance import describe_fault_tolerance
+from colla.node.monitoring.fault_tolerance import describe_fault_tolerance
 from sim.consistency import watch_active_services
 from sim.fault_tolerance import check_each_failure, observe_group
 from sim.group import DEFAULT_CONTRIBUTION, SimGroup
@@ -116,10 +116,10 @@ async def test_service_that_needs_nodes_that_are_often_offline_is_found() -> Non
         (report,) = await describe_fault_tolerance(SimpleNamespace(core=group[2].core), observed)
         return report
 
-    assert not (await sleep_and_report(group[0])).offline_warning, "the other executor stays on"
+    assert not (await sleep_and_report(group[0])).findings, "the other executor stays on"
     report = await sleep_and_report(group[1])
     assert report.outcome == "survives" and report.often_offline_nodes == ("n0", "n1")
-    assert "often offline (n0, n1): without them, no other node can run it." in report.summary
+    assert "often offline (n0, n1): without them, no other node can run it." in report.findings[0].text
 
 
 @pytest.mark.parametrize(

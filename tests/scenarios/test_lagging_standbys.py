@@ -6,7 +6,7 @@ import pytest
 from volume_scenarios import SimulatedWiki
 
 from colla.core.services.fault_tolerance import forecast_failure
-from colla.node.api.fault_tolerance import describe_absence
+from colla.node.monitoring.fault_tolerance import describe_absence
 from sim import scenario_actions as acts
 from sim.consistency import watch_active_services
 from sim.fault_tolerance import observe_group

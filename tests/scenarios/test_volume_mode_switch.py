@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from finding_texts import join_findings
 from msgspec.structs import replace
 
 from colla.core.contract.views import ElectionKind
@@ -51,14 +52,17 @@ class GrowingGroup:
     def await_switch(self) -> None:
         self.group.run_until(lambda: self.clients.switched_s is not None, 60.0, "the switch is reported")
         self.group.run(1.0)
-        assert (self.status().consistency, self.status().guarantee_warning) == ("consistent", "")
+        assert (self.status().consistency, join_findings(self.status().findings, "guarantee_pending")) == (
+            "consistent",
+            "",
+        )
 
 
 def test_volume_becomes_consistent_when_third_node_joins() -> None:
     wiki = GrowingGroup()
     assert wiki.status().consistency == "available"
-    assert "not yet in force" in wiki.status().guarantee_warning
-    assert "needs 3 online nodes" in wiki.status().guarantee_warning
+    assert "not yet in force" in join_findings(wiki.status().findings, "guarantee_pending")
+    assert "needs 3 online nodes" in join_findings(wiki.status().findings, "guarantee_pending")
     wiki.group.join()
     wiki.await_switch()
     kinds = [event.kind for event in wiki.group.call(wiki.group[2], ListEvents()).events]
@@ -72,7 +76,7 @@ def test_mode_that_the_owner_has_chosen_stays(source: str | None) -> None:
     wiki.group.run(8.0)
     status = wiki.status()
     assert status.consistency == "available"
-    assert not status.guarantee_warning
+    assert not join_findings(status.findings, "guarantee_pending")
 
 
 def test_only_the_owner_reverses_the_switch() -> None:
@@ -108,7 +112,7 @@ def test_isolated_former_volume_replica_blocks_the_switch() -> None:
     wiki.redeploy()
     group.run(15.0)
     assert wiki.status().consistency == "available"
-    assert f"offline: {group[1].name}" in wiki.status().guarantee_warning
+    assert f"offline: {group[1].name}" in join_findings(wiki.status().findings, "guarantee_pending")
     group.heal()
     wiki.await_switch()
     assert wiki.configuration(group[1]).consistent

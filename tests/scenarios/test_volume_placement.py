@@ -6,6 +6,7 @@ from typing import Any, get_args
 
 import pytest
 from byzantine_node import ByzantineNode
+from finding_texts import join_findings
 from msgspec.structs import replace
 
 from colla.core.contract.config import CoreConfig, VolumeConfig
@@ -89,7 +90,7 @@ class StatefulService:
 def test_initial_consistency_mode_depends_on_the_number_of_nodes() -> None:
     group = group_of(2)
     wiki = StatefulService(group)
-    assert (wiki.status().consistency, wiki.status().advice) == ("available", ())
+    assert (wiki.status().consistency, wiki.status().findings) == ("available", ())
     group.join()
     group.run(4.0)
     other = group.deploy("other", volume=VolumeSpec())
@@ -104,7 +105,7 @@ def test_node_that_missed_switch_to_consistent_cannot_undo_writes() -> None:
     wiki.modify(consistency="consistent")
     group.run(4.0)
     assert wiki.status().consistency == "available", "the isolated node can still acknowledge writes"
-    assert f"offline: {group[2].name}" in wiki.status().guarantee_warning
+    assert f"offline: {group[2].name}" in join_findings(wiki.status().findings, "guarantee_pending")
     wiki.clients.write_interval_s = None
     for _ in range(30):
         assert wiki.clients.send_request(group[2])
@@ -126,7 +127,7 @@ def test_adding_a_volume_reduces_service_to_one_replica() -> None:
 def test_volume_near_size_limit_is_reported() -> None:
     wiki = StatefulService(group_of(2), max_size_bytes=25_000)
     wiki.group.run(2.0)
-    assert "% full" in wiki.status().advice[-1]
+    assert "% full" in join_findings(wiki.status().findings, "volume_nearly_full")
 
 
 def test_deploying_node_without_contribution_becomes_witness() -> None:
@@ -138,7 +139,7 @@ def test_deploying_node_without_contribution_becomes_witness() -> None:
     assert wiki.describe_disks() == {group[1], group[2]}
     wiki.primary().wipe()
     wiki.primary(12.0)
-    assert "on only one disk" in wiki.status().advice[0]
+    assert "on only one disk" in join_findings(wiki.status().findings, "single_disk")
 
 
 def test_non_voting_node_is_neither_voter_nor_witness_until_it_opts_in() -> None:

@@ -7,6 +7,8 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta
 
+from colla.model.findings import Finding
+
 VIA_MAX = 32
 
 
@@ -72,7 +74,7 @@ class AlertSubscriptionInfo(msgspec.Struct, frozen=True):
     Attributes:
         kind: The kind of destination, such as `ntfy`.
         alerts: The firing alerts and then the resolved ones, each newest first.
-        warning: Why its messages may not arrive, or "".
+        findings: Why its messages may not arrive.
     """
 
     name: str
@@ -83,7 +85,7 @@ class AlertSubscriptionInfo(msgspec.Struct, frozen=True):
     via: tuple[str, ...]
     senders: tuple[AlertSenderInfo, ...]
     alerts: tuple[SentAlertInfo, ...] = ()
-    warning: str = ""
+    findings: tuple[Finding, ...] = ()
 
 
 class AlertTestRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

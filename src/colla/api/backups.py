@@ -7,6 +7,8 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
+from colla.model.findings import Finding
+
 BACKUP_CREDENTIALS = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN", "AWS_DEFAULT_REGION")
 BACKUP_INTERVAL_S_MIN, BACKUP_INTERVAL_S_MAX = 60.0, 365 * 86400.0
 
@@ -49,7 +51,7 @@ class BackupScheduleInfo(msgspec.Struct, frozen=True):
         last_check_s: When a sample of the repository's data was last read back, which happens weekly.
         running_on: The node that is making a backup now, if any.
         error: What went wrong in the latest run, if anything.
-        warning: What needs the owner's attention, such as two missed runs.
+        findings: What needs the owner's attention, such as two missed runs.
         last_verified_s: When a check last found all parts of the latest backup in the repository.
     """
 
@@ -62,7 +64,7 @@ class BackupScheduleInfo(msgspec.Struct, frozen=True):
     last_check_s: float = 0.0
     running_on: str = ""
     error: str = ""
-    warning: str = ""
+    findings: tuple[Finding, ...] = ()
     last_verified_s: float = 0.0
 
 
@@ -83,7 +85,7 @@ class BackupRunResponse(msgspec.Struct, frozen=True):
         id: The ID of restic's snapshot.
         files_read: How many of its `files` were new or changed.
         added_bytes: The size of the new data, before compression.
-        warning: What the backup lacks, what damage the repository had, or why it could not be pruned.
+        findings: What the backup lacks, what damage the repository had, or why it could not be pruned.
     """
 
     service: str
@@ -91,7 +93,7 @@ class BackupRunResponse(msgspec.Struct, frozen=True):
     files: int
     files_read: int
     added_bytes: int
-    warning: str = ""
+    findings: tuple[Finding, ...] = ()
 
 
 class BackupListRequest(msgspec.Struct, frozen=True):
@@ -140,9 +142,9 @@ class BackupRestoreRequest(msgspec.Struct, frozen=True):
 
 
 class BackupRestoreResponse(msgspec.Struct, frozen=True):
-    """A service that was created from `backup`. `warnings` says what differs from what one may expect."""
+    """A service that was created from `backup`. `findings` says what differs from what one may expect."""
 
     service: str
     backup: BackupInfo
     durable_nodes: int
-    warnings: tuple[str, ...] = ()
+    findings: tuple[Finding, ...] = ()

@@ -21,6 +21,7 @@ import msgspec
 
 from colla.model.deploy_keys import ServiceIdField, TimeMsField
 from colla.model.errors import DECODE_ERRORS, CollaError
+from colla.model.findings import Finding
 from colla.model.ids import KEY
 from colla.model.keys import SecretKey, verify
 from colla.model.node_platform import NodePlatform
@@ -147,7 +148,7 @@ class DeploymentProgress(msgspec.Struct, frozen=True):
 
     missing: tuple[bytes, ...] = ()
     durable_nodes: int = 0
-    warnings: tuple[str, ...] = ()
+    findings: tuple[Finding, ...] = ()
 
 
 def _encode_text(value: msgspec.Struct) -> str:

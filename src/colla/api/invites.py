@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
+from colla.model.findings import Finding
+
 
 class InviteRequest(msgspec.Struct, frozen=True):
     """A request to create an invite, either for new members or for more nodes of an existing member.
@@ -64,11 +66,11 @@ class InstallersResponse(msgspec.Struct, frozen=True):
     """The installers for an invite file, each of which has a file.
 
     Attributes:
-        warning: What the inviter should know about them, or empty.
+        findings: What the inviter should know about them.
     """
 
     installers: tuple[InstallerInfo, ...]
-    warning: str = ""
+    findings: tuple[Finding, ...] = ()
 
 
 class InstallCommandInfo(msgspec.Struct, frozen=True):
@@ -80,7 +82,7 @@ class InstallCommandInfo(msgspec.Struct, frozen=True):
             LAN.
         requirements: The systems on which the installer runs, in words.
         error: Why this node cannot serve the installer.
-        warning: What the inviter should know, such as that one platform's installer could not be fetched.
+        findings: What the inviter should know, such as that one platform's installer could not be fetched.
         platforms: The platforms for which this node has installers, including those that need an invite file.
     """
 
@@ -88,7 +90,7 @@ class InstallCommandInfo(msgspec.Struct, frozen=True):
     works_outside_lan: bool
     requirements: str
     error: str = ""
-    warning: str = ""
+    findings: tuple[Finding, ...] = ()
     platforms: tuple[str, ...] = ()
 
 
@@ -106,7 +108,7 @@ class InviteResponse(msgspec.Struct, frozen=True):
     expires_at_s: float
     durable_nodes: int
     install: InstallCommandInfo | None = None
-    connectivity_warning: str = ""
+    findings: tuple[Finding, ...] = ()
     """What may prevent nodes outside this LAN from connecting. Empty if no obstacle is known."""
     id: str = ""
     """The ID with which the invite is listed and revoked."""

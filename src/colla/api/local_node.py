@@ -203,19 +203,3 @@ class NodeEventInfo(msgspec.Struct, frozen=True):
     text: str
     service: str = ""
     node: str = ""
-
-
-class DoctorCheck(msgspec.Struct, frozen=True):
-    """The result of one diagnostic check of `colla doctor`.
-
-    Attributes:
-        status: `ok`, `warning` or `problem`. A check of a domain can also be `waiting`.
-        subject: What was checked.
-        text: What the check found.
-        hint: How to fix it. May be empty.
-    """
-
-    status: str
-    subject: str
-    text: str
-    hint: str = ""

@@ -7,6 +7,7 @@ import msgspec
 from colla.api.local_node import LocalNodeInfo
 from colla.api.services import FaultToleranceInfo, ServiceInfo
 from colla.api.upgrades import UpgradeStatus
+from colla.model.findings import Finding
 
 
 class MemberSummary(msgspec.Struct, frozen=True):
@@ -80,16 +81,14 @@ class NodeSummary(msgspec.Struct, frozen=True):
 
 
 class GroupStatusResponse(msgspec.Struct, frozen=True):
-    """An overview of the group: the local node, all nodes, all services, and current warnings."""
+    """An overview of the group: the local node, all nodes, all services, and current findings."""
 
     node: LocalNodeInfo
     nodes: tuple[NodeSummary, ...]
     services: tuple[ServiceInfo, ...]
-    warnings: tuple[str, ...] = ()
+    findings: tuple[Finding, ...] = ()
     fault_tolerance: tuple[FaultToleranceInfo, ...] = ()
     """Empty in the API, because it needs queries to other nodes. `colla status --json` fills it in."""
-    recovery_warning: str = ""
-    """The one of `warnings` that says that the group depends on its only administrator's node, or ""."""
     upgrade: UpgradeStatus | None = None
 
 
@@ -137,11 +136,11 @@ class GroupChangeResponse(msgspec.Struct, frozen=True):
 
     Attributes:
         durable_nodes: The number of nodes that have stored the change durably.
-        warnings: After a removal, which secrets the removed nodes could read and how to rotate them.
+        findings: After a removal, which secrets the removed nodes could read and how to rotate them.
     """
 
     durable_nodes: int
-    warnings: tuple[str, ...] = ()
+    findings: tuple[Finding, ...] = ()
 
 
 class AuditEntry(msgspec.Struct, frozen=True):

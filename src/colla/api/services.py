@@ -7,6 +7,7 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
+from colla.model.findings import Finding
 from colla.model.service import SECRETS_MAX, SettingOrigins, Specification
 from colla.model.service_settings import SettingChange
 
@@ -162,13 +163,13 @@ class WhyResponse(msgspec.Struct, frozen=True):
     running_replicas: int
     nodes: tuple[NodePlacementInfo, ...]
     history: tuple[str, ...]
-    volume_warnings: tuple[str, ...] = ()
+    findings: tuple[Finding, ...] = ()
     """For a stateful service: why its volume is not writable, and other warnings for its owner."""
     failures: tuple[ReplicaFailureInfo, ...] = ()
     """For each node, the first and the last failure of the version that last failed there. Oldest first."""
     serving_versions: tuple[int, ...] = ()
     """The service version of each replica that is serving requests."""
-    advice: tuple[str, ...] = ()
+    advice: tuple[Finding, ...] = ()
     """Suggestions for improving the service's configuration."""
     missing_links: tuple[tuple[str, str], ...] = ()
     """The pairs of online nodes that cannot reach each other, by name."""
@@ -214,7 +215,8 @@ class FaultToleranceInfo(msgspec.Struct, frozen=True):
         critical_nodes: The nodes without which the service would stop.
         uncertain_nodes: The nodes without which it might stop.
         forecasts: The forecast for the failure of each node that the service uses, by the node's name.
-        guarantee_warning: Why its writes are waiting, or may be acknowledged from only one disk.
+        findings: What else threatens the service. The code `volume_unavailable` means that it cannot
+            respond now, although its program runs.
     """
 
     service: str
@@ -223,17 +225,11 @@ class FaultToleranceInfo(msgspec.Struct, frozen=True):
     critical_nodes: tuple[str, ...] = ()
     uncertain_nodes: tuple[str, ...] = ()
     forecasts: dict[str, FailureForecastInfo] = {}
-    guarantee_warning: str = ""
-    volume_warning: str = ""
-    """A warning that the volume is at least 80 % full or over its limit, or empty."""
+    findings: tuple[Finding, ...] = ()
     unsupported_nodes: tuple[str, ...] = ()
     """The nodes that offer the service's environment, but whose platform its files are not built for."""
-    platform_warning: str = ""
-    """The sentences of `summary` that name those nodes, or empty."""
     often_offline_nodes: tuple[str, ...] = ()
     """The nodes that are often offline, if the service would stop without all of them."""
-    offline_warning: str = ""
-    """The sentences of `summary` that say so, or empty."""
 
 
 class LogsQuery(msgspec.Struct, frozen=True):
@@ -372,7 +368,7 @@ class ServiceChangeResponse(msgspec.Struct, frozen=True):
         service: The service's ID.
         durable_nodes: The number of nodes that have stored the change durably.
         created: Whether the change created the service.
-        warning: A problem that did not prevent the change, such as a failed snapshot. Empty if none occurred.
+        findings: The problems that did not prevent the change, such as a failed snapshot.
         changes: For the deploy of an existing service, what it changed.
         kept: For a deploy, the settings that kept their values from earlier flags.
         release: For a deploy, the ID of the release phase that the version must pass, or 0.
@@ -382,7 +378,7 @@ class ServiceChangeResponse(msgspec.Struct, frozen=True):
     name: str
     durable_nodes: int
     created: bool = False
-    warning: str = ""
+    findings: tuple[Finding, ...] = ()
     changes: tuple[SettingChange, ...] = ()
     kept: tuple[str, ...] = ()
     release: int = 0
@@ -424,14 +420,14 @@ class RollbackResponse(msgspec.Struct, frozen=True):
         version: The earlier version that was restored. It is published under a new version number.
         branch: The name under which the volume's replaced content was saved. Empty unless the volume was
             restored too.
-        warning: Why no snapshot could be taken beforehand, or empty.
+        findings: Why no snapshot could be taken beforehand.
         changes: The settings that the rollback changed.
     """
 
     service: str
     version: int
     branch: str = ""
-    warning: str = ""
+    findings: tuple[Finding, ...] = ()
     changes: tuple[SettingChange, ...] = ()
 
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
+from colla.model.findings import Finding
+
 
 class TokenCreateRequest(msgspec.Struct, frozen=True):
     """A request to create an access token, which lets a device without a node use services.
@@ -67,13 +69,13 @@ class AccessLink(msgspec.Struct, frozen=True):
         network: From where it works: `internet`, `lan` or `vpn`.
         link: A URL that signs a browser in with the token, or "" if the password must be typed.
         addresses: The URL of each accessible service, by service name.
-        warning: Why it does not work yet, or "".
+        findings: Why it does not work yet.
     """
 
     network: str
     link: str
     addresses: dict[str, str]
-    warning: str = ""
+    findings: tuple[Finding, ...] = ()
 
 
 class TokenCreateResponse(msgspec.Struct, frozen=True):

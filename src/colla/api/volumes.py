@@ -8,6 +8,7 @@ import msgspec
 from msgspec import Meta
 
 from colla.api.protocol import ApiError
+from colla.model.findings import Finding
 
 TRASH_RETENTION_DAYS = 30
 """The number of days for which a removed service's volume stays in the trash."""
@@ -116,7 +117,7 @@ class VolumeStatusResponse(msgspec.Struct, frozen=True):
         branches: The diverged states that were saved instead of discarded, newest first.
         capture_reason: Why `capture_mode` was chosen.
         error: Why the volume is not writable. Empty if it is.
-        advice: Warnings and suggestions for the owner.
+        findings: Warnings and suggestions for the owner.
         purge_at_s: When the volume will be purged from the trash (Unix time), or 0 if it is not in the trash.
         min_replicas: How many disks must hold a write now before a response acknowledges it.
     """
@@ -137,7 +138,7 @@ class VolumeStatusResponse(msgspec.Struct, frozen=True):
     """
     capture_reason: str = ""
     error: str = ""
-    advice: tuple[str, ...] = ()
+    findings: tuple[Finding, ...] = ()
     rollback_version: int = 0
     """The version that a rollback with the volume would restore, or 0. `rollback_snapshot` has its data."""
     rollback_snapshot: str = ""
@@ -167,13 +168,13 @@ class VolumeRestoreResponse(msgspec.Struct, frozen=True):
         undo_snapshot: The snapshot or branch that holds the previous content. Restore it to undo the change.
             Empty if the volume had never been written.
         secrets: The names of the secrets whose values changed.
-        warning: Why no snapshot could be taken beforehand, or empty.
+        findings: Why no snapshot could be taken beforehand.
     """
 
     service: str
     undo_snapshot: str
     secrets: tuple[str, ...] = ()
-    warning: str = ""
+    findings: tuple[Finding, ...] = ()
 
 
 class VolumeExportRequest(msgspec.Struct, frozen=True):
@@ -210,11 +211,11 @@ class VolumeResizeRequest(msgspec.Struct, frozen=True):
 
 
 class VolumeResizeResponse(msgspec.Struct, frozen=True):
-    """A volume's new size limit, with warnings if it is not in force yet or the nodes cannot hold it."""
+    """A volume's new size limit, with findings if it is not in force yet or the nodes cannot hold it."""
 
     service: str
     size_bytes: int
-    warnings: tuple[str, ...] = ()
+    findings: tuple[Finding, ...] = ()
 
 
 class DirectoryImportRequest(msgspec.Struct, frozen=True):

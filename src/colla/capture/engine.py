@@ -199,9 +199,7 @@ class CaptureEngine:
             return (
                 f"The volume exceeds its limit ({self.bytes_max:,} bytes with its reserve, or "
                 f"{ENTRIES_MAX:,} files), so new writes are not saved, and only GET, HEAD and DELETE "
-                "requests reach the service. Run "
-                "`colla volume resize SERVICE SIZE`, delete files with `colla exec SERVICE -- rm FILE`, "
-                "or discard the unsaved writes with `colla restart SERVICE`."
+                "requests reach the service."
             )
         if self._freeze_timeouts >= FREEZE_TIMEOUTS_MAX or self._failed_freezes >= FAILED_FREEZES_MAX:
             most = (
@@ -234,13 +232,14 @@ class CaptureEngine:
         ] + others[:3]
         if self.watcher.incomplete:
             reasons.append("every batch scans all files because this node's fs.inotify limits are too low")
-        trouble = self.error
-        if self.background.without_room and not trouble:
-            trouble = (
-                f"{format_path(self.background.without_room)} is not saved because the volume is full. Run "
-                "`colla volume resize SERVICE SIZE`, or delete some data."
-            )
-        if self._written_outside and not trouble:
+        trouble, code = self.error, ""
+        if trouble:
+            code = "over_limit" if self._over_quota else "freeze_failed"
+        elif self.background.without_room:
+            code = "no_room"
+            trouble = f"{format_path(self.background.without_room)} is not saved because the volume is full."
+        elif self._written_outside:
+            code = "outside_volume"
             trouble = (
                 f"The service writes {format_path(self._written_outside)}, which is outside its volume. To "
                 "persist it, deploy with `--volume .`"
@@ -249,7 +248,7 @@ class CaptureEngine:
             "sqlite" if self.databases else "freeze",
             "; ".join(reasons) or "the service has not written to a SQLite database",
             f"{trouble} {self._attributes.report}".strip(),
-            bool(self._over_quota),
+            code,
         )
 
     def _record_untailed_reason(self, path: bytes, header: bytes) -> None:

@@ -262,8 +262,8 @@ class CaptureStatus:
     reason: str = ""
     error: str = ""
     """A message for the service's owner that says what is wrong and what to do, or "" if nothing is."""
-    is_over_limit: bool = False
-    """Whether the files exceed the volume's size and reserve, so that no write is saved."""
+    code: str = ""
+    """The cause of `error`: `over_limit`, `freeze_failed`, `no_room`, `outside_volume`, or "" for another."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -368,7 +368,7 @@ LENGTH: Final = struct.Struct("<I")
 _FIELDS: Final[dict[type[CaptureMessage], str]] = {
     FileEntry: "yBHIIqQy", PageWrite: "yQy", PathDeletion: "y", ConsistencyPoint: "Q", SidecarHello: "?",
     BlockHashes: "yy", InventoryEnd: "", StartWorkload: "?", FlushBarrier: "Q", FlushBarrierAck: "Qt",
-    CaptureStatus: "ttt?", WorkloadExited: "", PrecopyData: "y", PrecopyDone: "", FileCopy: "yy",
+    CaptureStatus: "tttt", WorkloadExited: "", PrecopyData: "y", PrecopyDone: "", FileCopy: "yy",
     SizeLimit: "Q", ImportRequest: "QB?y", ImportResult: "Qyt", ScrubRequest: "yI", ScrubResponse: "qy",
 }  # fmt: skip
 """Each message's field formats: `struct` codes, `y` for bytes, `t` for text. Add new kinds at the end."""

@@ -65,8 +65,7 @@ def _print_warnings(context: CommandContext, subscription: AlertSubscriptionInfo
         if one.reason:
             verb = "failed to send" if one.state == "failing" else "does not send"
             context.out.warn(f"{one.node} {verb} to {subscription.name}: {one.reason}.")
-    if subscription.warning:
-        context.out.warn(subscription.warning)
+    context.out.warn(*subscription.findings)
 
 
 def _format_state(subscription: AlertSubscriptionInfo) -> str:

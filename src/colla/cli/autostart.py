@@ -12,10 +12,10 @@ from typing import Annotated
 
 import typer
 
-from colla.api.local_node import DoctorCheck
 from colla.cli.output import CommandOutput
 from colla.host import service_units
 from colla.model.errors import CollaError
+from colla.model.findings import Finding
 from colla.platforms import IS_LINUX, IS_MACOS
 
 AUTOSTART_VARIABLE = "COLLA_AUTOSTART"
@@ -95,15 +95,15 @@ def _suggest_linger() -> str:
     return f"Run `sudo loginctl enable-linger {shlex.quote(service_units.get_user_name())}`."
 
 
-def check_autostart(directory: Path, pid: int | None) -> DoctorCheck:
+def check_autostart(directory: Path, pid: int | None) -> Finding:
     """Return whether the node survives a logout and a reboot, for `colla doctor`.
 
     Args:
         pid: The process of the running node, or None if it is stopped.
     """
 
-    def warn(text: str, hint: str = "Run `colla node autostart`.") -> DoctorCheck:
-        return DoctorCheck("warning", "autostart", text, hint)
+    def warn(text: str, hint: str = "Run `colla node autostart`.") -> Finding:
+        return Finding("warning", "autostart", text, hint)
 
     off = "The node does not start at boot."
     if not _is_supported():
@@ -113,7 +113,7 @@ def check_autostart(directory: Path, pid: int | None) -> DoctorCheck:
             service_units.find_login_command(directory)
             or service_units.find_launchd_agent(directory).exists()
         )
-        return DoctorCheck("ok", "autostart", "The node starts when you log in.") if is_on else warn(off)
+        return Finding("ok", "autostart", "The node starts when you log in.") if is_on else warn(off)
     unit = service_units.find_unit(directory)
     if unit is None or not unit.link.exists():
         return warn(off)
@@ -127,4 +127,4 @@ def check_autostart(directory: Path, pid: int | None) -> DoctorCheck:
             return warn(f"The node was started by hand, so {unit.path.name} would not restart it.")
     except CollaError as error:
         return warn(error.message)
-    return DoctorCheck("ok", "autostart", f"The node starts at boot ({unit.path.name}).")
+    return Finding("ok", "autostart", f"The node starts at boot ({unit.path.name}).")

@@ -100,8 +100,7 @@ async def enable_backups(
     async with context.open_client() as client:
         with context.out.show_progress(f"{name}: opening the repository"):
             enabled = await client.enable_backups(name, BackupEnableRequest(repository, interval_s))
-    if enabled.schedule.warning:
-        context.out.warn(enabled.schedule.warning)
+    context.out.warn(*enabled.schedule.findings)
     if context.out.json:
         context.out.print_json(enabled)
         return
@@ -121,8 +120,7 @@ async def disable_backups(context: CommandContext, name: ServiceArgument) -> Non
     """
     async with context.open_client() as client:
         schedule = await client.disable_backups(name)
-    if schedule.warning:
-        context.out.warn(schedule.warning)
+    context.out.warn(*schedule.findings)
     kept = f" {schedule.repository} is unchanged." if schedule.repository else ""
     context.out.print_result(schedule, f"Disabled the backups of {name}.{kept}")
 
@@ -136,8 +134,7 @@ async def run_backup(context: CommandContext, name: ServiceArgument) -> None:
     async with context.open_client() as client:
         with context.out.show_progress(f"{name}: backing up"):
             run = await client.run_backup(name)
-    if run.warning:
-        context.out.warn(run.warning)
+    context.out.warn(*run.findings)
     context.out.print_result(
         run,
         f"Created backup {run.id[:ID_CHARS]} of {name}. It read {run.files_read} of "
@@ -148,7 +145,7 @@ async def run_backup(context: CommandContext, name: ServiceArgument) -> None:
 def _format_state(schedule: BackupScheduleInfo) -> str:
     if schedule.running_on:
         return f"running on {schedule.running_on}"
-    return "problem" if schedule.error or schedule.warning else "ok" if schedule.last_backup_s else "waiting"
+    return "problem" if schedule.error or schedule.findings else "ok" if schedule.last_backup_s else "waiting"
 
 
 async def list_backups(
@@ -171,8 +168,8 @@ async def list_backups(
         source = _select_source(context, name, address, key_file)
         async with context.open_client() as client:
             for one in () if address else await client.list_backup_schedules():
-                if one.service == name and (one.warning or one.error) and not context.out.json:
-                    context.out.warn(f"{name}: {one.warning or one.error}")
+                if one.service == name:
+                    _warn_about_schedule(context, one)
             backups = await client.list_backups(source)
         if not backups:
             context.out.note("There are no backups yet.")
@@ -208,8 +205,12 @@ async def list_backups(
         ),
     )
     for one in schedules:
-        if (one.warning or one.error) and not context.out.json:
-            context.out.warn(f"{one.service}: {one.warning or one.error}")
+        _warn_about_schedule(context, one)
+
+
+def _warn_about_schedule(context: CommandContext, schedule: BackupScheduleInfo) -> None:
+    if not context.out.json and (schedule.findings or schedule.error):
+        context.out.warn(*schedule.findings or [f"{schedule.service}: {schedule.error}"])
 
 
 async def restore_backup(
@@ -237,8 +238,7 @@ async def restore_backup(
             restored = await client.restore_backup(request)
             service = await client.get_service(restored.service)
             await wait_until_serving(context, client, service, require_new=False)
-    for warning in restored.warnings:
-        context.out.warn(warning)
+    context.out.warn(*restored.findings)
     context.out.note(
         f"Restored {service.name} from backup {restored.backup.id[:ID_CHARS]} "
         f"({format_time(restored.backup.at_s)}). It has no backups of its own until you run "

@@ -220,7 +220,7 @@ def report_group_change(context: CommandContext, response: GroupChangeResponse, 
     `--json`, it prints only `response`.
     """
     context.out.print_result(response, f"{text} {format_stored_on(response.durable_nodes)}")
-    for warning in () if context.out.json else response.warnings:
+    for warning in () if context.out.json else response.findings:
         context.out.warn(warning)
 
 

@@ -410,8 +410,7 @@ async def _deploy_project(
         remember_grants(context, plan.options, change.service)
         _print_changes(context, change, plan.options, before)
         report = await client.get_service(change.name)
-        if change.warning:
-            out.warn(change.warning)
+        out.warn(*change.findings)
         warn_if_no_dispatcher(context, report)
         if report.secrets_missing or report.dispatcher_missing:
             wait_s = None

@@ -167,8 +167,7 @@ async def deploy_with_key(
                 progress.update,
                 lambda staged: print_remarks(out, staged),
             )
-        for text in (*destination.warnings, *(result.warnings if result else ())):
-            out.warn(text)
+        out.warn(*destination.warnings, *(result.findings if result else ()))
         if result is None:
             out.note(f"{name} is unchanged, so nothing was restarted.")
         else:

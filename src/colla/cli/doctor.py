@@ -6,7 +6,6 @@ import os
 import shutil
 from pathlib import Path
 
-from colla.api.local_node import DoctorCheck
 from colla.api.paths import list_group_directories
 from colla.cli.autostart import check_autostart
 from colla.cli.context import CommandContext
@@ -14,12 +13,12 @@ from colla.cli.output import MIB, format_size
 from colla.client.client import Client
 from colla.host import bubblewrap
 from colla.model.errors import CollaError
+from colla.model.findings import Finding
 from colla.platforms import IS_LINUX, LINUX_HINT
 from colla.version import build_version
 
 DISK_FREE_BYTES_MIN = 500 * MIB
 MEMORY_FREE_BYTES_MIN = 200 * MIB
-OK, WARNING, PROBLEM = "ok", "warning", "problem"
 
 
 async def show_version(context: CommandContext) -> None:
@@ -61,22 +60,16 @@ async def doctor(context: CommandContext) -> None:
     try:
         async with Client(directory) as client:
             pid = (await client.get_node()).pid
-            lines.append(DoctorCheck(OK, "node", f"The node is running (process {pid})."))
+            lines.append(Finding("ok", "node", f"The node is running (process {pid})."))
             lines += await client.run_diagnostics()
     except CollaError as error:
-        lines.append(DoctorCheck(PROBLEM, "node", error.message, error.hint))
+        lines.append(Finding("problem", "node", error.message, error.hint))
     lines.append(check_autostart(directory, pid))
     if context.out.json:
         context.out.print_json(lines)
     else:
-        context.out.print_table(
-            ("STATUS", "CHECK", "RESULT", "ACTION"),
-            [
-                (line.status, line.subject, line.text, context.out.complete_commands(line.hint) or "–")
-                for line in lines
-            ],
-        )
-    problems = dict.fromkeys(line.subject for line in lines if line.status == PROBLEM)
+        context.out.print_checks(lines)
+    problems = dict.fromkeys(line.code for line in lines if line.status == "problem")
     if problems:
         raise CollaError(
             "problems",
@@ -85,7 +78,7 @@ async def doctor(context: CommandContext) -> None:
         )
 
 
-def run_local_checks(directory: Path) -> list[DoctorCheck]:
+def run_local_checks(directory: Path) -> list[Finding]:
     """Return the results of the `colla doctor` checks that need no running node.
 
     They cover free disk space, free memory, the bubblewrap sandbox, and write access to the node's
@@ -94,44 +87,42 @@ def run_local_checks(directory: Path) -> list[DoctorCheck]:
     lines = [_check_disk(directory), _check_memory(), _check_sandbox()]
     if not os.access(directory, os.W_OK):
         hint = "Give your user write permission for it."
-        lines.append(DoctorCheck(PROBLEM, "directory", f"{directory} is not writable.", hint))
+        lines.append(Finding("problem", "directory", f"{directory} is not writable.", hint))
     return lines
 
 
-def _check_disk(directory: Path) -> DoctorCheck:
+def _check_disk(directory: Path) -> Finding:
     free = shutil.disk_usage(directory).free
     text = f"{format_size(free)} free on the disk that holds {directory}."
     if free < DISK_FREE_BYTES_MIN:
-        return DoctorCheck(
-            PROBLEM,
+        return Finding(
+            "problem",
             "disk",
             text,
             f"Free up at least {format_size(DISK_FREE_BYTES_MIN)}, or writes will soon fail.",
         )
-    return DoctorCheck(OK, "disk", text)
+    return Finding("ok", "disk", text)
 
 
-def _check_memory() -> DoctorCheck:
+def _check_memory() -> Finding:
     import psutil
 
     free = psutil.virtual_memory().available
     text = f"{format_size(free)} available."
     if free < MEMORY_FREE_BYTES_MIN:
-        return DoctorCheck(
-            WARNING,
+        return Finding(
+            "warning",
             "memory",
             text,
             "Close some programs, or contribute less with `colla node contribute --memory SIZE`.",
         )
-    return DoctorCheck(OK, "memory", text)
+    return Finding("ok", "memory", text)
 
 
-def _check_sandbox() -> DoctorCheck:
+def _check_sandbox() -> Finding:
     if not IS_LINUX:
-        return DoctorCheck(
-            OK, "sandbox", "This node serves websites. Programs run only on Linux.", LINUX_HINT
-        )
+        return Finding("ok", "sandbox", "This node serves websites. Programs run only on Linux.", LINUX_HINT)
     if not (problem := bubblewrap.find_problem()):
-        return DoctorCheck(OK, "sandbox", "bubblewrap is installed, so programs run in a sandbox.")
+        return Finding("ok", "sandbox", "bubblewrap is installed, so programs run in a sandbox.")
     hint = bubblewrap.suggest_fix(problem)
-    return DoctorCheck(WARNING, "sandbox", f"{problem}, so this node runs no programs by default.", hint)
+    return Finding("warning", "sandbox", f"{problem}, so this node runs no programs by default.", hint)

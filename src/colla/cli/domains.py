@@ -11,13 +11,13 @@ import typer
 from msgspec.structs import replace
 
 from colla.api.domains import DomainAddRequest, DomainChangeResponse, DomainInfo, PortPublishRequest
-from colla.api.local_node import DoctorCheck
 from colla.cli.completion import complete_services
 from colla.cli.context import CommandContext, poll_until
 from colla.cli.output import format_list, format_stored_on
 from colla.client.client import Client
 from colla.model.domains import GATEWAYS_MAX, PROVIDER_KINDS, check_domains
 from colla.model.errors import CollaError
+from colla.model.findings import Finding
 
 WAIT_S = 90.0
 CHECK_INTERVAL_S = 2.0
@@ -163,12 +163,12 @@ def _report_change(context: CommandContext, response: DomainChangeResponse, text
     context.out.print_result(response, f"{text} {format_stored_on(response.durable_nodes)}")
 
 
-async def _run_checks(context: CommandContext, client: Client, name: str) -> Sequence[DoctorCheck]:
+async def _run_checks(context: CommandContext, client: Client, name: str) -> Sequence[Finding]:
     """Check a domain until a step is missing or nothing is in progress."""
     shown: set[str] = set()
 
-    def is_final(checks: Sequence[DoctorCheck]) -> bool:
-        waiting = [one.subject for one in checks if one.status == "waiting"]
+    def is_final(checks: Sequence[Finding]) -> bool:
+        waiting = [one.code for one in checks if one.status == "waiting"]
         # The records to add are known only when all gateways have found their addresses.
         if not waiting or ("gateways" not in waiting and any(one.status == "problem" for one in checks)):
             return True
@@ -180,19 +180,12 @@ async def _run_checks(context: CommandContext, client: Client, name: str) -> Seq
     return await poll_until(lambda: client.check_domain(name), is_final, WAIT_S, CHECK_INTERVAL_S)
 
 
-def _print_checks(context: CommandContext, checks: Sequence[DoctorCheck]) -> None:
-    rows = [
-        (one.status, one.subject, one.text, context.out.complete_commands(one.hint) or "–") for one in checks
-    ]
-    context.out.print_table(("STATUS", "CHECK", "RESULT", "ACTION"), rows)
-
-
-def _find_missing_step(name: str, checks: Sequence[DoctorCheck]) -> CollaError | None:
+def _find_missing_step(name: str, checks: Sequence[Finding]) -> CollaError | None:
     """Return the first problem as an error, or a timeout if something is still in progress, or None."""
     again = f"Then run `colla domain check {name}`."
     if first := next((one for one in checks if one.status == "problem"), None):
         # Nothing may follow a record or a shell command, which the user copies.
-        hint = f"{first.hint} {again}" if first.hint.endswith(".") else first.hint
+        hint = f"{first.advice} {again}" if first.advice.endswith(".") else first.advice
         return CollaError("problems", f"{name} needs another step. {first.text}", hint)
     if first := next((one for one in checks if one.status == "waiting"), None):
         return CollaError("timeout", f"{name} is not ready yet. {first.text}", f"Wait a little. {again}")
@@ -202,7 +195,7 @@ def _find_missing_step(name: str, checks: Sequence[DoctorCheck]) -> CollaError |
 async def _show_remaining_steps(context: CommandContext, client: Client, name: str) -> None:
     checks = await _run_checks(context, client, name)
     if not context.out.json:
-        _print_checks(context, checks)
+        context.out.print_checks(checks)
     if missing := _find_missing_step(name, checks):
         context.out.warn(str(missing))
 
@@ -221,7 +214,7 @@ async def check_domain(context: CommandContext, name: DomainArgument) -> None:
     if context.out.json:
         context.out.print_json(checks)
     else:
-        _print_checks(context, checks)
+        context.out.print_checks(checks)
     if missing := _find_missing_step(name, checks):
         raise missing
 

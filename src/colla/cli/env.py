@@ -77,8 +77,7 @@ async def _change(
     async with context.open_client() as client:
         before = await client.get_service(service)
         change = await client.change_variables(service, request)
-        if change.warning:
-            context.out.warn(change.warning)
+        context.out.warn(*change.findings)
         if not change.changes:
             context.out.print_result(before, f"{change.name} already has these values, so nothing restarts.")
             return

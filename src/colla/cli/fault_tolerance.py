@@ -28,7 +28,7 @@ async def note_fault_tolerance(context: CommandContext, client: Client, service:
     report, may_improve = await poll_until(assess, lambda found: not found[1], SETTLE_S * wait, SETTLE_POLL_S)
     if report is not None:
         later = f"Other nodes may still be preparing. Check again with `colla why {service}`." * may_improve
-        context.out.note(" ".join(filter(None, (report.summary, report.guarantee_warning, later))))
+        context.out.note(" ".join(filter(None, (report.summary, *map(str, report.findings), later))))
 
 
 async def _may_improve(client: Client, report: FaultToleranceInfo) -> bool:

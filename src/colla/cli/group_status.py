@@ -13,6 +13,7 @@ from colla.cli.output import format_count, format_duration, format_list, format_
 from colla.client.client import Client
 from colla.model.contribution import AgentKind
 from colla.model.errors import CollaError
+from colla.model.findings import Finding, warn_about_service
 
 FAILURE_QUERIES_MAX, FAILURE_QUERY_TIMEOUT_S, RECENT_FAILURE_S = 32, 1.0, 3600.0
 """`status` queries at most this many services, with this timeout, for failures up to this age."""
@@ -30,12 +31,9 @@ async def status(context: CommandContext) -> None:
         failures, tolerance = await asyncio.gather(
             _find_recent_failures(client, report), client.get_fault_tolerance()
         )
-    pending = filter(
-        None, (text for one in tolerance for text in (one.volume_warning, one.guarantee_warning))
-    )
-    warnings = (*report.warnings, *failures, *pending)
-    report = msgspec.structs.replace(report, warnings=warnings, fault_tolerance=tolerance)
-    down = [item.name for item in report.services if item.active and not item.locations]
+    findings = (*report.findings, *failures, *(finding for one in tolerance for finding in one.findings))
+    report = msgspec.structs.replace(report, findings=findings, fault_tolerance=tolerance)
+    down = [item.name for item in report.services if item.active and not _count_ready(report, item)]
     if context.out.json:
         context.out.print_json(report)
     else:
@@ -51,22 +49,31 @@ async def status(context: CommandContext) -> None:
         raise CollaError("service_down", f"No replica of {format_list(down)} is ready.", hint)
 
 
-async def _find_recent_failures(client: Client, report: GroupStatusResponse) -> list[str]:
+def _count_ready(report: GroupStatusResponse, service: ServiceInfo) -> int:
+    """Return how many replicas can respond. One whose volume is not writable runs, but cannot."""
+    is_blocked = any(
+        one.code == "volume_unavailable" and one.service == service.name for one in report.findings
+    )
+    return 0 if is_blocked else len(service.locations)
+
+
+async def _find_recent_failures(client: Client, report: GroupStatusResponse) -> list[Finding]:
     """Return a warning for each of this member's running services that has crashed recently.
 
     Such a service looks healthy, because it is restarted after each crash. Slow queries are skipped.
     """
 
-    async def describe_failure(service: ServiceInfo) -> str:
+    async def describe_failure(service: ServiceInfo) -> Finding | None:
         try:
             why = await asyncio.wait_for(client.explain_placement(service.name), FAILURE_QUERY_TIMEOUT_S)
         except (TimeoutError, CollaError):
-            return ""  # `status` must stay fast when nodes are unreachable, and it already shows those nodes.
+            return None  # `status` must stay fast when nodes are unreachable, and already shows those nodes.
         for item in reversed(why.failures):
             if item.version == service.version and item.age_s < RECENT_FAILURE_S and not item.node_specific:
                 failure = f"failed on {item.node} {format_duration(item.age_s)} ago"
-                return f"{service.name} is running, but {failure}. {item.cause} {item.hint}"
-        return ""
+                text = f"{service.name} is running, but {failure}. {item.cause}"
+                return warn_about_service(service.name, "recent_crash", text, hint=item.hint)
+        return None
 
     own = [
         item
@@ -99,7 +106,7 @@ def _show_status(context: CommandContext, report: GroupStatusResponse) -> None:
                 (
                     item.name,
                     "active" if item.active else "inactive",
-                    f"{len(item.locations)}/{item.desired_replicas}" if item.active else "–",
+                    f"{_count_ready(report, item)}/{item.desired_replicas}" if item.active else "–",
                     item.url,
                 )
                 for item in report.services
@@ -109,8 +116,7 @@ def _show_status(context: CommandContext, report: GroupStatusResponse) -> None:
             context.out.note(tolerance.summary)
     for text in _describe_forwarding(report):
         context.out.note(text)
-    for text in report.warnings:
-        context.out.warn(text)
+    context.out.warn(*report.findings)
 
 
 def _describe_forwarding(report: GroupStatusResponse) -> list[str]:

@@ -107,8 +107,8 @@ async def create_invite(
     _print_invite(context, request, response, bundles, invite_file)
     if qr:
         context.out.print_verbatim(format_qr_code(response.join_token))
-    if response.connectivity_warning:
-        context.out.note(response.connectivity_warning, "yellow")
+    for finding in response.findings:
+        context.out.note(str(finding), "yellow")
 
 
 def _print_invite(
@@ -141,8 +141,9 @@ def _print_invite(
     platforms = response.install.platforms if response.install else ()
     if WINDOWS_X86_64 in platforms and not (invite_file and invite_file.suffix == ".exe"):
         context.out.note(f"For Windows, run `colla invite --platform {WINDOWS_X86_64}` and send that file.")
-    if warning := bundles.warning if bundles else response.install and response.install.warning:
-        context.out.note(warning, "yellow")
+    if installers := bundles or response.install:
+        for finding in installers.findings:
+            context.out.note(str(finding), "yellow")
 
 
 def _print_join_command(context: CommandContext, response: InviteResponse) -> None:

@@ -34,6 +34,7 @@ from colla.cli.upgrade import find_upgrading_node
 from colla.client.client import Client
 from colla.model.contribution import AgentKind, Contribution
 from colla.model.errors import CollaError
+from colla.model.findings import Finding
 from colla.model.text import escape_controls
 from colla.model.volume import unsent_writes_warning
 from colla.platforms.process_identity import ProcessIdentity
@@ -136,9 +137,9 @@ async def warn_about_absence(context: CommandContext, client: Client, *, stays_o
             warnings = await client.describe_absence(stays_online=stays_online)
     except (CollaError, TimeoutError) as error:
         why = error.message if isinstance(error, CollaError) else "Some nodes did not respond in time."
-        warnings = (f"The effect on the services is unknown. {why} Run `colla status` on another node.",)
-    for text in warnings:
-        context.out.warn(text)
+        context.out.warn(f"The effect on the services is unknown. {why} Run `colla status` on another node.")
+    else:
+        context.out.warn(*warnings)
 
 
 async def follow_last_writes(
@@ -176,7 +177,7 @@ async def follow_last_writes(
         await asyncio.sleep(LOG_POLL_INTERVAL_S if sending else POLL_INTERVAL_S)
 
 
-def _list_unsent_writes(node: LocalNodeInfo) -> list[str]:
+def _list_unsent_writes(node: LocalNodeInfo) -> list[Finding]:
     return [unsent_writes_warning(one.service, node.name) for one in node.volumes if one.state == "unsent"]
 
 
@@ -442,7 +443,9 @@ async def _wait_until_moved(
         progress.update("waiting for the programs to start on other nodes")
         waiting = await poll_until(list_waiting, lambda names: not names, timeout_s, LOG_POLL_INTERVAL_S)
     if unsent := _list_unsent_writes(node):
-        raise CollaError("unsent_writes", " ".join(unsent), "Keep this node online until you have checked.")
+        raise CollaError(
+            "unsent_writes", " ".join(map(str, unsent)), "Keep this node online until you have checked."
+        )
     if waiting:
         text = f"No other node has started {', '.join(waiting)} within {timeout_s:.0f} s."
         raise CollaError("timeout", text, f"Run `colla why {waiting[0]}` to see the cause.")

@@ -28,6 +28,7 @@ from colla.api.protocol import ApiError
 from colla.cli.advice import add_global_options
 from colla.cli.wrapping import COLUMN_GAP, fit_columns, wrap_words
 from colla.model.errors import CollaError
+from colla.model.findings import Finding
 from colla.model.text import escape_controls, escape_json_controls
 from colla.platforms.processes import HANGUP_SIGNAL
 
@@ -202,9 +203,18 @@ class CommandOutput:
         if not self.json:
             self._stderr.write_wrapped(self.complete_commands(text), style)
 
-    def warn(self, text: str) -> None:
-        """Print a warning on stderr, also with `--json`."""
-        self._stderr.write_labeled(("warning: ", "yellow"), self.complete_commands(text))
+    def warn(self, *warnings: Finding | str) -> None:
+        """Print each warning on stderr, also with `--json`. The fixes of a finding are shown as commands."""
+        for one in warnings:
+            self._stderr.write_labeled(("warning: ", "yellow"), self.complete_commands(str(one)))
+
+    def print_checks(self, checks: Sequence[Finding]) -> None:
+        """Print the results of checks as a table, with the action that each of them needs."""
+        rows = [
+            (one.status, one.code.replace("_", " "), one.text, self.complete_commands(one.advice) or "–")
+            for one in checks
+        ]
+        self.print_table(("STATUS", "CHECK", "RESULT", "ACTION"), rows)
 
     def print_error(self, error: CollaError) -> None:
         """Print an error's message and hint on stderr, as text or as JSON."""

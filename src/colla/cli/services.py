@@ -599,15 +599,17 @@ async def explain_service(
         _show_why_plainly(context, report)
     else:
         _show_why(context, report)
-    for line in () if context.out.json else report.volume_warnings:
-        context.out.print_text(f"{line[0].upper()}{line[1:]}.")
-    if report.fault_tolerance is not None:
-        context.out.note(report.fault_tolerance.summary)
+    for finding in () if context.out.json else report.findings:
+        context.out.print_text(str(finding))
+    if (tolerance := report.fault_tolerance) is not None:
+        shown = {one.code for one in report.findings}
+        others = [str(one) for one in tolerance.findings if one.code not in shown]
+        context.out.note(" ".join((tolerance.summary, *others)))
     if not context.out.json:
         _show_missing_links(context, report)
         _show_failures(context, report)
-    for text in report.advice:
-        context.out.note(text)
+    for finding in report.advice:
+        context.out.note(str(finding))
 
 
 def _show_missing_links(context: CommandContext, report: WhyResponse) -> None:

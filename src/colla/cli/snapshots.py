@@ -289,8 +289,7 @@ async def confirm_and_restore(context: CommandContext, name: str, source: str | 
             else:
                 outcome = await client.restore_volume(name, state)
             await wait_until_serving(context, client, before)
-    if outcome.warning:
-        context.out.warn(outcome.warning)
+    context.out.warn(*outcome.findings)
     secrets = f", including the secrets {format_list(outcome.secrets)}" if outcome.secrets else ""
     undo = (
         f"\nTo undo this, run `colla snapshot restore {name}@{outcome.undo_snapshot}`."
@@ -375,8 +374,7 @@ async def rollback(
             await wait_until_serving(context, client, before)
     for change in outcome.changes:
         context.out.note_verbatim(f"  {change.setting}: {change.description}")
-    if outcome.warning:
-        context.out.warn(outcome.warning)
+    context.out.warn(*outcome.findings)
     volume = " Its volume is unchanged." if before.specification.volume else ""
     if with_volume:
         volume = (

@@ -108,8 +108,7 @@ async def create_token(
             "LAN, run `colla node contribute --gateway lan:8642`."
         )
     for one in response.links:
-        if one.warning:
-            context.out.warn(one.warning)
+        context.out.warn(*one.findings)
     if context.out.json:
         context.out.print_json(response)
     else:

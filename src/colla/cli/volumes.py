@@ -98,8 +98,9 @@ async def inspect_volume(context: CommandContext, name: ServiceArgument) -> None
             ),
         )
     print_branches(context, report)
-    for text in filter(None, (report.error, *report.advice)):
-        out.warn(text)
+    if report.error:
+        out.warn(report.error)
+    out.warn(*report.findings)
 
 
 def _format_replica_status(report: VolumeStatusResponse, volume_replica: VolumeReplicaInfo) -> str:
@@ -163,8 +164,7 @@ async def resize_volume(
         raise CollaError("bad_usage", f"{size!r} is not a valid size.", "Use a size such as 200G.") from None
     async with context.open_client() as client:
         outcome = await client.resize_volume(name, size_bytes)
-    for text in outcome.warnings:
-        context.out.warn(text)
+    context.out.warn(*outcome.findings)
     context.out.print_result(
         outcome, f"The size limit of the volume of {name} is now {format_size(size_bytes)}."
     )

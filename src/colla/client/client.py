@@ -52,7 +52,6 @@ from colla.api.local_node import (
     ConnectRequest,
     ContributeRequest,
     ContributeResponse,
-    DoctorCheck,
     LeaveRequest,
     LocalNodeInfo,
     NodeEventInfo,
@@ -167,6 +166,7 @@ from colla.api.volumes import (
 from colla.http.head import HEAD_END, HttpResponseHead, encode_head, parse_response_head
 from colla.model.contribution import Contribution
 from colla.model.errors import CollaError
+from colla.model.findings import Finding
 from colla.platforms.local_sockets import open_local_connection
 
 T = TypeVar("T")
@@ -478,10 +478,10 @@ class Client:
         """Stop serving a domain over HTTPS. Raises `CollaError` (`not_found` or `not_allowed`)."""
         return await self._call("DELETE", f"domains/{_quote_segment(name)}", DomainChangeResponse)
 
-    async def check_domain(self, name: str) -> tuple[DoctorCheck, ...]:
+    async def check_domain(self, name: str) -> tuple[Finding, ...]:
         """Test a domain, and return the findings in the order in which they should be fixed."""
         path = f"domains/{_quote_segment(name)}/checks"
-        return await self._call("GET", path, tuple[DoctorCheck, ...], timeout_s=2 * REQUEST_TIMEOUT_S)
+        return await self._call("GET", path, tuple[Finding, ...], timeout_s=2 * REQUEST_TIMEOUT_S)
 
     async def bind_host(self, host: str, service: str) -> DomainChangeResponse:
         """Make a name in one of the group's domains lead to a service.
@@ -1432,9 +1432,9 @@ class Client:
         """Return the identity, configuration and current load of the local node."""
         return await self._call("GET", "node", LocalNodeInfo)
 
-    async def run_diagnostics(self) -> tuple[DoctorCheck, ...]:
+    async def run_diagnostics(self) -> tuple[Finding, ...]:
         """Run the node's checks of its own health and connectivity, as `colla doctor` does."""
-        return await self._call("GET", "doctor", tuple[DoctorCheck, ...])
+        return await self._call("GET", "doctor", tuple[Finding, ...])
 
     def follow_node_events(self) -> AsyncIterator[NodeEventInfo]:
         """Yield recent notifications about the local node, then each new one (`colla node events`).
@@ -1492,10 +1492,10 @@ class Client:
         """
         await self._call("POST", "shutdown", EmptyResponse, ShutdownRequest(keep_replicas, force))
 
-    async def describe_absence(self, *, stays_online: bool = False) -> tuple[str, ...]:
+    async def describe_absence(self, *, stays_online: bool = False) -> tuple[Finding, ...]:
         """Return a sentence for each service that suffers if this node stops, or only pauses."""
         query = {"stays_online": str(stays_online).lower()}
-        return await self._call("GET", "node/absence", tuple[str, ...], query=query)
+        return await self._call("GET", "node/absence", tuple[Finding, ...], query=query)
 
     async def list_environments(self) -> tuple[EnvironmentSummary, ...]:
         """Return the status of this node's execution environments: its runtimes, such as `container`."""

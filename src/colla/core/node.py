@@ -408,9 +408,7 @@ class Core:
         That is its plain name, or `NAME--OWNER` if it does not hold that name, as when another member's
         service has the same one.
         """
-        return (
-            service.name if service.has_short_name else f"{service.name}--{self.member_name(service.owner)}"
-        )
+        return service.format_name(self.member_name(service.owner))
 
     def member_name(self, member: MemberId) -> str:
         """Return the name of a current or former member, or a prefix of the id if the member is unknown."""

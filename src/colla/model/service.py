@@ -628,6 +628,10 @@ class Service(msgspec.Struct, frozen=True):
         # Anyone can transfer a service with a program of their choice to a member, so check the creator too.
         return user.owner == self.owner and user.specification.owner in (self.owner, self.specification.owner)
 
+    def format_name(self, owner_name: str) -> str:
+        """Return the service's name, or `NAME--OWNER` if it does not hold that name."""
+        return self.name if self.has_short_name else f"{self.name}--{owner_name}"
+
     def allows_node(self, node: NodeId, member: MemberId | None) -> bool:
         """Return whether the service's owner lets `node` schedule and run the service and get its secrets.
 

@@ -11,6 +11,7 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta
 
+from colla.model.findings import Finding, Fix, warn_about_service
 from colla.model.ids import NodeId, ServiceId
 
 COUNT_MAX = 2**62
@@ -26,21 +27,25 @@ ReasonText = Annotated[str, Meta(max_length=REASON_CHARS_MAX)]
 Consistency = Literal["consistent", "available"]
 
 
-def nearly_full_warning(share: float, service_name: str = "SERVICE") -> str:
+def describe_fullness(share: float) -> str:
+    """Return a clause about a volume that uses the fraction `share` of its size limit."""
+    return f"the volume is {share * 100:.0f}% full{' and refuses uploads' if share >= 1 else ''}"
+
+
+def nearly_full_warning(service_name: str, share: float) -> Finding:
     """Return the warning for a volume that uses the fraction `share` of its size limit."""
-    return (
-        f"the volume is {share * 100:.0f}% full{' and refuses uploads' if share >= 1 else ''}: delete some "
-        f"data, or run `colla volume resize {service_name} SIZE`"
-    )
+    text, hint = f"{service_name}: {describe_fullness(share)}.", "Delete some data."
+    return warn_about_service(service_name, "volume_nearly_full", text, Fix("resize_volume"), hint=hint)
 
 
-def unsent_writes_warning(service_name: str, node_name: str) -> str:
+def unsent_writes_warning(service_name: str, node_name: str) -> Finding:
     """Return the warning for the last writes of a stopped program that are only on the node that ran it."""
-    return (
+    text = (
         f"The last writes of {service_name} were not sent, and are only on {node_name}. If the service "
-        "continues without them, they are kept there as a branch that does not expire. Run `colla volume "
-        f"inspect {service_name}` while that node is online."
+        "continues without them, they are kept there as a branch that does not expire."
     )
+    fix = Fix("inspect_branch", service_name)
+    return Finding("warning", "unsent_writes", text, "", (fix,), service_name, node_name)
 
 
 def add_reserve(size_bytes: int) -> int:
@@ -202,10 +207,9 @@ class VolumeStatus(msgspec.Struct, frozen=True):
         confirmed: The latest state that the primary knows to be safely replicated.
         replicas: The nodes that store the volume or vote on it. The first one decides an evenly split vote.
         trouble: Why the volume is not writable, or "".
-        advice: Other warnings for users, such as that the data are on only one disk.
+        findings: Other warnings for users. The code `guarantee_pending` says why acknowledged writes need not
+            be on two disks yet, unless the owner chose that.
         deleted_ms: When the data of a removed service will be deleted (Unix time in milliseconds), or 0.
-        guarantee_warning: Why acknowledged writes need not be on two disks yet, or "" if they must be or if
-            the owner chose otherwise.
         voter_sets: (voters, witness) for each set in which a primary needs a quorum.
         min_replicas: How many disks must hold a write now before a response acknowledges it.
         single_disk_warning: Says that new writes are acknowledged from one disk, or is "" if they are not.
@@ -217,9 +221,14 @@ class VolumeStatus(msgspec.Struct, frozen=True):
     confirmed: VolumePosition
     replicas: tuple[VolumeReplicaStatus, ...]
     trouble: str = ""
-    advice: tuple[str, ...] = ()
+    findings: tuple[Finding, ...] = ()
     deleted_ms: int = 0
-    guarantee_warning: str = ""
     voter_sets: tuple[tuple[tuple[NodeId, ...], NodeId | None], ...] = ()
     min_replicas: int = 1
     single_disk_warning: str = ""
+
+    @property
+    def size_bytes(self) -> int:
+        """The size of the newest contents that an online node has, or 0."""
+        contents = [one.contents for one in self.replicas if one.contents]
+        return max(contents, key=lambda one: one.position).size_bytes if contents else 0

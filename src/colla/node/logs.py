@@ -19,6 +19,7 @@ from typing import Any
 from colla.api.local_node import NodeEventInfo
 from colla.api.paths import LOG_NAME
 from colla.core.contract.effects import LocalEvent
+from colla.model.findings import Finding, Fix, FixAction
 from colla.model.text import escape_controls
 from colla.tasks import format_traceback
 
@@ -29,7 +30,14 @@ LOG_BACKUP_COUNT = 2
 ACCEPT_ERROR_INTERVAL_S = 1.0
 RECENT_EVENTS_MAX = 512
 """How many events are kept for subscribers that connect later."""
-WARNING_KINDS = ("database_corrupt", "listener_failed", "founding_file_repaired", "gateway_moved")
+WARNING_FIXES: dict[str, FixAction] = {
+    "database_corrupt": "run_doctor",
+    "founding_file_repaired": "run_doctor",
+    "listener_failed": "show_domains",
+    "lan_gateway_failed": "change_gateway_port",
+    "gateway_moved": "restart_node",
+}
+"""The kinds of events that `colla status` shows as warnings, each with its fix."""
 SUBSCRIBER_QUEUE_MAX = 256
 """A subscriber that falls behind by more than this many events loses the oldest ones."""
 
@@ -125,13 +133,13 @@ class NodeEventLog:
                 queue.get_nowait()
             queue.put_nowait(event)
 
-    def list_warnings(self) -> list[str]:
-        """Return the texts of the retained events that `colla status` shows as warnings.
-
-        They report a repaired database or founding file, a listener that failed, or a gateway that changed
-        its port.
-        """
-        return [event.text for event in self._recent if event.kind in WARNING_KINDS]
+    def list_warnings(self) -> list[Finding]:
+        """Return a finding for each retained event of a kind in `WARNING_FIXES`. That kind is its code."""
+        return [
+            Finding("warning", event.kind, event.text, fixes=(Fix(WARNING_FIXES[event.kind]),))
+            for event in self._recent
+            if event.kind in WARNING_FIXES
+        ]
 
     def list_recent(self) -> list[NodeEventInfo]:
         """Return the most recent events, oldest first."""

@@ -26,6 +26,7 @@ from colla.api.volumes import SnapshotInfo, VolumeReplicaInfo, VolumeStatusRespo
 from colla.cli import FIRST_HELP, main
 from colla.cli.app import ALIASES, COMMAND_GROUPS, COMMANDS, DEFAULT_SUBCOMMANDS, build_cli
 from colla.cli.wrapping import wrap_words
+from colla.model.findings import Finding
 from colla.model.service import Specification, VolumeSpec
 from colla.version import build_version, hash_sources
 
@@ -136,7 +137,10 @@ def test_tables_warnings_and_errors_wrap(
 ) -> None:
     warning = "The gateway cannot bind its well-known port, because another process already listens there."
     node.respond(
-        "GET status", GroupStatusResponse(samples.node, samples.nodes, (samples.service(),), (warning,))
+        "GET status",
+        GroupStatusResponse(
+            samples.node, samples.nodes, (samples.service(),), (Finding("warning", "gateway", warning),)
+        ),
     )
     node.respond("GET services/wiki/volume", VOLUME)
     narrow, wide = (colla(*line.split(), terminal=True, columns=columns) for columns in (width, 200))

@@ -15,10 +15,11 @@ import msgspec
 import pytest
 from typer.testing import Result
 
-from colla.api.local_node import DoctorCheck, NodeEventInfo
+from colla.api.local_node import NodeEventInfo
 from colla.api.members import GroupStatusResponse, MemberSummary
 from colla.api.protocol import ApiError
-from colla.api.services import NodePlacementInfo, PortForwardResponse, WhyResponse
+from colla.api.services import FaultToleranceInfo, NodePlacementInfo, PortForwardResponse, WhyResponse
+from colla.model.findings import Finding, Fix, warn_about_service
 from colla.model.service import EGRESS_USE, Specification, VolumeSpec
 
 RunColla = Callable[..., Result]
@@ -57,7 +58,9 @@ def test_status_reports_missing_nodes_and_replicas(colla: RunColla, node: Any, s
     services = (samples.service("blog", "vps"), samples.service("shop", active=False))
     gone = msgspec.structs.replace(samples.nodes[2], name="sold", status="left")
     nodes = (*samples.nodes, gone)
-    report = GroupStatusResponse(samples.node, nodes, services, ("blog: 1 of 3 copies answer",))
+    report = GroupStatusResponse(
+        samples.node, nodes, services, (Finding("warning", "replicas_missing", "blog: 1 of 3 copies answer"),)
+    )
     node.respond("GET status", report)
     result = colla("status")
     assert (
@@ -66,6 +69,22 @@ def test_status_reports_missing_nodes_and_replicas(colla: RunColla, node: Any, s
         and "shop\tinactive\t–" in result.stdout
     )
     assert "2 of 3 nodes online" in result.stdout and "warning: blog: 1 of 3" in result.stderr
+
+
+@pytest.mark.parametrize(
+    ("code", "ready", "exit_code"), [("volume_unavailable", 0, 1), ("single_disk", 1, 0)]
+)
+def test_status_counts_a_service_with_an_unavailable_volume_as_down(
+    colla: RunColla, node: Any, samples: Any, code: str, ready: int, exit_code: int
+) -> None:
+    finding = warn_about_service("blog", code, "Any text.", Fix("explain_service"))
+    node.respond(
+        "GET status", GroupStatusResponse(samples.node, samples.nodes, (samples.service("blog", "vps"),))
+    )
+    node.respond("GET fault-tolerance", (FaultToleranceInfo("blog", "stops", "", findings=(finding,)),))
+    result = colla("status")
+    assert result.exit_code == exit_code and f"blog\tactive\t{ready}/3" in result.stdout
+    assert "warning: Any text. Run `colla why blog" in result.stderr
 
 
 def test_status_fails_when_a_service_is_down_or_the_node_has_not_joined(
@@ -175,12 +194,12 @@ def test_the_log_is_read_without_a_node(colla: RunColla, home: Path) -> None:
 
 def test_doctor_without_a_node(colla: RunColla, home: Path) -> None:
     result = colla("doctor", "--json")
-    found = {line["subject"]: line["status"] for line in json.loads(result.stdout)}
+    found = {line["code"]: line["status"] for line in json.loads(result.stdout)}
     assert result.exit_code == 1 and found["node"] == "problem" and "disk" in found
 
 
 def test_doctor_with_a_node(colla: RunColla, node: Any) -> None:
-    node.respond("GET doctor", (DoctorCheck("warning", "nat", "No way in.", "Forward a port."),))
+    node.respond("GET doctor", (Finding("warning", "nat", "No way in.", "Forward a port."),))
     result = colla("doctor")
     assert result.exit_code == 0 and "warning\tnat\tNo way in.\tForward a port." in result.stdout
 

@@ -32,6 +32,7 @@ from colla.api.services import (
 from colla.api.tokens import AccessLink, AccessTokenInfo, TokenCreateResponse
 from colla.cli import command, fault_tolerance
 from colla.model.contribution import NO_CONTRIBUTION
+from colla.model.findings import Finding
 
 RunColla = Callable[..., Result]
 NOT_FOUND = ApiError("not_found", "no")
@@ -307,7 +308,9 @@ def test_drain_waits_for_the_last_writes_and_the_successor(colla: RunColla, node
 
 def test_forced_pause_says_what_it_does_and_what_is_unsent(colla: RunColla, node: Any, samples: Any) -> None:
     node.respond("POST contribute", ContributeResponse(NO_CONTRIBUTION, 0))
-    node.respond("GET node", with_volume(samples, "sending")).respond("GET node/absence", ("wiki stops.",))
+    node.respond("GET node", with_volume(samples, "sending")).respond(
+        "GET node/absence", (Finding("warning", "node_needed", "wiki stops."),)
+    )
     result = colla("node", "pause", "--force")
     assert result.exit_code == 0 and "wiki stops." in result.stderr
     assert "last writes of wiki may not be on other nodes yet" in result.stderr
@@ -377,7 +380,7 @@ def test_connect(colla: RunColla, node: Any) -> None:
 
 def test_a_token_opens_the_dashboard_only_on_request(colla: RunColla, node: Any) -> None:
     link = "https://login.own.example/.colla/token#sesame"
-    links = (AccessLink("internet", link, {}, ""),)
+    links = (AccessLink("internet", link, {}),)
     viewer = AccessTokenInfo("ab" * 32, "phone", "ana", (), 2e9, "valid", dashboard=True)
     operator = msgspec.structs.replace(viewer, operator_domain="own.example")
     answers = (TokenCreateResponse(one, "sesame", link, {}, links) for one in (viewer, operator))

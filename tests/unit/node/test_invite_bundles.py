@@ -8,6 +8,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from finding_texts import join_findings
 
 from colla.core.members.releases import ReleaseBody, ReleaseFile
 from colla.model.bundle_header import BundleHeader, format_bundle_header, name_bundle_file
@@ -57,4 +58,4 @@ async def test_choice_of_bundles(
     assert {one.platform: "local" if one.file else "group" for one in found} == expected
     assert all(one.version == RUNNING for one in found) and not invite_bundles.describe_age(found)
     monkeypatch.setattr(invite_bundles, "build_version", lambda: "0.2.1")
-    assert ("older than this node's" in invite_bundles.describe_age(found)) == bool(found)
+    assert ("older than this node's" in join_findings(invite_bundles.describe_age(found))) == bool(found)

@@ -20,9 +20,9 @@ from colla.model.bundle_header import BundleHeader, format_bundle_header
 from colla.model.contribution import NO_CONTRIBUTION
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId
-from colla.node.api.upgrades import describe_upgrade, list_upgrade_warnings
 from colla.node.daemon import NodeDaemon
 from colla.node.install.upgrades.consent import ConsentStore
+from colla.node.install.upgrades.report import describe_upgrade, list_upgrade_warnings
 from colla.node.storage.group_directory import create_group
 from colla.version import build_version
 
@@ -136,7 +136,7 @@ async def test_consent_does_not_extend_to_other_content_of_the_same_version(
 async def test_status_names_the_node_that_is_too_old(node: NodeDaemon) -> None:
     node.core.admission.incompatible |= {node.identity.node: False, NodeId(bytes(32)): True}
     (warning,) = list_upgrade_warnings(node.core, describe_upgrade(node))
-    assert warning.startswith("attic runs an older version of colla that is incompatible")
+    assert warning.text.startswith("attic runs an older version of colla that is incompatible")
 
 
 def test_an_unreadable_file_grants_nothing(tmp_path: Path) -> None:

@@ -30,4 +30,4 @@ async def test_failed_tasks_are_reported(monkeypatch: pytest.MonkeyPatch) -> Non
     await asyncio.wait([spawn(scrub(), name="scrub")])
     own, environment = await diagnose_tasks(failures, cast(Any, FakeReplicas()))
     assert own.status == "problem" and "task scrub failed" in own.text and "(KeyError)" in own.text
-    assert (environment.status, environment.subject) == ("warning", "environment process")
+    assert (environment.status, environment.code) == ("warning", "environment_process")

@@ -369,7 +369,7 @@ class ConditionEvaluator:
             return None
         name, members = self._label(service), (service.owner, *service.delegates, member)
         # Any node can report this problem, so its own text is not passed on to the service's owner.
-        text = unsent_writes_warning(name, node)
+        text = str(unsent_writes_warning(name, node))
         return AlertCondition(
             problem.key, "unsent", service.id, f"{name} on {node}", members, True, 0.0, text
         )

@@ -109,6 +109,10 @@ class RepositoryAgent:
         sizes = self._references.members_objects()
         return {one: size for one, size in sizes.items() if self._local_objects.holds(one)}
 
+    def is_program(self, object_id: ObjectId) -> bool:
+        """Return whether an object holds the files of a service."""
+        return object_id in self._references.service_objects()
+
     def loss_error(self, object_id: ObjectId) -> CollaError:
         """Return the `object_lost` error for an object, with a hint on how to recover it."""
         context = self._context
@@ -117,7 +121,7 @@ class RepositoryAgent:
         ]
         named = ", ".join(offline[:LISTED_NAMES_MAX])
         first = f"Start a node that may have it ({named}), or upload" if offline else "Upload"
-        command = "colla deploy" if object_id in self._references.service_objects() else "colla object put"
+        command = "colla deploy" if self.is_program(object_id) else "colla object put"
         text = f"No online node has a complete copy of {self.describe(object_id)}."
         return CollaError("object_lost", text, f"{first} it again from the original with `{command}`.")
 

@@ -18,11 +18,12 @@ from colla.core.contract.events import NodeResumed, RoundBegan
 from colla.core.contract.outbox import Outbox
 from colla.core.contract.time import NEVER, Instant
 from colla.core.contract.views import MembershipView
+from colla.model.findings import Finding, Fix
 from colla.model.ids import NodeId, short_id
 
 DUPLICATE_KEY_HINT = (
-    "Stop one of them with `colla down` and join it as a new node (`colla invite --my-node`). If nobody "
-    "copied its data directory, the key was stolen: run `colla node rm NODE`."
+    "Stop one of them with `colla down` and join it as a new node. If nobody copied its data directory, the "
+    "key was stolen, and the node must be removed."
 )
 CLOCK_HINT = (
     "Correct the wrong clock, preferably with NTP: invite expiry and the order of changes depend on it."
@@ -163,11 +164,11 @@ class DuplicateKeyDetector:
         self._membership = membership
         self._runs: dict[NodeId, _RunHistory] = {}
 
-    def warnings(self, now: Instant) -> list[str]:
+    def warnings(self, now: Instant) -> list[Finding]:
         """Return a warning for each node whose key was recently used by two processes at once."""
         since_s = now.boot_s - self._config.duplicate_node_window_s
         return [
-            self._text(node)
+            self._describe(node)
             for node, runs in self._runs.items()
             if runs.reappearances >= self._config.duplicate_node_flips and runs.reappeared_s > since_s
         ]
@@ -187,11 +188,13 @@ class DuplicateKeyDetector:
             recent = now.boot_s - runs.reappeared_s < self._config.duplicate_node_window_s
             runs.reappearances, runs.reappeared_s = runs.reappearances + 1 if recent else 1, now.boot_s
             if runs.reappearances == self._config.duplicate_node_flips:
-                self._outbox.notify(
-                    "duplicate_node_key", f"{self._text(node)} {DUPLICATE_KEY_HINT}", node=node
-                )
+                self._outbox.notify("duplicate_node_key", str(self._describe(node)), node=node)
         earlier = [one for one in runs.started_ms if one != started_ms]
         runs.started_ms = [*earlier[-self._config.duplicate_node_flips :], started_ms]
+
+    def _describe(self, node: NodeId) -> Finding:
+        fixes = (Fix("invite_own_node"), Fix("remove_node"))
+        return Finding("problem", "key", self._text(node), DUPLICATE_KEY_HINT, fixes)
 
     def _text(self, node: NodeId) -> str:
         info = self._membership.node(node)

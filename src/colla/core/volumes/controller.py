@@ -451,7 +451,7 @@ class VolumeController:
     def _report_unsent_writes(self) -> None:
         context, is_unsent = self._context, self.voter.has_unsent_writes and self.primary_state is None
         if is_unsent and not self._has_reported_unsent and (known := context.catalog.service(self.service)):
-            text = unsent_writes_warning(known.name, context.node_name(context.me))
+            text = str(unsent_writes_warning(known.name, context.node_name(context.me)))
             context.outbox.notify("unsent_writes", text, service=self.service, node=context.me)
         self._has_reported_unsent = is_unsent
 
@@ -956,6 +956,7 @@ class VolumeSubsystem:
             answer = replace(answer, confirmed=confirmed, closed=closed, lags=primary_state.lags(now))
             answer = replace(answer, is_storing=True, is_single_disk=primary_state.is_single_disk(now))
             answer = replace(answer, switch_blocker=primary_state.switch.blocker[:REASON_CHARS_MAX])
+            answer = replace(answer, switch_fix=primary_state.switch.fix)
             for rival in (
                 query.primaries if quorum.is_eligible_voter(self._context, query.service, peer) else ()
             ):

@@ -37,6 +37,7 @@ FULL_REPLICAS_MAX = 3
 """Once this many nodes have held a complete copy, every acknowledged write must be on two disks."""
 
 SwitchPhase = Literal["", "pending", "acknowledged", "done"]
+SwitchFix = Literal["scale_volume", "invite", "remove_node"]
 _Node = Annotated[NodeId, KEY]
 _CountOrNone = Annotated[int, Meta(ge=-1, le=COUNT_MAX)]
 
@@ -356,3 +357,5 @@ class VolumeStatusReply(PeerMessage, frozen=True, tag="vst!"):
     """Whether the sender stores new writes, as the primary or as a standby."""
     is_single_disk: bool = False
     """Whether the sender is the primary and acknowledges writes that no standby has stored."""
+    switch_fix: SwitchFix | None = None
+    """What would remove `switch_blocker`, or None if it ends by itself."""

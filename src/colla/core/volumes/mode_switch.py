@@ -21,7 +21,7 @@ from collections.abc import Iterable, Sequence
 
 from colla.core.contract.context import Context
 from colla.core.volumes import quorum
-from colla.core.volumes.messages import LeaseAck, SwitchPhase, VolumeConfiguration
+from colla.core.volumes.messages import LeaseAck, SwitchFix, SwitchPhase, VolumeConfiguration
 from colla.core.volumes.placement import CONSISTENT_VOTERS_MIN, VolumeCandidate
 from colla.model.ids import NodeId
 from colla.model.service import Service
@@ -71,13 +71,15 @@ class ModeSwitch:
         self._acks: dict[NodeId, LeaseAck] = {}
         self.blocker = ""
         """Why the volume is not `consistent` yet, as text for users, or "" if no switch is due."""
+        self.fix: SwitchFix | None = None
+        """What would remove `blocker`, or None if it ends by itself."""
         self.awaited: list[NodeId] = []
         """The nodes that need a lease renewal so that they can acknowledge, even if they are not listed."""
 
     def reset(self, configuration: VolumeConfiguration) -> None:
         """Begin a new evaluation of the switch, and remember the volume replicas of `configuration`."""
         self._holders |= dict.fromkeys(configuration.data_nodes)
-        self.blocker, self.awaited = "", []
+        self.blocker, self.fix, self.awaited = "", None, []
 
     def on_lease_ack(self, node: NodeId, ack: LeaseAck) -> None:
         """Record a node's acknowledgment, which may name further nodes that must acknowledge.
@@ -96,11 +98,11 @@ class ModeSwitch:
         ]
         missing = [node for node in holders if node not in self._acks or self._acks[node].revision < 0]
         offline = [node for node in (missing if begun else holders) if not context.presence.is_present(node)]
+        self.fix = "remove_node" if offline else None
         if offline:
             return (
                 f"every node that has stored it must acknowledge the change (offline: "
-                f"{format_node_names(context, offline)}). Start each of them, or remove a lost one with "
-                "`colla node rm NODE`"
+                f"{format_node_names(context, offline)}). Start each of them, or remove a lost one"
             )
         self.awaited = missing
         return f"it waits for an acknowledgment from {format_node_names(context, missing)}" if missing else ""
@@ -117,11 +119,9 @@ class ModeSwitch:
         stable = [one for one in candidates if one.stable and one.willing]
         current = [one.node for one in stable if one.caught_up and one.node in voters]
         if service.volume_replicas < CONSISTENT_VOTERS_MIN:
-            why = (
-                f"it needs {CONSISTENT_VOTERS_MIN} volume replicas. Run `colla volume scale {service.name} "
-                f"{CONSISTENT_VOTERS_MIN}`"
-            )
+            why, self.fix = f"it needs {CONSISTENT_VOTERS_MIN} volume replicas", "scale_volume"
         elif len(stable) < CONSISTENT_VOTERS_MIN:
+            self.fix = "invite"
             why = (
                 f"it needs {CONSISTENT_VOTERS_MIN} online nodes that may store it and are rarely switched "
                 f"off, and has {len(stable)}"

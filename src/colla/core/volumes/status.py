@@ -28,6 +28,7 @@ from colla.core.volumes.messages import (
 from colla.core.volumes.mode_switch import format_node_names
 from colla.core.volumes.requests import DescribeVolume
 from colla.model.errors import CollaError
+from colla.model.findings import Finding, Fix, FixAction, warn_about_service
 from colla.model.ids import NodeId, ServiceId
 from colla.model.service import VOLUME_REPLICAS_MAX, Service
 from colla.model.volume import (
@@ -358,55 +359,98 @@ class VolumeStatusCollector:
             deleted_ms = max((one.deleted_ms for one in answers.values()), default=0)
             return msgspec.structs.replace(status, deleted_ms=deleted_ms)
         problem = primary_response.closed if primary else election_blocker(self._context, service, statuses)
-        advice = (
-            self._advice(service, configuration, nodes_with_data) if configuration and not problem else []
-        )
-        share = primary_response.status.contents.size_bytes / max(
-            1, service.specification.volume.max_size_bytes
-        )
-        advice += [nearly_full_warning(share, service.name)] if share >= NEARLY_FULL else []
         required = quorum.required_voter_sets(configuration) if configuration else []
         in_force = configuration is not None and mode_switch.is_in_force(service, configuration)
         min_replicas = _find_min_replicas(configuration, statuses) if configuration and in_force else 1
-        warning = single_disk = ""
+        warn = VolumeWarnings(self._context, service)
+        is_single_disk = primary_response.is_single_disk and not problem
+        single_disk = _describe_single_disk(self._context, primary) if is_single_disk else ""
+        findings = warn.about_single_disk(single_disk) if single_disk else []
+        if configuration is not None and not problem:
+            findings += warn.about_voters(configuration, nodes_with_data)
+        findings += warn.about_size(status.size_bytes / max(1, service.specification.volume.max_size_bytes))
         if configuration is not None and not in_force:
-            warning = _explain_missing_guarantee(service, configuration, primary_response)
+            findings += warn.about_mode(configuration, primary_response)
         elif configuration is not None and min_replicas < service.desired_min_replicas:
-            warning = _explain_low_min_replicas(service, configuration)
-        if primary_response.is_single_disk and not problem:
-            single_disk = _describe_single_disk(self._context, primary)
+            findings += warn.about_min_replicas(configuration)
         return msgspec.structs.replace(
             status,
             consistency="available" if configuration and not in_force else writes,
             trouble=problem,
-            advice=tuple(filter(None, (single_disk, *advice))),
-            guarantee_warning=warning,
+            findings=tuple(findings),
             voter_sets=tuple((one.voters, one.witness) for one in required),
             min_replicas=min_replicas,
             single_disk_warning=single_disk,
         )
 
-    def _advice(
-        self, service: Service, configuration: VolumeConfiguration, nodes_with_data: list[NodeId]
-    ) -> list[str]:
+
+class VolumeWarnings:
+    """Words the findings about one service's volume. Each method returns an empty list if all is well."""
+
+    def __init__(self, context: Context, service: Service) -> None:
+        self._service = service
+        owner = context.membership.member(service.owner)
+        self._name = service.format_name(owner.name) if owner else service.name
+
+    def _warn(self, code: str, clause: str, *fixes: Fix, hint: str = "") -> list[Finding]:
+        return [warn_about_service(self._name, code, f"{self._name}: {clause}.", *fixes, hint=hint)]
+
+    def about_single_disk(self, clause: str) -> list[Finding]:
+        """Warn that new writes are on one disk. Another node helps only if a second replica is wanted."""
+        fix = Fix("scale_volume", value="2") if self._service.volume_replicas < 2 else Fix("invite")
+        return self._warn("single_disk", clause, fix)
+
+    def about_size(self, share: float) -> list[Finding]:
+        """Warn if `share`, the used fraction of the size limit, is high."""
+        return [nearly_full_warning(self._name, share)] if share >= NEARLY_FULL else []
+
+    def about_voters(
+        self, configuration: VolumeConfiguration, nodes_with_data: list[NodeId]
+    ) -> list[Finding]:
+        """Warn if the voters are too few for a failover, or for a change of mode that the owner requested."""
         found, voting = [], configuration.voter_set.voting
         disks = [node for node in configuration.data_nodes if node in nodes_with_data]
-        wanted = mode_switch.wanted_mode(service, configuration)
+        wanted = mode_switch.wanted_mode(self._service, configuration)
         if configuration.voter_set.consistency == "consistent" and wanted == "available":
-            found.append(
-                "the consistency mode changes to available once a quorum of its volume replicas is online"
-            )
+            text = "the consistency mode changes to available once a quorum of its volume replicas is online"
+            found += self._warn("mode_change_pending", text, Fix("show_nodes"))
         if configuration.required_disks > 1 and len(configuration.voter_set.voters) == 2:
-            found.append(
-                "it has two voters and needs both for each write, so it stops if either fails. Add a volume "
-                "replica, or set min_replicas = 1 under [volume]"
-            )
+            text = "it has two voters and needs both for each write, so it stops if either fails"
+            hint = "Add a volume replica, or set min_replicas = 1 under [volume]."
+            found += self._warn("two_voters", text, Fix("invite"), hint=hint)
         elif configuration.consistent and len(voting) < placement.CONSISTENT_VOTERS_MIN and len(disks) > 1:
-            found.append(
+            text = (
                 "automatic failover needs three nodes that accept the service and are usually online, or "
                 'consistency = "available" under [volume]'
             )
+            found += self._warn("no_automatic_failover", text, Fix("invite"))
         return found
+
+    def about_min_replicas(self, configuration: VolumeConfiguration) -> list[Finding]:
+        """Say why a `consistent` volume may acknowledge writes from one disk against its owner's settings."""
+        count = placement.count_copies_for_two_disks(self._service)
+        if len(configuration.full_replicas) < count:
+            when, fix = f"{count} nodes have stored the volume", Fix("invite")
+        else:
+            when, fix = "a second node has caught up", Fix("show_nodes")
+        return self._warn("guarantee_pending", f"{GUARANTEE_NOT_IN_FORCE} It rises to 2 once {when}", fix)
+
+    def about_mode(self, configuration: VolumeConfiguration, primary: VolumeStatusReply) -> list[Finding]:
+        """Say why a volume is not in `consistent` mode, unless its owner chose `available`."""
+        if self._service.consistency == "available" and not mode_switch.is_automatic(self._service):
+            return []
+        action: FixAction | None
+        if primary.switch_blocker:
+            why, action = primary.switch_blocker, primary.switch_fix
+        elif primary.confirmed is None:
+            why, action = "it has no primary", "explain_service"
+        elif configuration.consistent:
+            why, action = mode_switch.UNDER_WAY, None
+        else:
+            why, action = "a majority of its volume replicas must be online and up to date", "show_nodes"
+        count = str(placement.CONSISTENT_VOTERS_MIN) if action == "scale_volume" else ""
+        text = f"{GUARANTEE_NOT_IN_FORCE} Its volume becomes consistent automatically, but {why}"
+        return self._warn("guarantee_pending", text, *([Fix(action, value=count)] if action else []))
 
 
 def _describe_replicas(
@@ -442,31 +486,6 @@ def _find_min_replicas(configuration: VolumeConfiguration, statuses: Mapping[Nod
 
 def _describe_single_disk(context: Context, primary: NodeId) -> str:
     return f"new writes are stored on only one disk, on {context.node_name(primary)}"
-
-
-def _explain_low_min_replicas(service: Service, configuration: VolumeConfiguration) -> str:
-    """Return why a `consistent` volume may acknowledge writes from one disk against its owner's settings."""
-    count = placement.count_copies_for_two_disks(service)
-    if len(configuration.full_replicas) < count:
-        return f"{GUARANTEE_NOT_IN_FORCE} It rises to 2 once {count} nodes have stored the volume"
-    return f"{GUARANTEE_NOT_IN_FORCE} It rises to 2 once a second node has caught up"
-
-
-def _explain_missing_guarantee(
-    service: Service, configuration: VolumeConfiguration, primary: VolumeStatusReply
-) -> str:
-    """Return why a volume is not in `consistent` mode, or "" if its owner chose `available`."""
-    if service.consistency == "available" and not mode_switch.is_automatic(service):
-        return ""
-    if primary.switch_blocker:
-        why = primary.switch_blocker
-    elif primary.confirmed is None:
-        why = "it has no primary"
-    elif configuration.consistent:
-        why = mode_switch.UNDER_WAY
-    else:
-        why = "a majority of its volume replicas must be online and up to date"
-    return f"{GUARANTEE_NOT_IN_FORCE} Its volume becomes consistent automatically, but {why}"
 
 
 def _claimed_primaries(answers: Mapping[NodeId, VolumeStatusReply]) -> list[NodeId]:

@@ -14,7 +14,8 @@ import logging
 import shutil
 from collections import defaultdict
 from collections.abc import Iterator
-from typing import Final
+from pathlib import Path
+from typing import Final, Protocol
 
 from colla.core.alerts.conditions import (
     classify_tolerance,
@@ -26,12 +27,15 @@ from colla.core.contract.effects import DeliverAlert, SurveyServices
 from colla.core.contract.events import AlertDeliveryEnded, NodeInspected, ServiceRisk, ServicesSurveyed
 from colla.gateway.egress_proxy import PORTS_REFUSED
 from colla.model.errors import CollaError
+from colla.model.findings import Fix
 from colla.model.ids import MemberId, ServiceId
 from colla.model.volume import unsent_writes_warning
-from colla.node.api.fault_tolerance import describe_fault_tolerance, observe_group
-from colla.node.api.routes import ApiContext, NodeComponents
-from colla.node.api.upgrades import describe_upgrade
-from colla.node.runner import now
+from colla.node.domains.service import HttpsService
+from colla.node.install.upgrades.report import UpgradingNode, check_upgrade, describe_upgrade
+from colla.node.links import Links
+from colla.node.monitoring.fault_tolerance import ObservingNode, describe_fault_tolerance, observe_group
+from colla.node.monitoring.service import MonitoringService
+from colla.node.runner import CoreRunner, now
 from colla.version import build_version
 
 log = logging.getLogger(__name__)
@@ -43,6 +47,10 @@ FILLING_SHARE, RECOVERED_SHARE = 0.90, 0.85
 """A disk is filling up from the first share of use, until it falls below the second."""
 AMPLE_BYTES: Final = 100 << 30
 """A disk with this much free space is not filling up, however large it is."""
+PLACEMENT_CODES: Final = ("platform_unsupported", "nodes_often_offline")
+"""The findings that an alert about fault tolerance includes."""
+FULLNESS_CODES: Final = ("volume_nearly_full", "over_limit")
+"""The findings that cause an alert about a volume."""
 
 
 def is_filling(total_bytes: int, free_bytes: int, was_filling: bool) -> bool:
@@ -52,10 +60,22 @@ def is_filling(total_bytes: int, free_bytes: int, was_filling: bool) -> bool:
     return total_bytes > 0 and free_bytes <= total_bytes * (1 - share) and free_bytes < ample_bytes
 
 
+class InspectedNode(ObservingNode, UpgradingNode, Protocol):
+    """The components of the running node that `AlertService` uses."""
+
+    directory: Path
+    runner: CoreRunner
+    https: HttpsService
+    monitoring: MonitoringService
+
+    @property
+    def links(self) -> Links: ...
+
+
 class AlertService:
     """The part of a node that delivers alerts and collects the facts that the core cannot see."""
 
-    def __init__(self, node: NodeComponents) -> None:
+    def __init__(self, node: InspectedNode) -> None:
         self._node = node
         self._slots = {is_own: asyncio.Semaphore(DELIVERIES_MAX) for is_own in (False, True)}
         self._member_locks = defaultdict[MemberId, asyncio.Lock](asyncio.Lock)
@@ -80,25 +100,24 @@ class AlertService:
             return AlertDeliveryEnded(effect.id, (await run_delivery(job)).error)
 
     async def _survey(self) -> tuple[ServiceRisk, ...]:
-        call = ApiContext(self._node)
-        observed = await observe_group(call)
-        reports = {one.service: one for one in await describe_fault_tolerance(call, observed)}
+        core = self._node.core
+        observed = await observe_group(self._node)
+        reports = {one.service: one for one in await describe_fault_tolerance(self._node, observed)}
         risks = []
-        for service in (one for one in call.core.catalog.services() if one.active):
-            report, volume = reports.get(call.core.display_name(service)), observed.volumes.get(service.id)
+        for service in (one for one in core.catalog.services() if one.active):
+            report, volume = reports.get(core.display_name(service)), observed.volumes.get(service.id)
             trouble = volume.trouble if volume else ""
             timeline = self._node.monitoring.history.get_timeline(service.id)
             incident = find_incident_cause(timeline, now().wall_ms)
             if report is None or (service.volume_replicas and volume is None):
-                is_starting = is_first_start_under_way(call.core.context, service, observed, timeline)
+                is_starting = is_first_start_under_way(core.context, service, observed, timeline)
                 risks.append(ServiceRisk(service.id, "", "", trouble, "", incident, is_starting))
                 continue
             tolerance = classify_tolerance((one.outcome, one.blocked_by) for one in report.forecasts.values())
-            summary, fullness, single_disk = (
-                report.summary,
-                report.volume_warning,
-                find_single_disk_warning(volume),
-            )
+            causes = [str(one) for one in report.findings if one.code in PLACEMENT_CODES]
+            summary = " ".join((report.summary, *causes))
+            fullness = " ".join(str(one) for one in report.findings if one.code in FULLNESS_CODES)
+            single_disk = find_single_disk_warning(volume)
             risks.append(
                 ServiceRisk(service.id, tolerance, summary, trouble, fullness, incident, False, single_disk)
             )
@@ -128,8 +147,8 @@ class AlertService:
         core, found = self._node.core, []
         for service in core.catalog.services():
             if (controller := core.volumes.controllers.get(service.id)) and controller.has_abandoned_writes:
-                text = unsent_writes_warning(core.display_name(service), core.node_name(core.context.me))
-                found.append(("unsent", service.id.hex(), text))
+                warning = unsent_writes_warning(core.display_name(service), core.node_name(core.context.me))
+                found.append(("unsent", service.id.hex(), str(warning)))
         return found
 
     def _inspect_disk(self, total_bytes: int, free_bytes: int) -> Iterator[tuple[str, str, str]]:
@@ -139,21 +158,22 @@ class AlertService:
         unused_bytes = core.executor.capacity_for_update(ServiceId(b"")).disk_free_bytes
         if is_filling(total_bytes, free_bytes, was):
             used = f"It is {1 - free_bytes / total_bytes:.0%} full, with {free_bytes / 2**30:.1f} GiB free."
-            yield "disk", "", f"{used} Run `colla df` there to see what colla stores."
+            yield "disk", "", f"{used} {Fix('show_disk_usage', node=core.node_name(core.context.me))}"
         elif is_filling(offered_bytes, unused_bytes, was):
             used = f"The space that it contributes is {1 - unused_bytes / offered_bytes:.0%} full."
             yield "disk", "", f"{used} Run `colla node contribute --disk SIZE` there to add more."
 
     def _inspect_upgrade(self) -> Iterator[tuple[str, str, str]]:
-        status = describe_upgrade(self._node)
-        is_pending = status.phase in ("offered", "failed") or status.is_stalled
-        if is_pending and status.offered_version != build_version():
-            yield "upgrade", f"colla {status.offered_version}", f"{status.text} Run `colla upgrade` there."
+        core, status = self._node.core, describe_upgrade(self._node)
+        if status.offered_version != build_version():
+            for finding in check_upgrade(status, core.node_name(core.context.me)):
+                yield "upgrade", f"colla {status.offered_version}", str(finding)
 
     def _inspect_certificates(self) -> Iterator[tuple[str, str, str]]:
         manager = self._node.https.certificates
         for domain in self._node.core.domains.list_served_here():
             for name in manager.list_names(domain):
                 if reason := manager.find_failure(name):
-                    text = f"Run `colla domain check {domain.name}`. The last attempt failed: {reason}."
-                    yield "certificate", name, text
+                    # The fix comes first, because a long reason is cut off.
+                    fix = Fix("check_domain", domain=domain.name)
+                    yield "certificate", name, f"{fix} The last attempt failed: {reason}."

@@ -26,6 +26,7 @@ from colla.core.alerts.subscriptions import (
 )
 from colla.core.node import Core
 from colla.model.errors import CollaError
+from colla.model.findings import Finding, Fix
 from colla.model.ids import MemberId, NodeId
 from colla.model.service import AllowedNodes, SecretText
 from colla.model.text import escape_controls
@@ -146,7 +147,7 @@ def _describe_sender(core: Core, subscription: AlertSubscription, node: NodeId) 
 
 
 def describe_subscription(core: Core, subscription: AlertSubscription) -> AlertSubscriptionInfo:
-    """Return one of the local member's subscriptions with its senders, latest alerts and warning."""
+    """Return one of the local member's subscriptions with its senders, latest alerts and findings."""
     options = subscription.options
     senders = sorted(
         (_describe_sender(core, subscription, n) for n in subscription.allowed), key=lambda s: s.node
@@ -181,35 +182,29 @@ def describe_subscription(core: Core, subscription: AlertSubscription) -> AlertS
     )
 
 
-def _describe_failure(name: str, senders: list[AlertSenderInfo]) -> str:
+def _describe_failure(name: str, senders: list[AlertSenderInfo]) -> tuple[Finding, ...]:
     failing = [one for one in senders if one.state == "failing"]
     if not failing or any(one.state == "ready" for one in senders):
-        return ""
-    return (
-        f"Alerts to {name} do not arrive. On {failing[0].node}, {failing[0].reason}. Run `colla alert test "
-        f"{name}` to try again."
-    )
+        return ()
+    text = f"Alerts to {name} do not arrive. On {failing[0].node}, {failing[0].reason}."
+    return (Finding("problem", "alerts_failing", text, fixes=(Fix("test_alert", value=name),)),)
 
 
 def _describe_single_sender(
     core: Core, subscription: AlertSubscription, senders: list[AlertSenderInfo]
-) -> str:
+) -> tuple[Finding, ...]:
     options, ready = subscription.options, [one.node for one in senders if one.state == "ready"]
     has_heartbeat = any(one.options.is_heartbeat for one in core.subscriptions.list_own())
     if len(ready) > 1 or (len(core.membership.nodes()) == 1 and has_heartbeat):
-        return ""
+        return ()
     if len(core.membership.nodes()) == 1:
-        return "Nobody reports it if this node fails. To cover that, run `colla alert add --heartbeat URL`."
-    sentences = [f"No node can send to {options.name} now."]
-    if ready:
-        effect = "it looks like the loss of the group" if options.is_heartbeat else "you get no alerts"
-        sentences = [
-            f"Only {ready[0]} can send to {options.name} now, so if {ready[0]} fails or sleeps, {effect}."
-        ]
+        text = "Nobody reports it if this node fails."
+        return (Finding("warning", "single_sender", text, fixes=(Fix("add_heartbeat"),)),)
+    hint, fixes = "", []
     if closed := [one.node for one in senders if one.lacks_egress]:
-        sentences.append(f"Run `colla node contribute --egress` on {closed[0]}.")
+        fixes.append(Fix("allow_egress", node=closed[0]))
     elif failing := [one.node for one in senders if one.state == "failing"]:
-        sentences.append(f"Run `colla alert test {options.name} --via {failing[0]}` to try that node again.")
+        fixes.append(Fix("test_alert_sender", node=failing[0], value=options.name))
     elif not options.allows_any_node:
         entries = filter(None, map(core.presence.entry, core.presence.present()))
         others = [
@@ -217,22 +212,24 @@ def _describe_single_sender(
             for one in entries
             if one.node not in subscription.allowed and one.announcement.contribution.allows_egress
         ]
-        command = (
-            f"colla alert add {'--heartbeat ' * options.is_heartbeat}URL --via {min(others, default='NODE')}"
-        )
-        sentences.append(f"To allow more nodes, run `{command}` with the same URL.")
-        sentences += ["The owner of that node must allow egress."] * (not others)
+        arguments = "--heartbeat URL" if options.is_heartbeat else "URL"
+        fixes.append(Fix("add_alert_sender", node=min(others, default="NODE"), value=arguments))
+        hint = "" if others else "The owner of another node must allow egress."
     if not has_heartbeat:
-        sentences.append(
-            "An outside monitor also notices the failure: run `colla alert add --heartbeat URL`."
+        fixes.append(Fix("add_heartbeat"))
+    if not ready:
+        return (
+            Finding("problem", "no_sender", f"No node can send to {options.name} now.", hint, tuple(fixes)),
         )
-    return " ".join(sentences)
+    effect = "it looks like the loss of the group" if options.is_heartbeat else "you get no alerts"
+    text = f"Only {ready[0]} can send to {options.name} now, so if {ready[0]} fails or sleeps, {effect}."
+    return (Finding("warning", "single_sender", text, hint, tuple(fixes)),)
 
 
-def list_alert_warnings(core: Core) -> list[str]:
+def list_alert_warnings(core: Core) -> list[Finding]:
     """Return the warnings of `colla status` about the local member's subscriptions that cannot be reached."""
-    warnings = [
-        _describe_failure(one.options.name, [_describe_sender(core, one, node) for node in one.allowed])
-        for one in core.subscriptions.list_own()
-    ]
-    return list(filter(None, warnings))
+    warnings: list[Finding] = []
+    for one in core.subscriptions.list_own():
+        senders = [_describe_sender(core, one, node) for node in one.allowed]
+        warnings += _describe_failure(one.options.name, senders)
+    return warnings

@@ -6,6 +6,7 @@ from colla.api.members import AuditEntry
 from colla.core.members.audit import audit_entries, removed_nodes_with_secret
 from colla.core.node import Core
 from colla.core.services.catalog import may_change
+from colla.model.findings import Finding, Fix, warn_about_service
 from colla.model.ids import NodeId
 from colla.node.api.routes import ApiCall, RouteTable
 from colla.node.api.tokens import token_audit_entries
@@ -45,7 +46,7 @@ async def _get_audit_log(call: ApiCall[None]) -> tuple[AuditEntry, ...]:
     return tuple(sorted(entries, key=lambda one: one.at_s))
 
 
-def secret_rotation_warnings(core: Core) -> tuple[str, ...]:
+def secret_rotation_warnings(core: Core) -> tuple[Finding, ...]:
     """Return a warning for each service whose secrets a former node of the group could read.
 
     Each warning names the nodes and the command that replaces the secrets. Only services that the local
@@ -70,8 +71,7 @@ def secret_rotation_warnings(core: Core) -> tuple[str, ...]:
                 sorted({roster.unique_names[node] for nodes in exposed_to.values() for node in nodes})
             )
             display_name = core.display_name(service)
-            warnings.append(
-                f"Secrets of {display_name} were readable on nodes that have left the group: {node_names}. "
-                f"Rotate the credentials, then run `colla secret set {display_name} {names}`."
-            )
+            text = f"Secrets of {display_name} were readable on nodes that have left the group: {node_names}."
+            fix, hint = Fix("set_secrets", value=names), "Rotate the credentials first."
+            warnings.append(warn_about_service(display_name, "secrets_exposed", text, fix, hint=hint))
     return tuple(warnings)

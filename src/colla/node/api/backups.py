@@ -23,6 +23,7 @@ from colla.api.backups import (
 from colla.capture.protocol import FileEntry
 from colla.core.services.requests import CreateService, RemoveService, ServiceWritten, SetActive, SetSecrets
 from colla.model.errors import CollaError
+from colla.model.findings import Finding, Fix, warn_about_service
 from colla.model.ids import ServiceId, check_name
 from colla.model.service import AllowedNodes, SecretText, Service, SignedSpecification
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, RouteTable
@@ -113,7 +114,7 @@ async def _list_backups(call: ApiCall[BackupListRequest]) -> tuple[BackupInfo, .
     return tuple((await _find_backups(call, call.body))[1])
 
 
-def _select_backup(backups: list[BackupInfo], prefix: str) -> tuple[BackupInfo, list[str]]:
+def _select_backup(backups: list[BackupInfo], prefix: str) -> tuple[BackupInfo, list[Finding]]:
     """Return the backup to restore, and a warning for each other backup that may have been expected."""
     found = [one for one in backups if one.id.startswith(prefix)]
     hint = "Run `colla backup ls` to list the backups."
@@ -127,9 +128,11 @@ def _select_backup(backups: list[BackupInfo], prefix: str) -> tuple[BackupInfo, 
     # A damaged backup is tried if there is no other, because its data may be back. restic fails otherwise.
     backup, warnings = next((one for one in found if not one.is_damaged), found[0]), []
     if backup != found[0]:
-        warnings.append(f"The newest backup, {found[0].id[:8]}, is damaged, so an older one was restored.")
+        text = f"The newest backup, {found[0].id[:8]}, is damaged, so an older one was restored."
+        warnings.append(Finding("warning", "backup_damaged", text))
     if later := [one for one in found if one.sequence < backup.sequence and one.at_s > backup.at_s]:
-        warnings.append(f"Backup {later[0].id[:8]} has a later date but is older, so a clock was wrong.")
+        text = f"Backup {later[0].id[:8]} has a later date but is older, so a clock was wrong."
+        warnings.append(Finding("warning", "backup_misdated", text))
     return backup, warnings
 
 
@@ -151,7 +154,7 @@ def _explain_unreadable(backup: BackupInfo) -> Iterator[None]:
 
 def _adapt_specification(
     call: ApiCall[Any], manifest: BackupManifest, name: str, size_bytes: int
-) -> tuple[SignedSpecification, list[str]]:
+) -> tuple[SignedSpecification, list[Finding]]:
     """Return the restored service's specification, and a warning for each setting that had to change."""
     core, specification, warnings = call.core, replace(manifest.specification, name=name), []
     services = {one.id.hex() for one in core.catalog.services()}
@@ -164,27 +167,29 @@ def _adapt_specification(
         )
         specification = replace(specification, runs_on=runs_on)
         if (len(members), len(nodes)) != (len(before.members), len(before.nodes)):
-            warnings.append(
-                "The members and nodes that were allowed to run it are not all in this group. Your own nodes "
-                f"may run it. Allow others with `colla service allow {name} MEMBER`."
-            )
+            text = "The members and nodes that were allowed to run it are not all in this group."
+            hint = f"Your own nodes may run it. Allow others with `colla service allow {name} MEMBER`."
+            warnings.append(warn_about_service(name, "allowed_nodes_changed", text, hint=hint))
     if not services.issuperset(specification.used_by or ()):
         specification = replace(
             specification, used_by=tuple(sorted(services & set(specification.used_by or ())))
         )
-        warnings.append("Not all services in its `used_by` are in this group. Deploy it again to name them.")
+        text = "Not all services in its `used_by` are in this group. Deploy it again to name them."
+        warnings.append(warn_about_service(name, "used_by_changed", text))
     if manifest.service in services and (specification.public or specification.domains or specification.uses):
         # As with a clone, a copy must not resend old mail or take the original's domain.
         specification = replace(specification, public=False, domains=(), uses=())
-        warnings.append("The original still exists, so this copy is private and has no outbound access.")
+        text = "The original still exists, so this copy is private and has no outbound access."
+        warnings.append(warn_about_service(name, "copy_is_private", text))
     if (volume := specification.volume) and volume.consistency_source == "default":
         specification = replace(specification, volume=replace(volume, consistency=None))
     if (volume := specification.volume) and 0 < volume.max_size_bytes < size_bytes:
         specification = replace(specification, volume=replace(volume, max_size_bytes=size_bytes))
-        warnings.append("The volume was over its size limit, so the limit is now the size of its data.")
+        text = "The volume was over its size limit, so the limit is now the size of its data."
+        warnings.append(warn_about_service(name, "size_limit_raised", text))
     if manifest.secrets_missing:
-        names = " ".join(manifest.secrets_missing)
-        warnings.append(f"The backup lacks some secrets. Run `colla secret set {name} {names}`.")
+        fix = Fix("set_secrets", value=" ".join(manifest.secrets_missing))
+        warnings.append(warn_about_service(name, "secrets_missing", "The backup lacks some secrets.", fix))
     return specification, warnings
 
 

@@ -43,6 +43,7 @@ from colla.core.services.requests import ServiceWritten
 from colla.gateway.listener import GatewayConnection
 from colla.model.deploy_keys import DEPLOYMENT_BYTES_MAX
 from colla.model.errors import CollaError
+from colla.model.findings import warn_about_service
 from colla.model.ids import MemberId, ObjectId, ServiceId, digest
 from colla.model.manifest import CHUNK_BYTES_MAX, ChunkData, ChunkId, FileManifest, content_size
 from colla.model.record import encode_body
@@ -255,14 +256,16 @@ class DeployEndpoint:
         )
         warnings = []
         if placed.copies < placed.wanted:
-            warnings.append(f"Only {placed.copies} of {placed.wanted} copies of the files are stored.")
+            text = f"Only {placed.copies} of {placed.wanted} copies of the files are stored."
+            warnings.append(warn_about_service(service.name, "copies_missing", text))
         if wanted.volume and not wanted.release_command:  # A guarded release takes its own snapshot.
             _, failure = await snapshot_before_change(ApiContext(node), service, "update")
             if failure:
-                warnings.append(
+                text = (
                     "The gateway could not take a snapshot of the volume before the update. Only the nodes "
                     "of the service's owner, its delegates and administrators may do that."
                 )
+                warnings.append(warn_about_service(service.name, "no_undo_snapshot", text))
         written: ServiceWritten = await node.core_client.submit(SubmitDeployment(service.id, deployment.data))
         log.info("published version %d of %s for a deploy key", wanted.version, service.name)
         return DeploymentProgress((), written.copies, tuple(warnings))

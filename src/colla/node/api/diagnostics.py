@@ -11,15 +11,15 @@ import time
 from collections import deque
 from collections.abc import Callable
 
-from colla.api.local_node import DoctorCheck
 from colla.core.contract.effects import LocalEvent
 from colla.core.members.administrators import find_irreplaceable_node
 from colla.core.node import Core
-from colla.core.presence.anomalies import CLOCK_HINT, DUPLICATE_KEY_HINT
+from colla.core.presence.anomalies import CLOCK_HINT
 from colla.environments.protocol import EnvironmentInfo
 from colla.model.contribution import HOST_ROOT_ISOLATION, Contribution
 from colla.model.domains import list_valid_domains
 from colla.model.errors import disk_full_error
+from colla.model.findings import Finding, Fix, FixAction, warn_about_service
 from colla.model.ids import ObjectId, ServiceId, short_id
 from colla.model.service import Service
 from colla.model.text import escape_controls
@@ -39,16 +39,17 @@ ENGINE_HINT = (
     "Install your system's security updates and restart the node. Until then, run only images that you trust."
 )
 DISK_HINT = "Replace the disk if this happens again."
-DISK_FULL = DoctorCheck(
+DISK_FULL = Finding(
     "problem",
     "disk",
     f"{disk_full_error().message} The node is read-only: it can locate services, but cannot change or "
     "start anything.",
     "Free some disk space. The node then recovers automatically.",
+    (Fix("show_disk_usage"),),
 )
 
 
-def diagnose_core(core: Core) -> list[DoctorCheck]:
+def diagnose_core(core: Core) -> list[Finding]:
     """Return the problems that the node's state machine (`core`) knows of, for `colla doctor`.
 
     They are full disks on this or another online node, two computers that use the same node key, clocks that
@@ -56,38 +57,38 @@ def diagnose_core(core: Core) -> list[DoctorCheck]:
     The list is empty if all is well.
     """
     checks = [DISK_FULL] if core.own.disk_full else []
-    for node in filter(core.context.disk_full, core.context.online_peers()):
-        text = f"The disk of {core.node_name(node)} is full, so that node starts no replicas."
-        checks.append(DoctorCheck("warning", "disk", text, "Ask its owner to free some disk space."))
-    checks += [
-        DoctorCheck("problem", "key", text, DUPLICATE_KEY_HINT)
-        for text in core.presence.duplicate_keys.warnings(now())
-    ]
+    for name in map(core.node_name, filter(core.context.disk_full, core.context.online_peers())):
+        text = f"The disk of {name} is full, so that node starts no replicas."
+        fixes = (Fix("show_disk_usage", node=name),)
+        checks.append(Finding("warning", "disk", text, "Its owner must free some space.", fixes, node=name))
+    checks += core.presence.duplicate_keys.warnings(now())
     for node, text in core.clocks.find_skewed(now()).items():
-        checks.append(
-            DoctorCheck("problem" if node == core.identity.node else "warning", "clock", text, CLOCK_HINT)
-        )
-    for loss in map(core.repository.loss_error, core.repository.lost_objects()[:FINDINGS_MAX]):
-        checks.append(DoctorCheck("problem", "lost", loss.message, loss.hint))
+        name = "" if node == core.identity.node else core.node_name(node)
+        fixes = (Fix("correct_clock", node=name),)
+        checks.append(Finding("warning" if name else "problem", "clock", text, CLOCK_HINT, fixes, node=name))
+    for lost in core.repository.lost_objects()[:FINDINGS_MAX]:
+        loss = core.repository.loss_error(lost)
+        fixes = (Fix("redeploy" if core.repository.is_program(lost) else "upload_object"),)
+        checks.append(Finding("problem", "lost", loss.message, loss.hint, fixes))
     return checks + check_administrators(core)
 
 
-async def diagnose_tasks(failures: TaskFailureLog, replicas: ReplicaManager) -> list[DoctorCheck]:
+async def diagnose_tasks(failures: TaskFailureLog, replicas: ReplicaManager) -> list[Finding]:
     """Return the failures of background tasks in this node and its environments, for `colla doctor`.
 
     A failure of the node's own tasks is a problem for ten minutes, and then a warning.
     """
     checks = [
-        DoctorCheck("problem" if one.is_recent else "warning", "task", one.describe(), TASK_HINT)
+        Finding("problem" if one.is_recent else "warning", "task", one.describe(), TASK_HINT)
         for one in failures.list_failures()
     ]
     for kind, text in (await replicas.collect_environment_warnings()).items():
         hint = f"Its log is in {replicas.runtime_directory(kind)}."
-        checks.append(DoctorCheck("warning", f"environment {kind}", escape_controls(text), hint))
+        checks.append(Finding("warning", f"environment_{kind}", escape_controls(text), hint))
     return checks
 
 
-def check_administrators(core: Core) -> list[DoctorCheck]:
+def check_administrators(core: Core) -> list[Finding]:
     """Return a warning if the loss of one node would leave the group without an administrator for good."""
     node = find_irreplaceable_node(core.membership, time.time())
     if node is None:
@@ -97,24 +98,24 @@ def check_administrators(core: Core) -> list[DoctorCheck]:
         f"If {node.name} is lost, nobody can manage the group's members again, because it is the only node "
         f"of the only administrator, {name}."
     )
-    action = "Run" if node.id == core.identity.node else f"Ask {name} to run"
-    hint = f"{action} `colla group recovery export FILE` or `colla member role NAME administrator`."
-    return [DoctorCheck("warning", "administrator", text, hint)]
+    where = "" if node.id == core.identity.node else node.name
+    actions: tuple[FixAction, ...] = ("export_recovery", "add_administrator", "invite_own_node")
+    fixes = tuple(Fix(action, node=where) for action in actions)
+    return [Finding("warning", "administrator", text, fixes=fixes, node=where)]
 
 
-def diagnose_engines(replicas: ReplicaManager) -> list[DoctorCheck]:
+def diagnose_engines(replicas: ReplicaManager) -> list[Finding]:
     """Return what the environments say about the versions of their container engines, for `colla doctor`."""
     checks = []
     for info in filter(None, map(replicas.get_environment_info, replicas.attached_kinds())):
-        checks += [DoctorCheck("ok", "engine", escape_controls(info.engine))] if info.engine else []
+        checks += [Finding("ok", "engine", escape_controls(info.engine))] if info.engine else []
         checks += [
-            DoctorCheck("warning", "engine", escape_controls(text), ENGINE_HINT)
-            for text in info.engine_warnings
+            Finding("warning", "engine", escape_controls(text), ENGINE_HINT) for text in info.engine_warnings
         ]
     return checks
 
 
-def diagnose_root_containers(info: EnvironmentInfo, contribution: Contribution) -> list[DoctorCheck]:
+def diagnose_root_containers(info: EnvironmentInfo, contribution: Contribution) -> list[Finding]:
     """Return a warning for `colla doctor` if root in the environment's containers is root of the host."""
     if info.isolation != HOST_ROOT_ISOLATION:
         return []
@@ -122,7 +123,7 @@ def diagnose_root_containers(info: EnvironmentInfo, contribution: Contribution) 
         "other members' containers too" if contribution.root_containers is True else "only your containers"
     )
     text = f"With this Docker, root in a container is root of this computer. The node runs {whose}."
-    return [DoctorCheck("warning", "isolation", text, ROOT_CONTAINERS_HINT)]
+    return [Finding("warning", "isolation", text, ROOT_CONTAINERS_HINT)]
 
 
 class CorruptionMonitor:
@@ -178,7 +179,7 @@ class CorruptionMonitor:
             await self.verify_replica_files(replicas)
             duration_s = time.monotonic() - started_s
 
-    def doctor_checks(self, core: Core, objects: ObjectStore) -> list[DoctorCheck]:
+    def doctor_checks(self, core: Core, objects: ObjectStore) -> list[Finding]:
         """Return one `colla doctor` result for each recent case of corruption on this node's disk.
 
         A chunk that is still missing from an object is reported as a problem. Chunks that were repaired or
@@ -193,7 +194,7 @@ class CorruptionMonitor:
             text = f"Chunk {short_id(corruption.chunk)} of {object_name} was corrupt ({corruption.reason})"
             if objects.has_chunk(corruption.chunk) or partial.isdisjoint(corruption.objects):
                 checks.append(
-                    DoctorCheck(
+                    Finding(
                         "warning",
                         "corruption",
                         f"{text}; it has been repaired or is no longer needed.",
@@ -202,17 +203,17 @@ class CorruptionMonitor:
                 )
             else:
                 hint = f"If this node needs it, it is fetched from another node. {DISK_HINT}"
-                checks.append(DoctorCheck("problem", "corruption", f"{text} and is missing.", hint))
+                checks.append(Finding("problem", "corruption", f"{text} and is missing.", hint))
         for object_id in self._corrupt_artifacts:
             text = (
                 f"The files of {core.repository.describe(object_id)} were modified on disk; its replica on "
                 "this node was replaced."
             )
-            checks.append(DoctorCheck("warning", "corruption", text, DISK_HINT))
+            checks.append(Finding("warning", "corruption", text, DISK_HINT))
         return checks
 
 
-def list_name_conflicts(core: Core, only: ServiceId | None = None) -> list[str]:
+def list_name_conflicts(core: Core, only: ServiceId | None = None) -> list[Finding]:
     """Return a warning for each name or domain that a service claims but does not hold.
 
     Args:
@@ -231,19 +232,12 @@ def list_name_conflicts(core: Core, only: ServiceId | None = None) -> list[str]:
                 if holder
                 else "several services claim it, and no witness shows which was first"
             )
-            command = (
-                f"`colla service release {name} {lost}`"
-                if is_domain
-                else f"`colla service rename {name} NEW_NAME`"
-            )
-            warnings.append(
-                f"{name} cannot be reached as {lost}: {reason}. To withdraw this claim, its owner or an "
-                f"administrator runs {command}."
-            )
+            fix = Fix("release_host", value=lost) if is_domain else Fix("rename_service")
+            warnings.append(_describe_conflict(name, lost, reason, fix))
     return warnings
 
 
-def _list_unapproved_hosts(core: Core, service: Service) -> list[str]:
+def _list_unapproved_hosts(core: Core, service: Service) -> list[Finding]:
     """Return a warning for each name in one of the group's domains that a service claims in vain."""
     name, warnings = core.display_name(service), []
     for host in list_valid_domains(service.specification.domains):
@@ -251,12 +245,15 @@ def _list_unapproved_hosts(core: Core, service: Service) -> list[str]:
         if domain is None or (holder is not None and holder.id == service.id):
             continue
         if holder is not None or host == domain.login_host:
-            taken = f"it leads to the service {holder.name}" if holder else "it is the sign-in page"
-            reason = f"{taken}. To withdraw this claim, run `colla service release {name} {host}`"
+            reason = f"it leads to the service {holder.name}" if holder else "it is the sign-in page"
+            fix = Fix("release_host", value=host)
         else:
-            reason = (
-                f"the domain belongs to {core.member_name(domain.owner)}, who can allow it with "
-                f"`colla domain bind {host} {name}`"
-            )
-        warnings.append(f"{name} cannot be reached as {host}: {reason}.")
+            owner = core.member_name(domain.owner)
+            reason, fix = f"the domain belongs to {owner}", Fix("bind_host", member=owner, value=host)
+        warnings.append(_describe_conflict(name, host, reason, fix))
     return warnings
+
+
+def _describe_conflict(service: str, claimed: str, reason: str, fix: Fix) -> Finding:
+    text = f"{service} cannot be reached as {claimed}: {reason}."
+    return warn_about_service(service, "name_conflict", text, fix)

@@ -16,7 +16,6 @@ from colla.api.domains import (
     HostBindRequest,
     PortPublishRequest,
 )
-from colla.api.local_node import DoctorCheck
 from colla.core.domains.registry import RemoveDomain, SetDomain
 from colla.core.node import Core
 from colla.model.domains import (
@@ -33,6 +32,7 @@ from colla.model.domains import (
     check_domains,
 )
 from colla.model.errors import CollaError
+from colla.model.findings import Finding
 from colla.model.service_ports import list_public_ports, parse_port
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, RouteTable
 from colla.node.domains.dns_providers import check_provider, decrypt_secret, encrypt_secret
@@ -118,7 +118,7 @@ async def _remove_domain(call: ApiCall[None]) -> DomainChangeResponse:
 
 
 @routes.get("domains/{name}/checks", "bad_domain", "not_found", dashboard="write")
-async def _check_domain(call: ApiCall[None]) -> tuple[DoctorCheck, ...]:
+async def _check_domain(call: ApiCall[None]) -> tuple[Finding, ...]:
     """Test a domain's delegation, gateways, records, ports, certificates and services.
 
     The name may also be that of a host in the domain.

@@ -15,7 +15,6 @@ from colla.api.local_node import (
     ConnectRequest,
     ContributeRequest,
     ContributeResponse,
-    DoctorCheck,
     LeaveRequest,
     LocalNodeInfo,
     LocalVolumeInfo,
@@ -30,6 +29,7 @@ from colla.core.presence.messages import Reconnect
 from colla.core.services.replicas import ProgramPhase
 from colla.core.volumes.controller import LAUNCHED
 from colla.environments.protocol import THREATS
+from colla.model.findings import Finding, Fix
 from colla.model.text import escape_controls
 from colla.node.api.diagnostics import (
     diagnose_core,
@@ -52,9 +52,7 @@ from colla.version import build_version
 BUILD_VERSION = build_version()
 """Computed at start-up, so that an upgrade on disk does not change what the running node reports."""
 MISSING_LINKS_SHOWN_MAX = 3
-FORWARDING_HINT = (
-    "A node that reaches both can forward the traffic: run `colla node contribute --forwarding` on that node."
-)
+FORWARDING_HINT = "A node that reaches both can forward the traffic."
 
 routes = RouteTable()
 
@@ -127,7 +125,7 @@ def _measure_resources(node: NodeComponents) -> NodeResources:
 
 
 @routes.get("doctor")
-async def _run_doctor(call: ApiCall[None]) -> tuple[DoctorCheck, ...]:
+async def _run_doctor(call: ApiCall[None]) -> tuple[Finding, ...]:
     """Run the node's health and connectivity checks."""
     from colla.node.replicas.egress_check import diagnose_egress
 
@@ -263,7 +261,7 @@ def _describe_environment(node: NodeComponents, kind: str, command: tuple[str, .
     )
 
 
-def _collect_doctor_checks(node: NodeComponents) -> list[DoctorCheck]:
+def _collect_doctor_checks(node: NodeComponents) -> list[Finding]:
     """Return the results of all health and connectivity checks of this node."""
     core = node.core
     checks = (
@@ -275,25 +273,24 @@ def _collect_doctor_checks(node: NodeComponents) -> list[DoctorCheck]:
     )
     for kind in core.contribution.environments:
         if (info := node.replicas.get_environment_info(kind)) is not None:
-            checks.append(DoctorCheck("ok", f"environment {kind}", "The environment is running."))
+            checks.append(Finding("ok", f"environment_{kind}", "The environment is running."))
             checks += diagnose_root_containers(info, core.contribution)
         else:
             checks.append(
-                DoctorCheck(
+                Finding(
                     "problem",
-                    f"environment {kind}",
+                    f"environment_{kind}",
                     escape_controls(node.replicas.get_environment_error(kind))
                     or "The environment has not started yet.",
                     "Run `colla node logs` for details.",
                 )
             )
-    if (last_error := node.runner.recent_error) is not None and not core.own.disk_full:
-        checks.append(DoctorCheck("problem", "agents", last_error.message, last_error.hint))
+    checks += check_agents(node)
     drops = node.links.counters().drops
     if drops:
         summary = ", ".join(f"{why} {count}" for why, count in sorted(drops.items()))
         checks.append(
-            DoctorCheck(
+            Finding(
                 "ok",
                 "dropped",
                 f"Connections and messages refused or dropped since the node started: {summary}.",
@@ -302,7 +299,15 @@ def _collect_doctor_checks(node: NodeComponents) -> list[DoctorCheck]:
     return checks
 
 
-def _check_connections(node: NodeComponents) -> list[DoctorCheck]:
+def check_agents(node: NodeComponents) -> list[Finding]:
+    """Return a problem if an error has just restarted the core. A full disk has a finding of its own."""
+    if (error := node.runner.recent_error) is None or node.core.own.disk_full:
+        return []
+    hint = "" if error.code == "internal" else error.hint  # That hint only repeats the fix.
+    return [Finding("problem", "agents", error.message, hint, (Fix("show_node_logs"),))]
+
+
+def _check_connections(node: NodeComponents) -> list[Finding]:
     """Check which nodes are online and how this node is connected to them."""
     core, links = node.core, node.links
     others = [info for info in core.membership.nodes() if info.id != core.identity.node]
@@ -310,40 +315,47 @@ def _check_connections(node: NodeComponents) -> list[DoctorCheck]:
     checks = []
     text = f"{len(online)} of {len(others)} other nodes are online."
     if online or not others:
-        checks.append(DoctorCheck("ok", "group", text))
+        checks.append(Finding("ok", "group", text))
     else:
         hint = (
             "Check this node's network connection, or try another address with `colla node connect ADDRESS`."
         )
-        checks.append(DoctorCheck("warning", "group", text, hint))
+        checks.append(Finding("warning", "group", text, hint))
     paths = {info.name: path for info in online if (path := links.path(info.id)) is not None}
     relayed = [name for name, path in paths.items() if not path.direct and not path.forwarded]
     forwarded = sorted(name for name, path in paths.items() if path.forwarded)
     if forwarded:
         text = f"Connected through a forwarding node instead of directly: {', '.join(forwarded)}."
-        checks.append(DoctorCheck("ok", "links", text))
+        checks.append(Finding("ok", "links", text))
     if relayed:
         text = f"Connected through a relay instead of directly: {', '.join(sorted(relayed))}."
-        checks.append(DoctorCheck("ok", "links", text))
+        checks.append(Finding("ok", "links", text))
     unreached = dict.fromkeys(links.unreachable_peers())
     unreachable = sorted(info.name for info in online if info.id in unreached)
     if unreachable:
         text = f"These nodes are online, but this node cannot connect to them: {', '.join(unreachable)}."
-        checks.append(DoctorCheck("warning", "links", text, f"{FORWARDING_HINT} {_relay_hint(node)}"))
+        hint = f"{FORWARDING_HINT} Run `colla node contribute --forwarding` on that node. {_relay_hint(node)}"
+        checks.append(Finding("warning", "links", text, hint))
     if not relayed and not forwarded and not unreachable:
-        checks.append(DoctorCheck("ok", "links", "All open connections are direct."))
+        checks.append(Finding("ok", "links", "All open connections are direct."))
     return checks
 
 
-def warn_about_missing_links(core: Core) -> list[str]:
+def warn_about_missing_links(core: Core) -> list[Finding]:
     """Return a warning for `colla status` if online nodes reach each other neither directly nor forwarded."""
-    links = core.presence.missing_links()
+    if not (links := core.presence.missing_links()):
+        return []
     pairs = [" and ".join(sorted(map(core.node_name, link))) for link in links[:MISSING_LINKS_SHOWN_MAX]]
     more = f" (and {len(links) - len(pairs)} more pairs)" if len(links) > len(pairs) else ""
-    return [f"There is no link between {', or '.join(pairs)}{more}. {FORWARDING_HINT}"] if links else []
+    others = sorted(core.node_name(node) for node in core.presence.present() if node not in links[0])
+    # This node comes first, because its owner can act at once.
+    forwarders = others[:1] if core.identity.node in links[0] else [""]
+    fixes = tuple(Fix("allow_forwarding", node=name) for name in forwarders)
+    text = f"There is no link between {', or '.join(pairs)}{more}."
+    return [Finding("warning", "missing_link", text, FORWARDING_HINT, fixes)]
 
 
-def _check_reachability(node: NodeComponents) -> list[DoctorCheck]:
+def _check_reachability(node: NodeComponents) -> list[Finding]:
     """Check whether other nodes can connect to this node."""
     checks = [check_reachability(node), *check_external_relay(node)]
     for url in node.relaying.rejected_urls:
@@ -352,14 +364,10 @@ def _check_reachability(node: NodeComponents) -> list[DoctorCheck]:
             "node's networks."
         )
         checks.append(
-            DoctorCheck(
-                "warning", "relay", text, f"Ask its owner to set a public address with {RELAY_COMMAND}."
-            )
+            Finding("warning", "relay", text, f"Ask its owner to set a public address with {RELAY_COMMAND}.")
         )
     if node.relaying.problem:
-        checks.append(
-            DoctorCheck("problem", "relay", node.relaying.problem, "The node retries automatically.")
-        )
+        checks.append(Finding("problem", "relay", node.relaying.problem, "The node retries automatically."))
     return checks
 
 

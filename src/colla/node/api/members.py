@@ -43,21 +43,27 @@ from colla.core.members.requests import (
     SetMemberRole,
 )
 from colla.core.members.resolution import JoinTokenStatus
+from colla.core.node import Core
 from colla.core.services.requests import ModifyService, ServiceWritten, SetDelegates, TransferService
 from colla.model.contribution import Contribution
 from colla.model.errors import CollaError
+from colla.model.findings import Finding, Fix, warn_about_service
 from colla.model.ids import MemberId, NodeId
 from colla.model.keys import SecretKey
 from colla.model.text import escape_controls
 from colla.node.api.alerts import list_alert_warnings
 from colla.node.api.audit import secret_rotation_warnings
-from colla.node.api.diagnostics import check_administrators, diagnose_core, list_name_conflicts
-from colla.node.api.local_node import get_local_node, warn_about_missing_links
-from colla.node.api.nat_traversal import add_reachability, connectivity_warning, prepare_invite
+from colla.node.api.diagnostics import diagnose_core, list_name_conflicts
+from colla.node.api.local_node import check_agents, get_local_node, warn_about_missing_links
+from colla.node.api.nat_traversal import add_reachability, check_invite_connectivity, prepare_invite
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, NodeComponents, RouteTable
 from colla.node.api.services import list_services
-from colla.node.api.upgrades import describe_incompatibility, describe_upgrade, list_upgrade_warnings
 from colla.node.api.volumes import list_capture_warnings, list_unsent_write_warnings
+from colla.node.install.upgrades.report import (
+    describe_incompatibility,
+    describe_upgrade,
+    list_upgrade_warnings,
+)
 from colla.node.runner import boot_to_unix_s, now
 
 JOIN_TOKEN_ID_HEX = 16
@@ -78,79 +84,87 @@ async def _get_group_status(call: ApiCall[None]) -> GroupStatusResponse:
     """Get an overview of the group: this node, all nodes, services and warnings."""
     services = await list_services(call)
     node, core = call.node, call.core
-    warnings = []
-    if node.joiner.error_message and not core.joined:
-        retry_note = " It keeps retrying." if node.joiner.retrying else ""
-        warnings.append(f"This node could not join the group: {node.joiner.error_message}{retry_note}")
-    elif exclusion_reason := core.admission.exclusion_reason():
-        warnings.append(
-            f"This node no longer belongs to the group. {exclusion_reason} Run "
-            "`colla group leave --force` to archive its directory. With a new invite, it can join again as "
-            "a new node."
-        )
-    elif not core.joined and not node.settings.current.join_token:
-        warnings.append(
-            "The group does not know this node: its key has changed or its files are missing. Restore its "
-            "directory from a backup, or join again with an invite (run `colla invite --my-node` on another "
-            "node of yours)."
-        )
-    warnings += node.node_events.list_warnings()
-    warnings += [f"{line.text} {line.hint}" for line in diagnose_core(core)]
-    if node.runner.recent_error is not None and not core.own.disk_full:
-        failure, hint = str(node.runner.recent_error), "Run `colla node logs` for details."
-        warnings.append(failure if hint in failure else f"{failure} {hint}")
-    for existing in core.catalog.services():
-        former_owner = core.membership.former_member(existing.owner)
-        if former_owner is not None:
-            name = core.display_name(existing)
-            warnings.append(
-                f"{name} has stopped: {former_owner.text} Run `colla service transfer {name}` to "
-                "keep it running."
-            )
-        elif existing.owner == core.membership.owner_of(core.identity.node):
-            # Only the node that runs a replica can detect writes outside its volume.
-            unpersisted = core.group_events.unpersisted_write_warnings().get(existing.id, {})
-            warnings += [
-                unpersisted[at.node] for at in core.user.locations(existing.id) if at.node in unpersisted
-            ][:1]
-    warnings += await list_capture_warnings(call)
-    warnings += list_unsent_write_warnings(core)
-    warnings += secret_rotation_warnings(core)
-    warnings += list_name_conflicts(core)
-    warnings += [f"{one.service}: {one.warning}" for one in node.backups.list_schedules() if one.warning]
-    warnings += _list_service_warnings(services, alone=len(core.membership.nodes()) == 1)
-    warnings.extend(warn_about_missing_links(call.core))
     upgrade = describe_upgrade(node)
-    warnings += list_upgrade_warnings(core, upgrade) + list_alert_warnings(core)
-    recovery_warning = "".join(f"{line.text} {line.hint}" for line in check_administrators(core))
+    findings = [
+        *_check_membership(node),
+        *node.node_events.list_warnings(),
+        *diagnose_core(core),
+        *check_agents(node),
+        *_check_ownership_and_writes(core),
+        *await list_capture_warnings(call),
+        *list_unsent_write_warnings(core),
+        *secret_rotation_warnings(core),
+        *list_name_conflicts(core),
+        *(finding for one in node.backups.list_schedules() for finding in one.findings),
+        *_list_service_warnings(services, alone=len(core.membership.nodes()) == 1),
+        *warn_about_missing_links(core),
+        *list_upgrade_warnings(core, upgrade),
+        *list_alert_warnings(core),
+    ]
+    # The same event can be logged several times.
+    unique = tuple(dict.fromkeys(findings))
     return GroupStatusResponse(
-        await get_local_node(call),
-        list_nodes(call.node),
-        services,
-        tuple(warnings),
-        recovery_warning=recovery_warning,
-        upgrade=upgrade,
+        await get_local_node(call), list_nodes(node), services, unique, upgrade=upgrade
     )
 
 
-def _list_service_warnings(services: tuple[ServiceInfo, ...], *, alone: bool) -> list[str]:
+def _check_membership(node: NodeComponents) -> list[Finding]:
+    """Return a problem if this node is not in the group and will not get in by itself."""
+    core = node.core
+    if node.joiner.error_message and not core.joined:
+        text = f"This node could not join the group: {node.joiner.error_message}"
+        if node.joiner.retrying:
+            text += " It keeps retrying."
+        return [Finding("problem", "join_failed", text, fixes=(Fix("archive_node"),))]
+    if exclusion_reason := core.admission.exclusion_reason():
+        text = f"This node no longer belongs to the group. {exclusion_reason}"
+        hint = "With a new invite, it can join again as a new node."
+        return [Finding("problem", "node_excluded", text, hint, (Fix("archive_node"),))]
+    if not core.joined and not node.settings.current.join_token:
+        text = "The group does not know this node: its key has changed or its files are missing."
+        hint = (
+            "Restore its directory from a backup, or join again with an invite (run `colla invite --my-node` "
+            "on another node of yours)."
+        )
+        return [Finding("problem", "node_unknown", text, hint, (Fix("archive_node"),))]
+    return []
+
+
+def _check_ownership_and_writes(core: Core) -> list[Finding]:
+    """Return a warning for each service without an owner, and for each of ours that writes in vain."""
+    warnings = []
+    for service in core.catalog.services():
+        name = core.display_name(service)
+        if (former_owner := core.membership.former_member(service.owner)) is not None:
+            text = f"{name} has stopped: {former_owner.text}"
+            warnings.append(warn_about_service(name, "owner_left", text, Fix("take_ownership")))
+        elif service.owner == core.membership.owner_of(core.identity.node):
+            # Only the node that runs a replica can detect writes outside its volume.
+            texts = core.group_events.unpersisted_write_warnings().get(service.id, {})
+            warnings += [
+                warn_about_service(name, "unpersisted_write", texts[at.node], Fix("redeploy"))
+                for at in core.user.locations(service.id)
+                if at.node in texts
+            ][:1]
+    return warnings
+
+
+def _list_service_warnings(services: tuple[ServiceInfo, ...], *, alone: bool) -> list[Finding]:
     warnings = []
     for service in services:
-        running = len(service.locations)
+        name, running = service.name, len(service.locations)
         if service.active and service.secrets_missing:
-            missing = " ".join(service.secrets_missing)
+            fix = Fix("set_secrets", value=" ".join(service.secrets_missing))
             warnings.append(
-                f"{service.name} is waiting for secrets. Run `colla secret set {service.name} {missing}`."
+                warn_about_service(name, "secrets_missing", f"{name} is waiting for secrets.", fix)
             )
         elif service.active and running < (1 if alone else service.desired_replicas):
             noun = "replica is ready" if service.desired_replicas == 1 else "replicas are ready"
-            warnings.append(
-                f"{service.name}: {running} of {service.desired_replicas} {noun} (run `colla why "
-                f"{service.name}` for details)."
-            )
+            text = f"{name}: {running} of {service.desired_replicas} {noun}."
+            warnings.append(warn_about_service(name, "replicas_missing", text, Fix("explain_service")))
         if service.conflicts:
-            kinds = ", ".join(service.conflicts)
-            warnings.append(f"{service.name}: concurrent changes to {kinds}; the later change won.")
+            text = f"{name}: concurrent changes to {', '.join(service.conflicts)}; the later change won."
+            warnings.append(warn_about_service(name, "concurrent_changes", text, Fix("show_versions")))
     return warnings
 
 
@@ -259,7 +273,7 @@ async def _create_invite(call: ApiCall[InviteRequest]) -> InviteResponse:
         join_token.expires_s,
         issued.copies,
         install=install,
-        connectivity_warning=connectivity_warning(call.node),
+        findings=check_invite_connectivity(call.node),
         id=SecretKey(join_token.seed).public.hex()[:JOIN_TOKEN_ID_HEX],
     )
 
@@ -437,10 +451,8 @@ async def _transfer_service(call: ApiCall[TransferServiceRequest]) -> GroupChang
     if not (before and before.interval_s) or (after and after.interval_s):
         return GroupChangeResponse(changed.copies)
     name = core.display_name(transferred)
-    warning = (
-        f"The scheduled backups of {name} have stopped, because only its owner's nodes make them. To resume "
-        f"them, {core.member_name(owner)} must run `colla backup enable {name} --to REPOSITORY`."
-    )
+    text = f"The scheduled backups of {name} have stopped, because only its owner's nodes make them."
+    warning = warn_about_service(name, "backups_stopped", text, Fix("enable_backups"))
     return GroupChangeResponse(changed.copies, (warning,))
 
 

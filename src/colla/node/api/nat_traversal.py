@@ -19,7 +19,7 @@ from collections.abc import Iterable
 
 import msgspec
 
-from colla.api.local_node import ConnectBackInfo, ConnectBackRequest, ConnectBackResponse, DoctorCheck
+from colla.api.local_node import ConnectBackInfo, ConnectBackRequest, ConnectBackResponse
 from colla.core.members.join_tokens import (
     ADDRESS_CHARS_MAX,
     JoinTokenPayload,
@@ -27,6 +27,7 @@ from colla.core.members.join_tokens import (
     encode_join_token,
 )
 from colla.model.errors import CollaError
+from colla.model.findings import Finding, Fix
 from colla.model.ids import NodeId
 from colla.node.api.routes import ApiCall, NodeComponents, RouteTable
 from colla.node.links import RELAY_PREFIX
@@ -102,28 +103,27 @@ def add_reachability(node: NodeComponents, text: str) -> str:
     )
 
 
-def connectivity_warning(node: NodeComponents) -> str:
-    """Return text to show with a new invite about how someone outside this LAN will be able to connect.
+def check_invite_connectivity(node: NodeComponents) -> tuple[Finding, ...]:
+    """Return a warning for a new invite about how someone outside this LAN can connect.
 
     It says what a configured third-party relay server can see, or which extra steps are needed because of
-    NAT. It is "" if no such relay is in use and some node of the group accepts connections from the Internet.
+    NAT. It is empty if no such relay is in use and some node accepts connections from the Internet.
     """
     if _is_registered_at_external_relay(node):
         url = node.settings.current.external_relay
-        return f"If the invitee agrees, you connect through {url}, which sees {EXTERNAL_RELAY_METADATA}."
+        text = f"If the invitee agrees, you connect through {url}, which sees {EXTERNAL_RELAY_METADATA}."
+        return (Finding("warning", "external_relay", text),)
     if node.links.is_reachable() or _list_reachable_peers(node):
-        return ""
-    text = (
-        f"{_explain_unreachable(node)} This does not matter within your LAN. An invitee in another network "
-        "is shown a connect-back code to send to you. Paste it on this node."
-    )
-    if 4 in _public_ip_versions(node.links.my_addresses()):
-        return text
-    ipv6_note = " or they have IPv6" if 6 in _public_ip_versions(node.links.my_addresses()) else ""
-    return (
-        f"{text} That works only if their router opens a port{ipv6_note}. Otherwise you need an external "
-        f"relay: {EXTERNAL_RELAY_COMMAND}. That relay sees {EXTERNAL_RELAY_METADATA}."
-    )
+        return ()
+    text = f"{_explain_unreachable(node)} This does not matter within your LAN."
+    hint = "An invitee in another network is shown a connect-back code to send to you. Paste it on this node."
+    if 4 not in (versions := _public_ip_versions(node.links.my_addresses())):
+        ipv6_note = " or they have IPv6" if 6 in versions else ""
+        hint += (
+            f" That works only if their router opens a port{ipv6_note}. Otherwise you need an external "
+            f"relay: {EXTERNAL_RELAY_COMMAND}. That relay sees {EXTERNAL_RELAY_METADATA}."
+        )
+    return (Finding("warning", "unreachable", text, hint, (Fix("enter_connect_back_code"),)),)
 
 
 @routes.post("connect-back", "bad_connect_back_code", "no_route", dashboard="write")
@@ -238,7 +238,7 @@ def explain_no_response(
 # -- doctor checks -------------------------------------------------------------------------------------------
 
 
-def check_reachability(node: NodeComponents) -> DoctorCheck:
+def check_reachability(node: NodeComponents) -> Finding:
     """Return the `colla doctor` result on whether new nodes can connect to the group from the Internet.
 
     It is `ok` if this node or another online node accepts such connections, or if this node uses a relay
@@ -273,13 +273,13 @@ def check_reachability(node: NodeComponents) -> DoctorCheck:
         )
         command = RELAY_COMMAND.replace("ITS-ADDRESS", own_address.rpartition(":")[0] or "ITS-ADDRESS")
         hint = f"This node could relay traffic between nodes behind NAT: {command}."
-        return DoctorCheck("ok", "reachable", text, "" if list_member_relays(node) else hint)
+        return Finding("ok", "reachable", text, "" if list_member_relays(node) else hint)
     if others := _list_reachable_peers(node):
         outside = f" with the public address {', '.join(public_addresses)}" if public_addresses else ""
         text = f"This node is behind a router{outside}. New nodes can join through: {', '.join(others)}."
-        return DoctorCheck("ok", "reachable", text)
+        return Finding("ok", "reachable", text)
     if _is_registered_at_external_relay(node):
-        return DoctorCheck(
+        return Finding(
             "ok", "reachable", f"{_explain_unreachable(node)} Other nodes connect through the external relay."
         )
     text = f"{_explain_unreachable(node)} Invitees in other networks must send you a connect-back code."
@@ -293,10 +293,10 @@ def check_reachability(node: NodeComponents) -> DoctorCheck:
             "The only reliable fixes are a node with a public address, IPv6, or an external relay "
             f"({EXTERNAL_RELAY_COMMAND})."
         )
-    return DoctorCheck("warning", "reachable", text, hint)
+    return Finding("warning", "reachable", text, hint)
 
 
-def check_external_relay(node: NodeComponents) -> list[DoctorCheck]:
+def check_external_relay(node: NodeComponents) -> list[Finding]:
     """Return the `colla doctor` result for the third-party relay server that forwards this node's packets.
 
     The list is empty if no such relay is configured. Otherwise its one item is a warning if the relay does
@@ -309,12 +309,12 @@ def check_external_relay(node: NodeComponents) -> list[DoctorCheck]:
     relayed_count = sum(path.address == node.relaying.external_relay_address for path in paths)
     hint = "Run `colla invite --external-relay none` to stop using it."
     if not relayed_count and not _is_registered_at_external_relay(node):
-        return [DoctorCheck("warning", "external relay", f"This node is not reachable through {url}.", hint)]
+        return [Finding("warning", "external_relay", f"This node is not reachable through {url}.", hint)]
     text = (
         f"{url} is outside the group and sees {EXTERNAL_RELAY_METADATA}. Connections through it: "
         f"{relayed_count} of {len(paths)}."
     )
-    return [DoctorCheck("ok", "external relay", text, hint)]
+    return [Finding("ok", "external_relay", text, hint)]
 
 
 def list_member_relays(node: NodeComponents) -> list[str]:

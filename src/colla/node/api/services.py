@@ -58,6 +58,7 @@ from colla.gateway.local_auth import can_identify_peers
 from colla.model.contribution import PolicyRefusal
 from colla.model.domains import canonicalize_domain, check_domains
 from colla.model.errors import CollaError
+from colla.model.findings import Finding, Fix, warn_about_service
 from colla.model.ids import MemberId, NodeId, ObjectId, ServiceId
 from colla.model.release_phase import ReleaseAction
 from colla.model.service import (
@@ -91,7 +92,6 @@ from colla.node.api.deploy_settings import (
     merge_request,
 )
 from colla.node.api.diagnostics import list_name_conflicts
-from colla.node.api.fault_tolerance import assess_fault_tolerance
 from colla.node.api.release_phase import plan_release_phase
 from colla.node.api.routes import (
     WRITE_ERRORS,
@@ -102,10 +102,12 @@ from colla.node.api.routes import (
     parse_object_id,
 )
 from colla.node.api.volume_size import list_contributed_disks
-from colla.node.api.volumes import fetch_capture_report, snapshot_before_change
+from colla.node.api.volumes import snapshot_before_change
 from colla.node.ingress.single_sign_on import generate_oidc_secrets
 from colla.node.ingress.token_lookup import find_sign_in_page
+from colla.node.monitoring.fault_tolerance import assess_fault_tolerance, check_availability
 from colla.node.runner import now
+from colla.node.volumes.capture_report import check_capture, fetch_capture_report
 from colla.node.volumes.snapshots.service import purge_at_s
 from colla.project.diagnosis import diagnose_failure, no_capacity_error
 
@@ -264,8 +266,7 @@ async def _explain_placement(call: ApiCall[WhyQuery]) -> WhyResponse:
         )
         for line in found.lines
     )
-    assessed = await assess_fault_tolerance(call) if call.body.advice else ()
-    capture_problem = (await fetch_capture_report(call, service, status.primary)).problem if status else ""
+    assessed = await assess_fault_tolerance(call.node) if call.body.advice else ()
     return WhyResponse(
         service=core.display_name(service),
         master=core.node_name(found.master),
@@ -274,14 +275,7 @@ async def _explain_placement(call: ApiCall[WhyQuery]) -> WhyResponse:
         running_replicas=found.running,
         nodes=lines,
         history=found.history,
-        volume_warnings=tuple(
-            filter(
-                None,
-                (status.trouble, capture_problem.removesuffix("."), *status.advice, status.guarantee_warning),
-            )
-        )
-        if status
-        else (),
+        findings=await _check_volume(call, service, status) if status else (),
         failures=await _collect_failures(call, service, found),
         serving_versions=tuple(one.version for one in found.replicas if one.phase in SERVING),
         advice=(*await _address_advice(call, service), *_list_task_failures(call))
@@ -294,20 +288,28 @@ async def _explain_placement(call: ApiCall[WhyQuery]) -> WhyResponse:
     )
 
 
-def _list_task_failures(call: ApiCall[Any]) -> list[str]:
+async def _check_volume(call: ApiCall[Any], service: Service, status: VolumeStatus) -> tuple[Finding, ...]:
+    name = call.core.display_name(service)
+    capture = await fetch_capture_report(call.node.snapshot_service, service.id, status.primary)
+    return (*check_availability(name, status), *check_capture(name, capture), *status.findings)
+
+
+def _list_task_failures(call: ApiCall[Any]) -> list[Finding]:
     recent = [one for one in call.node.task_failures.list_failures() if one.is_recent]
-    return [f"{one.describe()} Run `colla doctor` for this node's problems." for one in recent]
+    return [Finding("problem", "task", one.describe(), fixes=(Fix("run_doctor"),)) for one in recent]
 
 
-async def _address_advice(call: ApiCall[Any], service: Service) -> tuple[str, ...]:
+async def _address_advice(call: ApiCall[Any], service: Service) -> tuple[Finding, ...]:
     spec = service.specification
     if spec.domains or not await call.node.gateway.links_home(call.core.display_name(service)):
         return ()
-    return (
+    text = (
         f"Its pages contain absolute links to {spec.base_url}. Gateways rewrite these links for phones, but "
-        "not in emails or scripts. To give everyone the same address, deploy it with `--public --domain "
-        f"{spec.name}.example.org`.",
+        "not in emails or scripts."
     )
+    hint = f"To give everyone the same address, deploy it with `--public --domain {spec.name}.example.org`."
+    name = call.core.display_name(service)
+    return (warn_about_service(name, "absolute_links", text, Fix("redeploy"), hint=hint),)
 
 
 async def _collect_failures(
@@ -530,8 +532,10 @@ async def deploy_service(call: ApiContext, body: DeployRequest) -> ServiceChange
     if body.activate and not activate:
         written = await call.submit(SetActive(written.service, True))
     response = _build_change_response(call, written, created=True)
-    warning = " ".join(list_name_conflicts(core, written.service))
-    return msgspec.structs.replace(response, warning=warning, release=_get_release_id(call, written, release))
+    findings = tuple(list_name_conflicts(core, written.service))
+    return msgspec.structs.replace(
+        response, findings=findings, release=_get_release_id(call, written, release)
+    )
 
 
 def _get_release_id(call: ApiContext, written: ServiceWritten, release: ReleaseAction) -> int:
@@ -572,7 +576,7 @@ async def _update_service(
         )
         raise CollaError("in_trash", f"{name} and its volume are in the trash.", hint)
     core.catalog.require_changeable(existing.id, core.context.require_member())
-    written, warnings = ServiceWritten(existing.id, 1), []
+    written, findings = ServiceWritten(existing.id, 1), list[Finding]()
     stored = {key: value.text for key, value in core.keyring.decrypt_all(existing.id)}
     unset = [one.name for one in existing.secrets if SECRET_PREFIX + one.name in body.unset]
     values = {key: one for key, one in secrets.items() if stored.get(key) != one or key in unset}
@@ -582,7 +586,7 @@ async def _update_service(
     is_new_version = settings.specification != existing.specification
     # In a guarded release, the primary takes the snapshot once the old version has stopped.
     if existing.specification.volume and is_new_version and release != "run":
-        warnings.append((await snapshot_before_change(call, existing, "update"))[1])
+        findings += (await snapshot_before_change(call, existing, "update"))[1]
     if has_changes or values or removed or release != "keep":
         # The secrets are part of the same write, or the new version could start with the old ones and fail.
         texts = _to_secret_texts(values)
@@ -597,12 +601,13 @@ async def _update_service(
     if body.activate and not existing.active:
         written = await call.submit(SetActive(existing.id, True))
         changes.append(SettingChange("active", "no -> yes"))
-    warnings += list_name_conflicts(core, existing.id)
+    findings += list_name_conflicts(core, existing.id)
     if kept and body.origins.source == API:
-        warnings.append(f"These settings keep their earlier values until you unset them: {', '.join(kept)}.")
+        text = f"These settings keep their earlier values until you unset them: {', '.join(kept)}."
+        findings.append(warn_about_service(core.display_name(existing), "settings_kept", text))
     return msgspec.structs.replace(
         _build_change_response(call, written),
-        warning=" ".join(filter(None, warnings)),
+        findings=tuple(findings),
         changes=tuple(changes),
         kept=kept,
         release=_get_release_id(call, written, release),

@@ -62,7 +62,7 @@ async def _create_token(call: ApiCall[TokenCreateRequest]) -> TokenCreateRespons
         link = f"https://{domain.login_host}{TOKEN_PATH}#{password}"
         links = [one for one in links if one.link == link]
     # The first of equally good links wins, so one that works from anywhere is preferred.
-    best = min(links, key=lambda one: (not one.link, bool(one.warning), one.network == "lan"), default=None)
+    best = min(links, key=lambda one: (not one.link, bool(one.findings), one.network == "lan"), default=None)
     token = _describe_token(call.core, _find_token(call.core, key.public.hex()))
     link, addresses = (best.link, best.addresses) if best else ("", {})
     return TokenCreateResponse(token, password, link, addresses, tuple(links))

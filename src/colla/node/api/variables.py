@@ -7,6 +7,7 @@ from msgspec.structs import replace
 from colla.api.services import ServiceChangeResponse
 from colla.api.variables import ChangeVariablesRequest, ServiceVariableInfo
 from colla.core.services.requests import ServiceWritten
+from colla.model.findings import Fix, warn_about_service
 from colla.model.service_settings import ServiceSettings, SettingChange
 from colla.node.api.deploy_settings import describe_changes, is_update_unstarted
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, RouteTable
@@ -47,11 +48,11 @@ async def _change_variables(call: ApiCall[ChangeVariablesRequest]) -> ServiceCha
     changes = [one for one in describe_changes(call, service) if one.setting != "secrets"]
     if request.secrets and not changes:
         changes = [SettingChange(f"env.{name}", "changed") for name in call.body.set]
-    name, warning = core.display_name(service), ""
+    name, findings = core.display_name(service), []
     exposed = [key for key, value in call.body.set.items() if looks_private(key, value)]
     if exposed and not service.specification.containers:
-        warning = (
-            f"Every member can read {', '.join(exposed)}. For a password or a key, unset the variable and "
-            f"run `colla secret set {name} {exposed[0]}`."
-        )
-    return ServiceChangeResponse(service.id.hex(), name, written.copies, False, warning, tuple(changes))
+        text, fix = f"Every member can read {', '.join(exposed)}.", Fix("make_secret", value=exposed[0])
+        findings.append(warn_about_service(name, "variable_exposed", text, fix))
+    return ServiceChangeResponse(
+        service.id.hex(), name, written.copies, False, tuple(findings), tuple(changes)
+    )

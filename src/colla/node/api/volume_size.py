@@ -1,4 +1,4 @@
-"""The size limit of a volume in the API: its default, the resize route, and the warnings about it."""
+"""The size limit of a volume in the API: its default and the resize route."""
 
 from __future__ import annotations
 
@@ -11,11 +11,12 @@ from colla.core.services.requests import ResizeVolume
 from colla.core.volumes.requests import DescribeVolume
 from colla.model.contribution import AgentKind
 from colla.model.errors import CollaError
+from colla.model.findings import Finding, warn_about_service
 from colla.model.ids import ServiceId
-from colla.model.service import BYTES_MAX, Service, SignedSpecification, VolumeSpec
-from colla.model.volume import NEARLY_FULL, VolumeStatus, add_reserve, nearly_full_warning
+from colla.model.service import BYTES_MAX, Service, SignedSpecification
+from colla.model.volume import VolumeStatus, add_reserve
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, ApiContext, RouteTable
-from colla.node.api.volumes import fetch_capture_report
+from colla.node.volumes.capture_report import fetch_capture_report
 
 CONFIRM_WAIT_S: Final = 10.0
 CONFIRM_POLL_S: Final = 0.2
@@ -33,20 +34,6 @@ def list_contributed_disks(call: ApiContext, specification: SignedSpecification)
         if entry and may_store and service.allows_node(node, core.membership.owner_of(node)):
             found.append(entry.announcement.contribution.disk_bytes)
     return found
-
-
-async def describe_fullness(call: ApiContext, service: Service, status: VolumeStatus) -> str:
-    """Return a sentence that says that the volume is over its limit or nearly full, or ""."""
-    name, report = call.core.display_name(service), await fetch_capture_report(call, service, status.primary)
-    if report.is_over_limit:
-        return f"{name}: {report.problem}"
-    share = _measure_use(status) / max(1, (service.specification.volume or VolumeSpec()).max_size_bytes)
-    return f"{name}: {nearly_full_warning(share, name)}." if share >= NEARLY_FULL else ""
-
-
-def _measure_use(status: VolumeStatus) -> int:
-    contents = [one.contents for one in status.replicas if one.contents]
-    return max(contents, key=lambda one: one.position).size_bytes if contents else 0
 
 
 @routes.post(
@@ -69,28 +56,27 @@ async def _resize_volume(call: ApiCall[VolumeResizeRequest]) -> VolumeResizeResp
     if size_bytes < volume.max_size_bytes:
         await _check_shrink(call, service, status)
     await call.submit(ResizeVolume(service.id, size_bytes))
-    warnings = [
-        f"{core.node_name(one.node)} contributes less disk space than that, so it will be full before the "
-        "volume is. Run `colla node contribute --disk SIZE` there."
-        for one in status.replicas
-        if one.role not in ("witness", "former")
-        and (entry := core.context.presence.entry(one.node))
-        and entry.announcement.contribution.disk_bytes < size_bytes
-    ]
+    findings = []
+    for one in status.replicas:
+        entry = core.context.presence.entry(one.node) if one.role not in ("witness", "former") else None
+        if entry and entry.announcement.contribution.disk_bytes < size_bytes:
+            node = core.node_name(one.node)
+            text = f"{node} contributes less disk space than that, so it will be full before the volume is."
+            hint = "Run `colla node contribute --disk SIZE` there."
+            findings.append(Finding("warning", "disk_too_small", text, hint, service=name, node=node))
     if service.active and status.primary and not await _wait_until_enforced(call, service, status):
-        warnings.append(
-            f"The replica on {core.node_name(status.primary)} has not confirmed the new size. If that "
-            f"persists, run `colla restart {name}`."
-        )
-    return VolumeResizeResponse(name, size_bytes, tuple(warnings))
+        text = f"The replica on {core.node_name(status.primary)} has not confirmed the new size."
+        hint = f"If that persists, run `colla restart {name}`."
+        findings.append(warn_about_service(name, "size_unconfirmed", text, hint=hint))
+    return VolumeResizeResponse(name, size_bytes, tuple(findings))
 
 
 async def _check_shrink(call: ApiCall[VolumeResizeRequest], service: Service, status: VolumeStatus) -> None:
     if not status.primary and not all(one.contents for one in status.replicas):
         text = f"The volume of {service.name} cannot shrink, because some of its nodes are offline."
         raise CollaError("unreachable", text, f"`colla volume inspect {service.name}` shows which.")
-    used_bytes, report = _measure_use(status), await fetch_capture_report(call, service, status.primary)
-    if call.body.size_bytes < used_bytes or report.is_over_limit:
+    report = await fetch_capture_report(call.node.snapshot_service, service.id, status.primary)
+    if call.body.size_bytes < status.size_bytes or report.problem_code == "over_limit":
         text = f"The volume of {service.name} holds more than {call.body.size_bytes:,} bytes."
         hint = f"Delete some data first. `colla volume inspect {service.name}` shows its size."
         raise CollaError("bad_volume", text, hint)
@@ -102,9 +88,8 @@ async def _wait_until_enforced(
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(CONFIRM_WAIT_S):
             while True:
-                if (await fetch_capture_report(call, service, status.primary)).bytes_max == add_reserve(
-                    call.body.size_bytes
-                ):
+                report = await fetch_capture_report(call.node.snapshot_service, service.id, status.primary)
+                if report.bytes_max == add_reserve(call.body.size_bytes):
                     return True
                 await asyncio.sleep(CONFIRM_POLL_S)
     return False

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
-import re
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from typing import Any, Final, NamedTuple
@@ -49,6 +48,7 @@ from colla.core.services.secrets import decrypt_value, unwrap_content_key
 from colla.core.volumes.requests import DescribeVolume, ForceFailover
 from colla.model.encryption import DecryptionKey
 from colla.model.errors import CollaError
+from colla.model.findings import Finding, warn_about_service
 from colla.model.ids import NodeId
 from colla.model.service import SecretText, Service, VolumeSpec
 from colla.model.service_settings import ServiceSettings
@@ -63,17 +63,15 @@ from colla.model.volume import (
 from colla.node.api.deploy_settings import describe_changes, is_update_unstarted
 from colla.node.api.objects import parse_absolute_path
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, ApiContext, RouteTable
+from colla.node.volumes.capture_report import check_capture, fetch_capture_report
 from colla.node.volumes.snapshots.placement import SnapshotHolders
 from colla.node.volumes.snapshots.retention import SnapshotTrigger, VolumeSnapshot, stored_bytes
-from colla.node.volumes.snapshots.rpc import SnapshotRequest, SnapshotResponse, authorize_request
+from colla.node.volumes.snapshots.rpc import SnapshotRequest, authorize_request
 from colla.node.volumes.snapshots.service import purge_at_s
 from colla.node.volumes.snapshots.tree_stream import TreeStream
 
 PRIMARY_WAIT_S: Final = 60.0
 PRIMARY_POLL_S: Final = 0.2
-CAPTURE_WAIT_S: Final = 2.0
-COMMAND_PLACEHOLDER: Final = re.compile(r"(resize|exec|restart) SERVICE")
-"""The capture sidecar does not know the name of its service."""
 NAME_STEM_MAX: Final = 55
 """Leaves space in a clone's name for the suffix `-old` and a number."""
 
@@ -211,23 +209,7 @@ async def _set_secrets(call: ApiCall[Any], service: Service, values: Mapping[str
 # -- status --------------------------------------------------------------------------------------------------
 
 
-async def fetch_capture_report(call: ApiContext, service: Service, primary: NodeId) -> SnapshotResponse:
-    """Ask a volume's primary how it captures changes, and what it does not replicate.
-
-    The result is empty if the primary does not answer in time. It answers only the service's owner.
-    """
-    capture = SnapshotResponse()
-    if primary:
-        with contextlib.suppress(CollaError, TimeoutError):
-            async with asyncio.timeout(CAPTURE_WAIT_S):
-                capture = await call.node.snapshot_service.call(
-                    primary, SnapshotRequest(service.id, "capture")
-                )
-    problem = COMMAND_PLACEHOLDER.sub(rf"\1 {call.core.display_name(service)}", capture.problem.strip())
-    return replace(capture, problem=problem)
-
-
-async def list_capture_warnings(call: ApiCall[Any]) -> list[str]:
+async def list_capture_warnings(call: ApiCall[Any]) -> list[Finding]:
     """Return a warning for each running service of this node's owner whose files are not all replicated."""
     core, owner = call.core, call.core.membership.owner_of(call.core.identity.node)
     running = [
@@ -236,16 +218,18 @@ async def list_capture_warnings(call: ApiCall[Any]) -> list[str]:
         if service.owner == owner and service.specification.volume is not None
         for at in core.user.locations(service.id)[:1]
     ]
-    answers = await asyncio.gather(*(fetch_capture_report(call, one, node) for one, node in running))
+    reports = await asyncio.gather(
+        *(fetch_capture_report(call.node.snapshot_service, one.id, node) for one, node in running)
+    )
     return [
-        f"{core.display_name(service)}: {answer.problem}"
-        for (service, _), answer in zip(running, answers, strict=True)
-        # The assessment of fault tolerance reports a volume that is over its limit.
-        if answer.problem and not answer.is_over_limit
+        finding
+        for (service, _), report in zip(running, reports, strict=True)
+        for finding in check_capture(core.display_name(service), report)
+        if finding.code != "over_limit"  # The assessment of fault tolerance reports that.
     ]
 
 
-def list_unsent_write_warnings(core: Core) -> list[str]:
+def list_unsent_write_warnings(core: Core) -> list[Finding]:
     """Return a warning for each node that has reported unsent writes of a service, even if it is offline."""
     names = {one.id.hex(): core.display_name(one) for one in core.catalog.services()}
     return [
@@ -267,7 +251,7 @@ async def _get_volume(call: ApiCall[None]) -> VolumeStatusResponse:
     holders = await call.node.snapshot_service.find_holders(volume_status)
     snapshots = [one for one in snapshots if not holders.is_lost(one.metadata.digest)]
     is_any_retained = any(one.metadata.digest for one in snapshots)
-    capture = await fetch_capture_report(call, service, volume_status.primary)
+    capture = await fetch_capture_report(call.node.snapshot_service, service.id, volume_status.primary)
     before, rollback_snapshot = (
         core.catalog.previous_specification(service.id, with_volume=True),
         _find_rollback_snapshot(call, service),
@@ -301,7 +285,7 @@ async def _get_volume(call: ApiCall[None]) -> VolumeStatusResponse:
         capture_mode=capture.name,
         capture_reason=capture.text,
         error=volume_status.trouble,
-        advice=(*volume_status.advice, *filter(None, [volume_status.guarantee_warning, capture.problem])),
+        findings=(*volume_status.findings, *check_capture(core.display_name(service), capture)),
         rollback_version=before.version if before else 0,
         rollback_snapshot=rollback_snapshot.name
         if rollback_snapshot and rollback_snapshot in snapshots
@@ -356,14 +340,14 @@ async def _list_trash(call: ApiCall[None]) -> tuple[TrashEntryInfo, ...]:
 
 async def snapshot_before_change(
     call: ApiContext, service: Service, trigger: SnapshotTrigger
-) -> tuple[str, str]:
+) -> tuple[str, tuple[Finding, ...]]:
     """Try to take a snapshot of the service's volume, so that an update, restore or import can be undone.
 
     `trigger` names that operation and is stored with the snapshot. A failure yields a warning instead of an
     error, so that a broken service can still be repaired.
 
     Returns:
-        `(snapshot name, "")` on success, `("", warning)` on failure, or `("", "")` if the volume is empty or
+        The name of the snapshot, and a warning if it failed. The name is also empty if the volume is empty or
         the snapshot is still being stored.
     """
     try:
@@ -371,11 +355,12 @@ async def snapshot_before_change(
         if all(volume_replica.contents for volume_replica in status.replicas) and not (
             _replicas_with_data(status) or status.confirmed.number
         ):
-            return "", ""
+            return "", ()
         rpc = SnapshotRequest(service.id, "snapshot", trigger=trigger, version=service.specification.version)
-        return (await call.node.snapshot_service.call(_find_most_recent_node(service, status), rpc)).name, ""
+        return (await call.node.snapshot_service.call(_find_most_recent_node(service, status), rpc)).name, ()
     except CollaError as error:
-        return "", f"Could not take a snapshot of the volume before the change. {error}"
+        text = f"Could not take a snapshot of the volume before the change. {error}"
+        return "", (warn_about_service(call.core.display_name(service), "no_undo_snapshot", text),)
 
 
 @routes.post("services/{name}/snapshots", "busy", *_READ_ERRORS, *WRITE_ERRORS, dashboard="write")
@@ -494,11 +479,11 @@ async def _restore_from(
     current, missing = await _read_secrets(call, service, None)
     changed = {name: value for name, value in new_secrets.items() if current.get(name) != value}
     _check_readable(tuple(name for name in missing if name in changed))
-    snapshot, warning = await snapshot_before_change(call, service, "import" if changed else "restore")
-    if changed and warning:
+    snapshot, findings = await snapshot_before_change(call, service, "import" if changed else "restore")
+    if changed and findings:
         raise CollaError(
             "not_ready",
-            f"Nothing was changed, because the restore could not have been undone. {warning}",
+            f"Nothing was changed, because the restore could not have been undone. {findings[0]}",
             "Try again when a snapshot can be taken.",
         )
     try:
@@ -521,7 +506,7 @@ async def _restore_from(
             f"To undo this, run `colla snapshot restore {name}@{undo}`."
         )
         call.node.node_events.publish(LocalEvent("restore_continued", text, service.id))
-    return VolumeRestoreResponse(name, undo, tuple(sorted(changed)), warning)
+    return VolumeRestoreResponse(name, undo, tuple(sorted(changed)), findings)
 
 
 def _find_rollback_snapshot(call: ApiCall[Any], service: Service) -> VolumeSnapshot | None:
@@ -595,8 +580,8 @@ async def _rollback(call: ApiCall[RollbackRequest]) -> RollbackResponse:
         await call.node.snapshot_service.load_index(snapshot)
         await _wait_for_primary(call, service)
         await _locate_snapshot(call, service, snapshot)
-    _, warning = (
-        await snapshot_before_change(call, service, "update") if service.specification.volume else ("", "")
+    _, findings = (
+        await snapshot_before_change(call, service, "update") if service.specification.volume else ("", ())
     )
     # Roll back the program first. The newer version must never see the older data, which it would migrate
     # again.
@@ -604,7 +589,7 @@ async def _rollback(call: ApiCall[RollbackRequest]) -> RollbackResponse:
         await call.submit(UpdateService(service.id, settings, has_not_started, release="skip"))
     changes = tuple(describe_changes(call, service))
     if snapshot is None:
-        return RollbackResponse(name, before.version, warning=warning, changes=changes)
+        return RollbackResponse(name, before.version, findings=findings, changes=changes)
     try:
         undo_branch = await _replace_contents(call, service, await _locate_snapshot(call, service, snapshot))
     except CollaError as error:
@@ -612,7 +597,7 @@ async def _rollback(call: ApiCall[RollbackRequest]) -> RollbackResponse:
         raise CollaError(
             error.code, f"The version was rolled back, but the restore did not complete. {error}", hint
         ) from None
-    return RollbackResponse(name, before.version, undo_branch, warning, changes)
+    return RollbackResponse(name, before.version, undo_branch, findings, changes)
 
 
 # -- export, clone, removal and failover ---------------------------------------------------------------------

@@ -29,6 +29,7 @@ from colla.core.contract.events import BackupOutcomeReported, BackupScheduled
 from colla.core.node import Core
 from colla.model.encryption import CONTENT_KEY_BYTES
 from colla.model.errors import CollaError
+from colla.model.findings import Finding, Fix, FixAction, warn_about_service
 from colla.model.ids import ServiceId
 from colla.model.service import Service
 from colla.node.backups import schedule
@@ -337,13 +338,14 @@ class BackupService:
         hint = "The service's owner can see why with `colla backup ls`."
         self._report(BackupOutcomeReported(service.id, hint if status.problem else ""))
         await self._synchronize(service.id)
+        name = self._core().display_name(service)
         return outcome or BackupRunResponse(
-            self._core().display_name(service),
+            name,
             summary.snapshot_id,
             summary.files_new + summary.files_changed + summary.files_unmodified,
             summary.files_new + summary.files_changed,
             summary.data_added,
-            status.problem,
+            (warn_about_service(name, "backup_problem", status.problem),) if status.problem else (),
         )
 
     async def _back_up_and_verify(
@@ -457,35 +459,40 @@ class BackupService:
         for service in self._core().catalog.services():
             if not service.trashed_ms and self._needs_new_plan(service):
                 name = self._core().display_name(service)
-                warning = (
-                    "Its backups have stopped, because it was transferred to you. Run `colla backup enable "
-                    f"{name} --to REPOSITORY`, or `colla backup disable {name}` to do without them."
-                )
-                found.append(BackupScheduleInfo(name, "", warning=warning))
-        return sorted((one for one in found if one.interval_s or one.warning), key=lambda one: one.service)
+                text = f"{name}: Its backups have stopped, because it was transferred to you."
+                fixes = (Fix("enable_backups"), Fix("disable_backups"))
+                warning = warn_about_service(name, "backups_stopped", text, *fixes)
+                found.append(BackupScheduleInfo(name, "", findings=(warning,)))
+        return sorted((one for one in found if one.interval_s or one.findings), key=lambda one: one.service)
 
     def describe_schedule(self, service: Service) -> BackupScheduleInfo:
         """Describe the backups of a service for which the local member has set a plan."""
         core, now_s, plan = self._core(), time.time(), self._store.plans.get(service.id)
-        name, warning = core.display_name(service), self._sharing_errors.get(service.id, "")
+        name = core.display_name(service)
+
+        def warn(code: str, text: str, action: FixAction = "show_backups") -> tuple[Finding, ...]:
+            return (warn_about_service(name, code, f"{name}: {text}", Fix(action)),)
+
+        sharing_error = self._sharing_errors.get(service.id)
+        findings = warn("backup_plan_unshared", sharing_error) if sharing_error else ()
         if plan is None or not plan.interval_s:
-            return BackupScheduleInfo(name, plan.target.repository if plan else "", warning=warning)
+            return BackupScheduleInfo(name, plan.target.repository if plan else "", findings=findings)
         runs = self._store.list_runs(service.id)
         succeeded_s, node = schedule.find_last_success(runs, now_s)
         running = [one for one, status in runs.items() if status.is_running and core.presence.is_present(one)]
         missed, problem = schedule.count_missed_runs(plan, runs, now_s), schedule.find_problem(runs)
         error = f"On {core.node_name(problem[0])}: {problem[1].problem}" if problem else ""
         if not (is_owned := self._is_owned(service)):
-            warning = (
-                f"Its backups have stopped, because you no longer own it. Run `colla backup disable {name}`."
-            )
+            text = "Its backups have stopped, because you no longer own it."
+            findings = warn("backups_stopped", text, "disable_backups")
         elif missed >= schedule.MISSED_RUNS_WARNED:
-            cause = error or f"Run `colla backup run {name}`."
-            cause = f"One is running on {core.node_name(running[0])}." if running else cause
-            warning = f"{missed} scheduled backups were missed. {cause}"
+            cause = f"One is running on {core.node_name(running[0])}." if running else error
+            text = f"{missed} scheduled backups were missed. {cause}".strip()
+            findings = warn("backups_missed", text, "show_backups" if cause else "run_backup")
         elif problem and not (succeeded_s and problem[1].failed_s):
             # A single failure can wait for the retry, unless there is no backup at all.
-            warning = f"Its backup {'failed' if problem[1].failed_s else 'has a problem'}. {error}"
+            text = f"Its backup {'failed' if problem[1].failed_s else 'has a problem'}. {error}"
+            findings = warn("backup_problem", text)
         return BackupScheduleInfo(
             name,
             plan.target.repository,
@@ -496,7 +503,7 @@ class BackupService:
             schedule.find_last_check_s(runs, now_s),
             core.node_name(running[0]) if running else "",
             error,
-            warning,
+            findings,
             schedule.find_last_verification(runs)[1],
         )
 

@@ -330,5 +330,5 @@ class AppInstaller:
         self, written: ServiceChangeResponse, generated: dict[str, str], notes: tuple[str, ...]
     ) -> AppInstallResult:
         version = ApiContext(self._node).require_service(written.name).specification.version
-        notes = tuple(filter(None, (*notes, written.warning)))
+        notes = tuple(filter(None, (*notes, *map(str, written.findings))))
         return AppInstallResult(written.name, generated, notes, version, written.release)

@@ -63,7 +63,7 @@ def _redact(response: object) -> object:
             )
         case WhyResponse():
             # Failures quote the service's logs, and warnings name files in its volume.
-            return replace(response, failures=(), volume_warnings=())
+            return replace(response, failures=(), findings=())
         case JobListResponse():
             jobs = (replace(one, job=replace(one.job, command=one.job.command[:1])) for one in response.jobs)
             return replace(response, jobs=tuple(jobs))
@@ -75,7 +75,7 @@ def _redact(response: object) -> object:
             )
             return replace(response, changes=tuple(changes))
         case VolumeStatusResponse():
-            return replace(response, capture_mode="", capture_reason="", advice=())
+            return replace(response, capture_mode="", capture_reason="", findings=())
         case _:
             return response
 

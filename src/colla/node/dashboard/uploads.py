@@ -27,6 +27,7 @@ from colla.api.objects import ObjectPutRequest, ObjectPutResponse
 from colla.api.protocol import EmptyResponse
 from colla.api.services import ServiceChangeResponse, ServiceInfo
 from colla.model.errors import CollaError
+from colla.model.findings import warn_about_service
 from colla.node.api.objects import put_object
 from colla.node.api.routes import ApiContext, NodeComponents
 from colla.node.api.services import list_services
@@ -254,7 +255,8 @@ class UploadManager:
             text = f"A service named {plan.specification.name} already exists."
             raise CollaError("name_taken", text, "Choose another name, or replace the existing service.")
         change, remarks = await deploy_from_dashboard(self._node, plan, {})
-        return msgspec.structs.replace(change, warning="\n".join(filter(None, (change.warning, *remarks))))
+        notes = (warn_about_service(change.name, "project", text) for text in remarks)
+        return msgspec.structs.replace(change, findings=(*change.findings, *notes))
 
 
 def _restore_executable_bit(path: Path) -> None:

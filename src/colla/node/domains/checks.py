@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Protocol
 
 import msgspec
 
-from colla.api.local_node import DoctorCheck
 from colla.core.contract.roles import Permission
 from colla.core.domains.registry import GatewayState
 from colla.core.domains.renewal import DAY_S
@@ -22,6 +21,7 @@ from colla.core.node import Core
 from colla.http.trusted_roots import load_trusted_roots
 from colla.model.domains import DNS_MANUAL, DNS_OWN_ZONE, DNS_PROVIDER, GroupDomain
 from colla.model.errors import CollaError
+from colla.model.findings import Finding, FindingStatus, Fix
 from colla.model.ids import NodeId
 from colla.node.domains.certificates import CertificateManager
 from colla.node.domains.dns_checks import check_maintained_records, check_zone_delegation
@@ -34,8 +34,7 @@ from colla.node.links.peer_rpc import PeerRpc
 if TYPE_CHECKING:
     import ssl
 
-OK, WAITING, WARNING, PROBLEM = "ok", "waiting", "warning", "problem"
-SUBJECTS = ("delegation", "gateways", "records", "ports", "certificates", "services")
+CHECK_ORDER = ("delegation", "gateways", "records", "ports", "certificates", "services")
 DNS_TIMEOUT_S = 4.0
 GATEWAY_TIMEOUT_S = 15.0
 RECORD_TTL_S = 60
@@ -45,7 +44,7 @@ SHOWN_TIME_MAX_S = 253_402_300_799
 
 
 class GatewayCheckRequest(msgspec.Struct, frozen=True):
-    """Asks a gateway for its findings about a domain, as a list of `DoctorCheck`."""
+    """Asks a gateway for its findings about a domain, as a list of `Finding`."""
 
     domain: str
 
@@ -76,7 +75,7 @@ class DomainChecker:
         self._service = service
         service.rpc.register(GatewayCheckRequest, self._check_own_gateway)
 
-    async def check(self, domain: GroupDomain) -> list[DoctorCheck]:
+    async def check(self, domain: GroupDomain) -> list[Finding]:
         """Return all findings about a domain. This takes seconds if something does not answer."""
         registry = self._core().domains
         gateways, hosts = registry.list_gateways(domain), registry.list_certified_hosts(domain)
@@ -87,105 +86,106 @@ class DomainChecker:
         )
         found = [*delegation, *(one for report in reports for one in report)]
         if not gateways:
-            hint = f"Choose a node with a public address: `colla domain add {domain.name} --gateway NODE`."
-            found.append(DoctorCheck(PROBLEM, "gateways", "The domain has no gateway.", hint))
+            fix = Fix("add_gateway", domain=domain.name)
+            found.append(Finding("problem", "gateways", "The domain has no gateway.", fixes=(fix,)))
         elif not any(one.is_online for one in gateways):
-            found.append(DoctorCheck(PROBLEM, "gateways", "No gateway is online.", "Start one of them."))
+            found.append(Finding("problem", "gateways", "No gateway is online.", "Start one of them."))
         if domain.settings.dns in (DNS_PROVIDER, DNS_OWN_ZONE):
             found += await check_maintained_records(self._core(), domain, resolved)
         else:
             found += self._check_records(domain, resolved)
-        if all(one.status in (OK, WARNING) for one in found):
+        if all(one.status in ("ok", "warning") for one in found):
             found += await self._check_services(domain, resolved)
         found += self._list_unapproved(domain)
-        return sorted(found, key=lambda one: SUBJECTS.index(one.subject) if one.subject in SUBJECTS else 0)
+        return sorted(found, key=lambda one: CHECK_ORDER.index(one.code) if one.code in CHECK_ORDER else 0)
 
-    async def _check_delegation(self, domain: GroupDomain) -> list[DoctorCheck]:
+    async def _check_delegation(self, domain: GroupDomain) -> list[Finding]:
         if domain.settings.dns == DNS_OWN_ZONE:
             return await check_zone_delegation(self._core(), domain)
         return [await _check_delegation(domain)]
 
-    def diagnose(self) -> list[DoctorCheck]:
+    def diagnose(self) -> list[Finding]:
         """Return the findings for `colla doctor`, which need no network."""
         core, found = self._core(), []
         for domain in core.domains.list_all():
-            hint = f"Run `colla domain check {domain.name}`."
+            fixes = (Fix("check_domain", domain=domain.name),)
             if domain.settings.dns == DNS_MANUAL:
                 for one in core.domains.list_gateways(domain):
                     if not one.is_online and one.addresses:
                         text = f"{core.node_name(one.node)}, a gateway of {domain.name}, is offline."
-                        found.append(DoctorCheck(WARNING, "domains", f"{text} DNS may still list it.", hint))
+                        found.append(
+                            Finding("warning", "domains", f"{text} DNS may still list it.", "", fixes)
+                        )
             if domain not in core.domains.list_served_here():
                 continue
             if (error := self._service.error) is not None:
-                found.append(DoctorCheck(PROBLEM, "domains", error.message, error.hint))
+                found.append(Finding("problem", "domains", error.message, error.hint))
                 continue
             own = (*self._service.dns.check(domain), *self._check_certificates(domain))
-            failed = [one for one in own if one.status in (WARNING, PROBLEM)]
-            found += [DoctorCheck(one.status, "domains", one.text, hint) for one in failed[:1]]
+            failed = [one for one in own if one.status in ("warning", "problem")]
+            found += [Finding(one.status, "domains", one.text, "", fixes) for one in failed[:1]]
         return found
 
     # -- gateways -------------------------------------------------------------------------------------------
 
-    async def _ask_gateway(self, domain: GroupDomain, gateway: GatewayState) -> list[DoctorCheck]:
+    async def _ask_gateway(self, domain: GroupDomain, gateway: GatewayState) -> list[Finding]:
         name = self._core().node_name(gateway.node)
         if not gateway.is_online:
-            hint = f"Start it, or run `colla domain add {domain.name} --remove-gateway {name}`."
-            return [DoctorCheck(WARNING, "gateways", f"{name} is offline.", hint)]
+            fix = Fix("remove_gateway", domain=domain.name, value=name)
+            return [Finding("warning", "gateways", f"{name} is offline.", "Start it.", (fix,), node=name)]
         if not gateway.consents:
             text = f"The owner of {name} has not agreed to open ports 80 and 443."
-            return [DoctorCheck(PROBLEM, "gateways", text, f"Run `colla node contribute --https` on {name}.")]
+            return [Finding("problem", "gateways", text, fixes=(Fix("allow_https", node=name),), node=name)]
         try:
             request = GatewayCheckRequest(domain.name)
-            return await self._service.rpc.call(gateway.node, request, list[DoctorCheck], GATEWAY_TIMEOUT_S)
+            found = await self._service.rpc.call(gateway.node, request, list[Finding], GATEWAY_TIMEOUT_S)
         except CollaError as error:
-            return [DoctorCheck(PROBLEM, "gateways", error.message, error.hint)]
+            found = [Finding("problem", "gateways", error.message, error.hint)]
+        return [msgspec.structs.replace(one, node=name) for one in found]
 
-    async def _check_own_gateway(self, caller: NodeId, request: GatewayCheckRequest) -> list[DoctorCheck]:
+    async def _check_own_gateway(self, caller: NodeId, request: GatewayCheckRequest) -> list[Finding]:
         core, service = self._core(), self._service
         role, name = core.membership.role_of(caller), core.node_name(core.identity.node)
         if role is None or not role.has_permission(Permission.OFFER):
             raise CollaError("not_allowed", "Guests cannot check a gateway.", "Ask a member.")
         await service.retry_start()
         if service.error is not None:
-            return [DoctorCheck(PROBLEM, "gateways", f"{name}: {service.error.message}", service.error.hint)]
+            return [Finding("problem", "gateways", f"{name}: {service.error.message}", service.error.hint)]
         domain = next((one for one in core.domains.list_served_here() if one.name == request.domain), None)
         caddy, ports, addresses = service.caddy, service.ports, service.addresses
         if domain is None or caddy is None or ports is None or addresses is None:
-            return [DoctorCheck(WAITING, "gateways", f"{name} is opening its ports.")]
+            return [Finding("waiting", "gateways", f"{name} is opening its ports.")]
         service.certificates.retry_trials()
-        found = [DoctorCheck(OK, "gateways", f"{name} terminates TLS at {', '.join(addresses)}.")]
+        found = [Finding("ok", "gateways", f"{name} terminates TLS at {', '.join(addresses)}.")]
         if not addresses:
-            hint = f"If it has one, run `colla node contribute --address ADDRESS` on {name}."
-            if any(one.mapping.double_nat_ip for one in ports.mappers.values()):
-                hint = f"{ports.suggest_fix(HTTPS_PORT)} {hint}"
-            found = [
-                DoctorCheck(PROBLEM, "gateways", f"{name} does not know a public address of its own.", hint)
-            ]
+            is_double_nat = any(one.mapping.double_nat_ip for one in ports.mappers.values())
+            text = f"{name} does not know a public address of its own."
+            hint = ports.suggest_fix(HTTPS_PORT) if is_double_nat else ""
+            found = [Finding("problem", "gateways", text, hint, (Fix("set_address", node=name),))]
         if not caddy.is_sandboxed:
             text = f"Caddy runs without a sandbox on {name}."
-            found.append(DoctorCheck(WARNING, "gateways", text, f"Run `colla doctor` on {name}."))
+            found.append(Finding("warning", "gateways", text, fixes=(Fix("run_doctor", node=name),)))
 
-        async def check_port(address: str, port: int) -> DoctorCheck:
+        async def check_port(address: str, port: int) -> Finding:
             result = await service.witnesses.probe_from_outside(address, port, caddy.nonce)
             what = f"Port {port} of {name} at {address}"
             if result is None:
                 text = f"{what} was not tested, because no node in another network could try it."
-                return DoctorCheck(
-                    WARNING, "ports", text, f"If visitors get no answer: {ports.suggest_fix(port)}"
+                return Finding(
+                    "warning", "ports", text, f"If visitors get no answer: {ports.suggest_fix(port)}"
                 )
             if result.body == caddy.nonce:
-                return DoctorCheck(OK, "ports", f"{what} is reachable from another network.")
+                return Finding("ok", "ports", f"{what} is reachable from another network.")
             text = f"{what} is not reachable from another network: {result.describe_failure()}."
             # With DNS-01, port 80 only redirects visitors who type no scheme.
             is_optional = port != HTTPS_PORT and domain.settings.dns == DNS_OWN_ZONE
-            return DoctorCheck(WARNING if is_optional else PROBLEM, "ports", text, ports.suggest_fix(port))
+            return Finding("warning" if is_optional else "problem", "ports", text, ports.suggest_fix(port))
 
         found += await asyncio.gather(*(check_port(one, port) for one in addresses for port in ports.mappers))
         found += service.published_ports.check(domain) + service.dns.check(domain)
         return found + self._check_certificates(domain) + self._check_revocations(domain)
 
-    def _check_certificates(self, domain: GroupDomain) -> list[DoctorCheck]:
+    def _check_certificates(self, domain: GroupDomain) -> list[Finding]:
         core, manager, now_s = self._core(), self._service.certificates, time.time()
         node, found, valid = core.node_name(core.identity.node), [], []
         expiries = core.domains.describe_gateway(core.identity.node).expiries
@@ -207,24 +207,22 @@ class DomainChecker:
                     text = (
                         f"{node} cannot renew its certificate for {name}, which expires at {until}: {reason}."
                     )
-                    status = WARNING if expiries[name] > now_s + 2 * DAY_S else PROBLEM
-                    found.append(DoctorCheck(status, "certificates", text, hint))
+                    status: FindingStatus = "warning" if expiries[name] > now_s + 2 * DAY_S else "problem"
+                    found.append(Finding(status, "certificates", text, hint))
             elif reason and not (obstacle is not None and obstacle.is_repeating):
                 text = f"{node} has no certificate for {name}: {reason}."
-                found.append(DoctorCheck(PROBLEM, "certificates", text, hint))
+                found.append(Finding("problem", "certificates", text, hint))
             else:
                 last = f" At the last attempt, {reason}." if reason else ""
                 found.append(
-                    DoctorCheck(
-                        WAITING, "certificates", f"{node} is ordering a certificate for {name}.{last}"
-                    )
+                    Finding("waiting", "certificates", f"{node} is ordering a certificate for {name}.{last}")
                 )
         if valid and not found:
             text = f"{node} has a certificate for each name. The first expires at {_format_time(min(valid))}."
-            found.append(DoctorCheck(OK, "certificates", text))
+            found.append(Finding("ok", "certificates", text))
         return found
 
-    def _check_revocations(self, domain: GroupDomain) -> list[DoctorCheck]:
+    def _check_revocations(self, domain: GroupDomain) -> list[Finding]:
         manager, found = self._service.certificates, {}
         for due in manager.list_revocations():
             stored = manager.store.revocations.get(due.digest)
@@ -234,14 +232,14 @@ class DomainChecker:
                 )
                 reason = f": {stored.error}" if stored and stored.error else ""
                 hint = f"The gateways try every hour. It expires at {_format_time(due.issued.expires_s)}."
-                found[due.node] = DoctorCheck(
-                    WARNING, "certificates", f"{text} is not revoked yet{reason}.", hint
+                found[due.node] = Finding(
+                    "warning", "certificates", f"{text} is not revoked yet{reason}.", hint
                 )
         return list(found.values())
 
     # -- records and services -------------------------------------------------------------------------------
 
-    def _check_records(self, domain: GroupDomain, resolved: dict[str, list[str] | None]) -> list[DoctorCheck]:
+    def _check_records(self, domain: GroupDomain, resolved: dict[str, list[str] | None]) -> list[Finding]:
         core = self._core()
         gateways = core.domains.list_gateways(domain)
         working = [one for one in gateways if one.is_online and one.consents and one.is_listening]
@@ -260,13 +258,13 @@ class DomainChecker:
 
     async def _check_services(
         self, domain: GroupDomain, resolved: dict[str, list[str] | None]
-    ) -> list[DoctorCheck]:
+    ) -> list[Finding]:
         """Fetch the first page of each service from each gateway that DNS lists, as a browser would."""
         core = self._core()
         hosts = core.domains.list_hosts(domain)
         if not hosts:
-            hint = f"Give a service a name in it: `colla domain bind wiki.{domain.name} SERVICE`."
-            return [DoctorCheck(WARNING, "services", "No service has a name in the domain yet.", hint)]
+            fix = Fix("add_host", domain=domain.name)
+            return [Finding("warning", "services", "No service has a name in the domain yet.", fixes=(fix,))]
         roots, limit = await asyncio.to_thread(load_trusted_roots), asyncio.Semaphore(CONCURRENT_HOSTS_MAX)
         online = [
             one
@@ -275,14 +273,14 @@ class DomainChecker:
             for one in gateway.addresses
         ]
 
-        async def check_host(host: str) -> list[DoctorCheck]:
+        async def check_host(host: str) -> list[Finding]:
             addresses = [one for one in resolved.get(host) or () if one in online]
             async with limit:
                 return await _fetch_first_page(host, core.display_name(hosts[host]), addresses, roots)
 
         return [one for found in await asyncio.gather(*map(check_host, hosts)) for one in found]
 
-    def _list_unapproved(self, domain: GroupDomain) -> list[DoctorCheck]:
+    def _list_unapproved(self, domain: GroupDomain) -> list[Finding]:
         core, found = self._core(), []
         for host, claims in core.catalog.list_claims().items():
             if (
@@ -293,8 +291,8 @@ class DomainChecker:
                 service = claims[0].service
                 name = core.display_name(service)
                 text = f"The service {name} of {core.member_name(service.owner)} asks for {host}."
-                hint = f"To allow that, the domain's owner runs `colla domain bind {host} {name}`."
-                found.append(DoctorCheck(WARNING, "services", text, hint))
+                fix = Fix("bind_host", name, member=core.member_name(domain.owner), value=host)
+                found.append(Finding("warning", "services", text, fixes=(fix,), service=name))
         return found
 
 
@@ -304,7 +302,7 @@ def compare_records(
     listed: Sequence[str] | None,
     wanted: Sequence[str],
     gateway_names: dict[str, str],
-) -> list[DoctorCheck]:
+) -> list[Finding]:
     """Return the findings about host names that all resolve to the addresses `listed`.
 
     Args:
@@ -315,7 +313,7 @@ def compare_records(
     subject, found = ", ".join(hosts), []
     if listed is None:
         hint = "Check the domain's name servers at its registrar, and this computer's own DNS."
-        return [DoctorCheck(PROBLEM, "records", f"The DNS lookup of {subject} failed.", hint)]
+        return [Finding("problem", "records", f"The DNS lookup of {subject} failed.", hint)]
     if missing := [one for one in wanted if one not in listed]:
         owners = dict.fromkeys(
             host if listed or host == domain.name else f"*.{domain.name}" for host in hosts
@@ -327,49 +325,50 @@ def compare_records(
         ]
         hint = f"At your DNS provider, add: {' and '.join(records)}"
         hint += " (or add the address to the wildcard record that these names use)." if listed else ""
-        status = WARNING if any(one in wanted for one in listed) else PROBLEM
+        status: FindingStatus = "warning" if any(one in wanted for one in listed) else "problem"
         found.append(
-            DoctorCheck(status, "records", f"DNS does not list {', '.join(missing)} for {subject}.", hint)
+            Finding(status, "records", f"DNS does not list {', '.join(missing)} for {subject}.", hint)
         )
     for address in (one for one in listed if one not in wanted):
         name = gateway_names.get(address)
         what = f"the address of {name}, which is not serving" if name else "which is not a gateway's address"
         text = f"DNS lists {address} for {subject}, {what}. Visitors who try it first may wait for minutes."
         hint = f"At your DNS provider, delete the {'AAAA' if ':' in address else 'A'} record with {address}."
-        found.append(DoctorCheck(PROBLEM, "records", text, hint))
-    return found or [DoctorCheck(OK, "records", f"DNS lists {', '.join(listed)} for {subject}.")]
+        found.append(Finding("problem", "records", text, hint))
+    return found or [Finding("ok", "records", f"DNS lists {', '.join(listed)} for {subject}.")]
 
 
 async def _fetch_first_page(
     host: str, service: str, addresses: Sequence[str], roots: ssl.SSLContext
-) -> list[DoctorCheck]:
+) -> list[Finding]:
     found, url = [], f"https://{host}/"
     results = await asyncio.gather(*(probe(one, HTTPS_PORT, host, roots=roots) for one in addresses))
     for address, result in zip(addresses, results, strict=True):
         text = f"{url} cannot be opened at {address} from this computer: {result.describe_failure()}."
         if result.outcome == "no_route":
-            found.append(DoctorCheck(WARNING, "services", text))
+            found.append(Finding("warning", "services", text))
         elif result.outcome == "untrusted":
             hint = "Check this computer's clock, and that browsers trust the domain's certificate authority."
-            found.append(DoctorCheck(PROBLEM, "services", text, hint))
+            found.append(Finding("problem", "services", text, hint))
         elif result.outcome != "answered":
             hint = (
                 "If this computer is behind that gateway's router, the router lacks hairpin NAT, and "
                 "devices in this LAN need another gateway or the LAN gateway. Try it on mobile data."
             )
-            found.append(DoctorCheck(WARNING, "services", text, hint))
+            found.append(Finding("warning", "services", text, hint))
         elif result.status >= 500 or result.error_code == "service_unknown":
             text = f"{url} responds with status {result.status} at {address}."
-            found.append(DoctorCheck(PROBLEM, "services", text, f"Run `colla why {service}`."))
+            fix = Fix("explain_service", service)
+            found.append(Finding("problem", "services", text, fixes=(fix,), service=service))
     working = [one for one, result in zip(addresses, results, strict=True) if result.outcome == "answered"]
-    if working and all(one.status != PROBLEM for one in found):
+    if working and all(one.status != "problem" for one in found):
         found.append(
-            DoctorCheck(OK, "services", f"{url} responds with a valid certificate at {', '.join(working)}.")
+            Finding("ok", "services", f"{url} responds with a valid certificate at {', '.join(working)}.")
         )
     return found
 
 
-async def _check_delegation(domain: GroupDomain) -> DoctorCheck:
+async def _check_delegation(domain: GroupDomain) -> Finding:
     import dns.asyncresolver
     import dns.exception
 
@@ -378,11 +377,11 @@ async def _check_delegation(domain: GroupDomain) -> DoctorCheck:
             zone = await dns.asyncresolver.zone_for_name(domain.name, resolver=dns.asyncresolver.Resolver())
     except (dns.exception.DNSException, TimeoutError):
         hint = "Check the domain's name servers at its registrar, and this computer's own DNS."
-        return DoctorCheck(PROBLEM, "delegation", f"No name server answers for {domain.name}.", hint)
+        return Finding("problem", "delegation", f"No name server answers for {domain.name}.", hint)
     if "." not in (name := zone.to_text(omit_final_dot=True).strip(".")):
         hint = "Register the domain, or enter its name servers at the registrar. That may take hours."
-        return DoctorCheck(PROBLEM, "delegation", f"{domain.name} does not exist in DNS.", hint)
-    return DoctorCheck(OK, "delegation", f"The name servers of {name} answer for the domain.")
+        return Finding("problem", "delegation", f"{domain.name} does not exist in DNS.", hint)
+    return Finding("ok", "delegation", f"The name servers of {name} answer for the domain.")
 
 
 async def _resolve_hosts(hosts: Sequence[str]) -> dict[str, list[str] | None]:

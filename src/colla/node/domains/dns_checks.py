@@ -5,25 +5,26 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping, Sequence
 
-from colla.api.local_node import DoctorCheck
 from colla.core.domains.registry import GatewayState
 from colla.core.node import Core
 from colla.model.domains import DNS_PROVIDER, GroupDomain
+from colla.model.findings import Finding, Fix
 from colla.node.domains.own_zone import DNS_PORT, list_delegation, look_up, name_server_host
 
 QUERY_TIMEOUT_S = 3.0
 
 
-async def check_zone_delegation(core: Core, domain: GroupDomain) -> list[DoctorCheck]:
+async def check_zone_delegation(core: Core, domain: GroupDomain) -> list[Finding]:
     """Return whether resolvers find the group's name servers, and whether each answers this computer."""
     gateways = core.domains.list_gateways(domain)
     servers = [one for one in gateways if one.is_name_server and one.addresses]
     entries = [core.presence.entry(one.node) for one in gateways if one.is_online and one not in servers]
     if any(one is not None and one.announcement.contribution.name_server is True for one in entries):
-        return [DoctorCheck("waiting", "gateways", "A name server has not started yet.")]
-    hint = _suggest_name_server(core, domain, [one for one in gateways if one not in servers])
+        return [Finding("waiting", "gateways", "A name server has not started yet.")]
+    hint = "The domain needs two, whose addresses never change."
+    fix = _suggest_name_server(core, domain, [one for one in gateways if one not in servers])
     if not servers:
-        return [DoctorCheck("problem", "delegation", "No gateway is a name server.", hint)]
+        return [Finding("problem", "delegation", "No gateway is a name server.", hint, (fix,))]
     online = [one for one in servers if one.is_online]
     listed, found = await asyncio.gather(
         look_up(domain.name, "NS"), asyncio.gather(*(_check_name_server(core, domain, one) for one in online))
@@ -33,27 +34,26 @@ async def check_zone_delegation(core: Core, domain: GroupDomain) -> list[DoctorC
     )
     if not any(f"{name_server_host(domain, one.node)}." in map(str.lower, listed) for one in servers):
         text = f"{domain.name} is not delegated to the group's name servers."
-        delegation = DoctorCheck(
+        delegation = Finding(
             "problem", "delegation", text, f"At the registrar or parent zone, set: {records}"
         )
     else:
         text = f"Resolvers reach the group's name servers. The parent zone should have: {records}"
-        delegation = DoctorCheck("ok", "delegation", text)
+        delegation = Finding("ok", "delegation", text)
     if len(servers) == 1:
-        found.append(DoctorCheck("warning", "delegation", "The domain has only one name server.", hint))
+        found.append(Finding("warning", "delegation", "The domain has only one name server.", hint, (fix,)))
     return [delegation, *found]
 
 
-def _suggest_name_server(core: Core, domain: GroupDomain, candidates: Sequence[GatewayState]) -> str:
-    """Return how to get one more name server. It names a node, so that the dashboard can offer a button."""
-    needed = "The domain needs two, whose addresses never change."
+def _suggest_name_server(core: Core, domain: GroupDomain, candidates: Sequence[GatewayState]) -> Fix:
+    """Return how to get one more name server."""
     if not candidates:
-        return f"{needed} Add a gateway: `colla domain add {domain.name} --gateway NODE`."
+        return Fix("add_gateway", domain=domain.name)
     best = max(candidates, key=lambda one: (one.node == core.identity.node, one.is_online))
-    return f"{needed} Run `colla node contribute --name-server` on {core.node_name(best.node)}."
+    return Fix("allow_name_server", node=core.node_name(best.node))
 
 
-async def _check_name_server(core: Core, domain: GroupDomain, server: GatewayState) -> DoctorCheck:
+async def _check_name_server(core: Core, domain: GroupDomain, server: GatewayState) -> Finding:
     import dns.asyncquery
     import dns.exception
     import dns.message
@@ -62,16 +62,16 @@ async def _check_name_server(core: Core, domain: GroupDomain, server: GatewaySta
     try:
         query = dns.message.make_query(domain.name, "SOA")
         if (await dns.asyncquery.udp(query, server.addresses[0], QUERY_TIMEOUT_S, DNS_PORT)).answer:
-            return DoctorCheck("ok", "delegation", f"{what} answers this computer.")
+            return Finding("ok", "delegation", f"{what} answers this computer.")
     except (dns.exception.DNSException, OSError):
         pass  # This is reported below.
     hint = f"Allow UDP and TCP port 53 of {server.addresses[0]} in its firewall and on its router."
-    return DoctorCheck("problem", "delegation", f"{what} does not answer this computer.", hint)
+    return Finding("problem", "delegation", f"{what} does not answer this computer.", hint)
 
 
 async def check_maintained_records(
     core: Core, domain: GroupDomain, resolved: Mapping[str, Sequence[str] | None]
-) -> list[DoctorCheck]:
+) -> list[Finding]:
     """Return whether the hosts resolve to working gateways. `resolved` has None for a failed lookup."""
     gateways, provider = core.domains.list_gateways(domain), domain.settings.provider
     working = [each for one in gateways if one.is_online and one.is_listening for each in one.addresses]
@@ -80,7 +80,7 @@ async def check_maintained_records(
     ]
     if not wrong:
         listed = sorted({one for found in resolved.values() for one in found or ()})
-        return [DoctorCheck("ok", "records", f"DNS lists {', '.join(listed)} for {', '.join(resolved)}.")]
+        return [Finding("ok", "records", f"DNS lists {', '.join(listed)} for {', '.join(resolved)}.")]
     text = f"DNS does not list only working gateways for {', '.join(wrong)}."
     if domain.settings.dns == DNS_PROVIDER and provider is not None:
         own = sorted(await look_up(provider.name, "A") + await look_up(provider.name, "AAAA"))
@@ -93,6 +93,6 @@ async def check_maintained_records(
                 for host in wrong
             )
             return [
-                DoctorCheck("problem", "records", text, f"At your DNS provider, set: {' and '.join(records)}")
+                Finding("problem", "records", text, f"At your DNS provider, set: {' and '.join(records)}")
             ]
-    return [DoctorCheck("waiting", "records", f"{text} Resolvers may still have older records.")]
+    return [Finding("waiting", "records", f"{text} Resolvers may still have older records.")]

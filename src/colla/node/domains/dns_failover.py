@@ -14,7 +14,6 @@ import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Protocol
 
-from colla.api.local_node import DoctorCheck
 from colla.core.contract.effects import LocalEvent
 from colla.core.domains.address_records import ProviderSchedule, choose_addresses, list_writers
 from colla.core.domains.registry import GatewayState
@@ -23,6 +22,7 @@ from colla.core.node import Core
 from colla.http.trusted_roots import load_trusted_roots
 from colla.model.domains import DNS_OWN_ZONE, DNS_PROVIDER, DYNDNS2, DnsProvider, GroupDomain
 from colla.model.errors import CollaError
+from colla.model.findings import Finding, Fix
 from colla.model.ids import NodeId
 from colla.node.domains.caddy import CaddyProcess
 from colla.node.domains.challenges import ChallengeBoard
@@ -241,21 +241,23 @@ class DnsFailover:
 
     # -- findings -------------------------------------------------------------------------------------------
 
-    def check(self, domain: GroupDomain) -> list[DoctorCheck]:
+    def check(self, domain: GroupDomain) -> list[Finding]:
         """Return what this gateway knows about its own part in the domain's DNS."""
         core = self._core()
         name, writer = core.node_name(core.identity.node), self._writers.get(domain.name)
         if domain.settings.dns == DNS_OWN_ZONE and core.contribution.name_server is True:
             if error := self._name_server_error:
-                return [DoctorCheck("problem", "gateways", f"{name}: {error.message}", error.hint)]
+                fixes = (Fix("set_address", node=name),) if error.code == "address_not_fixed" else ()
+                return [Finding("problem", "gateways", f"{name}: {error.message}", error.hint, fixes)]
             if not core.domains.describe_gateway(core.identity.node).is_name_server:
-                return [DoctorCheck("waiting", "gateways", f"{name} is starting its name server.")]
+                return [Finding("waiting", "gateways", f"{name} is starting its name server.")]
         if writer is None:
             return []
+        change_dns = Fix("change_dns", domain=domain.name, value=writer.provider.kind)
         if core.identity.node not in dict(writer.provider.secrets):
             text = f"{name} lacks the secret of the DNS provider, so it cannot remove a dead gateway."
-            hint = f"Run `colla domain add {domain.name} --dns {writer.provider.kind}`, and enter it again."
-            return [DoctorCheck("warning", "records", text, hint)]
+            return [Finding("warning", "records", text, fixes=(change_dns,))]
         if error := writer.error:
-            return [DoctorCheck("problem", "records", f"{name}: {error.message}", error.hint)]
+            fixes = (change_dns,) if error.code == "dns_refused" else ()
+            return [Finding("problem", "records", f"{name}: {error.message}", error.hint, fixes)]
         return []

@@ -111,8 +111,7 @@ async def update_records(provider: DnsProvider, secret: str, addresses: Sequence
 
 
 def _refusal(provider: DnsProvider, reason: str) -> CollaError:
-    hint = f"Correct the settings with `colla domain add DOMAIN --dns {provider.kind}`."
-    return CollaError("dns_refused", f"{provider.server} did not update {provider.name}: {reason}.", hint)
+    return CollaError("dns_refused", f"{provider.server} did not update {provider.name}: {reason}.")
 
 
 def _failure(provider: DnsProvider, reason: str) -> CollaError:

@@ -108,9 +108,8 @@ def _bind_sockets(contribution: Contribution, stack: contextlib.ExitStack) -> li
     ipv4, ipv6 = (route.local_ip for route in default_routes())
     entered = host_names([with_default_port(contribution.address, DNS_PORT)]) if contribution.address else ()
     if not any(map(is_public_ip, (ipv4 or ipv6, *entered))):
-        hint = "If its public address is fixed, run `colla node contribute --address ADDRESS` with that."
         message = "The node cannot be a name server, because its public address may change."
-        raise CollaError("address_not_fixed", message, f"{hint} Otherwise use a DNS provider.")
+        raise CollaError("address_not_fixed", message, "A DNS provider needs no fixed address.")
     bound = []
     try:
         for address in filter(None, (ipv4, ipv6 if is_public_ip(ipv6) else "")):

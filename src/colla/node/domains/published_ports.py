@@ -14,7 +14,6 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from colla.api.local_node import DoctorCheck
 from colla.core.contract.effects import LocalEvent
 from colla.core.node import Core
 from colla.gateway.interface import BACKLOG
@@ -23,6 +22,7 @@ from colla.gateway.public_forward import PublicTcpForward, PublicUdpForward
 from colla.model.contribution import Contribution
 from colla.model.domains import GroupDomain, PublicPort
 from colla.model.errors import CollaError
+from colla.model.findings import Finding, Fix
 from colla.model.service import ContainerPort, Service
 from colla.model.service_ports import UNPRIVILEGED_PORT_MIN, list_public_ports, matches_port
 from colla.node.domains.public_ports import HIGH_PORTS
@@ -43,8 +43,7 @@ def find_target(service: Service | None, port: PublicPort) -> ContainerPort | No
         CollaError: `not_public` if the service is gone, or its owner has not opened that port to everyone.
     """
     if service is None:
-        hint = f"Run `colla domain unpublish DOMAIN {port.label}`."
-        raise CollaError("not_public", "Its service no longer exists.", hint)
+        raise CollaError("not_public", "Its service no longer exists.")
     specification = service.specification
     for one in list_public_ports(specification):
         if matches_port(one, port.target, port.protocol):
@@ -134,38 +133,35 @@ class PublishedPortManager:
         for key in list(self._open):
             await self._close(key)
 
-    def check(self, domain: GroupDomain) -> list[DoctorCheck]:
+    def check(self, domain: GroupDomain) -> list[Finding]:
         """Return one finding for each of the domain's ports on this node. Nothing is sent to the ports."""
-        return [self._check_port(port) for port in domain.settings.ports]
+        return [self._check_port(domain, port) for port in domain.settings.ports]
 
-    def _check_port(self, port: PublicPort) -> DoctorCheck:
+    def _check_port(self, domain: GroupDomain, port: PublicPort) -> Finding:
         core = self._core()
         node, opened = core.node_name(core.identity.node), self._open.get(port.label)
         what = f"Port {port.label} of {node}"
         try:
             find_target(core.catalog.service(port.service), port)
         except CollaError as error:
-            return DoctorCheck("problem", "ports", f"{what} is closed. {error.message}", error.hint)
+            fix = Fix("unpublish_port", domain=domain.name, value=port.label)
+            return Finding("problem", "ports", f"{what} is closed. {error.message}", error.hint, (fix,))
         if core.contribution.public_ports is not True:
-            hint = f"Run `colla node contribute --public-ports` on {node}."
-            return DoctorCheck(
-                "problem", "ports", f"{what} is closed, because its owner has not agreed.", hint
-            )
+            text = f"{what} is closed, because its owner has not agreed."
+            return Finding("problem", "ports", text, fixes=(Fix("allow_public_ports", node=node),))
         if port.label in self._failed:
             failure = self._failed[port.label][0]
-            return DoctorCheck("problem", "ports", f"{node}: {failure.message}", failure.hint)
+            return Finding("problem", "ports", f"{node}: {failure.message}", failure.hint)
         if opened is None or (opened.mapper.enabled and not opened.mapper.is_settled):
-            return DoctorCheck("waiting", "ports", f"{what} is being opened.")
+            return Finding("waiting", "ports", f"{what} is being opened.")
         if opened.published != port:
             text = f"{what} belongs to another domain."
-            return DoctorCheck("problem", "ports", text, "Publish the service on another port.")
+            return Finding("problem", "ports", text, "Publish the service on another port.")
         if _is_behind_router() and not opened.mapper.mapping.address:
             target = f"port {opened.mapper.port} of {default_routes()[0].local_ip}"
             hint = f"On its router, forward port {port.label} to {target}, unless you already have."
-            return DoctorCheck(
-                "warning", "ports", f"{what} is open, but its router refused to forward it.", hint
-            )
-        return DoctorCheck("ok", "ports", f"{what} is open. It was not tested from another network.")
+            return Finding("warning", "ports", f"{what} is open, but its router refused to forward it.", hint)
+        return Finding("ok", "ports", f"{what} is open. It was not tested from another network.")
 
 
 def _is_behind_router() -> bool:

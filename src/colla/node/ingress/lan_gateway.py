@@ -122,7 +122,9 @@ class LanGatewayManager:
             except CollaError as error:
                 if str(error) != self._last_error:
                     self._notify(
-                        LocalEvent("listener_failed", f"The LAN gateway cannot accept connections. {error}")
+                        LocalEvent(
+                            "lan_gateway_failed", f"The LAN gateway cannot accept connections. {error}"
+                        )
                     )
                 self._last_error = str(error)
 

@@ -30,6 +30,7 @@ from colla.gateway.sign_in import HostedService, TokenHolder
 from colla.gateway.sign_in_pages import TOKEN_PATH
 from colla.model.domains import GroupDomain, list_parent_names
 from colla.model.errors import DECODE_ERRORS
+from colla.model.findings import Finding, Fix
 from colla.model.ids import KEY_BYTES, MemberId, NodeId, ServiceId, digest
 from colla.model.keys import SecretKey
 from colla.model.service import Service
@@ -39,9 +40,12 @@ SESSION_CONTEXT = "colla access token sessions 1"
 SESSION_GATEWAYS_MAX = 8
 """The most gateways at which one session works. Each adds about 100 characters to the cookie."""
 NODE_PREFIX_BYTES = 8
-SHARED_ORIGIN_WARNING = (
-    "A service at an address outside the group's domains can read the password that a browser enters there. "
-    "For such a service, create a token that opens nothing else."
+SHARED_ORIGIN_WARNING = Finding(
+    "warning",
+    "shared_origin",
+    "A service at an address outside the group's domains can read the password that a browser enters there.",
+    "For such a service, create a token that opens nothing else.",
+    (Fix("narrow_token"),),
 )
 _ANY_GATEWAY = NodeId(digest(b"colla browser session 1"))
 """Takes the place of a gateway's id in the signature that gateways verify. No node has the key of this id."""
@@ -206,16 +210,17 @@ class NodeAccessTokens:
             urls = {one.name: f"https://{host}/" for host, one in hosted if holder.may_use(one.id)}
             serving = core.domains.list_serving(domain, now())
             works = any(one.has_certificate(domain.login_host, now().wall_s) for one in serving)
-            warning = (
-                f"No gateway serves {domain.login_host} yet. "
-                f"Run `colla domain check {domain.name}` to see why."
-            )
+            text, fix = f"No gateway serves {domain.login_host} yet.", Fix("check_domain", domain=domain.name)
+            warning = Finding("warning", "domain_not_served", text, fixes=(fix,))
             if urls or holder.sees_dashboard:
                 link = f"https://{domain.login_host}{TOKEN_PATH}#{password}"
                 is_proxied = has_proxy and not domain.settings.gateways
                 links.append(
                     AccessLink(
-                        "internet", link, dict(sorted(urls.items())), "" if works or is_proxied else warning
+                        "internet",
+                        link,
+                        dict(sorted(urls.items())),
+                        () if works or is_proxied else (warning,),
                     )
                 )
         urls = {
@@ -231,7 +236,7 @@ class NodeAccessTokens:
             link = f"{origin}{TOKEN_PATH}#{password}" if len(holder.services) == 1 else ""
             links.append(
                 AccessLink(
-                    "internet", link, dict(sorted(urls.items())), "" if link else SHARED_ORIGIN_WARNING
+                    "internet", link, dict(sorted(urls.items())), () if link else (SHARED_ORIGIN_WARNING,)
                 )
             )
         return links

@@ -34,6 +34,7 @@ from colla.host.bundle import (
 from colla.http.head import HEAD_END, MalformedHeadError, encode_head, parse_request_head
 from colla.model.contribution import AgentKind
 from colla.model.errors import CollaError
+from colla.model.findings import Finding
 from colla.model.ids import NodeId, digest
 from colla.model.keys import SecretKey
 from colla.node.install.invite_bundles import InviteBundles, describe_age
@@ -168,11 +169,13 @@ class InstallerServer:
             bool(own_address) or all(by_installer),
             format_requirements(installers),
             self._error,
-            " ".join(filter(None, (*warnings, describe_age(offered)))),
+            (*warnings, *describe_age(offered)),
             tuple(one.platform for one in offered if one.platform),
         )
 
-    async def _fetch_for_invite(self, offered: list[InstallerInfo]) -> tuple[list[InstallerInfo], list[str]]:
+    async def _fetch_for_invite(
+        self, offered: list[InstallerInfo]
+    ) -> tuple[list[InstallerInfo], list[Finding]]:
         """Return the installers that this node has or is still downloading, and warnings about the others."""
         fetches = {one: self._bundles.start_fetch(one) for one in offered if not one.file}
         if fetches:
@@ -181,13 +184,13 @@ class InstallerServer:
         for one in offered:
             result = fetches[one].result() if one in fetches and fetches[one].done() else one
             if isinstance(result, CollaError):
-                warnings.append(f"The installer for {one.platform} could not be fetched: {result.message}")
+                text = f"The installer for {one.platform} could not be fetched: {result.message}"
+                warnings.append(Finding("warning", "installer_missing", text))
                 continue
             installers.append(result)
             if not result.file:
-                warnings.append(
-                    f"The line works on {one.platform} once this node has fetched that installer."
-                )
+                text = f"The line works on {one.platform} once this node has fetched that installer."
+                warnings.append(Finding("waiting", "installer_pending", text))
         return installers, warnings
 
     async def _find_peer_addresses(self, installer: InstallerInfo, path: str) -> list[str]:

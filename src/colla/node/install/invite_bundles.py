@@ -21,6 +21,7 @@ from colla.core.node import Core
 from colla.host.bundle import find_bundles, get_local_platform, read_installer
 from colla.model.bundle_header import BUNDLE_PLATFORMS
 from colla.model.errors import CollaError
+from colla.model.findings import Finding, Fix
 from colla.model.versions import is_newer
 from colla.node.install.upgrades.release_store import ReleaseStore
 from colla.node.storage.durable_files import translate_disk_errors
@@ -121,12 +122,10 @@ class InviteBundles:
         ]
 
 
-def describe_age(installers: Sequence[InstallerInfo]) -> str:
-    """Return a warning if the installers are older than this node's program, and otherwise ""."""
+def describe_age(installers: Sequence[InstallerInfo]) -> tuple[Finding, ...]:
+    """Return a warning if the installers are older than this node's program."""
     version = installers[0].version if installers else ""
     if not version or not is_newer(build_version(), version):
-        return ""
-    return (
-        f"The invite installs colla {version}, which is older than this node's {build_version()}. "
-        "Run `make bundle` in colla's checkout to build the current version."
-    )
+        return ()
+    text = f"The invite installs colla {version}, which is older than this node's {build_version()}."
+    return (Finding("warning", "installer_outdated", text, fixes=(Fix("build_bundle"),)),)

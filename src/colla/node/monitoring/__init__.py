@@ -1,8 +1,9 @@
-"""Incidents, resource usage and Prometheus metrics.
+"""Incidents, fault tolerance, resource usage and Prometheus metrics.
 
 - `service`: the component that the daemon starts, which owns the others.
 - `history`: stores the availability timelines and exchanges them with other nodes.
 - `usage`: samples this node's resource usage and keeps a bounded history of it.
+- `fault_tolerance`: asks the nodes, and reports whether each service would survive a failure.
 
 These are imported only when they are used:
 

@@ -10,9 +10,9 @@ import socket
 import subprocess
 from typing import Final
 
-from colla.api.local_node import DoctorCheck
 from colla.host import bubblewrap
 from colla.model.contribution import Contribution
+from colla.model.findings import Finding
 from colla.model.text import escape_controls
 
 PROBE: Final = """
@@ -31,7 +31,7 @@ KERNEL_HINT: Final = (
 )
 
 
-async def diagnose_egress(contribution: Contribution) -> list[DoctorCheck]:
+async def diagnose_egress(contribution: Contribution) -> list[Finding]:
     """Return one check if the node runs programs or containers, and otherwise none."""
     if not {"process", "container"} & set(contribution.environments):
         return []
@@ -39,19 +39,19 @@ async def diagnose_egress(contribution: Contribution) -> list[DoctorCheck]:
         text = (
             "Services that need the Internet do not run here. `colla node contribute --egress` allows them."
         )
-        return [DoctorCheck("ok", "egress", text)]
+        return [Finding("ok", "egress", text)]
     if problem := await asyncio.to_thread(bubblewrap.find_problem):
         if "process" in contribution.environments:
             text = f"Programs in a sandbox {ONLY_PROXY}, because {problem}."
         else:
             text = f"Direct connections to the Internet could not be tested, because {problem}."
-        return [DoctorCheck("warning", "egress", escape_controls(text), bubblewrap.suggest_fix(problem))]
+        return [Finding("warning", "egress", escape_controls(text), bubblewrap.suggest_fix(problem))]
     if problem := await asyncio.to_thread(find_interception_problem):
         text = escape_controls(f"Services {ONLY_PROXY}, because {problem}.")
-        return [DoctorCheck("warning", "egress", text, KERNEL_HINT)]
+        return [Finding("warning", "egress", text, KERNEL_HINT)]
     port_25 = "open" if contribution.port_25 is True else "closed"
     text = f"Services that request the Internet get ordinary TCP connections and DNS. Port 25 is {port_25}."
-    return [DoctorCheck("ok", "egress", text)]
+    return [Finding("ok", "egress", text)]
 
 
 def find_interception_problem() -> str:

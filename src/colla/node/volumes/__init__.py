@@ -18,6 +18,7 @@ The core (`colla.core.volumes`) decides which node may write. This package perfo
 | `warm_cache.py`, `warm_tree.py` | plain-file copies of large volumes, for fast failover |
 | `live_scrub.py` | comparing the running program's files with the store, and repairing them |
 | `scrub_schedule.py`, `watch_limit.py` | the weekly schedule of scrubs; the check of the inotify limit |
+| `capture_report.py` | asks the primary how it captures changes, and words its problems as findings |
 | `progress_meter.py` | progress reports that extend the deadlines of slow operations |
 | `store.py`, `chunks.py` | the multi-version SQLite file of a volume replica, and its shared chunks |
 | `retained_snapshots.py` | snapshots as retained versions: handing them to other volume replicas, pruning |

@@ -282,7 +282,7 @@ class ChangeIngest:
     @property
     def is_over_limit(self) -> bool:
         """Whether the program's files exceed the volume's size and reserve, so that no write is saved."""
-        return bool(self.capture_status and self.capture_status.is_over_limit)
+        return bool(self.capture_status and self.capture_status.code == "over_limit")
 
     @property
     def lag_since_s(self) -> float:

@@ -37,7 +37,7 @@ from colla.model.volume import (
     VolumeBranch,
     VolumeContents,
     VolumePosition,
-    nearly_full_warning,
+    describe_fullness,
 )
 from colla.node.links import LinkStream
 from colla.node.volumes import wire
@@ -618,9 +618,7 @@ class VolumeReplica:
         if self.role == "writes" and (bytes_max := self.context.bytes_max(self.service)):
             share = self.head.totals.size_bytes / bytes_max
             if share >= NEARLY_FULL and not self._warned:
-                self.context.notify(
-                    LocalEvent("volume_nearly_full", nearly_full_warning(share), self.service)
-                )
+                self.context.notify(LocalEvent("volume_nearly_full", describe_fullness(share), self.service))
             self._warned = share >= (WARN_AGAIN_BELOW if self._warned else NEARLY_FULL)
 
     async def _scrub_loop(self) -> None:

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
-from colla.api.local_node import DoctorCheck
 from colla.model.errors import CollaError
+from colla.model.findings import Finding
 from colla.node.volumes.volume_replica import VolumeReplica
 
 LIMIT_FILE = Path("/proc/sys/fs/inotify/max_user_watches")
@@ -18,7 +18,7 @@ USABLE_SHARE = 0.8
 """The rest of the limit is left for growth and for the user's other programs."""
 
 
-async def check_watch_limit(volume_replicas: Sequence[VolumeReplica]) -> list[DoctorCheck]:
+async def check_watch_limit(volume_replicas: Sequence[VolumeReplica]) -> list[Finding]:
     """Return a warning for `colla doctor` if the volumes have too many directories for the limit."""
     try:
         limit = int(LIMIT_FILE.read_text())  # noqa: ASYNC240 - the file is in memory
@@ -29,7 +29,7 @@ async def check_watch_limit(volume_replicas: Sequence[VolumeReplica]) -> list[Do
     try:
         directories = sum([await _count_directories(one) for one in volume_replicas])
     except CollaError as error:
-        return [DoctorCheck("warning", "inotify", error.message, error.hint)]
+        return [Finding("warning", "inotify", error.message, error.hint)]
     if directories <= USABLE_SHARE * limit:
         return []
     setting = f"fs.inotify.max_user_watches={1 << (2 * directories).bit_length()}"
@@ -38,7 +38,7 @@ async def check_watch_limit(volume_replicas: Sequence[VolumeReplica]) -> list[Do
         "that limit, every response waits for a scan of all files."
     )
     hint = f"Run `sudo sysctl {setting}`, and add `{setting}` to /etc/sysctl.d/colla.conf."
-    return [DoctorCheck("warning", "inotify", text, hint)]
+    return [Finding("warning", "inotify", text, hint)]
 
 
 async def _count_directories(volume_replica: VolumeReplica) -> int:

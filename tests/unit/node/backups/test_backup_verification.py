@@ -15,6 +15,7 @@ from random import Random
 from unittest.mock import AsyncMock, MagicMock, Mock
 
 import pytest
+from finding_texts import join_findings
 from restic_repositories import KEY, create_fast_repository, install_dated_restic, list_packs, run_restic
 
 from colla.api.backups import BackupInfo, BackupListRequest, BackupRepository
@@ -142,14 +143,14 @@ async def test_the_backup_after_damage_can_be_restored_and_the_older_one_is_list
     node: BackupNode, find: Callable, damage: Callable, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     first = await node.backups.back_up_now(wiki := node.enable())
-    assert not first.warning
+    assert not first.findings
     damage(find(node))
     if (find, damage) == (BackupNode.find_data_pack, flip_bit):
         monkeypatch.setattr(schedule, "CHECK_INTERVAL_S", 0)  # Only the weekly run reads data.
     node.files["note"] = b"second"
     second = await node.backups.back_up_now(wiki)
     assert node.restore(second.id) == node.files
-    assert second.warning and node.backups.describe_schedule(wiki).warning
+    assert second.findings and node.backups.describe_schedule(wiki).findings
     listed = await node.list_backups()
     assert listed[-1].id.startswith(first.id) and listed[0].id.startswith(second.id)
     assert [one.is_damaged for one in listed] == [node.restore(one.id) is None for one in listed]
@@ -162,12 +163,12 @@ async def test_a_damaged_backup_is_a_problem_until_its_pack_returns(node: Backup
     pack.rename(node.base / "pack")
     node.files["note"] = b"second"
     for _ in range(2):
-        assert "lost data of 1 of" in (await node.backups.back_up_now(wiki)).warning
+        assert "lost data of 1 of" in join_findings((await node.backups.back_up_now(wiki)).findings)
     verified = [node.backups.add_verification(wiki.id, one).verified_s for one in await node.list_backups()]
     assert verified == [node.backups.describe_schedule(wiki).last_verified_s] * 2 + [0] and verified[0]
     (node.base / "pack").rename(pack)
     await node.backups.back_up_now(wiki)
-    assert not (await node.backups.back_up_now(wiki)).warning
+    assert not (await node.backups.back_up_now(wiki)).findings
     assert not any(one.is_damaged for one in await node.list_backups())
 
 
@@ -194,7 +195,7 @@ async def test_a_corrupt_snapshot_file_is_reported_and_backups_continue(node: Ba
     await node.backups.back_up_now(wiki := node.enable())
     flip_bit(next((node.repository / "snapshots").iterdir()))
     second = await node.backups.back_up_now(wiki)
-    assert "cannot repair" in second.warning and node.restore(second.id) == node.files
+    assert "cannot repair" in join_findings(second.findings) and node.restore(second.id) == node.files
 
 
 async def test_damage_that_one_service_finds_is_shown_for_the_others_in_the_repository(
@@ -204,7 +205,7 @@ async def test_damage_that_one_service_finds_is_shown_for_the_others_in_the_repo
     node.find_data_pack().unlink()
     node.files = {"note": b"of the blog"}
     await node.backups.back_up_now(node.enable("blog", b"b"))
-    assert "newest backup" in node.backups.describe_schedule(wiki).warning
+    assert "newest backup" in join_findings(node.backups.describe_schedule(wiki).findings)
 
 
 async def test_a_plain_copy_that_the_disk_has_corrupted_is_not_stored_in_a_repair(
@@ -223,7 +224,7 @@ async def test_backups_that_colla_did_not_make_are_neither_listed_nor_changed(no
     run_restic(node.repository, "backup", node.base / "own").check_returncode()
     (own,) = (node.repository / "snapshots").iterdir()
     node.find_data_pack().unlink()
-    assert "cannot repair" in (await node.backups.back_up_now(node.enable())).warning
+    assert "cannot repair" in join_findings((await node.backups.back_up_now(node.enable())).findings)
     assert own.exists() and [one.is_damaged for one in await node.list_backups()] == [False]
 
 
@@ -253,11 +254,11 @@ async def test_expired_backups_are_removed(node: BackupNode, monkeypatch: pytest
     monkeypatch.setattr(schedule, "RETENTION", ())
     for day in range(1, 7):
         date_file.write_text(f"2020-01-0{day} 12:00:00")
-        assert not (await node.backups.back_up_now(wiki)).warning
+        assert not (await node.backups.back_up_now(wiki)).findings
     assert [one.sequence for one in await node.list_backups()] == [6, 5, 4, 3, 2]
 
 
 def test_a_restore_passes_over_a_damaged_backup_with_a_warning() -> None:
     damaged, intact = BackupInfo("b", "wiki", "", 2, 2, True), BackupInfo("a", "wiki", "", 1, 1)
     chosen, (warning,) = api._select_backup([damaged, intact], "")
-    assert chosen == intact and "is damaged" in warning
+    assert chosen == intact and "is damaged" in warning.text

@@ -1,10 +1,10 @@
 // The member's subscriptions to alerts: their state, what they were sent, and a form to add one.
 
 import { encode, request } from './api.js'
-import { ActionButton, Card, Field, Form, Item, Loaded, serviceHref, usePoll, Warning } from './components.js'
+import { ActionButton, Card, Field, Form, Item, Loaded, serviceHref, usePoll } from './components.js'
 import { formatDateTime } from './texts.js'
 import { html } from './vendor/preact-htm.js'
-import { Fixes } from './warnings.js'
+import { FindingNotice } from './warnings.js'
 
 const OWN_NODES = '', ANY_NODE = '*'
 
@@ -59,21 +59,19 @@ export default function Alerts({ status }) {
 }
 
 function Subscription({ subscription, status, refresh }) {
-  const { name, senders, alerts, warning } = subscription, path = `alerts/${encode(name)}`
+  const { name, senders, alerts, findings } = subscription, path = `alerts/${encode(name)}`
   const test = async () => {
     const response = await request('POST', `${path}/test`, {})
     if (!response.delivered) throw new Error(labels.testFailed(response.attempts))
     return response
   }
   const focusForm = () => document.querySelector('#new-subscription input').focus()
-  // The last sentences of a warning name commands, for which the dashboard has buttons.
-  const problem = warning.replace(/ (Run `|To allow more nodes|To cover that|An outside monitor).*$/, '')
   return html`<${Card} title=${name}>
     <p class="muted">${labels.summary(subscription)}</p>
-    ${warning && html`<${Warning} text=${problem} severe=${!senders.some(one => one.state === 'ready')}>
-      ${warning.includes('`colla node') && html`<${Fixes} text=${warning} ...${{ status, refresh }} />`}
+    ${findings.map(finding => html`<${FindingNotice} key=${finding.code} fallback=""
+      ...${{ finding, status, refresh }}>
       <button type="button" onClick=${focusForm}>${labels.change}</button>
-    <//>`}
+    <//>`)}
     ${!subscription.heartbeat && html`<h3>${labels.alertList}</h3>
       ${alerts.length === 0 ? html`<p class="muted">${labels.noAlerts}</p>` : html`<ul class="list divided">
         ${alerts.map(one => html`<${Item} key=${one.title} title=${one.title} detail=${labels.sent(one)}>

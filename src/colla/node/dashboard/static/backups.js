@@ -6,6 +6,7 @@ import {
 } from './components.js'
 import { count, formatDateTime, formatSize } from './texts.js'
 import { html, useEffect, useState } from './vendor/preact-htm.js'
+import { describeFinding } from './warnings.js'
 
 const labels = {
   notOwner: owner => `Only ${owner} can see and change the backups of this service.`,
@@ -37,8 +38,9 @@ const labels = {
   next: 'Next',
   running: node => `Running on ${node} now`,
   run: 'Back up now',
-  ran: ({ files, added_bytes, warning }) =>
-    `Backed up ${count(files, 'file')}, with ${formatSize(added_bytes)} of new data. ${warning}`,
+  ran: ({ files, added_bytes, findings }) =>
+    `Backed up ${count(files, 'file')}, with ${formatSize(added_bytes)} of new data. `
+    + findings.map(describeFinding).join(' '),
   retry: 'Try again now',
   disable: 'Turn off',
   confirmDisable: 'Stop making backups? The existing ones are kept.',
@@ -76,7 +78,7 @@ function Schedule({ service, schedule, setRecoveryKey, refresh }) {
   const form = html`<${ScheduleForm} ...${{ path, schedule, setRecoveryKey, refresh }} />`
   if (!schedule.interval_s) return html`<${Card} title=${labels.schedule}><p>${labels.off}</p>${form}<//>`
   const run = { action: () => request('POST', `${path}/backups`), done: labels.ran, refresh }
-  const problem = schedule.warning || schedule.error
+  const problem = schedule.findings.map(describeFinding).join(' ') || schedule.error
   return html`<${Card} title=${labels.schedule}>
     ${problem && html`<${Warning} text=${problem}><${ActionButton} label=${labels.retry} ...${run} /><//>`}
     <${Properties} rows=${[
@@ -136,9 +138,9 @@ function BackupList({ service, schedule }) {
   }, [schedule.repository, schedule.last_backup_s, schedule.error])
   const restore = ({ name }) =>
     request('POST', 'backups/restore', { source: { service: service.name }, id: chosen, name })
-  const describe = ({ service: name, warnings }) => html`<span>
+  const describe = ({ service: name, findings }) => html`<span>
     ${labels.restored} <a href=${serviceHref(name)}>${name}</a>. ${
-      warnings.join(' ').replaceAll('`', '')}</span>`
+      findings.map(describeFinding).join(' ').replaceAll('`', '')}</span>`
   const renderItem = ({ id, at_s, ...backup }) => html`
     <${Item} key=${id} title=${formatDateTime(at_s, true)}
       detail=${`${id.slice(0, 8)}, ${labels.condition(backup)}`}>

@@ -8,6 +8,7 @@ import {
 import { ErrorNotice, handleSubmit, serviceHref, useAction, usePoll } from './components.js'
 import { formatSize, texts } from './texts.js'
 import { html, useRef, useState } from './vendor/preact-htm.js'
+import { describeFinding } from './warnings.js'
 
 const labels = texts.deploy
 const PARALLEL_UPLOADS = 4
@@ -107,7 +108,8 @@ export function DeployView({ status, refresh }) {
         <button type="button" onClick=${reset}>${labels.deployAnother}</button>
       </p>
       <p class="muted">${url && html`<a href=${url} target="_blank" rel="noopener">${url}</a>`}</p>
-      ${result.warning && html`<ul>${result.warning.split('\n').map(line => html`<li>${line}</li>`)}</ul>`}`
+      ${result.findings.length > 0
+        && html`<ul>${result.findings.map(one => html`<li>${describeFinding(one)}</li>`)}</ul>`}`
   }
   const isUploading = percent < 100
   return html`

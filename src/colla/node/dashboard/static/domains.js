@@ -5,9 +5,8 @@ import {
   ActionButton, Card, Copyable, ErrorNotice, Field, Form, Item, Loaded, Properties, serviceHref, useAction,
   usePoll, Warning,
 } from './components.js'
-import { capitalize, toSentence } from './texts.js'
 import { html, useState } from './vendor/preact-htm.js'
-import { AskMember, Fixes, InviteButton } from './warnings.js'
+import { AskMember, FindingNotice, InviteButton } from './warnings.js'
 
 const labels = {
   empty: 'With a domain, the group’s services get HTTPS addresses that work from anywhere. colla obtains and '
@@ -132,42 +131,37 @@ function editDns(domain, kind) {
 }
 
 /**
- * The fixes of the findings that suggest a change to the domain itself, by a pattern of their hint.
- * A gateway writes some of the hints, so a button acts only on the domain that was checked.
+ * Return the buttons for the fixes that change a domain, by their action. A gateway writes some findings, so
+ * a button acts only on the `domain` that was checked. `refresh` is called after a change.
  */
-const DOMAIN_FIXES = [
-  [/`colla domain add \S+ --dns (dyndns2|rfc2136)`/, ([, kind], { domain }) =>
-    html`<button type="button" onClick=${() => editDns(domain, kind)}>${labels.changeDns}</button>`],
-  [/`colla domain add \S+ --gateway NODE`/, (_, { domain, status }) => listSpareNodes(domain, status).length
+export const listDomainButtons = (domain, refresh) => ({
+  change_dns: ({ fix }) =>
+    html`<button type="button" onClick=${() => editDns(domain, fix.value)}>${labels.changeDns}</button>`,
+  add_gateway: ({ status }) => listSpareNodes(domain, status).length
     ? html`<button type="button" onClick=${({ target }) =>
         target.closest('.card').querySelector('select').focus()}>${labels.chooseGateway}</button>`
-    : html`<${InviteButton} />`],
-  [/`colla domain add \S+ --remove-gateway ([\w-]+)`/, ([, node], { domain, refresh }) => html`
+    : html`<${InviteButton} />`,
+  remove_gateway: ({ fix: { value: node } }) => html`
     <${ActionButton} label=${labels.removeGateway} question=${labels.confirmRemoveGateway(node)}
-      action=${() => changeDomain(domain, { removed_gateways: [node] })} refresh=${refresh} />`],
-  [/`colla domain unpublish \S+ (\d+\/(?:tcp|udp))`/, ([, port], { domain, refresh }) => html`
+      action=${() => changeDomain(domain, { removed_gateways: [node] })} refresh=${refresh} />`,
+  unpublish_port: ({ fix: { value: port } }) => Object.hasOwn(domain.ports, port) && html`
     <${ActionButton} label=${labels.closePort} question=${labels.confirmClosePort(port, domain.name)}
       action=${() => request('DELETE', `domains/${encode(domain.name)}/ports/${port.replace('/', '-')}`)}
-      refresh=${refresh} />`],
-  [/`colla domain bind \S+ SERVICE`/, (_, { status }) => {
+      refresh=${refresh} />`,
+  add_host: ({ status }) => {
     const name = status.services.find(service => service.can_modify)?.name
     return html`<a class="button" href=${name ? serviceHref(name, 'domains') : '#/deploy'}
       >${name ? labels.addAddress(name) : labels.deploy}</a>`
-  }],
-]
-
-/** The buttons for a finding of the checks. If its fix is outside colla, a button calls `check`. */
-export function FindingFixes({ hint, domain, status, refresh, check }) {
-  const [pattern, fix] = DOMAIN_FIXES.find(([one]) => one.test(hint)) || []
-  if (fix) return fix(pattern.exec(hint), { domain, status, refresh: () => { refresh(); check() } })
-  const again = html`<button type="button" onClick=${check}>${labels.again}</button>`
-  return html`<${Fixes} text=${hint} fallback=${again} ...${{ status, refresh }} />`
-}
+  },
+})
 
 function Checks({ domain, status, refresh }) {
   const path = `domains/${encode(domain.name)}`
   const [check, busy, error, checks] = useAction(() => request('GET', `${path}/checks`))
   const findings = checks?.filter(one => one.status !== 'ok')
+  const buttons = listDomainButtons(domain, () => { refresh(); check() })
+  // A finding without a fix must be resolved outside colla.
+  const fallback = html`<button type="button" onClick=${check}>${labels.again}</button>`
   return html`<div class="buttons spaced">
       <button type="button" aria-disabled=${busy} onClick=${check}>
         ${busy ? labels.checking : labels.check}</button>
@@ -177,10 +171,8 @@ function Checks({ domain, status, refresh }) {
     <div role="status">
       <${ErrorNotice} error=${error} />
       ${findings?.length === 0 && html`<div class="notice good">${labels.passed}</div>`}
-      ${findings?.map(({ status: level, text, hint }) => html`
-        <${Warning} key=${text} severe=${level === 'problem'}
-          text=${`${capitalize(toSentence(text))} ${hint}`.trim()}>
-          <${FindingFixes} ...${{ hint, domain, status, refresh, check }} /><//>`)}
+      ${findings?.map(finding => html`
+        <${FindingNotice} key=${finding.text} ...${{ finding, status, refresh, buttons, fallback }} />`)}
     </div>`
 }
 

@@ -1,10 +1,10 @@
 // Invites: creating and revoking them, and entering the connect-back code of a node that cannot reach us.
 
 import { encode, request } from './api.js'
-import { Card, ErrorNotice, handleSubmit, QrCode, useAction, Warning } from './components.js'
+import { Card, ErrorNotice, handleSubmit, QrCode, useAction } from './components.js'
 import { formatLongDateTime, texts } from './texts.js'
 import { html, useState } from './vendor/preact-htm.js'
-import { GroupWarnings } from './warnings.js'
+import { Findings } from './warnings.js'
 
 const labels = texts.invites
 
@@ -41,10 +41,8 @@ function InviteForm({ status, refresh }) {
       <button class="primary" disabled=${busy}>${labels.create}</button>
     </form>
     <${ErrorNotice} error=${error} />
-    ${invite?.connectivity_warning && html`<${Warning} text=${invite.connectivity_warning}>
-      <button type="button" onClick=${() => document.querySelector('#connect-back input').focus()}
-        >${labels.enterCode}</button><//>`}
-    <${GroupWarnings} warnings=${[invite?.install?.warning]} ...${{ status, refresh }} />
+    ${invite && html`<${Findings} findings=${[...invite.findings, ...invite.install?.findings || []]}
+      ...${{ status, refresh }} />`}
     ${invite && html`<div class="credential" role="status">
       <${QrCode} qr=${invite.qr} label=${labels.qrCode} />
       <div>

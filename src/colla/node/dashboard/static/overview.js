@@ -8,13 +8,15 @@ import { formatTime, texts } from './texts.js'
 import { UpgradeNotice } from './upgrade.js'
 import { html, useEffect, useLayoutEffect, useRef, useState } from './vendor/preact-htm.js'
 import { Trash, useVolumes } from './volume.js'
-import { GroupWarnings, InviteButton } from './warnings.js'
+import { Findings, InviteButton } from './warnings.js'
 
 const labels = texts.overview
 const ACTIVITY_SHOWN = 6
+const UPGRADE_CODES = ['upgrade_offered', 'upgrade_failed', 'upgrade_stalled']
 const ANIMATION = { duration: 700, easing: 'cubic-bezier(.3,.9,.3,1)' }
 
 const namesOf = items => items.map(item => item.name)
+const listFindings = tolerance => (tolerance || []).flatMap(one => one.findings)
 const countMembers = nodes => new Set(nodes.map(node => node.member)).size
 
 const acceptsReplicas = node => isUp(node) && !node.paused && !node.draining
@@ -35,6 +37,8 @@ function assessHealth({ services }, tolerance) {
     return ['warn', ...labels.secretsMissing(namesOf(down))]
   }
   if (down.length) return ['bad', ...labels.down(namesOf(down))]
+  const blocked = listFindings(tolerance).filter(({ code }) => code === 'volume_unavailable')
+  if (blocked.length) return ['bad', ...labels.unavailable(blocked.map(one => one.service))]
   const withOutcome = outcome =>
     (tolerance || []).filter(one => one.outcome === outcome).map(one => one.service)
   const stopping = withOutcome('stops'), uncertain = withOutcome('unknown')
@@ -110,11 +114,9 @@ export function Overview({ status, activity, trash, refresh }) {
   const { tolerance, error } = useFaultTolerance(status)
   const [severity, headline, detail] = assessHealth(status, tolerance)
   // The upgrade has a notice of its own.
-  const warnings = [
-    ...status.warnings.filter(text => !status.upgrade?.text || !text.startsWith(status.upgrade.text)),
-    ...(tolerance || []).flatMap(
-      one => [one.volume_warning, one.guarantee_warning, one.platform_warning, one.offline_warning]),
-  ]
+  const findings = [...status.findings, ...listFindings(tolerance)]
+    .filter(({ code }) => !UPGRADE_CODES.includes(code))
+    .sort((a, b) => (b.status === 'problem') - (a.status === 'problem'))
   const nodes = status.nodes.filter(node => node.status !== 'left' || node.me)
   // If the selected node really fails, the diagram drops the forecast and shows the actual state.
   const selected = nodes.some(node => node.name === clicked && node.status === 'online') ? clicked : ''
@@ -143,7 +145,7 @@ export function Overview({ status, activity, trash, refresh }) {
       <${ErrorNotice} error=${selected && error} />
     </div>
     <${RiskWarning} ...${{ tolerance, select }} />
-    <${GroupWarnings} ...${{ warnings, status, refresh }} />
+    <${Findings} ...${{ findings, status, refresh }} />
     <div class="row">
       <${Card} title=${labels.activity}><${Activity} entries=${activity} /><//>
       ${!session.readOnly && html`<${Card} title=${labels.nextSteps}><div class="buttons">

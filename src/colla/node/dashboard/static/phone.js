@@ -3,6 +3,7 @@
 import { request } from './api.js'
 import { Card, Copyable, Field, Form, Loaded, QrCode, usePoll, Warning } from './components.js'
 import { html } from './vendor/preact-htm.js'
+import { Findings } from './warnings.js'
 
 const labels = {
   title: 'Open the dashboard on a phone',
@@ -20,24 +21,22 @@ const labels = {
   keepPrivate: 'Whoever has this link can act as you. Use it only in the browser, and never as an app’s '
     + 'password.',
   expiry: 'It also opens your services, expires after 90 days, and can be revoked under Members.',
-  check: 'Check the domain',
 }
 
-export default function Phone() {
+export default function Phone({ status }) {
   const [response] = usePoll('domains')
   const create = async ({ name, domain, operates }) => {
     const token = { name, personal: true, dashboard: true, operator_domain: operates && domain }
     const { links } = await request('POST', 'tokens', token)
-    const { link, warning } = links.find(one => one.link.startsWith(`https://login.${domain}/`))
-    return { link, warning, operates, qr: await request('POST', 'qr', { text: link }) }
+    const { link, findings } = links.find(one => one.link.startsWith(`https://login.${domain}/`))
+    return { link, findings, operates, qr: await request('POST', 'qr', { text: link }) }
   }
-  const describe = ({ link, warning, operates, qr }) => html`<div class="credential">
+  const describe = ({ link, findings, operates, qr }) => html`<div class="credential">
     <${QrCode} qr=${qr} label=${labels.qrCode} />
     <div>
       <b>${labels.scan}</b><${Copyable} text=${link} />
       <p>${operates && labels.keepPrivate} ${labels.expiry}</p>
-      ${warning && html`<${Warning} text=${warning}>
-        <a class="button" href="#/settings/domains">${labels.check}</a><//>`}
+      <${Findings} ...${{ findings, status }} />
     </div>
   </div>`
   return html`<${Card} title=${labels.title}><${Loaded} value=${response}>${domains => !domains.length

@@ -3,7 +3,7 @@
 import { encode, request, servicePath, session } from './api.js'
 import { ActionButton, Card, Field, Form, Item, Loaded, usePoll } from './components.js'
 import { html } from './vendor/preact-htm.js'
-import { GroupWarnings } from './warnings.js'
+import { Findings } from './warnings.js'
 
 const labels = {
   title: 'Addresses',
@@ -55,8 +55,8 @@ export default function ServiceDomains({ service, status, refresh: refreshStatus
         question=${labels.confirmRemove(host)} action=${() => remove(host, !!domain)} refresh=${refresh} />`}
     <//>`
   }
-  const warnings = status.warnings.filter(text => text.startsWith(`${service.name} cannot be reached as`))
-  return html`<${GroupWarnings} ...${{ warnings, status, refresh }} />
+  const findings = status.findings.filter(one => one.code === 'name_conflict' && one.service === service.name)
+  return html`<${Findings} ...${{ findings, status, refresh }} />
     <${Loaded} value=${response}>${domains => {
       const led = domains.flatMap(({ hosts }) =>
         Object.keys(hosts).filter(host => hosts[host] === service.name))

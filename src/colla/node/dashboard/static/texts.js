@@ -107,6 +107,8 @@ export const texts = {
     diagram: 'Nodes and the services that run on them',
     noServices: ['Your group is ready.', 'No services are running yet.'],
     down: names => [`${list(names)} ${isOrAre(names.length)} down.`, 'colla is trying to recover.'],
+    unavailable: names => [`${list(names)} ${isOrAre(names.length)} unavailable.`,
+      `${names.length === 1 ? 'Its volume' : 'Their volumes'} cannot store writes.`],
     secretsMissing: names => [`${list(names)} cannot start.`, 'A required secret is not set.'],
     healthy: 'All services are running.',
     redundant: 'They can survive a node failure.',
@@ -311,7 +313,6 @@ export const texts = {
     installHint: ({ requirements, works_outside_lan }) => `It also installs colla (on ${requirements}).`
       + (works_outside_lan ? '' : ' The download may work only on this LAN.')
       + ' To send a file instead, run “colla invite --file”.',
-    enterCode: 'Enter a connect-back code',
     listTitle: 'Open invites',
     audience: ({ member, uses, recovery }) => recovery ? `Recovery file of ${member}`
       : member ? `For a node of ${member}` : `For ${count(uses, 'new member')}`,

@@ -4,7 +4,7 @@ import { encode, request, updateContribution } from './api.js'
 import { Card, ErrorNotice, handleSubmit, QrCode, useAction } from './components.js'
 import { formatDate, texts } from './texts.js'
 import { html } from './vendor/preact-htm.js'
-import { GroupWarnings } from './warnings.js'
+import { Findings } from './warnings.js'
 
 const labels = texts.tokens
 const ALL_SERVICES = '*'
@@ -53,7 +53,7 @@ function TokenForm({ status, tokens, refresh }) {
       ${created.qr && html`<${QrCode} qr=${created.qr} label=${labels.qrCode} />`}
       <div>
         <b>${describeLink(created)}</b>
-        <${GroupWarnings} warnings=${created.links.map(({ warning }) => warning)} ...${{ status, refresh }} />
+        <${Findings} findings=${created.links.flatMap(one => one.findings)} ...${{ status, refresh }} />
         ${created.link && html`<code tabindex="0">${created.link}</code>`}
         <p class="muted">${labels.passwordHint}</p>
         <code tabindex="0">${created.password}</code>

@@ -4,7 +4,7 @@ import { request } from './api.js'
 import { Card, ErrorNotice, Properties, useAction } from './components.js'
 import { texts, toSentence } from './texts.js'
 import { html } from './vendor/preact-htm.js'
-import { GroupWarnings } from './warnings.js'
+import { Findings } from './warnings.js'
 
 const labels = texts.upgrade
 
@@ -14,7 +14,8 @@ export function UpgradeNotice({ status, refresh }) {
   const [accept, busy, error] = useAction(offer => request('POST', 'upgrade/accept', { offer }), refresh)
   if (!upgrade || upgrade.phase === 'current' || upgrade.phase === 'declined') return null
   if (upgrade.is_stalled) {
-    return html`<${GroupWarnings} warnings=${[upgrade.text]} ...${{ status, refresh }} />`
+    const findings = status.findings.filter(({ code }) => code === 'upgrade_stalled')
+    return html`<${Findings} ...${{ findings, status, refresh }} />`
   }
   const action = labels.actions[upgrade.phase]
   return html`<div class="notice upgrade" role="status">

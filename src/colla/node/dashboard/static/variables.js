@@ -4,6 +4,7 @@ import { encode, request, requestVerbatim, servicePath } from './api.js'
 import { ActionButton, Card, Copyable, Field, Form, Item, Loaded, usePoll, Warning } from './components.js'
 import { formatDateTime } from './texts.js'
 import { html, useRef, useState } from './vendor/preact-htm.js'
+import { describeFinding } from './warnings.js'
 
 const labels = {
   variables: 'Environment variables',
@@ -71,10 +72,11 @@ function Variables({ service, variables, refresh }) {
     await request('POST', `${servicePath(service.name)}/secrets`, { secrets: { [key]: value } })
     await change({ unset: [key] })
   }
-  const describe = result => !result.changes.length ? labels.unchanged : !result.warning ? labels.saved
-    : html`
-    <${Warning} text=${result.warning}><${ActionButton} label=${labels.makeSecret(result.key)}
-      action=${() => makeSecret(result)} done=${labels.moved(result.key)} refresh=${refresh} /><//>`
+  const describe = result => !result.changes.length ? labels.unchanged
+    : !result.findings.length ? labels.saved : html`
+    <${Warning} text=${describeFinding(result.findings[0])}>
+      <${ActionButton} label=${labels.makeSecret(result.key)} action=${() => makeSecret(result)}
+        done=${labels.moved(result.key)} refresh=${refresh} /><//>`
   const containers = (service.specification.containers || []).map(({ name }) => [name, name])
   // A pod's new value is stored literally, so a saved placeholder would no longer stand for its secret.
   const edit = (name, value, container) =>

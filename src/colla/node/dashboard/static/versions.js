@@ -5,6 +5,7 @@ import { ActionButton, Card, Field, Loaded, Properties, usePoll } from './compon
 import { hasVolume } from './panels.js'
 import { formatDateTime, formatSize, toSentence } from './texts.js'
 import { html, useState } from './vendor/preact-htm.js'
+import { describeFinding } from './warnings.js'
 
 const labels = {
   current: version => `Version ${version} is current`,
@@ -20,7 +21,8 @@ const labels = {
     + 'with the volume from before that update. The current data is kept as a branch.',
   rollBack: 'Roll back',
   confirm: (version, withVolume) => `Run version ${version} again${withVolume ? ', with its data' : ''}?`,
-  done: ({ version, warning }) => `Version ${version} was restored. ${warning}`,
+  done: ({ version, findings }) =>
+    `Version ${version} was restored. ${findings.map(describeFinding).join(' ')}`,
   history: 'History',
   noHistory: 'No recent changes.',
 }

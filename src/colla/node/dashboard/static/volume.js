@@ -4,7 +4,7 @@ import { encode, request, servicePath, session } from './api.js'
 import { Card, ConfirmButton, ErrorNotice, ReplicaStepper, serviceHref, useAction } from './components.js'
 import { capitalize, formatDateTime, formatSize, texts, toSentence } from './texts.js'
 import { html, useEffect, useRef, useState } from './vendor/preact-htm.js'
-import { GroupWarnings, InviteButton } from './warnings.js'
+import { describeFinding, Findings, InviteButton } from './warnings.js'
 
 const VOLUME_REPLICAS_MAX = 7
 const SNAPSHOTS_SHOWN = 5
@@ -79,7 +79,7 @@ function VolumeReplicas({ service, volume, status, refresh }) {
           onConfirm=${() => post('volume/failover', { node: newest.node })} />
       </div>`}
     </div>`}
-    <${GroupWarnings} warnings=${volume.advice.map(capitalize)} ...${{ service, status, refresh }} />
+    <${Findings} findings=${volume.findings} ...${{ status, refresh }} />
     <ul class="replicas">${volume.replicas.map(replica => {
       const [className, text] = describeVolumeReplica(volume, replica)
       return html`<li key=${replica.node} class=${className}><b>${replica.node}</b><span>${text}</span></li>`
@@ -123,7 +123,7 @@ function Snapshots({ service, volume, refresh }) {
     <div role="status">
       ${busy && html`<div class="notice">${labels.busy}</div>`}
       ${result?.message && html`<div class="notice good">
-        <b>${result.message}</b>${result.warning}
+        <b>${result.message}</b>${result.findings?.map(describeFinding).join(' ')}
         <div class="buttons">
           ${result.undo_snapshot && html`<button type="button"
             onClick=${() => restore(result.undo_snapshot, labels.undone)}>${labels.undo}</button>`}

@@ -1,15 +1,11 @@
-// Warnings from the node, each with buttons that fix it.
+// The node's findings (`model/findings.py`), each with a button for each of its fixes.
 //
-// A warning is a sentence, and by convention it names the command that helps in backticks. `COMMANDS` maps
-// such a command to the button that does the same, and `PHRASES` covers the warnings that name none.
-// `tests/conventions/test_dashboard_warnings.py` lists the node's warnings with their buttons.
-//
-// Services and other members can influence the text. A button that changes something therefore asks first and
-// says what it will do, and no command is offered for copying unless it matches `DELEGATED_COMMAND`.
+// Services and other members can influence a finding, so its text is only displayed. A button that changes
+// something asks first and says what it will do, and only the commands in this file are offered for copying.
 
 import { encode, request, servicePath, session, updateContribution } from './api.js'
 import { ActionButton, Copyable, Field, Form, isUp, serviceHref, Warning } from './components.js'
-import { count, texts } from './texts.js'
+import { count } from './texts.js'
 import { html, useState } from './vendor/preact-htm.js'
 
 const labels = {
@@ -20,6 +16,7 @@ const labels = {
   confirmAsk: (member, text) => `Send this to ${member}? “${text}”`,
   asked: member => `The message was sent to ${member}.`,
   showCommand: node => `Show the command for ${node}`,
+  commandRequest: (command, node) => `Please run “${command}” on ${node}.`,
   dismiss: 'Dismiss',
   upgradeRequest: node => `${node} runs an old version of colla. Please run “colla upgrade” there.`,
   why: 'Find out why',
@@ -28,11 +25,10 @@ const labels = {
   alerts: 'Open alerts',
   roles: 'Choose another administrator',
   domains: 'Open domains',
+  checkDomain: 'Check the domain',
   nodes: 'Show nodes',
   versions: 'Review versions',
   redeploy: 'Deploy it again',
-  restart: 'Restart',
-  confirmRestart: service => `Restart ${service}?`,
   discard: 'Discard unsaved writes',
   confirmDiscard: service => `Restart ${service}? What it wrote since its volume became full is lost.`,
   scale: replicas => `Use ${replicas} volume replicas`,
@@ -42,6 +38,7 @@ const labels = {
   changePort: 'Change the port',
   newPort: 'New port',
   chooseService: 'Choose one service',
+  enterCode: 'Enter a connect-back code',
   takeOwnership: 'Take ownership',
   confirmOwnership: service => `Become the owner of ${service}?`,
   release: 'Give up the name',
@@ -61,30 +58,25 @@ const labels = {
   open: service => `Open ${service}`,
   more: hidden => `Show ${count(hidden, 'more warning')}`,
 }
-/** The options of `colla node contribute` that warnings suggest, as `[field, label, question]`. */
+/** The options of `colla node contribute` that fixes turn on, as `[label, question]` by their field. */
 const CONSENTS = {
-  '--https': ['https', 'Allow HTTPS',
-    'Open ports 80 and 443 of this computer to the Internet, also on the router?'],
-  '--forwarding': ['forwarding', 'Allow forwarding',
+  https: ['Allow HTTPS', 'Open ports 80 and 443 of this computer to the Internet, also on the router?'],
+  forwarding: ['Allow forwarding',
     'Forward encrypted traffic between nodes that reach this node but not each other?'],
-  '--egress': ['egress', 'Allow Internet access',
+  egress: ['Allow Internet access',
     'Let alerts, and the services that request it, reach the Internet from this computer?'],
-  '--name-server': ['name_server', 'Be a name server',
+  name_server: ['Be a name server',
     'Answer DNS queries from the Internet on port 53? This computer’s public address must never change.'],
-  '--public-ports': ['public_ports', 'Allow public ports',
+  public_ports: ['Allow public ports',
     'Open the TCP and UDP ports that the owners of the domains choose, also on the router?'],
 }
-const DELEGATED_COMMAND = new RegExp(
-  `^colla (doctor|node logs|node contribute (${Object.keys(CONSENTS).join('|')}|--address ADDRESS))$`)
 const CLOCK_COMMANDS = {
   linux: 'sudo timedatectl set-ntp true', macos: 'sudo sntp -sS time.apple.com', windows: 'w32tm /resync',
 }
-/** Warnings that stay although nothing is left to do, such as reports of past events, can be dismissed. */
-const DISMISSIBLE = new RegExp([
-  ' was corrupt ', 'Services are now available on port', '^This node cannot serve HTTPS', '^The LAN gateway ',
-  '^The node (cannot|is not allowed to) (listen on port|be a name server)', '^The name server',
-  '^The line works on ', 'the switch is under way', 'not yet up to date on ', 'waits for an acknowledgment',
-].join('|'))
+/** The codes of findings that stay when nothing is left to do, because they report a past event. */
+const PAST_EVENTS = [
+  'database_corrupt', 'founding_file_repaired', 'listener_failed', 'lan_gateway_failed', 'gateway_moved',
+]
 const SHOWN_MAX = 3
 
 const link = (href, label) => html`<a class="button" href=${href}>${label}</a>`
@@ -107,190 +99,170 @@ export const AskMember = ({ node, status, text, command }) => node.member === st
 export const AskToUpgrade = ({ node, status }) => html`
   <${AskMember} ...${{ node, status }} text=${labels.upgradeRequest(node.name)} command="colla upgrade" />`
 
-/** Return the button for a command that must run on `node`, unless the command is unknown. */
-function fixOnNode(node, command, { ask, delegate }) {
-  if (!node || !DELEGATED_COMMAND.test(command)) return undefined
-  const [field, label, question] = node.me && CONSENTS[command.split(' ').at(-1)] || []
-  return field ? ask(label, question, () => updateContribution({ [field]: true })) : delegate(node, command)
-}
+/** Return a finding's text and hint. Its fixes are left out, because they become buttons. */
+export const describeFinding = ({ text, hint }) => `${text} ${hint}`.trim()
+
+const linkUnlessOpen = (href, label) => location.hash !== href && link(href, label)
+const showAlerts = () => linkUnlessOpen('#/settings/alerts', labels.alerts)
+const showNodes = () => link('#/settings/nodes', labels.nodes)
+const focusButton = (selector, label) =>
+  html`<button type="button" onClick=${() => document.querySelector(selector).focus()}>${label}</button>`
+const allow = (field, command) => ({ node, ask, delegate }) => node.me
+  ? ask(...CONSENTS[field], () => updateContribution({ [field]: true }))
+  : delegate(command)
 
 /**
- * The fixes by the start of a command. Each gets the command's remaining words and a context, and returns
- * buttons, or nothing if it does not apply.
+ * The buttons by the action of a fix. Each function gets the context that `Fixes` builds, and returns
+ * buttons, or nothing if the fix does not apply. `domains.js` adds those that change a domain.
  */
-const COMMANDS = {
-  'alert': () => location.hash !== '#/settings/alerts' && link('#/settings/alerts', labels.alerts),
-  'deploy': () => link('#/deploy', labels.redeploy),
-  'object put': () => link('#/files', labels.upload),
-  'node rm': () => link('#/settings/nodes', labels.nodes),
-  'invite': (words, { status }) => status.node.joined
-    && html`<${InviteButton} ownNode=${words.includes('--my-node')} />`,
-  'member role': (_, { status, text }) => text.includes(`administrator, ${status.node.member_name}.`) && html`
-    ${status.nodes.some(node => node.member !== status.node.member_name) && link('#/members', labels.roles)}
-    <${InviteButton} ownNode />`,
-  'domain': () => location.hash !== '#/settings/domains' && link('#/settings/domains', labels.domains),
+const BUTTONS = {
+  redeploy: () => link('#/deploy', labels.redeploy),
+  upload_object: () => link('#/files', labels.upload),
+  narrow_token: () => focusButton('#new-token select', labels.chooseService),
+  enter_connect_back_code: () => focusButton('#connect-back input', labels.enterCode),
+  invite: () => html`<${InviteButton} />`,
+  invite_own_node: ({ isOwn, delegate }) =>
+    isOwn ? html`<${InviteButton} ownNode />` : delegate('colla invite --my-node'),
+  add_administrator: ({ node, isOwn, status, delegate }) => isOwn
+    ? status.nodes.some(one => one.member !== node.member) && link('#/members', labels.roles)
+    : delegate('colla member role NAME administrator'),
+  export_recovery: ({ delegate }) => delegate('colla group recovery export FILE'),
+  show_nodes: showNodes,
+  remove_node: showNodes,
+  // A node that still has a peer is in the group, whatever a finding claims.
+  archive_node: ({ status, ask }) =>
+    !(status.node.joined && status.nodes.some(node => !node.me && node.status === 'online'))
+    && ask(labels.archive, labels.confirmArchive,
+      () => request('POST', 'leave', { archive_directory: true, force: true, skip_drain: true })),
+  restart_node: ({ delegate }) => delegate('colla down\ncolla up --detach'),
+  run_doctor: ({ delegate }) => delegate('colla doctor'),
+  show_node_logs: ({ delegate }) => delegate('colla node logs'),
+  show_disk_usage: ({ node, delegate }) =>
+    node.me ? link('#/settings/usage', labels.diskUsage) : delegate('colla df'),
+  correct_clock: ({ node, delegate }) =>
+    delegate(CLOCK_COMMANDS[node.platform.split('-')[0]] || CLOCK_COMMANDS.linux),
+  upgrade_node: ({ node, status }) => html`<${AskToUpgrade} ...${{ node, status }} />`,
+  accept_upgrade: ({ delegate }) => delegate('colla upgrade --accept'),
+  build_bundle: ({ delegate }) => delegate('make bundle'),
+  allow_https: allow('https', 'colla node contribute --https'),
+  allow_forwarding: allow('forwarding', 'colla node contribute --forwarding'),
+  allow_egress: allow('egress', 'colla node contribute --egress'),
+  allow_name_server: allow('name_server', 'colla node contribute --name-server'),
+  allow_public_ports: allow('public_ports', 'colla node contribute --public-ports'),
+  set_address: ({ delegate }) => delegate('colla node contribute --address ADDRESS'),
+  change_gateway_port: ({ status, refresh }) => status.node.contribution.gateway && html`
+    <${Form} class="inline" submit=${labels.changePort} refresh=${refresh} action=${({ port }) =>
+      updateContribution(({ gateway }) => ({ gateway: gateway.replace(/\d+$/, port) }))}>
+      <${Field} label=${labels.newPort} name="port" type="number" min="1024" max="65535" required /><//>`,
+  show_domains: () => linkUnlessOpen('#/settings/domains', labels.domains),
+  check_domain: () => linkUnlessOpen('#/settings/domains', labels.checkDomain),
+  test_alert: showAlerts,
+  test_alert_sender: showAlerts,
+  add_alert_sender: showAlerts,
+  add_heartbeat: showAlerts,
 }
 
+const showBackups = ({ name }) => link(serviceHref(name, 'backups'), labels.backups)
+const showSecrets = ({ name, ifAllowed }) =>
+  ifAllowed(link(serviceHref(name, 'variables'), labels.setSecrets))
+
 /**
- * The same for commands about a service, which also get its `name` and its API `path`. `ifAllowed` returns
- * its argument to a member who may change the service, and to others a button that asks the owner.
+ * The same for fixes of a service, whose context also has its `name`, API `path` and `specification`.
+ * `ifAllowed` returns its argument to a member who may change the service, and otherwise asks the owner.
  */
-const SERVICE_COMMANDS = {
-  'why': (_, { name }) => link(serviceHref(name), labels.why),
-  'logs': (_, { name }) => link(serviceHref(name, 'logs'), texts.service.showLogs),
-  'secret set': (_, { name, ifAllowed }) =>
-    ifAllowed(link(serviceHref(name, 'variables'), labels.setSecrets)),
-  'backup disable': (_, { name, path, ask }) => ask(labels.disableBackups, labels.confirmDisableBackups(name),
+const SERVICE_BUTTONS = {
+  explain_service: ({ name }) => link(serviceHref(name), labels.why),
+  inspect_branch: ({ name }) => link(serviceHref(name), labels.open(name)),
+  show_versions: ({ name }) => link(serviceHref(name, 'versions'), labels.versions),
+  set_secrets: showSecrets,
+  make_secret: showSecrets,
+  show_backups: showBackups,
+  run_backup: showBackups,
+  enable_backups: showBackups,
+  disable_backups: ({ name, path, ask }) => ask(labels.disableBackups, labels.confirmDisableBackups(name),
     () => request('DELETE', `${path}/backup-schedule`)),
-  'backup': (_, { name }) => link(serviceHref(name, 'backups'), labels.backups),
-  'restart': (_, { name, path, text, ask, ifAllowed }) => {
-    const [label, question] = text.includes('discard the unsaved writes')
-      ? [labels.discard, labels.confirmDiscard] : [labels.restart, labels.confirmRestart]
-    return ifAllowed(ask(label, question(name), () => request('POST', `${path}/restart`)))
-  },
-  'service transfer': (_, { name, path, ask }) =>
+  take_ownership: ({ name, path, ask }) =>
     ask(labels.takeOwnership, labels.confirmOwnership(name), () => request('POST', `${path}/owner`, {})),
-  'service rename': (_, { name, path, refresh, ifAllowed }) => ifAllowed(html`
+  rename_service: ({ name, path, refresh, ifAllowed }) => ifAllowed(html`
     <${Form} class="inline" submit=${labels.rename} refresh=${refresh}
       action=${fields => request('POST', `${path}/name`, fields)}>
       <${Field} label=${labels.newName(name)} name="name" required maxlength="63" /><//>`),
-  'service release': ([, host], { name, path, ask, ifAllowed }) => host && ifAllowed(ask(labels.release,
-    labels.confirmRelease(name, host), () => request('DELETE', `${path}/domains/${encode(host)}`))),
-  'domain bind': ([host], { name, text, ask, askMember }) =>
-    askMember(/the domain belongs to (\S+),/.exec(text)?.[1]) || ask(labels.bind,
-      labels.confirmBind(host, name), () => request('POST', 'hosts', { host, service: name })),
-  'volume resize': (_, { name, path, ask, ifAllowed, volume }) => volume
+  release_host: ({ fix: { value: host }, name, path, specification, ask, ifAllowed }) =>
+    specification.domains?.includes(host) && ifAllowed(ask(labels.release, labels.confirmRelease(name, host),
+      () => request('DELETE', `${path}/domains/${encode(host)}`))),
+  bind_host: ({ fix: { value: host, member }, name, ask, askMember }) => askMember(member)
+    || ask(labels.bind, labels.confirmBind(host, name),
+      () => request('POST', 'hosts', { host, service: name })),
+  resize_volume: ({ name, path, specification: { volume }, ask, ifAllowed }) => volume
     && ifAllowed(ask(labels.resize, labels.confirmResize(name),
       () => request('POST', `${path}/volume/resize`, { size_bytes: 2 * volume.max_size_bytes }))),
-  'volume scale': ([, replicas], { name, path, ask, ifAllowed, volume }) => replicas > volume?.replicas
-    && ifAllowed(ask(labels.scale(replicas), labels.confirmScale(name, replicas),
-      () => request('POST', `${path}/scale`, { replicas: Number(replicas) }))),
-}
-
-/** Return the node that is called `name`, or this node if there is no name. */
-const findNode = ({ nodes }, name) => nodes.find(node => name ? node.name === name : node.me)
-
-/** The fixes of warnings whose commands have none, by a pattern of their text. */
-const PHRASES = [
-  [/^(\S+) runs an? (older|newer) version/, ([, name, age], { status }) => {
-    const node = findNode(status, age === 'older' && name)
-    return node && html`<${AskToUpgrade} ...${{ node, status }} />`
-  }],
-  [/^This node cannot install colla| was corrupt /,
-    (_, { status, delegate }) => delegate(findNode(status), 'colla doctor')],
-  [/(majority|quorum) of its volume replicas|a second node has caught up/,
-    () => link('#/settings/nodes', labels.nodes)],
-  // Another node helps only if the service asks for a second volume replica.
-  [/only one disk/, (_, context) => context.subject
-    && fixCommand(`colla volume scale ${context.subject.name} 2`, context) || html`<${InviteButton} />`],
-  [/needs three nodes|needs \d+ online nodes|three nodes that|no quorum|no other node/i,
-    () => html`<${InviteButton} />`],
-  [/nodes have stored the volume|has two voters/, () => html`<${InviteButton} />`],
-  [/^The installer for \S+ could not be fetched/, () => html`<${InviteButton} />`],
-  [/Run `make bundle`/, (_, { status, delegate }) => delegate(findNode(status), 'make bundle')],
-  [/cannot run on .* built for|are lost on every deploy|Deploy it with|List them in `exclude`/,
-    () => link('#/deploy', labels.redeploy)],
-  [/but it has no primary/, (_, { subject }) => subject && link(serviceHref(subject.name), labels.why)],
-  [/The latest snapshot of \S+ could not be stored/, (_, { subject, ask }) => subject?.can_modify
-    && ask(labels.snapshot, labels.confirmSnapshot(subject.name),
-      () => request('POST', `${servicePath(subject.name)}/snapshots`))],
-  // The node tries its usual port again when it starts.
-  [/Services are now available on port/,
-    (_, { status, delegate }) => delegate(findNode(status), 'colla down\ncolla up --detach')],
-  [/^This node cannot serve HTTPS|^The node (cannot|is not allowed to) listen on port|^The name server/,
-    () => location.hash !== '#/settings/domains' && link('#/settings/domains', labels.domains)],
-  [/^The LAN gateway cannot accept/, (_, { status, refresh }) => status.node.contribution.gateway && html`
-    <${Form} class="inline" submit=${labels.changePort} refresh=${refresh} action=${({ port }) =>
-      updateContribution(({ gateway }) => ({ gateway: gateway.replace(/\d+$/, port) }))}>
-      <${Field} label=${labels.newPort} name="port" type="number" min="1024" max="65535" required /><//>`],
-  [/create a token that opens nothing else/, () => html`<button type="button"
-    onClick=${() => document.querySelector('#new-token select').focus()}>${labels.chooseService}</button>`],
-  [/^(\S+): concurrent changes/, ([, name]) => link(serviceHref(name, 'versions'), labels.versions)],
-  [/^The last writes of (\S+) were not/, ([, name]) => link(serviceHref(name), labels.open(name))],
-  [/^(\S+): (Its backup|\d+ scheduled backups|Your nodes cannot share the backup)/,
-    ([, name]) => link(serviceHref(name, 'backups'), labels.backups)],
-  [/send to \S+ now/, () => link('#/settings/alerts', labels.alerts)],
-  [/^This node's disk is full/, () => link('#/settings/usage', labels.diskUsage)],
-  [/^The disk of (\S+) is full/,
-    ([, name], context) => fixOnNode(findNode(context.status, name), 'colla doctor', context)],
-  [/^(?:This node's clock|The clock of (\S+)) is /, ([, name], { status, delegate }) => {
-    const node = findNode(status, name)
-    return node && delegate(node, CLOCK_COMMANDS[node.platform.split('-')[0]] || CLOCK_COMMANDS.linux)
-  }],
-  [/^There is no link between (\S+) and ([\w-]+)/, ([, ...pair], context) => {
-    const others = context.status.nodes.filter(node => isUp(node) && !pair.includes(node.name))
-    return fixOnNode(others.find(node => node.me) || others[0], 'colla node contribute --forwarding', context)
-  }],
-  [/Ask (\S+) to run \S+ group recovery export/, ([, member], { status, delegate }) => {
-    const node = status.nodes.find(one => one.member === member)
-    return node && delegate(node, 'colla group recovery export FILE')
-  }],
-  // A node that still has a peer is in the group, whatever a warning claims.
-  [/^(This node no longer belongs|This node could not join|The group does not know)/, (_, { status, ask }) =>
-    !(status.node.joined && status.nodes.some(node => !node.me && node.status === 'online'))
-    && ask(labels.archive, labels.confirmArchive,
-      () => request('POST', 'leave', { archive_directory: true, force: true, skip_drain: true }))],
-]
-
-function fixCommand(command, context) {
-  const words = command.split(' ').slice(1)
-  const apply = (table, describe) => {
-    const start = Object.keys(table).find(key => `${words.join(' ')} `.startsWith(`${key} `))
-    const rest = start && words.slice(start.split(' ').length), more = rest && describe(rest)
-    return more && table[start](rest, { ...context, ...more })
-  }
-  const describeService = rest => {
-    const service = context.status.services.find(({ name }) => rest.includes(name))
-      || rest[0] === 'SERVICE' && context.subject
-    const { name, owner, specification } = service || {}
-    const ifAllowed = fix => !service.can_modify && context.askMember(owner) || fix
-    return service && { name, path: servicePath(name), volume: specification.volume, ifAllowed }
-  }
-  return apply(SERVICE_COMMANDS, describeService) || apply(COMMANDS, () => ({}))
+  scale_volume: ({ fix: { value }, name, path, specification: { volume }, ask, ifAllowed }) =>
+    Number(value) > volume?.replicas && ifAllowed(ask(labels.scale(value), labels.confirmScale(name, value),
+      () => request('POST', `${path}/scale`, { replicas: Number(value) }))),
+  discard_writes: ({ name, path, ask, ifAllowed }) =>
+    ifAllowed(ask(labels.discard, labels.confirmDiscard(name), () => request('POST', `${path}/restart`))),
+  take_snapshot: ({ name, path, ask, ifAllowed }) =>
+    ifAllowed(ask(labels.snapshot, labels.confirmSnapshot(name), () => request('POST', `${path}/snapshots`))),
 }
 
 /**
- * The buttons that fix the problem that `text` describes. `service` is the one that it is about, if it does
- * not say so. If no fix is known, `fallback` is shown, or else a link and a button that calls `dismiss`.
+ * The buttons for the fixes of a `finding`. `buttons` adds to `BUTTONS`. If no fix applies, `fallback` is
+ * shown, or else a link and a button that calls `dismiss`.
  */
-export function Fixes({ text, status, refresh, service, fallback, dismiss }) {
-  const subject = service || status.services.find(({ name }) => text.split(/[ :]/)[0] === name)
-  const delegate = (node, command) => node
-    && html`<${AskMember} ...${{ node, status, command }} text=${text.replaceAll('`', '')} />`
-  // Several commands of one warning may need the same member, who is asked only once.
+export function Fixes({ finding, status, refresh, buttons, fallback, dismiss }) {
+  const findService = name => status.services.find(service => service.name === name)
+  const text = describeFinding(finding).replaceAll('`', '')
+  // Several fixes may need the same member, who is asked only once.
   const requests = new Map()
-  const askMember = member => requests.set(member, requests.get(member) || member !== status.node.member_name
-    && delegate(status.nodes.find(node => node.member === member))).get(member)
-  const context = {
-    text, status, refresh, subject, delegate, askMember,
-    ask: (label, question, action) => html`<${ActionButton} ...${{ label, question, action, refresh }} />`,
+  const askOwner = (node, command) => {
+    const message = command ? `${text} ${labels.commandRequest(command, node.name)}` : text
+    const button = html`<${AskMember} ...${{ node, status, command }} text=${message} />`
+    return requests.set(node.member, requests.get(node.member) || button).get(node.member)
   }
-  // A command that must run elsewhere is followed by "on NODE".
-  const byCommand = [...text.matchAll(/`(colla [^`]+)`(?: on ([\w-]+))?/g)].map(([, command, name]) =>
-    fixOnNode(findNode(status, name), command, context) || fixCommand(command, context)).filter(Boolean)
-  const byPhrase = PHRASES.map(([pattern, fix]) => pattern.test(text) && fix(pattern.exec(text), context))
-  const fixes = [...new Set(byCommand.length ? byCommand : byPhrase.filter(Boolean))]
+  const askMember = member => {
+    const node = member !== status.node.member_name && status.nodes.find(one => one.member === member)
+    return node && askOwner(node)
+  }
+  const ask = (label, question, action) =>
+    html`<${ActionButton} ...${{ label, question, action, refresh }} />`
+  const draw = fix => {
+    const context = { fix, status, refresh, ask, askMember }
+    if (fix.action in SERVICE_BUTTONS) {
+      const { name, owner, can_modify, specification } = findService(fix.service) || {}
+      const ifAllowed = button => !can_modify && askMember(owner) || button
+      const path = servicePath(fix.service)
+      return name && SERVICE_BUTTONS[fix.action]({ ...context, name, path, specification, ifAllowed })
+    }
+    const node = status.nodes.find(one => fix.node ? one.name === fix.node : one.me)
+      // A node that has not joined is not in the list.
+      || !fix.node && { name: status.node.name, member: status.node.member_name, me: true, platform: '' }
+    const isOwn = node.member === status.node.member_name, delegate = command => askOwner(node, command)
+    return node && { ...BUTTONS, ...buttons }[fix.action]?.({ ...context, node, isOwn, delegate })
+  }
+  const fixes = [...new Set(finding.fixes.map(draw).filter(Boolean))]
   const dismissButton = dismiss && html`<button type="button" onClick=${dismiss}>${labels.dismiss}</button>`
-  if (dismiss && DISMISSIBLE.test(text)) return [...fixes, dismissButton]
-  if (fixes.length) return fixes
-  // This remains for the text of another version of colla, and for text that a service has influenced.
-  return fallback || html`
-    ${subject ? link(serviceHref(subject.name), labels.open(subject.name))
-      : link('#/settings/nodes', labels.nodes)}
+  if (fixes.length) return PAST_EVENTS.includes(finding.code) ? [...fixes, dismissButton] : fixes
+  const service = findService(finding.service)
+  return fallback ?? html`
+    ${service ? linkUnlessOpen(serviceHref(service.name), labels.open(service.name)) : showNodes()}
     ${dismissButton}`
 }
 
+/** One finding with its buttons, and any `children` after them. The other properties are those of `Fixes`. */
+export const FindingNotice = ({ finding, children, ...props }) => html`
+  <${Warning} text=${describeFinding(finding)} severe=${finding.status === 'problem'}>
+    <${Fixes} ...${{ finding, ...props }} />${children}<//>`
+
 /**
- * A list of warnings with their fixes. Only the first few are shown at first, which keeps a page calm.
- * Some warnings only report a past event. A dismissal lasts until the browser tab or the node is closed.
+ * A list of findings with their fixes. Only the first few are shown at first, which keeps a page calm.
+ * A dismissal lasts until the browser tab or the node is closed.
  */
-export function GroupWarnings({ warnings, status, ...props }) {
+export function Findings({ findings, status, refresh }) {
   const [, redraw] = useState(null)
-  const keyOf = text => `dismissed ${status.node.pid} ${text}`
-  const dismiss = text => { sessionStorage.setItem(keyOf(text), 'yes'); redraw(text) }
-  const all = [...new Set(warnings)].filter(text => text && !sessionStorage.getItem(keyOf(text)))
-    .map(text => html`<${Warning} key=${text} text=${text}>
-      <${Fixes} ...${{ text, status, ...props }} dismiss=${() => dismiss(text)} /><//>`)
+  const all = findings.map(finding => [`dismissed ${status.node.pid} ${JSON.stringify(finding)}`, finding])
+    .filter(([key]) => !sessionStorage.getItem(key))
+    .map(([key, finding]) => html`<${FindingNotice} key=${key} ...${{ finding, status, refresh }}
+      dismiss=${() => { sessionStorage.setItem(key, 'yes'); redraw(key) }} />`)
   return html`${all.slice(0, SHOWN_MAX)}${all.length > SHOWN_MAX && html`
     <details class="more-warnings"><summary>${labels.more(all.length - SHOWN_MAX)}</summary>
       ${all.slice(SHOWN_MAX)}</details>`}`

@@ -3,6 +3,7 @@
 - `consent.py`: the owner's policy, and the release that the owner has accepted.
 - `release_store.py`: publishes releases, and fetches and verifies their files.
 - `upgrader.py`: in the running node, installs an accepted release, takes the group's lock and drains.
+- `report.py`: describes the state of the upgrade for the API and for alerts.
 - `program_switch.py`: before a node starts, runs the start check and chooses the program.
 - `start_check.py`: the copy of the data on which a new program is checked, and that program's side.
 """

@@ -80,8 +80,8 @@ class SnapshotResponse(msgspec.Struct, frozen=True, tag="response"):
     error: ApiError | None = None
     bytes_max: int = 0
     """For `capture`, the limit with its reserve that the running replica enforces, or 0 if it is unknown."""
-    is_over_limit: bool = False
-    """For `capture`, whether the volume exceeds that limit, which `problem` then explains."""
+    problem_code: str = ""
+    """The cause of `problem`: `snapshot_failed`, or the code of a `CaptureStatus`."""
 
 
 class TreeChunk(msgspec.Struct, frozen=True, tag="chunk"):

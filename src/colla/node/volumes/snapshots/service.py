@@ -544,14 +544,9 @@ class SnapshotService:
             return SnapshotResponse()
         report, problem = self._volumes.capture_status(service.id), self._failed.get(service.id, (0.0, ""))[1]
         ingest = self._volumes.get_running_ingest(service.id)
-        return (
-            SnapshotResponse(
-                report.mode,
-                report.reason,
-                report.error or problem,
-                bytes_max=ingest.sidecar_bytes_max,
-                is_over_limit=report.is_over_limit,
-            )
-            if report and ingest
-            else SnapshotResponse(problem=problem)
-        )
+        code = "snapshot_failed" if problem else ""
+        if not (report and ingest):
+            return SnapshotResponse(problem=problem, problem_code=code)
+        if report.error:
+            problem, code = report.error, report.code
+        return SnapshotResponse(report.mode, report.reason, problem, None, ingest.sidecar_bytes_max, code)

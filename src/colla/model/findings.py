@@ -1,0 +1,174 @@
+"""Findings: the problems that colla reports without failing, and the fixes that it offers for them.
+
+Invariant: a program decides only from a finding's `status`, `code`, subject and `fixes`. Its `text` and
+`hint` are for people, and may be reworded at any time (decision 0111).
+"""
+
+from __future__ import annotations
+
+from typing import Final, Literal
+
+import msgspec
+
+FindingStatus = Literal["ok", "waiting", "warning", "problem"]
+FixAction = Literal[
+    "explain_service",
+    "show_versions",
+    "redeploy",
+    "set_secrets",
+    "make_secret",
+    "take_ownership",
+    "rename_service",
+    "release_host",
+    "bind_host",
+    "resize_volume",
+    "scale_volume",
+    "discard_writes",
+    "inspect_branch",
+    "take_snapshot",
+    "show_backups",
+    "run_backup",
+    "enable_backups",
+    "disable_backups",
+    "upload_object",
+    "narrow_token",
+    "invite",
+    "invite_own_node",
+    "enter_connect_back_code",
+    "add_administrator",
+    "export_recovery",
+    "show_nodes",
+    "remove_node",
+    "archive_node",
+    "restart_node",
+    "run_doctor",
+    "show_node_logs",
+    "show_disk_usage",
+    "correct_clock",
+    "upgrade_node",
+    "accept_upgrade",
+    "build_bundle",
+    "allow_https",
+    "allow_forwarding",
+    "allow_egress",
+    "allow_name_server",
+    "allow_public_ports",
+    "set_address",
+    "change_gateway_port",
+    "show_domains",
+    "check_domain",
+    "add_gateway",
+    "remove_gateway",
+    "change_dns",
+    "add_host",
+    "unpublish_port",
+    "test_alert",
+    "test_alert_sender",
+    "add_alert_sender",
+    "add_heartbeat",
+]
+FIX_SENTENCES: Final[dict[FixAction, str]] = {
+    "explain_service": "Run `colla why {service}` for details.",
+    "set_secrets": "Run `colla secret set {service} {value}`.",
+    "make_secret": "For a password or a key, unset it and run `colla secret set {service} {value}`.",
+    "take_ownership": "Run `colla service transfer {service}` to keep it running.",
+    "rename_service": "To withdraw this claim, its owner runs `colla service rename {service} NEW_NAME`.",
+    "release_host": "To withdraw this claim, its owner runs `colla service release {service} {value}`.",
+    "bind_host": "To allow that, the domain's owner runs `colla domain bind {value} {service}`.",
+    "resize_volume": "To enlarge the volume, run `colla volume resize {service} SIZE`.",
+    "scale_volume": "Run `colla volume scale {service} {value}`.",
+    "discard_writes": "To discard the unsaved writes, run `colla restart {service}`.",
+    "inspect_branch": "Run `colla volume inspect {service}` while that node is online.",
+    "take_snapshot": "To try again, run `colla snapshot create {service}`.",
+    "run_backup": "Run `colla backup run {service}`.",
+    "enable_backups": "To resume them, its owner runs `colla backup enable {service} --to REPOSITORY`.",
+    "disable_backups": "To do without them, run `colla backup disable {service}`.",
+    "invite": "Run `colla invite` to add a node.",
+    "invite_own_node": "To add a node of your own, run `colla invite --my-node`{where}.",
+    "add_administrator": "To add an administrator, run `colla member role NAME administrator`{where}.",
+    "export_recovery": "To save a recovery file, run `colla group recovery export FILE`{where}.",
+    "remove_node": "To remove a node for good, run `colla node rm NODE`.",
+    "archive_node": "Run `colla group leave --force` to archive this node's directory.",
+    "run_doctor": "Run `colla doctor`{where} for details.",
+    "show_node_logs": "Run `colla node logs`{where} for details.",
+    "show_disk_usage": "Run `colla df`{where} to see what colla stores.",
+    "accept_upgrade": "Run `colla upgrade --accept`{where} to install it.",
+    "build_bundle": "Run `make bundle` in colla's checkout to build the current version.",
+    "allow_https": "Run `colla node contribute --https`{where}.",
+    "allow_forwarding": "Run `colla node contribute --forwarding`{where}.",
+    "allow_egress": "Run `colla node contribute --egress`{where}.",
+    "allow_name_server": "Run `colla node contribute --name-server`{where}.",
+    "allow_public_ports": "Run `colla node contribute --public-ports`{where}.",
+    "set_address": "If it has a fixed public address, run `colla node contribute --address ADDRESS`{where}.",
+    "check_domain": "Run `colla domain check {domain}` for details.",
+    "add_gateway": "Add a node with a public address: `colla domain add {domain} --gateway NODE`.",
+    "remove_gateway": "To do without it, run `colla domain add {domain} --remove-gateway {value}`.",
+    "change_dns": "Run `colla domain add {domain} --dns {value}`, and enter the settings again.",
+    "add_host": "Give a service a name in it: `colla domain bind wiki.{domain} SERVICE`.",
+    "unpublish_port": "Run `colla domain unpublish {domain} {value}`.",
+    "test_alert": "Run `colla alert test {value}` to try again.",
+    "test_alert_sender": "Run `colla alert test {value} --via {node}` to try that node again.",
+    "add_alert_sender": "To allow more nodes, run `colla alert add {value} --via {node}` with the same URL.",
+    "add_heartbeat": "An outside monitor notices the failure: run `colla alert add --heartbeat URL`.",
+}
+"""How the CLI and alerts word a fix. The other actions have no command, so the finding's hint covers them."""
+
+
+class Fix(msgspec.Struct, frozen=True):
+    """One way to resolve a finding: a button in the dashboard, and a command in the CLI and in alerts.
+
+    Attributes:
+        service: The name of the service that the action applies to.
+        node: The name of the node that it applies to. Empty means the node that the user is talking to.
+        member: The name of the member who must act, if that is not the owner of the service or node.
+        domain: The domain that it applies to.
+        value: The action's argument, such as a host name, a port or a number of replicas.
+    """
+
+    action: FixAction
+    service: str = ""
+    node: str = ""
+    member: str = ""
+    domain: str = ""
+    value: str = ""
+
+    def __str__(self) -> str:
+        """Return a sentence with the command that applies the fix, or "" if there is no such command."""
+        where = f" on {self.node}" if self.node else ""
+        return FIX_SENTENCES.get(self.action, "").format(where=where, **msgspec.structs.asdict(self))
+
+
+class Finding(msgspec.Struct, frozen=True):
+    """A problem that did not make a request fail, or the result of a check.
+
+    Attributes:
+        status: `warning` or `problem`. A check can also be `ok`, or `waiting` while colla is working on it.
+        code: A stable name for the cause, such as `volume_nearly_full`, or for the check, such as `clock`.
+        text: What was found and why, in whole sentences.
+        hint: What to do apart from the fixes. May be empty.
+        service: The name of the service that the finding is about, if any.
+        node: The name of the other node that it is about, if any.
+    """
+
+    status: FindingStatus
+    code: str
+    text: str
+    hint: str = ""
+    fixes: tuple[Fix, ...] = ()
+    service: str = ""
+    node: str = ""
+
+    @property
+    def advice(self) -> str:
+        """The hint, followed by the command of each fix."""
+        return " ".join(filter(None, (self.hint, *map(str, self.fixes))))
+
+    def __str__(self) -> str:
+        """Return the finding as the CLI and alerts show it."""
+        return f"{self.text} {self.advice}".strip()
+
+
+def warn_about_service(service: str, code: str, text: str, *fixes: Fix, hint: str = "") -> Finding:
+    """Return a warning about the service with this name. Each of the `fixes` applies to that service."""
+    bound = tuple(msgspec.structs.replace(fix, service=service) for fix in fixes)
+    return Finding("warning", code, text, hint, bound, service)

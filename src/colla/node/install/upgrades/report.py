@@ -1,0 +1,114 @@
+"""Describes releases, the state of this node's upgrade, and nodes with incompatible versions to users."""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+from colla.api.upgrades import ReleaseSummary, UpgradeStatus
+from colla.core.members.releases import PublishedRelease
+from colla.core.node import Core
+from colla.host.bundle import get_local_platform
+from colla.model.findings import Finding, Fix
+from colla.model.ids import NodeId
+from colla.model.versions import is_newer
+from colla.node.install.upgrades.release_store import ReleaseStore
+from colla.node.install.upgrades.upgrader import NodeUpgrader
+from colla.node.runner import now
+from colla.node.volumes import VolumeManager
+from colla.version import build_version
+
+
+class UpgradingNode(Protocol):
+    """The components of a node that know about its upgrade."""
+
+    core: Core
+    releases: ReleaseStore
+    upgrader: NodeUpgrader
+    volumes: VolumeManager
+
+
+def describe_release(core: Core, release: PublishedRelease) -> ReleaseSummary:
+    """Return a published release as the local API shows it."""
+    body = release.body
+    return ReleaseSummary(
+        body.version,
+        body.platform,
+        core.member_name(release.publisher),
+        body.bundle.size_bytes,
+        body.bundle.sha256,
+        tuple(file.name for file in body.files),
+    )
+
+
+def describe_upgrade(node: UpgradingNode) -> UpgradeStatus:
+    """Return the state of this node's upgrade, with a description for its owner."""
+    core, upgrader, policy = node.core, node.upgrader, node.releases.consent.current.policy
+    phase, offer = upgrader.get_phase()
+    if offer is None:
+        newest = next((one.body.version for one in core.releases.list_valid()), "")
+        text = "No newer release has been published in this group."
+        if is_newer(newest, build_version()):
+            text = f"The release {newest} has no bundle for {get_local_platform()}. Ask an administrator."
+        return UpgradeStatus(build_version(), policy, phase, text)
+    published = core.releases.find(get_local_platform(), offer.version) if offer.release else None
+    release = describe_release(core, published) if published else None
+    offered = f"colla {offer.version} is already installed on this computer."
+    if release is not None:
+        offered = f"{release.publisher} has published colla {offer.version}."
+        if offer.version == build_version():
+            offered = f"{release.publisher} has published {', '.join(release.files)} for this version."
+    others = ", ".join(map(core.node_name, core.upgrade_lock.waiting_for))
+    when = f"after {others}" if others else "shortly"
+    texts: dict[str, str] = {
+        "offered": offered,
+        "declined": f"{offered} This node is set to never upgrade.",
+        "failed": f"The upgrade to colla {offer.version} was rolled back. {upgrader.state.failure}",
+        "downloading": f"This node cannot install colla {offer.version} yet. {upgrader.error}"
+        if upgrader.error
+        else f"This node is downloading colla {offer.version}.",
+        "waiting": f"This node upgrades to colla {offer.version} {when}.",
+        "draining": f"This node is draining, and then restarts with colla {offer.version}.",
+    }
+    if core.own.leaving and any(
+        one.is_sending_last_writes(now()) for one in core.volumes.controllers.values()
+    ):
+        sent_mib = (node.volumes.sent_bytes - upgrader.sent_before_bytes) / 2**20
+        texts["draining"] += f" It is sending the last writes of its programs: {sent_mib:.1f} MiB so far."
+    is_stalled = phase == "downloading" and bool(upgrader.error)
+    return UpgradeStatus(
+        build_version(), policy, phase, texts[phase], offer.version, offer.id, release, is_stalled
+    )
+
+
+def list_upgrade_warnings(core: Core, status: UpgradeStatus) -> list[Finding]:
+    """Return the warnings of `colla status` about releases and about nodes with incompatible versions."""
+    warnings = []
+    for node, is_newer_node in sorted(core.admission.incompatible.items()):
+        if text := describe_incompatibility(core, node):
+            name = core.node_name(node)
+            fix = Fix("upgrade_node", node="" if is_newer_node else name)
+            warnings.append(Finding("warning", "incompatible_version", text, fixes=(fix,), node=name))
+    return warnings + check_upgrade(status)
+
+
+def check_upgrade(status: UpgradeStatus, node: str = "") -> list[Finding]:
+    """Return a warning if the upgrade needs the node's owner. `node` is for a reader elsewhere."""
+    if status.is_stalled:
+        return [Finding("warning", "upgrade_stalled", status.text, fixes=(Fix("run_doctor", node=node),))]
+    if status.phase == "failed" or (status.phase == "offered" and status.offered_version != status.version):
+        fix = Fix("accept_upgrade", node=node)
+        return [Finding("warning", f"upgrade_{status.phase}", status.text, fixes=(fix,))]
+    return []
+
+
+def describe_incompatibility(core: Core, node: NodeId) -> str:
+    """Return sentences that say why this node cannot work with another, or "" if it can."""
+    is_newer_node = core.admission.incompatible.get(node)
+    if is_newer_node is None or core.membership.node(node) is None:
+        return ""
+    name = core.node_name(node)
+    return (
+        f"{name} runs {'a newer' if is_newer_node else 'an older'} version of colla that is incompatible "
+        f"with this node's, so the two cannot connect. Install the group's release by hand on "
+        f"{'this node' if is_newer_node else name}."
+    )

@@ -1,0 +1,311 @@
+"""The fault-tolerance report: it collects the nodes' reports and puts `forecast_failure` into words.
+
+This module decides nothing itself, so the dashboard, `status`, `why`, `deploy` and alerts cannot disagree.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from typing import Final, Protocol
+
+from colla.api.services import FailureForecastInfo, FaultToleranceInfo
+from colla.core.domains.address_records import list_writers
+from colla.core.node import Core
+from colla.core.services.discovery import LocateService
+from colla.core.services.fault_tolerance import (
+    Blocker,
+    DomainAccess,
+    GroupObservation,
+    ServiceForecast,
+    forecast_failure,
+    forecast_without_unstable_nodes,
+    is_current_replica,
+    list_nodes_without_egress,
+    list_unstable_nodes,
+    list_unsupported_nodes,
+)
+from colla.core.services.job_consensus import FetchJobLedger
+from colla.core.volumes.requests import DescribeVolume
+from colla.model.contribution import PORT_25_LABEL
+from colla.model.domains import DNS_OWN_ZONE
+from colla.model.errors import CollaError
+from colla.model.findings import Finding, Fix, warn_about_service
+from colla.model.ids import NodeId, ServiceId
+from colla.model.node_platform import NodePlatform, format_platforms
+from colla.model.service import Service
+from colla.model.volume import VolumeStatus
+from colla.node.replicas.rpc import ReplicaRpc
+from colla.node.runner import CoreClient, now
+from colla.node.volumes.capture_report import check_capture, fetch_capture_report
+from colla.node.volumes.snapshots.service import SnapshotService
+
+NODES_ASKED_MAX: Final = 32
+"""In a larger group, the other nodes count as silent, so no service is assumed to move there."""
+NODES_NAMED_MAX: Final = 3
+STOP_REASONS: Final = {
+    "capacity": "no other node can run it",
+    "platform": "its files are not built for the platform of any other node that could run it",
+    "files": "no other online node has its files",
+    "secrets": "no other online node has the keys to its secrets",
+    "master": "no other node that is allowed to run it is a dispatcher",
+    "data": "no other online node has its volume",
+    "quorum": "its volume would have no quorum until a node returns or its owner forces a failover",
+    "disks": "its volume needs two disks for each write, and no second node would store them",
+    "links": "some of the remaining nodes could not reach it",
+    "gateway": "no other node serves it to the public",
+    "name_server": "its domain has no other name server",
+}
+DOUBT_REASONS: Final = {
+    "dns": "nothing would take that gateway's address out of DNS, so some browsers would wait or give up",
+    "platform": "the other nodes have a processor architecture on which it has not run",
+    "links": "some of the remaining nodes may not reach each other",
+    "unverified": "no other node has confirmed that it could take over. A node may be busy or still be "
+    "copying data",
+    "": "other services may use up the remaining capacity first",
+}
+PAUSE_BLOCKERS: Final = ("capacity", "platform", "files", "secrets", "master")
+"""What can stop a service when a node only pauses, and so still votes and forwards requests."""
+
+
+class ObservingNode(Protocol):
+    """The components with which a node asks the others for their state."""
+
+    core: Core
+    core_client: CoreClient
+    replica_rpc: ReplicaRpc
+    snapshot_service: SnapshotService
+
+
+async def assess_fault_tolerance(local: ObservingNode) -> tuple[FaultToleranceInfo, ...]:
+    """Ask the online nodes, and return the fault tolerance of each running service, sorted by name."""
+    return await describe_fault_tolerance(local, await observe_group(local))
+
+
+async def describe_fault_tolerance(
+    local: ObservingNode, observed: GroupObservation
+) -> tuple[FaultToleranceInfo, ...]:
+    """Return the fault tolerance of each service that is running in `observed`, sorted by name."""
+    core = local.core
+    by_service: dict[bytes, dict[NodeId, ServiceForecast]] = {}
+    for node in sorted(core.presence.present(), key=core.node_name):
+        for forecast in forecast_failure(core.context, observed, node):
+            by_service.setdefault(forecast.service, {})[node] = forecast
+        await asyncio.sleep(0)  # A large group must not stall the node.
+    fragile = forecast_without_unstable_nodes(core.context, observed)
+    reports = await asyncio.gather(
+        *(
+            _describe_tolerance(local, observed, service, by_service[service.id], fragile.get(service.id, ""))
+            for service in core.catalog.services()
+            if service.id in by_service
+        )
+    )
+    return tuple(sorted(reports, key=lambda report: report.service))
+
+
+def describe_absence(
+    core: Core, forecast: ServiceForecast, volume: VolumeStatus | None, stays_online: bool
+) -> str:
+    """Return what this node's orderly stop or pause does to a service, as a verb phrase, or "" if nothing.
+
+    `forecast` is for a failure of this node, which hands nothing over.
+    """
+    stored = (
+        {one.node: one for one in volume.replicas if one.role in ("voter", "non_voter")} if volume else {}
+    )
+    needed = volume.min_replicas if volume and stored.pop(core.identity.node, None) else 0
+    online = sorted(
+        core.node_name(node) for node, one in stored.items() if volume and is_current_replica(volume, one)
+    )
+    offline = sorted(name for name in map(core.node_name, stored) if name not in online)
+    if needed > max(1, len(online)):
+        is_one_enough = needed - len(online) == 1
+        until = f" until {' or '.join(offline)} is back" if offline and is_one_enough else ""
+        return f"stops{until}: its writes need {needed} disks"
+    is_handed_over = forecast.blocked_by == "quorum" and needed == 1
+    is_spared = forecast.blocked_by not in PAUSE_BLOCKERS if stays_online else is_handed_over
+    if forecast.outcome != "survives" and not is_spared:
+        return f"{'stops' if forecast.outcome == 'stops' else 'may stop'}: {_explain(forecast)}"
+    if needed and needed == len(online):
+        return f"has no spare: it stops if {' or '.join(online)} fails before another node has its volume"
+    return ""
+
+
+async def observe_group(local: ObservingNode) -> GroupObservation:
+    """Ask the online nodes for the facts from which fault tolerance is computed."""
+    core = local.core
+    active = [one for one in core.catalog.services() if one.active]
+
+    async def locate(service: Service) -> None:
+        with contextlib.suppress(CollaError):  # The service was removed meanwhile.
+            await local.core_client.submit(LocateService(service.id))
+
+    async def describe(service: Service) -> VolumeStatus | None:
+        with contextlib.suppress(CollaError):  # Without a status, the outcome is unknown.
+            status: VolumeStatus = await local.core_client.submit(DescribeVolume(service.id))
+            return status
+        return None
+
+    await asyncio.gather(*(locate(one) for one in active if not core.user.is_watching(one.id)))
+    locations = {one.id: tuple(at.node for at in core.user.locations(one.id)) for one in active}
+    preferred = [
+        *(node for nodes in locations.values() for node in nodes),
+        *(node for one in active for node in core.context.repositories_for(one.specification.object)[:2]),
+    ]
+    asked = list(dict.fromkeys((*preferred, *core.presence.present())))[: NODES_ASKED_MAX if active else 0]
+    reports, volumes = await asyncio.gather(
+        asyncio.gather(*map(local.replica_rpc.fetch_readiness, asked)),
+        asyncio.gather(*(describe(one) for one in active if one.volume_replicas)),
+    )
+    return GroupObservation(
+        {node: report for node, report in zip(asked, reports, strict=True) if report is not None},
+        {one.service: one for one in volumes if one is not None},
+        locations,
+        _observe_domains(core),
+    )
+
+
+def _observe_domains(core: Core) -> dict[ServiceId, tuple[DomainAccess, ...]]:
+    found: dict[ServiceId, tuple[DomainAccess, ...]] = {}
+    for domain in core.domains.list_all():
+        gateways, is_own_zone = core.domains.list_gateways(domain), domain.settings.dns == DNS_OWN_ZONE
+        servers = [one.node for one in gateways if one.is_online and one.is_name_server]
+        access = DomainAccess(
+            tuple(one.node for one in core.domains.list_serving(domain, now())),
+            tuple(servers if is_own_zone else list_writers(domain, gateways)),
+            is_own_zone,
+        )
+        hosted = [one.id for one in core.domains.list_hosts(domain).values()]
+        for service in dict.fromkeys((*hosted, *(one.service for one in domain.settings.ports))):
+            found[service] = (*found.get(service, ()), access)
+    return found
+
+
+async def _describe_tolerance(
+    local: ObservingNode,
+    observed: GroupObservation,
+    service: Service,
+    forecasts: dict[NodeId, ServiceForecast],
+    without_unstable: Blocker,
+) -> FaultToleranceInfo:
+    name, node_name = local.core.display_name(service), local.core.node_name
+    volume = observed.volumes.get(service.id)
+    involved = [*observed.locations[service.id]]
+    involved += [one.node for one in volume.replicas if one.role != "former"] if volume else []
+    infos = {
+        node_name(node): FailureForecastInfo(
+            name,
+            tuple(sorted(map(node_name, one.remaining))),
+            tuple(sorted(map(node_name, one.candidates))),
+            one.blocked_by,
+            one.is_contended,
+            one.data_loss,
+            one.outcome,
+            _explain(one),
+        )
+        for node, one in forecasts.items()
+        if node in involved or one.outcome != "survives"
+    }
+    critical = [node for node, one in infos.items() if one.outcome == "stops"]
+    uncertain = [node for node, one in infos.items() if one.outcome == "unknown"]
+    if at_risk := critical or uncertain:
+        verb = "would stop" if critical else "may stop"
+        nodes = " or ".join(at_risk[:NODES_NAMED_MAX]) + " or another node" * (len(at_risk) > NODES_NAMED_MAX)
+        where = f"without {at_risk[0]}, " if len(at_risk) > 1 else ""
+        summary = f"{name} {verb} if {nodes} failed: {where}{infos[at_risk[0]].reason}."
+        if infos[at_risk[0]].blocked_by in ("capacity", "data", "quorum", "disks"):
+            summary += _describe_missing_egress(local.core, service)
+    else:
+        lossy = any(one.data_loss not in ("", "none") for one in infos.values())
+        summary = f"{name} survives the failure of any one node{', but may lose its latest writes' * lossy}."
+    unsupported = {node_name(node): one for node, one in list_unsupported_nodes(local.core.context, service)}
+    unstable = sorted(map(node_name, list_unstable_nodes(local.core.context))) if without_unstable else []
+    findings = await _check_volume(local, service, volume) if volume else []
+    findings += [_describe_unsupported(name, service, unsupported)] if unsupported else []
+    findings += [_describe_unstable(name, unstable, without_unstable)] if unstable else []
+    return FaultToleranceInfo(
+        name,
+        "stops" if critical else "unknown" if uncertain else "survives",
+        " ".join((summary, *await _describe_jobs(local, service))),
+        tuple(critical),
+        tuple(uncertain),
+        infos,
+        tuple(findings),
+        unsupported_nodes=tuple(sorted(unsupported)),
+        often_offline_nodes=tuple(unstable),
+    )
+
+
+def check_availability(name: str, volume: VolumeStatus) -> list[Finding]:
+    """Return a problem if the volume of the service `name` is not writable, so that requests wait or fail."""
+    if not volume.trouble:
+        return []
+    text = f"{name}: {volume.trouble}."
+    return [Finding("problem", "volume_unavailable", text, fixes=(Fix("show_nodes"),), service=name)]
+
+
+async def _check_volume(local: ObservingNode, service: Service, volume: VolumeStatus) -> list[Finding]:
+    """Return why writes wait, are refused soon, or may be on one disk against the owner's settings."""
+    name, by_code = local.core.display_name(service), {one.code: one for one in volume.findings}
+    capture = await fetch_capture_report(local.snapshot_service, service.id, volume.primary)
+    over_limit = [one for one in check_capture(name, capture) if one.code == "over_limit"]
+    has_standby = sum(one.role != "former" for one in volume.replicas) > 1
+    codes = [] if over_limit else ["volume_nearly_full"]
+    if has_standby or "guarantee_pending" in by_code:
+        codes += ["single_disk", "guarantee_pending"]
+    shown = [by_code[code] for code in codes if code in by_code]
+    return [*check_availability(name, volume), *over_limit, *shown]
+
+
+async def _describe_jobs(local: ObservingNode, service: Service) -> list[str]:
+    if not service.specification.jobs:
+        return []
+    from colla.node.replicas.jobs.report import lacks_job_quorum, list_job_problems
+
+    if lacks_job_quorum(local.core, service):
+        with contextlib.suppress(CollaError):  # This node's copy of the ledger is reported instead.
+            await local.core_client.submit(FetchJobLedger(service.id))
+    return list_job_problems(local.core, service, now().wall_s)
+
+
+def _describe_missing_egress(core: Core, service: Service) -> str:
+    """Return a sentence, after a space, that says which nodes could run the service if they had egress."""
+    if not (nodes := sorted(map(core.node_name, list_nodes_without_egress(core.context, service)))):
+        return ""
+    where = " or ".join(nodes[:NODES_NAMED_MAX])
+    if PORT_25_LABEL in service.specification.labels:
+        return f" It needs port 25, so run `colla node contribute --egress --port-25` on {where}."
+    return f" It needs Internet access, so run `colla node contribute --egress` on {where}."
+
+
+def _describe_unstable(display_name: str, nodes: list[str], blocker: Blocker) -> Finding:
+    """Return a warning that the service needs nodes that are often offline."""
+    more = f" and {len(nodes) - NODES_NAMED_MAX} more" * (len(nodes) > NODES_NAMED_MAX)
+    named = ", ".join(nodes[:NODES_NAMED_MAX]) + more
+    text = (
+        f"{display_name} depends on nodes that are often offline ({named}): "
+        f"without them, {STOP_REASONS[blocker]}."
+    )
+    hint = "It needs a node that stays on."
+    return warn_about_service(display_name, "nodes_often_offline", text, Fix("invite"), hint=hint)
+
+
+def _describe_unsupported(display_name: str, service: Service, nodes: dict[str, NodePlatform]) -> Finding:
+    """Return a warning that names the nodes that cannot run the service's files."""
+    platforms = service.specification.platforms
+    named = [f"{name} ({one.describe(platforms)})" for name, one in sorted(nodes.items())]
+    more = f" and {len(named) - NODES_NAMED_MAX} more" * (len(named) > NODES_NAMED_MAX)
+    text = (
+        f"{display_name} cannot run on {', '.join(named[:NODES_NAMED_MAX])}{more}, because its files are "
+        f"built for {format_platforms(platforms)}."
+    )
+    hint = (
+        "Each deploy includes the wheels and images that exist for the nodes that the group has at that time."
+    )
+    return warn_about_service(display_name, "platform_unsupported", text, Fix("redeploy"), hint=hint)
+
+
+def _explain(forecast: ServiceForecast) -> str:
+    if forecast.outcome == "unknown" or forecast.blocked_by == "unverified":
+        return DOUBT_REASONS[forecast.blocked_by]
+    return STOP_REASONS[forecast.blocked_by] if forecast.blocked_by else ""

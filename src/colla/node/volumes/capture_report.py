@@ -1,0 +1,47 @@
+"""Asks a volume's primary how it captures changes, and turns what it reports into findings."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from typing import Final
+
+from colla.model.errors import CollaError
+from colla.model.findings import Finding, Fix, warn_about_service
+from colla.model.ids import NodeId, ServiceId
+from colla.node.volumes.snapshots.rpc import SnapshotRequest, SnapshotResponse
+from colla.node.volumes.snapshots.service import SnapshotService
+
+CAPTURE_WAIT_S: Final = 2.0
+CAPTURE_FIXES: Final = {
+    "over_limit": (Fix("resize_volume"), Fix("discard_writes")),
+    "no_room": (Fix("resize_volume"),),
+    "freeze_failed": (Fix("redeploy"),),
+    "outside_volume": (Fix("redeploy"),),
+    "snapshot_failed": (Fix("take_snapshot"),),
+}
+"""The fixes for each `SnapshotResponse.problem_code`. A sidecar or a peer may send any other code."""
+
+
+async def fetch_capture_report(
+    snapshots: SnapshotService, service: ServiceId, primary: NodeId
+) -> SnapshotResponse:
+    """Ask a volume's primary how it captures changes, and what it does not replicate.
+
+    The result is empty if the primary does not answer in time. It answers only the service's owner.
+    """
+    if primary:
+        with contextlib.suppress(CollaError, TimeoutError):
+            async with asyncio.timeout(CAPTURE_WAIT_S):
+                return await snapshots.call(primary, SnapshotRequest(service, "capture"))
+    return SnapshotResponse()
+
+
+def check_capture(name: str, report: SnapshotResponse) -> list[Finding]:
+    """Return a warning if the report about the service `name` has a problem."""
+    if not (problem := report.problem.strip()):
+        return []
+    code = report.problem_code if report.problem_code in CAPTURE_FIXES else "capture_incomplete"
+    is_full = code in ("over_limit", "no_room")
+    hint = f"Delete files with `colla exec {name} -- rm FILE`." if is_full else ""
+    return [warn_about_service(name, code, f"{name}: {problem}", *CAPTURE_FIXES.get(code, ()), hint=hint)]
