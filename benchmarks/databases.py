@@ -28,7 +28,7 @@ import tempfile
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import AsyncExitStack, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from statistics import median, quantiles
@@ -92,11 +92,15 @@ async def measure_writes(
     label: str, write: Callable[[], Awaitable[object]], nodes: list[RealNode], seconds: float
 ) -> float:
     """Print the latency and cost of writes by one client and by eight, and return the rate of the eight."""
+
+    async def run_client() -> list[float]:
+        async with timed_requests(write, 0) as times_s:
+            await asyncio.sleep(seconds)
+        return times_s
+
     for clients in (1, CLIENTS):
         before_s, began_s = sum_by_role(nodes, measure_cpu_s), time.monotonic()
-        async with AsyncExitStack() as stack:
-            by_client = [await stack.enter_async_context(timed_requests(write, 0)) for _ in range(clients)]
-            await asyncio.sleep(seconds)
+        by_client = await asyncio.gather(*(run_client() for _ in range(clients)))
         took_s = [one for times in by_client for one in times]
         if FAILED in took_s:
             raise RuntimeError(f"{label}: {took_s.count(FAILED)} of {len(took_s)} writes failed.")

@@ -18,9 +18,9 @@ import struct
 import subprocess
 import sys
 import tempfile
-from functools import cached_property
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
+from typing import ClassVar
 from urllib.parse import urlsplit
 
 POSTGRESQL = max(Path("/usr/lib/postgresql").glob("*/bin/postgres"), default=None)
@@ -69,10 +69,8 @@ class PostgresqlConnection:
 class PostgresqlWikiHandler(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
     wbufsize = -1
-
-    @cached_property
-    def database(self) -> PostgresqlConnection:
-        return PostgresqlConnection()
+    pool: ClassVar[list[PostgresqlConnection]] = []
+    """The idle connections. A gateway may connect anew for a request, which must not start a backend."""
 
     def do_POST(self) -> None:
         text = self.rfile.read(int(self.headers["Content-Length"])).decode()
@@ -82,7 +80,12 @@ class PostgresqlWikiHandler(BaseHTTPRequestHandler):
         self.respond("SELECT text FROM sentences" if self.path == "/sentences" else "SELECT 'wiki'")
 
     def respond(self, statements: str) -> None:
-        body = "\n".join(self.database.execute(statements)).encode()
+        try:
+            database = self.pool.pop()
+        except IndexError:
+            database = PostgresqlConnection()
+        body = "\n".join(database.execute(statements)).encode()
+        self.pool.append(database)
         self.send_response_only(200)
         self.send_header("Content-Length", str(len(body)))
         self.end_headers()
@@ -115,6 +118,7 @@ def main() -> None:
             os.execv(POSTGRESQL, [POSTGRESQL, "-D", directory, "-k", sockets, "-h", "127.0.0.1", "-p", port])
         options = f"-k {sockets} -c listen_addresses="
         subprocess.run([POSTGRESQL.with_name("pg_ctl"), "start", "-D", directory, "-o", options], check=True)
+    ThreadingHTTPServer.request_queue_size = 128  # The default of 5 is too small for eight clients.
     ThreadingHTTPServer(("127.0.0.1", int(port)), PostgresqlWikiHandler).serve_forever()
 
 
