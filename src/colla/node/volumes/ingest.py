@@ -68,6 +68,10 @@ BULK_LAG_S, CAPTURE_LAG_S = 0.4, 0.6
 LARGE_BODY_LAG_S = 1.0
 """How long the volume counts as lagging after the program has received a piece of a large request body."""
 GATE_POLL_S = 0.25
+GROUP_COMMIT_S_MAX = 0.01
+"""How long the next flush barrier waits for the previous one to be committed. Without a limit, a write would
+wait for two round trips to a distant standby, and a stalled standby would stop the capture.
+"""
 BACKGROUND_BACKLOG_S = 0.2
 """The pre-copy of background files queues less than that of an upload, and so gives way to it."""
 SUPERSEDED = "another node has written to the volume in the meantime"
@@ -385,11 +389,18 @@ class ChangeIngest:
         return self._requested_barrier
 
     async def _send_barriers(self, connection: SidecarSocket) -> None:
+        """Send the requested barriers. Writes that arrive during a commit share the next (group commit)."""
+
+        def is_committed() -> bool:
+            is_captured = self._completed_barrier >= self._sent_barrier
+            return is_captured and self.volume_replica.gate.confirmed >= self._barrier_segment
+
         try:
             while True:
                 self._sent_barrier = self._requested_barrier
                 if self._sent_barrier > self._completed_barrier:
                     await connection.send(encode(protocol.FlushBarrier(self._sent_barrier)))
+                    await self.volume_replica.wait_until(is_committed, GROUP_COMMIT_S_MAX)
                 await self.volume_replica.wait_until(lambda: self._requested_barrier > self._sent_barrier)
         except ConnectionError:
             await asyncio.Future()  # Messages that the sidecar sent before closing must still be read.

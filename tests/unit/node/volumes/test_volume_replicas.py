@@ -321,6 +321,40 @@ async def test_partial_batch_is_discarded_and_flush_barrier_resent(group: Group)
     )
 
 
+async def test_writes_during_a_commit_share_the_next_barrier(
+    group: Group, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    a, b, _, program = group
+    monkeypatch.setattr(ingest, "GROUP_COMMIT_S_MAX", 3600)
+    a.quorum_size = 4
+    first, later = await program.answer(*file(b"first", b"note")), []
+    for _ in range(3):
+        later.append(asyncio.ensure_future(a.data.wait_replicated(SERVICE, program.replica)))
+        await a.tree()  # This gives the node time to send a barrier.
+    await eventually(lambda: a.acked[b.node].number == 2)
+    a.quorum_size = 2
+    a._confirm()
+    await first
+    barrier = await program.line.receive()
+    assert not program.line.pending and not any(one.done() for one in later)
+    await program.send(
+        *file(b"later", b"notes"), ConsistencyPoint(), protocol.FlushBarrierAck(barrier.number)
+    )
+    await asyncio.gather(*later)
+    assert b"later" in await b.tree()
+
+
+async def test_writes_are_captured_while_the_previous_commit_stalls(group: Group) -> None:
+    a, _, _, program = group
+    a.quorum_size = 4
+    held = [await program.answer(*file(name, b"note")) for name in (b"first", b"second")]
+    await eventually(lambda: a.volume_replica.head.position.number == 3)
+    assert not any(one.done() for one in held)
+    a.quorum_size = 2
+    a._confirm()
+    await asyncio.gather(*held)
+
+
 async def test_last_batch_is_committed_before_exit_and_releases_waiters(group: Group) -> None:
     a, _, _, program = group
     held = asyncio.ensure_future(a.data.wait_replicated(SERVICE, program.replica))
