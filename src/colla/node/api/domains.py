@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -112,7 +111,7 @@ def _apply_dns_options(
 @routes.delete("domains/{name}", *_CHANGE_ERRORS, dashboard="write")
 async def _remove_domain(call: ApiCall[None]) -> DomainChangeResponse:
     """Remove a domain. Its gateways stop serving it over HTTPS."""
-    domain = resolve_domain(call)
+    domain = require_domain(call.core, call.path["name"])
     described = describe_domain(call.core, domain)
     return DomainChangeResponse(described, await call.submit(RemoveDomain(domain.name)))
 
@@ -130,7 +129,7 @@ async def _check_domain(call: ApiCall[None]) -> tuple[Finding, ...]:
 async def _bind_host(call: ApiCall[HostBindRequest]) -> DomainChangeResponse:
     """Make a host name in one of the group's domains lead to a service."""
     host, domain = _resolve_host(call, call.body.host)
-    service = dataclasses.replace(call, path={"name": call.body.service}).resolve_service()
+    service = call.require_service(call.body.service)
     if "_" in host:
         raise CollaError("bad_domain", f"No certificate can be issued for {host}.", "Use hyphens instead.")
     call.core.domains.check_claims([host], service.id)
@@ -159,8 +158,8 @@ async def _unbind_host(call: ApiCall[None]) -> DomainChangeResponse:
 @routes.post("domains/{name}/ports", "bad_option", "not_public", "port_in_use", *_CHANGE_ERRORS)
 async def _publish_port(call: ApiCall[PortPublishRequest]) -> DomainChangeResponse:
     """Forward a TCP or UDP port of a domain's gateways to a public port of a service."""
-    domain, (number, protocol) = resolve_domain(call), _parse_port(call.body.port)
-    service = dataclasses.replace(call, path={"name": call.body.service}).resolve_service()
+    domain, (number, protocol) = require_domain(call.core, call.path["name"]), _parse_port(call.body.port)
+    service = call.require_service(call.body.service)
     public = [one for one in list_public_ports(service.specification) if one.protocol == protocol]
     target = call.body.target or (public[0].number if len(public) == 1 else number if public else 0)
     port = PublicPort(number, protocol, service.id, target)
@@ -181,7 +180,10 @@ async def _publish_port(call: ApiCall[PortPublishRequest]) -> DomainChangeRespon
 @routes.delete("domains/{name}/ports/{port}", "bad_option", *_CHANGE_ERRORS, dashboard="write")
 async def _unpublish_port(call: ApiCall[None]) -> DomainChangeResponse:
     """Close a published port, given as `NUMBER-tcp` or `NUMBER-udp`, and end its connections."""
-    domain, wanted = resolve_domain(call), _parse_port(call.path["port"].replace("-", "/"))
+    domain, wanted = (
+        require_domain(call.core, call.path["name"]),
+        _parse_port(call.path["port"].replace("-", "/")),
+    )
     ports = tuple(one for one in domain.settings.ports if (one.number, one.protocol) != wanted)
     if ports == domain.settings.ports:
         message = f"{domain.name} does not publish port {wanted[0]}/{wanted[1]}."
@@ -203,14 +205,14 @@ async def change_domain(call: ApiCall[Any], domain: GroupDomain) -> DomainChange
     )
 
 
-def resolve_domain(call: ApiCall[Any]) -> GroupDomain:
-    """Return the domain that the path parameter `{name}` names.
+def require_domain(core: Core, text: str) -> GroupDomain:
+    """Return the group's domain with this name.
 
     Raises:
         CollaError: `bad_domain` or `not_found`.
     """
-    (name,) = check_domains([call.path["name"]])
-    domain = call.core.domains.find(name)
+    (name,) = check_domains([text])
+    domain = core.domains.find(name)
     if domain is None or domain.name != name:
         hint = f"It is a name in {domain.name}." if domain else "Run `colla domain ls` to list the domains."
         raise CollaError("not_found", f"The group has no domain {name}.", hint)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Iterator
-from dataclasses import replace
 
 from colla.api.tokens import AccessTokenInfo, TokenCreateRequest, TokenCreateResponse, TokenRevokeResponse
 from colla.core.members.access_tokens import (
@@ -20,7 +19,7 @@ from colla.model.domains import GroupDomain
 from colla.model.errors import CollaError
 from colla.model.ids import short_id
 from colla.model.record import Record
-from colla.node.api.domains import resolve_domain
+from colla.node.api.domains import require_domain
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, RouteTable
 from colla.node.ingress.single_sign_on import describe_token_user
 from colla.node.ingress.token_lookup import explain_shared_domain
@@ -42,7 +41,7 @@ async def _list_tokens(call: ApiCall[None]) -> tuple[AccessTokenInfo, ...]:
 )
 async def _create_token(call: ApiCall[TokenCreateRequest]) -> TokenCreateResponse:
     """Create an access token that lets a phone or a visitor use services on behalf of this member."""
-    services = tuple(replace(call, path={"name": name}).resolve_service().id for name in call.body.services)
+    services = tuple(call.require_service(name).id for name in call.body.services)
     password = make_password(secrets.token_bytes(16))
     key = derive_token_key(call.core.identity.group, password)
     body = call.body
@@ -71,7 +70,7 @@ async def _create_token(call: ApiCall[TokenCreateRequest]) -> TokenCreateRespons
 def _resolve_operator_domain(call: ApiCall[TokenCreateRequest]) -> GroupDomain | None:
     if not call.body.operator_domain:
         return None
-    domain = resolve_domain(replace(call, path={"name": call.body.operator_domain}))
+    domain = require_domain(call.core, call.body.operator_domain)
     if reason := explain_shared_domain(call.core, domain, call.core.context.require_member()):
         hint = "Use a domain that only your own nodes have served, or create a read-only token."
         raise CollaError("bad_token", f"Someone else could copy this token, because {reason}.", hint)
