@@ -20,9 +20,11 @@ from colla.model.availability import CLOCK_SKEW_MS, AvailabilitySpan
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId
 from colla.model.service import AllowedNodes, VolumeSpec
+from colla.node.links.peer_rpc import RpcMethod
 from colla.node.monitoring.history import (
     COLLECT_S,
     NO_EXECUTOR_CAUSE,
+    PUSH_TIMELINES,
     AvailabilityHistory,
     TimelinePush,
 )
@@ -36,19 +38,18 @@ class MemoryRpc:
 
     def __init__(self, observed: ObservedGroup, host: SimHost) -> None:
         self.observed, self.host = observed, host
-        self.handlers: dict[type, Any] = {}
+        self.handlers: dict[RpcMethod[Any, Any], Any] = {}
+        self.require_member = None
 
-    def register(self, kind: type, handle: Any) -> None:
-        self.handlers[kind] = handle
+    def register(self, method: RpcMethod[Any, Any], handle: Any, authorize: Any) -> None:
+        self.handlers[method] = handle
 
-    async def call(self, node: NodeId, request: Any, response: Any, timeout_s: float) -> Any:
+    async def call(self, node: NodeId, method: RpcMethod[Any, Any], request: Any, timeout_s: float) -> Any:
         if not self.observed.group.get_host(node).is_up:
             raise CollaError("unreachable", "The node is off.")
-        handle = self.observed.rpcs[node].handlers[type(request)]
-        answer = await handle(
-            self.host.node, msgspec.json.decode(msgspec.json.encode(request), type=type(request))
-        )
-        return msgspec.json.decode(msgspec.json.encode(answer), type=response)
+        handle, codec = self.observed.rpcs[node].handlers[method], msgspec.msgpack
+        answer = await handle(self.host.node, codec.decode(codec.encode(request), type=method.request))
+        return codec.decode(codec.encode(answer), type=method.response)
 
 
 class ObservedGroup:
@@ -319,7 +320,9 @@ async def test_other_nodes_record_the_loss_of_the_only_allowed_one_but_cannot_ov
     assert (latest.status, latest.cause) == ("ongoing", NO_EXECUTOR_CAUSE)
 
     lie = AvailabilitySpan(int(before.incidents[0].start_s * 1000), observed.now_ms + 10**9, "up")
-    await observed.rpcs[group[1].node].call(group[2].node, TimelinePush([(observed.web, lie)]), bool, 1.0)
+    await observed.rpcs[group[1].node].call(
+        group[2].node, PUSH_TIMELINES, TimelinePush([(observed.web, lie)]), 1.0
+    )
     timeline = observed.histories[group[2].node].get_timeline(observed.web)
     assert timeline[-1].end_ms <= observed.now_ms + CLOCK_SKEW_MS
     assert (

@@ -14,6 +14,7 @@ from typing import Any
 import msgspec
 
 from colla.api.deploy_keys import DeployCredential
+from colla.api.protocol import ApiError
 from colla.cli.recovery_file import RecoveryFile
 from colla.core.alerts import notification_log, problems, subscriptions
 from colla.core.contract.config import CoreConfig
@@ -48,8 +49,10 @@ from colla.model.service import VolumeOrigin
 from colla.node.backups.backup_tree import BackupManifest
 from colla.node.backups.schedule import BackupPlan, BackupRunStatus
 from colla.node.ingress.origin_file import StoredOrigins
+from colla.node.install.installer_server import InstallerQuery
 from colla.node.install.upgrades.consent import UpgradeConsent
 from colla.node.links import discovery
+from colla.node.links.peer_rpc import RpcFrame
 from colla.node.monitoring import history, usage
 from colla.node.monitoring.service import MetricsEndpointSettings
 from colla.node.objects import materializer, transfer
@@ -118,14 +121,17 @@ _TYPES: dict[str, Any] = {
     "stream/replication-span": store.PageSpan,
     "stream/replication-chunk": store.ChunkWrite,
     "stream/tunnel": TunnelHeader,
+    "rpc/frame": RpcFrame,
+    "rpc/error": ApiError,
+    "rpc/installer-query": InstallerQuery,
     "json/replica-request": replica_rpc.ReplicaRpcRequest,
     "json/replica-response": replica_rpc.ReplicaRpcFrame,
     "json/release-output": StoredReleaseOutput,
     "monitoring/timeline": history.StoredTimeline,
-    "json/timeline-push": history.TimelinePush,
-    "json/timeline-query": history.TimelineQuery,
-    "json/usage-query": usage.NodeUsageQuery,
-    "json/usage-report": usage.NodeUsageReport,
+    "rpc/timeline-push": history.TimelinePush,
+    "rpc/timeline-query": history.TimelineQuery,
+    "rpc/usage-query": usage.NodeUsageQuery,
+    "rpc/usage-report": usage.NodeUsageReport,
     "json/metrics-endpoint": MetricsEndpointSettings,
     "json/app-catalog": AppCatalog,
     "json/backup-plan": BackupPlan,

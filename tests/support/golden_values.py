@@ -84,6 +84,8 @@ class SampleBuilder:
                 )
             case inspect.BytesType():
                 return bytes([serial % 256]) * (info.min_length or min(4, info.max_length or 4))
+            case inspect.RawType():
+                return msgspec.Raw(msgspec.msgpack.encode(serial))
             case inspect.StrType():
                 texts = (
                     f"t{serial}",

@@ -55,7 +55,7 @@ from colla.node.api.routes import LocalApiServer
 from colla.node.backups.committed_state import BACKUP_STREAM, CommittedStateReader
 from colla.node.backups.service import BackupService
 from colla.node.dashboard.server import DashboardServer
-from colla.node.domains.service import DOMAIN_STREAM, HttpsService
+from colla.node.domains.service import HttpsService
 from colla.node.effects import NodeEffectPerformer
 from colla.node.ingress.origin_file import load_origin_history
 from colla.node.ingress.service_access import (
@@ -66,7 +66,7 @@ from colla.node.ingress.service_access import (
     create_public_traffic,
 )
 from colla.node.ingress.token_lookup import NodeAccessTokens
-from colla.node.install.installer_server import BUNDLE_STREAM, InstallerServer
+from colla.node.install.installer_server import InstallerServer
 from colla.node.install.pruning import UnusedFilePruner
 from colla.node.install.upgrades.release_store import ReleaseStore
 from colla.node.install.upgrades.start_check import (
@@ -79,11 +79,12 @@ from colla.node.links import LinkStream
 from colla.node.links.discovery import LanDiscovery
 from colla.node.links.forwarding import FORWARDING_STREAMS, CoreForwardingPolicy, PacketForwarding
 from colla.node.links.iroh_links import IrohLinks
+from colla.node.links.peer_rpc import RPC_STREAM_PREFIX, PeerRpc
 from colla.node.links.port_mapping import PortMapper
 from colla.node.links.relays import RelayManager
 from colla.node.logs import NodeEventLog
 from colla.node.memory import trim_periodically
-from colla.node.monitoring.service import MONITORING_STREAM, MonitoringService
+from colla.node.monitoring.service import MonitoringService
 from colla.node.objects import ChunkCorruption, ObjectStore, serve_objects
 from colla.node.objects.service import ObjectService
 from colla.node.objects.store import ChunkScrubber
@@ -198,6 +199,7 @@ class NodeDaemon:
     async def _open_core(self, stack: contextlib.AsyncExitStack) -> None:
         settings, post = self.settings, self.runner.post
         self.links = await IrohLinks.bind(self.identity.secret, settings.current.port, b"colla/1", self)
+        self.rpc = PeerRpc(lambda: self.core, self.links)
         upload = UploadLimiter(lambda: self.core.contribution.upload_bytes_per_s)
         self.forwarding = PacketForwarding(self.links, CoreForwardingPolicy(lambda: self.core), upload)
         # The stack closes the links first, because the last messages on a forwarded link need forwarding.
@@ -274,7 +276,7 @@ class NodeDaemon:
 
     def _create_monitoring_service(self, stack: contextlib.AsyncExitStack) -> None:
         self.monitoring = MonitoringService(
-            self.directory, lambda: self.core, self.links, self.replicas, self.core_client
+            self.directory, lambda: self.core, self.rpc, self.replicas, self.core_client
         )
         stack.push_async_callback(self.monitoring.close)
 
@@ -321,7 +323,7 @@ class NodeDaemon:
             self.volumes,
             tunnels.oidc.open_back_channel,
         )
-        self.installer_server = InstallerServer(core, links, self.settings, self.releases)
+        self.installer_server = InstallerServer(core, self.rpc, self.settings, self.releases)
         self.custom_environments = CustomEnvironments(self.settings, replicas, self.contribute)
         self.joiner = GroupJoiner(
             self.settings, read_key(self.directory, MEMBER_KEY).seed, core_client.submit
@@ -385,6 +387,7 @@ class NodeDaemon:
             self.directory / "https",
             lambda: self.core,
             self.links,
+            self.rpc,
             self.settings,
             self.gateway,
             self.core_client,
@@ -847,18 +850,14 @@ class NodeDaemon:
             self._tasks.spawn(self.backups.reader.serve(peer, stream), abort)
         elif kind == IMPORT_STREAM:
             self._tasks.spawn(self.import_service.serve(peer, stream), abort)
-        elif kind == BUNDLE_STREAM:
-            self._tasks.spawn(self.installer_server.serve(stream), abort)
         elif kind == REPLICA_RPC_STREAM:
             self._tasks.spawn(self.replica_rpc.serve(peer, stream), abort)
         elif kind == TERMINAL_STREAM:
             from colla.node.api.terminals import serve_terminal
 
             self._tasks.spawn(serve_terminal(self, peer, stream), abort)
-        elif kind == DOMAIN_STREAM:
-            self._tasks.spawn(self.https.rpc.serve(peer, stream), abort)
-        elif kind == MONITORING_STREAM:
-            self._tasks.spawn(self.monitoring.rpc.serve(peer, stream), abort)
+        elif kind.startswith(RPC_STREAM_PREFIX):
+            self._tasks.spawn(self.rpc.serve(peer, kind, stream), abort)
         elif kind in FORWARDING_STREAMS:
             self.forwarding.accept_stream(peer, kind, stream)
         else:

@@ -10,6 +10,7 @@ from typing import Any
 import psutil
 import pytest
 from msgspec.structs import replace
+from rpc_network import RpcNetwork
 from sim_groups import start_sim_group
 from waiting import eventually
 
@@ -33,10 +34,15 @@ from colla.node.domains.acme_jobs import AcmeChallenge
 from colla.node.domains.caddy import check_caddy
 from colla.node.domains.certificate_store import CertificateStore, StoredCertificate
 from colla.node.domains.certificates import CertificateManager, DueRevocation
-from colla.node.domains.challenges import CHALLENGES_PER_NODE_MAX, ChallengeBoard, ShareChallenge
+from colla.node.domains.challenges import (
+    CHALLENGES_PER_NODE_MAX,
+    SHARE_CHALLENGE,
+    ChallengeBoard,
+    ShareChallenge,
+)
 from colla.node.domains.checks import DomainChecker, compare_records
-from colla.node.domains.witnesses import PortWitnesses, ProbeRequest
-from colla.node.links.peer_rpc import PeerRpc, _make_frame
+from colla.node.domains.witnesses import PROBE_PORT, PortWitnesses, ProbeRequest
+from colla.node.links.peer_rpc import PeerRpc
 
 TOKEN = "t" * 32
 CLUB = GroupDomain("club.example", MemberId(b""), DomainSettings())
@@ -52,13 +58,19 @@ async def test_only_a_gateway_of_the_domain_can_share_a_challenge_or_ask_for_a_p
     group.call(ada, SetContribution(replace(ada.core.contribution, https=True)))
     group.call(bob, PublishGateway(GatewayBody(("192.88.99.2",), True)))
     group.run(2.0)
-    rpc = PeerRpc(lambda: ada.core, None, "domains")
+    network = RpcNetwork()
+    rpc, *_ = [network.add(host.core) for host in group.hosts]
     board = ChallengeBoard(lambda: ada.core, rpc)
     board.web_root = tmp_path
     PortWitnesses(lambda: ada.core, None, rpc)
 
     async def send(sender: NodeId, request: Any) -> str:
-        return (await rpc._dispatch(sender, _make_frame(type(request).__name__, request))).kind
+        method = PROBE_PORT if isinstance(request, ProbeRequest) else SHARE_CHALLENGE
+        try:
+            await network.nodes[sender].call(ada.node, method, request, None)
+        except CollaError as error:
+            return error.code
+        return "ok"
 
     def share(host: str, token: str = TOKEN, **more: bool) -> ShareChallenge:
         return ShareChallenge(AcmeChallenge("http-01", host, token, "v" * 32), **more)
@@ -68,8 +80,7 @@ async def test_only_a_gateway_of_the_domain_can_share_a_challenge_or_ask_for_a_p
 
     for host in ("wiki.club.example", "other.example", "../x.eve.club.example"):
         assert await send(eve.node, share(host)) == "not_allowed"
-    with pytest.raises(Exception, match="regex"):
-        await send(bob.node, share("wiki.club.example", "../../../../" + TOKEN))
+    assert await send(bob.node, share("wiki.club.example", "../../../../" + TOKEN)) == "unreachable"
     assert await send(bob.node, share("wiki.club.example")) == "ok"
     assert await send(eve.node, share("wiki.club.example", is_withdrawn=True)) == "ok"
     assert list_files() == [f"wiki.club.example/.well-known/acme-challenge/{TOKEN}"]
@@ -169,7 +180,7 @@ async def test_endless_revocations_do_not_starve_an_order(tmp_path: Path, monkey
 def test_an_absurd_expiry_of_a_former_gateway_does_not_break_the_check() -> None:
     due = DueRevocation(CLUB, NodeId(b"eve"), "a.club.example", IssuedCertificate(b"", b"", 1 << 62))
     manager = SimpleNamespace(list_revocations=lambda: [due], store=SimpleNamespace(revocations={}))
-    service = SimpleNamespace(certificates=manager, rpc=PeerRpc(None, None, "domains"))
+    service = SimpleNamespace(certificates=manager, rpc=PeerRpc(None, None))
     checker = DomainChecker(lambda: SimpleNamespace(node_name=bytes.decode), service)
     assert "is not revoked yet" in checker._check_revocations(CLUB)[0].text
 

@@ -17,6 +17,7 @@ from colla.core.contract.time import Instant
 from colla.model.availability import SPANS_MAX, AvailabilitySpan, merge_span
 from colla.model.errors import CollaError
 from colla.model.ids import ServiceId
+from colla.node.links.peer_rpc import PeerRpc
 from colla.node.monitoring.history import FORMAT_VERSION, AvailabilityHistory, StoredTimeline, TimelinePush
 from colla.node.monitoring.metrics_listener import MetricsListener
 from colla.node.monitoring.uptime import list_incidents, summarize_timeline
@@ -119,12 +120,10 @@ async def test_corrupt_timeline_is_skipped_and_a_newer_one_is_not_overwritten(tm
         membership=SimpleNamespace(role_of=lambda _: SimpleNamespace(allows_agent=lambda _: True)),
         context=SimpleNamespace(may_master=lambda *_: True),
     )
-    handlers = {}
-    rpc = SimpleNamespace(register=handlers.__setitem__)
-    history = AvailabilityHistory(tmp_path, lambda: core, rpc, lambda: Instant(0, 1))
+    history = AvailabilityHistory(tmp_path, lambda: core, PeerRpc(None, None), lambda: Instant(0, 1))
     await history.load()
     assert [history.get_timeline(one) for one in (good, corrupt, newer)] == [spans, [], []]
-    await handlers[TimelinePush](b"", TimelinePush([(corrupt, spans[0]), (newer, spans[0])]))
+    await history._on_push(b"", TimelinePush([(corrupt, spans[0]), (newer, spans[0])]))
     await history.save()
     assert not (tmp_path / good.hex()).exists(), "its service was removed"
     assert msgspec.msgpack.decode((tmp_path / corrupt.hex()).read_bytes(), type=StoredTimeline).spans == spans

@@ -37,7 +37,7 @@ async def _get_usage(call: ApiCall[monitoring.StatsQuery]) -> monitoring.StatsRe
 
     query = call.body
     service = replace_call(call, path={"name": query.service}).resolve_service() if query.service else None
-    return await collect_usage(call.core, call.node.monitoring.rpc, service, query.period, now().wall_s)
+    return await collect_usage(call.core, call.node.rpc, service, query.period, now().wall_s)
 
 
 @routes.get("metrics-endpoint")

@@ -57,6 +57,7 @@ from colla.node.install.upgrades.release_store import ReleaseStore
 from colla.node.install.upgrades.upgrader import NodeUpgrader
 from colla.node.links import Links
 from colla.node.links.forwarding import PacketForwarding
+from colla.node.links.peer_rpc import PeerRpc
 from colla.node.links.port_mapping import PortMapper
 from colla.node.links.relays import RelayManager
 from colla.node.logs import NodeEventLog
@@ -158,6 +159,7 @@ class NodeComponents(Protocol):
     monitoring: MonitoringService
     port_mapper: PortMapper
     replicas: ReplicaManager
+    rpc: PeerRpc
     replica_rpc: ReplicaRpc
     custom_environments: CustomEnvironments
     joiner: GroupJoiner

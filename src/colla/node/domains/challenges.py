@@ -17,6 +17,7 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from pathlib import Path
+from types import NoneType
 from typing import Protocol
 
 import msgspec
@@ -28,7 +29,7 @@ from colla.model.ids import NodeId
 from colla.node.domains.acme_jobs import JOB_TIMEOUT_S, AcmeChallenge
 from colla.node.domains.probes import CHALLENGE_PATH, HTTP_PORT, probe
 from colla.node.links.addresses import host_names, is_public_ip, resolve
-from colla.node.links.peer_rpc import PeerRpc
+from colla.node.links.peer_rpc import PeerRpc, RpcMethod
 from colla.node.storage.durable_files import remove_tree, translate_disk_errors
 
 CHALLENGES_PER_NODE_MAX = 16
@@ -53,10 +54,13 @@ class ChallengeSolver(Protocol):
 
 
 class ShareChallenge(msgspec.Struct, frozen=True):
-    """Asks a node to answer a challenge, or with `is_withdrawn` to stop. The response is None."""
+    """Asks a node to answer a challenge, or with `is_withdrawn` to stop."""
 
     challenge: AcmeChallenge
     is_withdrawn: bool = False
+
+
+SHARE_CHALLENGE = RpcMethod("share-challenge", ShareChallenge, NoneType, concurrent_max=32)
 
 
 class ChallengeBoard:
@@ -70,7 +74,7 @@ class ChallengeBoard:
         self._core = core
         self._rpc = rpc
         self._deadlines: dict[tuple[NodeId, AcmeChallenge], float] = {}
-        rpc.register(ShareChallenge, self._on_shared)
+        rpc.register(SHARE_CHALLENGE, self._on_shared, authorize=self._authorize)
 
     def list_pending(self, kind: str) -> list[AcmeChallenge]:
         """Return the challenges of one type that any gateway has shared."""
@@ -84,7 +88,7 @@ class ChallengeBoard:
         async def send(node: NodeId, *, is_withdrawn: bool) -> bool:
             try:
                 await self._rpc.call(
-                    node, ShareChallenge(challenge, is_withdrawn), type(None), SHARE_TIMEOUT_S
+                    node, SHARE_CHALLENGE, ShareChallenge(challenge, is_withdrawn), SHARE_TIMEOUT_S
                 )
             except CollaError:
                 return False
@@ -112,13 +116,16 @@ class ChallengeBoard:
         )
         return domain is not None and registry.is_gateway(domain, sender)
 
+    async def _authorize(self, sender: NodeId, request: ShareChallenge) -> None:
+        # A withdrawal needs no permission, because it only affects the sender's own challenges.
+        if not request.is_withdrawn and not self._may_share(sender, request.challenge):
+            raise CollaError("not_allowed", "The caller is not a gateway of that name's domain.")
+
     async def _on_shared(self, sender: NodeId, request: ShareChallenge) -> None:
         challenge = request.challenge
         if request.is_withdrawn:
             self._drop(sender, challenge)
             return
-        if not self._may_share(sender, challenge):
-            raise CollaError("not_allowed", "The caller is not a gateway of that name's domain.")
         own = [one for node, one in self._deadlines if node == sender]
         for oldest in own[: max(0, len(own) + 1 - CHALLENGES_PER_NODE_MAX)]:
             self._drop(sender, oldest)

@@ -29,7 +29,7 @@ from colla.node.domains.dns_failover import DnsFailover, GatewayListenerView
 from colla.node.domains.probes import HTTPS_PORT, probe
 from colla.node.domains.public_ports import PublicPorts
 from colla.node.domains.published_ports import PublishedPortManager
-from colla.node.links.peer_rpc import PeerRpc
+from colla.node.links.peer_rpc import PeerRpc, RpcMethod
 
 if TYPE_CHECKING:
     import ssl
@@ -47,6 +47,9 @@ class GatewayCheckRequest(msgspec.Struct, frozen=True):
     """Asks a gateway for its findings about a domain, as a list of `Finding`."""
 
     domain: str
+
+
+CHECK_GATEWAY = RpcMethod("check-gateway", GatewayCheckRequest, list[Finding], concurrent_max=16)
 
 
 def _format_time(at_s: float) -> str:
@@ -73,7 +76,7 @@ class DomainChecker:
     def __init__(self, core: Callable[[], Core], service: CheckedGateway) -> None:
         self._core = core
         self._service = service
-        service.rpc.register(GatewayCheckRequest, self._check_own_gateway)
+        service.rpc.register(CHECK_GATEWAY, self._check_own_gateway, authorize=self._authorize)
 
     async def check(self, domain: GroupDomain) -> list[Finding]:
         """Return all findings about a domain. This takes seconds if something does not answer."""
@@ -138,16 +141,19 @@ class DomainChecker:
             return [Finding("problem", "gateways", text, fixes=(Fix("allow_https", node=name),), node=name)]
         try:
             request = GatewayCheckRequest(domain.name)
-            found = await self._service.rpc.call(gateway.node, request, list[Finding], GATEWAY_TIMEOUT_S)
+            found = await self._service.rpc.call(gateway.node, CHECK_GATEWAY, request, GATEWAY_TIMEOUT_S)
         except CollaError as error:
             found = [Finding("problem", "gateways", error.message, error.hint)]
         return [msgspec.structs.replace(one, node=name) for one in found]
 
-    async def _check_own_gateway(self, caller: NodeId, request: GatewayCheckRequest) -> list[Finding]:
-        core, service = self._core(), self._service
-        role, name = core.membership.role_of(caller), core.node_name(core.identity.node)
+    async def _authorize(self, caller: NodeId, request: GatewayCheckRequest) -> None:
+        role = self._core().membership.role_of(caller)
         if role is None or not role.has_permission(Permission.OFFER):
             raise CollaError("not_allowed", "Guests cannot check a gateway.", "Ask a member.")
+
+    async def _check_own_gateway(self, caller: NodeId, request: GatewayCheckRequest) -> list[Finding]:
+        core, service = self._core(), self._service
+        name = core.node_name(core.identity.node)
         await service.retry_start()
         if service.error is not None:
             return [Finding("problem", "gateways", f"{name}: {service.error.message}", service.error.hint)]

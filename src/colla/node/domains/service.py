@@ -46,7 +46,6 @@ from colla.tasks import BackgroundTasks
 
 log = logging.getLogger(__name__)
 
-DOMAIN_STREAM = "domains"
 POLL_S = 1.0
 RESTART_PAUSE_FIRST_S, RESTART_PAUSE_MAX_S = 2.0, 60.0
 """The time between two starts of Caddy, which doubles while they fail."""
@@ -63,6 +62,7 @@ class HttpsService:
         directory: Path,
         core: Callable[[], Core],
         links: Links,
+        rpc: PeerRpc,
         settings: SettingsStore,
         gateway: GatewayListeners,
         core_client: CoreClient,
@@ -70,7 +70,7 @@ class HttpsService:
         forwards: PortForwardManager,
         notify: Callable[[LocalEvent], None],
     ) -> None:
-        self.rpc = PeerRpc(core, links, DOMAIN_STREAM)
+        self.rpc = rpc
         self.board = ChallengeBoard(core, self.rpc)
         self.witnesses = PortWitnesses(core, links, self.rpc)
         self.certificates = CertificateManager(CertificateStore(directory), core, self.choose_solver, notify)

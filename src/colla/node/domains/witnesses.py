@@ -19,7 +19,7 @@ from colla.model.ids import NodeId
 from colla.node.domains.probes import PROBE_HOST, PROBE_TIMEOUT_S, ProbeResult, probe
 from colla.node.links import Links
 from colla.node.links.addresses import host_names, is_public_ip
-from colla.node.links.peer_rpc import PeerRpc
+from colla.node.links.peer_rpc import PeerRpc, RpcMethod
 
 WITNESSES_MAX = 3
 
@@ -31,6 +31,9 @@ class ProbeRequest(msgspec.Struct, frozen=True):
     port: int
 
 
+PROBE_PORT = RpcMethod("probe-port", ProbeRequest, ProbeResult, concurrent_max=64)
+
+
 class PortWitnesses:
     """Asks other nodes to probe this gateway, and probes other gateways that ask."""
 
@@ -38,7 +41,7 @@ class PortWitnesses:
         self._core = core
         self._links = links
         self._rpc = rpc
-        rpc.register(ProbeRequest, self._probe_caller)
+        rpc.register(PROBE_PORT, self._probe_caller, authorize=self._authorize)
 
     async def probe_from_outside(self, address: str, port: int, nonce: str) -> ProbeResult | None:
         """Return what a node in another network gets from this gateway's port, or None if no node could try.
@@ -49,7 +52,7 @@ class PortWitnesses:
         async def ask(node: NodeId) -> ProbeResult | None:
             try:
                 result = await self._rpc.call(
-                    node, ProbeRequest(address, port), ProbeResult, PROBE_TIMEOUT_S + 3
+                    node, PROBE_PORT, ProbeRequest(address, port), PROBE_TIMEOUT_S + 3
                 )
             except CollaError:
                 return None
@@ -69,9 +72,11 @@ class PortWitnesses:
                 found.append((not linked, node))
         return [node for _, node in sorted(found)]
 
-    async def _probe_caller(self, caller: NodeId, request: ProbeRequest) -> ProbeResult:
+    async def _authorize(self, caller: NodeId, request: ProbeRequest) -> None:
         registry = self._core().domains
         is_gateway = any(registry.is_gateway(domain, caller) for domain in registry.list_all())
         if not is_gateway or request.address not in registry.describe_gateway(caller).addresses:
             raise CollaError("not_allowed", "The caller is not a gateway with that address.")
+
+    async def _probe_caller(self, caller: NodeId, request: ProbeRequest) -> ProbeResult:
         return await probe(request.address, request.port, PROBE_HOST)

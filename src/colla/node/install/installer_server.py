@@ -19,6 +19,8 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
+import msgspec
+
 from colla.api.invites import InstallCommandInfo, InstallerInfo, InstallersResponse
 from colla.core.members.administrators import is_recovery_token
 from colla.core.members.join_tokens import decode_join_token, join_token_state
@@ -39,20 +41,17 @@ from colla.model.ids import NodeId, digest
 from colla.model.keys import SecretKey
 from colla.node.install.invite_bundles import InviteBundles, describe_age
 from colla.node.install.upgrades.release_store import ReleaseStore
-from colla.node.links import LinkError, Links, LinkStream
 from colla.node.links.addresses import format_address, is_public_ip, local_ips, with_default_port
+from colla.node.links.peer_rpc import PeerRpc, RpcMethod
 from colla.node.links.port_mapping import PortMapper
 from colla.node.storage.settings import SettingsStore
 from colla.tasks import BackgroundTasks
 
 log = logging.getLogger(__name__)
 
-BUNDLE_STREAM = "bundle"
-"""Stream kind. The request is a bundle hash and a path; the response is the public address or empty."""
 REFRESH_S = 5.0
 JOIN_TOKEN_POLL_S = 0.2
 QUERY_TIMEOUT_S = 6.0
-LINE_BYTES_MAX = 300
 HEAD_BYTES_MAX = 4096
 HEAD_TIMEOUT_S = 10.0
 SEND_BYTES = 4 * 1024 * 1024
@@ -75,6 +74,21 @@ FETCH_WAIT_S = 20.0
 """How long an invite waits for the installers that the group stores. Their download then goes on."""
 
 
+class InstallerQuery(msgspec.Struct, frozen=True):
+    """Asks at which public address a node serves the installer with this checksum under this URL path.
+
+    The response is "" if the node has no public address or has a different installer.
+    """
+
+    sha256: str
+    path: str
+
+
+LOCATE_INSTALLER = RpcMethod(
+    "locate-installer", InstallerQuery, str, concurrent_max=32, request_bytes_max=300, message_bytes_max=300
+)
+
+
 def derive_download_path(installer: InstallerInfo, join_token: bytes) -> str:
     """Return the unguessable URL path at which the holder of one invite may download an installer.
 
@@ -88,10 +102,10 @@ class InstallerServer:
     """Serves the colla installer over HTTP to invitees while an invite is open."""
 
     def __init__(
-        self, core: Callable[[], Core], links: Links, settings: SettingsStore, releases: ReleaseStore
+        self, core: Callable[[], Core], rpc: PeerRpc, settings: SettingsStore, releases: ReleaseStore
     ) -> None:
         self._core = core
-        self._links = links
+        self._rpc = rpc
         self._settings = settings
         self._bundles = InviteBundles(core, releases)
         self._installers: list[InstallerInfo] = []
@@ -102,6 +116,7 @@ class InstallerServer:
         self._pending = FairPool(PENDING_CONNECTIONS_MAX, idle_s=0.0)
         self._downloads = FairPool(DOWNLOADS_MAX, idle_s=SEND_TIMEOUT_S)
         self._connection_tasks = BackgroundTasks()
+        rpc.register(LOCATE_INSTALLER, self._on_query, authorize=rpc.require_member)
 
     async def run(self) -> None:
         """Keep the download port open only while this node has an installer and an open invite to serve.
@@ -198,7 +213,7 @@ class InstallerServer:
         me = self._core().identity.node
         peers = [node for node in self._list_reachable_nodes()[: 2 * ADDRESSES_MAX + 1] if node != me]
         found = await asyncio.gather(
-            *(self._query_peer(node, f"{installer.sha256} {path}") for node in peers)
+            *(self._query_peer(node, InstallerQuery(installer.sha256, path)) for node in peers)
         )
         return [address for address in found if address][:ADDRESSES_MAX]
 
@@ -314,38 +329,25 @@ class InstallerServer:
 
     # -- queries between nodes ------------------------------------------------------------------------------
 
-    async def _query_peer(self, node: NodeId, query: str) -> str:
+    async def _query_peer(self, node: NodeId, query: InstallerQuery) -> str:
         try:
-            async with asyncio.timeout(QUERY_TIMEOUT_S):
-                stream = await self._links.open_stream(node, BUNDLE_STREAM)
-                try:
-                    await stream.write(f"{query}\n".encode())
-                    address = await _read_line(stream)
-                finally:
-                    await stream.abort()
-        except (LinkError, TimeoutError) as error:
+            address = await self._rpc.call(node, LOCATE_INSTALLER, query, QUERY_TIMEOUT_S)
+        except CollaError as error:
             log.info(
-                "could not ask %s whether it serves the installer: %r", self._core().node_name(node), error
+                "could not ask %s whether it serves the installer: %s", self._core().node_name(node), error
             )
             return ""
         # Accept only public addresses, so that a peer cannot direct the invitee to hosts in the invitee's
         # LAN.
         return address if SAFE_ADDRESS.fullmatch(address) and is_public_ip(address.partition(":")[0]) else ""
 
-    async def serve(self, stream: LinkStream) -> None:
-        """Tell a peer that is creating an invite at which public address this node serves the same installer.
-
-        The response is an empty line if this node has no public address or has a different installer.
-        """
+    async def _on_query(self, peer: NodeId, query: InstallerQuery) -> str:
         try:
             async with asyncio.timeout(QUERY_TIMEOUT_S):
-                sha256, _, path = (await _read_line(stream)).partition(" ")
-                await stream.write(f"{await self._address_for(sha256, path)}\n".encode())
-                await stream.finish()
-        except (LinkError, OSError) as error:
+                return await self._address_for(query.sha256, query.path)
+        except OSError as error:
             log.debug("an installer query ended early: %r", error)
-        finally:
-            await stream.abort()
+            return ""
 
     async def _address_for(self, sha256: str, path: str) -> str:
         while any(one.sha256 == sha256 for one in await self._bundles.list_installers()):
@@ -357,10 +359,3 @@ class InstallerServer:
             # The query arrived before the join token's record did.
             await asyncio.sleep(JOIN_TOKEN_POLL_S)
         return ""
-
-
-async def _read_line(stream: LinkStream) -> str:
-    text = b""
-    while b"\n" not in text and len(text) < LINE_BYTES_MAX and (chunk := await stream.read(LINE_BYTES_MAX)):
-        text += chunk
-    return text.decode(errors="replace").strip()

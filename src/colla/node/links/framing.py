@@ -1,6 +1,6 @@
 """Length-prefixed framing for streams between nodes: a 4-byte big-endian length, then a MessagePack body.
 
-Object transfer, volume replication and snapshot RPCs all use it, each with its own size limits and timeouts.
+Object transfer, volume replication and RPCs all use it, each with its own size limits and timeouts.
 The peer is untrusted, so a length is checked before the body is read.
 """
 

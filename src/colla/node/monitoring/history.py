@@ -22,6 +22,7 @@ from collections.abc import Callable, Sequence
 from math import inf
 from pathlib import Path
 from random import SystemRandom
+from types import NoneType
 from typing import Annotated, Final
 
 import msgspec
@@ -37,7 +38,7 @@ from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.formats import FormatHeader, check_format_version
 from colla.model.ids import NodeId, ServiceId, digest
 from colla.model.service import Service
-from colla.node.links.peer_rpc import PeerRpc
+from colla.node.links.peer_rpc import PeerRpc, RpcMethod
 from colla.node.storage.durable_files import replace_file, translate_disk_errors
 
 log = logging.getLogger(__name__)
@@ -81,6 +82,14 @@ class TimelineQuery(msgspec.Struct, frozen=True):
     earlier: bytes
 
 
+PUSH_TIMELINES: Final = RpcMethod(
+    "push-timelines", TimelinePush, NoneType, concurrent_max=16, request_bytes_max=600 << 10
+)
+READ_TIMELINE: Final = RpcMethod(
+    "read-timeline", TimelineQuery, list[AvailabilitySpan], concurrent_max=32, message_bytes_max=2 << 20
+)
+
+
 class AvailabilityHistory:
     """The timelines of all services, with one file each in `directory`. Call `run` to keep them current."""
 
@@ -103,8 +112,8 @@ class AvailabilityHistory:
         self._pull_due_s = self._awake_s + PULL_S
         self._pulls_left: dict[tuple[NodeId, ServiceId, object], int] = {}
         self._saving = asyncio.Lock()
-        rpc.register(TimelinePush, self._on_push)
-        rpc.register(TimelineQuery, self._on_query)
+        rpc.register(PUSH_TIMELINES, self._on_push, authorize=rpc.require_member)
+        rpc.register(READ_TIMELINE, self._on_query, authorize=rpc.require_member)
 
     def get_timeline(self, service: ServiceId) -> list[AvailabilitySpan]:
         """Return this node's timeline of a service. The caller must not change it."""
@@ -202,14 +211,13 @@ class AvailabilityHistory:
 
     async def _push_to(self, node: NodeId, request: TimelinePush) -> None:
         try:
-            await self._rpc.call(node, request, bool, RPC_TIMEOUT_S)
+            await self._rpc.call(node, PUSH_TIMELINES, request, RPC_TIMEOUT_S)
         except CollaError as error:
             log.debug("could not send availability observations: %s", error)
 
-    async def _on_push(self, peer: NodeId, request: TimelinePush) -> bool:
+    async def _on_push(self, peer: NodeId, request: TimelinePush) -> None:
         for service, span in request.spans:
             self._merge(service, peer, [span])
-        return True
 
     async def repair_periodically(self) -> None:
         """Call `repair` until canceled."""
@@ -256,7 +264,7 @@ class AvailabilityHistory:
         since_ms = self._clock().wall_ms - RECENT_MS
         query = TimelineQuery(service, since_ms, _hash_before(self.get_timeline(service), since_ms))
         try:
-            spans = await self._rpc.call(peer, query, list[AvailabilitySpan], RPC_TIMEOUT_S)
+            spans = await self._rpc.call(peer, READ_TIMELINE, query, RPC_TIMEOUT_S)
         except CollaError as error:
             log.debug("could not fetch an availability timeline: %s", error)
             return False
@@ -264,8 +272,6 @@ class AvailabilityHistory:
         return True
 
     async def _on_query(self, peer: NodeId, query: TimelineQuery) -> list[AvailabilitySpan]:
-        if self._core().membership.owner_of(peer) is None:
-            raise CollaError("not_allowed", "Only members may read a service's history.", "Join the group.")
         if query.service in self._collected:
             self.collect()
         timeline = self.get_timeline(query.service)

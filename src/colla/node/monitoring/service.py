@@ -27,10 +27,9 @@ from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.formats import FormatHeader, check_format_version
 from colla.model.ids import ServiceId
 from colla.node.install.upgrades.start_check import is_start_check
-from colla.node.links import Links
 from colla.node.links.peer_rpc import PeerRpc
 from colla.node.monitoring.history import PUSH_S, AvailabilityHistory
-from colla.node.monitoring.usage import SERVICES_MAX, NodeUsageQuery, UsageSampler
+from colla.node.monitoring.usage import READ_USAGE, SERVICES_MAX, UsageSampler
 from colla.node.replicas.manager import ReplicaManager
 from colla.node.runner import CoreClient, now
 from colla.node.storage.durable_files import replace_file, translate_disk_errors
@@ -41,9 +40,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-MONITORING_STREAM: Final = "monitoring"
 FORMAT_VERSION: Final = 2
-MESSAGE_BYTES_MAX: Final = 2 * 1024 * 1024
 CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 REOPEN_S: Final = 30.0
 """How often a node retries an endpoint whose address it does not have yet, as happens early in a boot."""
@@ -64,7 +61,7 @@ class MonitoringService:
         self,
         directory: Path,
         core: Callable[[], Core],
-        links: Links,
+        rpc: PeerRpc,
         replicas: ReplicaManager,
         core_client: CoreClient,
     ) -> None:
@@ -72,10 +69,9 @@ class MonitoringService:
         own = directory / "monitoring"
         self._settings_path = own / "endpoint.json"
         self.requests = RequestCounter()
-        self.rpc = PeerRpc(core, links, MONITORING_STREAM, MESSAGE_BYTES_MAX)
-        self.history = AvailabilityHistory(own / "availability", core, self.rpc, now)
+        self.history = AvailabilityHistory(own / "availability", core, rpc, now)
         self.sampler = UsageSampler(directory, own / "usage-v1", core, replicas, self.requests, now)
-        self.rpc.register(NodeUsageQuery, self.sampler.on_query)
+        rpc.register(READ_USAGE, self.sampler.on_query, authorize=self.sampler.authorize_query)
         self.endpoint: MetricsEndpointSettings | None = None
         self.endpoint_error = ""
         """Why the enabled endpoint is not open, or ""."""

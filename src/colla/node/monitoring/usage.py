@@ -31,6 +31,7 @@ from colla.model.contribution import AgentKind
 from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.ids import NodeId, ReplicaId, ServiceId
 from colla.model.service import Service
+from colla.node.links.peer_rpc import RpcMethod
 from colla.node.replicas.manager import ReplicaManager
 from colla.node.storage.durable_files import replace_file, translate_disk_errors
 
@@ -124,6 +125,11 @@ class NodeUsageReport(msgspec.Struct, frozen=True):
 
     totals: tuple[int, int, int]
     series: Annotated[list[tuple[ServiceId, Sample, SampleList]], Meta(max_length=SERVICES_MAX + 1)]
+
+
+READ_USAGE: Final = RpcMethod(
+    "read-usage", NodeUsageQuery, NodeUsageReport, concurrent_max=16, message_bytes_max=2 << 20
+)
 
 
 class ReplicaReading(msgspec.Struct, frozen=True):
@@ -256,24 +262,27 @@ class UsageSampler:
         volume_bytes = controller.voter.contents.disk_bytes if controller is not None else 0
         return volume_bytes + (specification.object_bytes if core.holdings.holds(specification.object) else 0)
 
-    async def on_query(self, peer: NodeId, query: NodeUsageQuery) -> NodeUsageReport:
-        """Return what the member who owns `peer` may see of this node's usage.
-
-        Raises:
-            CollaError: `not_allowed` for a guest's node, unless it is this node.
-        """
-        core = self._core()
-        member, role = core.membership.owner_of(peer), core.membership.role_of(peer)
-        is_owner = peer == core.identity.node or member == core.membership.owner_of(core.identity.node)
-        if member is None or role is None or not (is_owner or role.allows_agent(AgentKind.EXECUTOR)):
+    async def authorize_query(self, peer: NodeId, query: NodeUsageQuery) -> None:
+        """Raise `not_allowed` for a guest's node, unless that guest owns this node."""
+        role = self._core().membership.role_of(peer)
+        if role is None or not (self._has_same_owner(peer) or role.allows_agent(AgentKind.EXECUTOR)):
             raise CollaError("not_allowed", "Guests may not read a node's usage.", "Ask an administrator.")
+
+    def _has_same_owner(self, peer: NodeId) -> bool:
+        core = self._core()
+        return core.membership.owner_of(peer) == core.membership.owner_of(core.identity.node)
+
+    async def on_query(self, peer: NodeId, query: NodeUsageQuery) -> NodeUsageReport:
+        """Return what the member who owns `peer` may see of this node's usage."""
+        core = self._core()
+        member, is_owner = core.membership.owner_of(peer), self._has_same_owner(peer)
         await self.refresh()
         subjects = [THIS_NODE] + [
             one.id
             for one in core.catalog.services()
             if one.id in self._rings
             and query.service in (None, one.id)
-            and (is_owner or may_change(core.membership, member, one.owner))
+            and (is_owner or (member is not None and may_change(core.membership, member, one.owner)))
         ]
         series = [
             (

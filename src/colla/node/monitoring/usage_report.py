@@ -25,7 +25,15 @@ from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ServiceId
 from colla.model.service import Service
 from colla.node.links.peer_rpc import PeerRpc
-from colla.node.monitoring.usage import NO_SAMPLE, PERIODS, THIS_NODE, NodeUsageQuery, NodeUsageReport, Sample
+from colla.node.monitoring.usage import (
+    NO_SAMPLE,
+    PERIODS,
+    READ_USAGE,
+    THIS_NODE,
+    NodeUsageQuery,
+    NodeUsageReport,
+    Sample,
+)
 
 log = logging.getLogger(__name__)
 
@@ -45,7 +53,7 @@ async def collect_usage(
 
     async def ask(node: NodeId) -> NodeUsageReport | None:
         try:
-            return await rpc.call(node, query, NodeUsageReport, RPC_TIMEOUT_S)
+            return await rpc.call(node, READ_USAGE, query, RPC_TIMEOUT_S)
         except CollaError as error:
             log.debug("could not fetch the usage of a node: %s", error)
             return None
