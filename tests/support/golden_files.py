@@ -46,6 +46,7 @@ from colla.model.location import Ballot
 from colla.model.manifest import Manifest
 from colla.model.record import RecordPayload, SignedRecord
 from colla.model.service import VolumeOrigin
+from colla.node.api.terminals import OPEN_TERMINAL
 from colla.node.backups.backup_tree import BackupManifest
 from colla.node.backups.schedule import BackupPlan, BackupRunStatus
 from colla.node.ingress.origin_file import StoredOrigins
@@ -124,8 +125,20 @@ _TYPES: dict[str, Any] = {
     "rpc/frame": RpcFrame,
     "rpc/error": ApiError,
     "rpc/installer-query": InstallerQuery,
-    "json/replica-request": replica_rpc.ReplicaRpcRequest,
-    "json/replica-response": replica_rpc.ReplicaRpcFrame,
+    "rpc/replica-request": replica_rpc.ReplicaRequest,
+    "rpc/logs-request": replica_rpc.LogsRequest,
+    "rpc/release-output-request": replica_rpc.ReleaseOutputRequest,
+    "rpc/command-request": replica_rpc.CommandRequest,
+    "rpc/job-start-request": replica_rpc.JobStartRequest,
+    "rpc/log-line": replica_rpc.READ_RELEASE_OUTPUT.response,
+    "rpc/stats": replica_rpc.READ_STATS.response,
+    "rpc/failures": replica_rpc.READ_FAILURES.response,
+    "rpc/capacity": replica_rpc.READ_CAPACITY.response,
+    "rpc/readiness": replica_rpc.READ_READINESS.response,
+    "rpc/command-output": replica_rpc.EXEC_COMMAND.response,
+    "rpc/terminal-opening": OPEN_TERMINAL.request,
+    "rpc/terminal-input": OPEN_TERMINAL.inputs,
+    "rpc/terminal-frame": OPEN_TERMINAL.response,
     "json/release-output": StoredReleaseOutput,
     "monitoring/timeline": history.StoredTimeline,
     "rpc/timeline-push": history.TimelinePush,

@@ -52,6 +52,7 @@ from colla.node.api.departure import HANDOVER_S_MAX, GroupDeparture
 from colla.node.api.deploy_keys import create_deploy_handler
 from colla.node.api.diagnostics import DISK_FULL, CorruptionMonitor
 from colla.node.api.routes import LocalApiServer
+from colla.node.api.terminals import serve_terminals
 from colla.node.backups.committed_state import BACKUP_STREAM, CommittedStateReader
 from colla.node.backups.service import BackupService
 from colla.node.dashboard.server import DashboardServer
@@ -94,7 +95,7 @@ from colla.node.replicas.custom_environments import CustomEnvironments
 from colla.node.replicas.jobs.service import JobService
 from colla.node.replicas.manager import ReplicaManager
 from colla.node.replicas.release_phase import ReleasePhaseRunner
-from colla.node.replicas.rpc import REPLICA_RPC_STREAM, TERMINAL_STREAM, ReplicaRpc
+from colla.node.replicas.rpc import ReplicaRpc
 from colla.node.replicas.workload_api import EgressServer, WorkloadApiServer, build_workload_access
 from colla.node.runner import CoreClient, CoreRunner, now
 from colla.node.shutdown import ShutdownTimer
@@ -299,7 +300,10 @@ class NodeDaemon:
         self._create_gateway(resolver, tunnels)
         self.relaying = RelayManager(core, links, self.settings)
         self.jobs = JobService(self)
-        self.replica_rpc = ReplicaRpc(core, links, replicas, core_client.submit, self.jobs.start_now)
+        self.replica_rpc = ReplicaRpc(
+            core, links, self.rpc, replicas, core_client.submit, self.jobs.start_now
+        )
+        serve_terminals(self)
         self.workload_api = WorkloadApiServer(
             core, replicas, core_client, self.node_events, self.files, resolver, self.volumes
         )
@@ -850,12 +854,6 @@ class NodeDaemon:
             self._tasks.spawn(self.backups.reader.serve(peer, stream), abort)
         elif kind == IMPORT_STREAM:
             self._tasks.spawn(self.import_service.serve(peer, stream), abort)
-        elif kind == REPLICA_RPC_STREAM:
-            self._tasks.spawn(self.replica_rpc.serve(peer, stream), abort)
-        elif kind == TERMINAL_STREAM:
-            from colla.node.api.terminals import serve_terminal
-
-            self._tasks.spawn(serve_terminal(self, peer, stream), abort)
         elif kind.startswith(RPC_STREAM_PREFIX):
             self._tasks.spawn(self.rpc.serve(peer, kind, stream), abort)
         elif kind in FORWARDING_STREAMS:

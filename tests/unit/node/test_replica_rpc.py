@@ -8,23 +8,30 @@ from types import SimpleNamespace
 from typing import Any
 from unittest.mock import AsyncMock
 
-import msgspec
 import pytest
-from link_streams import MemoryStream, stream_pair
+from rpc_network import RpcNetwork
 
 from colla.api.services import ReplicaStatsInfo, ServiceExecOutput
 from colla.core.contract.roles import Role
 from colla.core.contract.views import MemberInfo
-from colla.environments.protocol import ReplicaExecOutput, ReplicaExecRequest, ReplicaLogLine, ReplicaStats
+from colla.environments.protocol import (
+    ReplicaExecOutput,
+    ReplicaExecRequest,
+    ReplicaLogLine,
+    ReplicaStats,
+    TerminalInput,
+)
 from colla.model.contribution import Contribution
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId, ReplicaId, ServiceId
 from colla.model.release_phase import ReleasePhase
-from colla.node.links import LinkError
-from colla.node.replicas.rpc import ReplicaRpc, ReplicaRpcRequest
+from colla.node.api import terminals
+from colla.node.api.terminals import TerminalOpening, open_terminal, serve_terminals
+from colla.node.replicas import rpc as methods
+from colla.node.replicas.rpc import ReplicaRpc
 
 SERVICE, REPLICA = ServiceId(b"s" * 16), ReplicaId(b"r" * 16)
-ANNA, BEN = MemberId(b"anna"), MemberId(b"ben")
+ANNA, BEN, DORA = MemberId(b"anna"), MemberId(b"ben"), MemberId(b"dora")
 LETS_EXEC = Contribution(exec=True)
 
 
@@ -59,19 +66,25 @@ class FakeEnvironment:
 
     async def exec(self, replica: ReplicaId, request: ReplicaExecRequest) -> AsyncIterator[ReplicaExecOutput]:
         yield ReplicaExecOutput(text=" ".join(request.command))
+        if request.command == ("wait",):
+            try:
+                await asyncio.Event().wait()
+            finally:
+                self.left.set()
         yield ReplicaExecOutput(exit_code=3)
 
 
-class FakeCluster:
+class FakeCluster(RpcNetwork):
     """Named nodes, each with an owner and optionally a replica of Anna's service."""
 
     def __init__(self) -> None:
+        super().__init__()
         self.owners: dict[NodeId, MemberId] = {}
         self.asking: dict[str, ReplicaRpc] = {}
         self.programs: dict[NodeId, FakeEnvironment] = {}
-        self.serving: list[asyncio.Task[None]] = []
+        self.components: dict[str, Any] = {}
 
-    def add(
+    def add_node(
         self,
         name: str,
         owner: MemberId,
@@ -86,10 +99,13 @@ class FakeCluster:
             identity=SimpleNamespace(node=me),
             node_name=lambda node: node.decode(),
             contribution=gives,
+            executor=SimpleNamespace(replicas=list),
             presence=SimpleNamespace(entry=lambda node: None),
             catalog=SimpleNamespace(
                 service=lambda service: (
-                    SimpleNamespace(owner=ANNA, release=ReleasePhase()) if service == SERVICE else None
+                    SimpleNamespace(owner=ANNA, delegates=(DORA,), release=ReleasePhase())
+                    if service == SERVICE
+                    else None
                 )
             ),
             membership=SimpleNamespace(
@@ -99,22 +115,20 @@ class FakeCluster:
                 locations=lambda service: [SimpleNamespace(node=one) for one in self.programs]
             ),
         )
-        links: Any = SimpleNamespace(open_stream=lambda node, kind: self.open_stream(me, node))
+        links: Any = None
         replicas: Any = SimpleNamespace(
             list_for_service=lambda service: [(REPLICA, self.programs[me])] if me in self.programs else []
         )
-        self.asking[name] = ReplicaRpc(lambda: core, links, replicas, self.trace, AsyncMock())
+        rpc, client = self.add(core), SimpleNamespace(submit=self.trace)
+        self.asking[name] = ReplicaRpc(
+            lambda: core, links, rpc, replicas, self.trace, AsyncMock(return_value=7)
+        )
+        self.components[name] = SimpleNamespace(core=core, rpc=rpc, replicas=replicas, core_client=client)
+        serve_terminals(self.components[name])
 
     async def trace(self, request: Any) -> None:
         if "untraced" in request.command:
             raise CollaError("disk_full", "The disk is full.")
-
-    async def open_stream(self, asker: NodeId, node: NodeId) -> MemoryStream:
-        if node.decode() not in self.asking:
-            raise LinkError("nobody is there")
-        near, far = stream_pair()
-        self.serving.append(asyncio.create_task(self.asking[node.decode()].serve(asker, far)))
-        return near
 
 
 @pytest.fixture
@@ -122,20 +136,20 @@ async def group() -> AsyncIterator[FakeCluster]:
     made = FakeCluster()
     yield made
     # Every handler must end by itself once its client is gone.
-    await asyncio.gather(*made.serving)
+    await made.wait_until_idle()
 
 
 async def test_logs_of_all_replicas_are_merged_by_time(group: FakeCluster) -> None:
-    group.add("a", ANNA, FakeEnvironment(1.0, 4.0))
-    group.add("b", BEN, FakeEnvironment(2.0, 3.0, 5.0))
+    group.add_node("a", ANNA, FakeEnvironment(1.0, 4.0))
+    group.add_node("b", BEN, FakeEnvironment(2.0, 3.0, 5.0))
     told = [line async for line in group.asking["a"].stream_logs(SERVICE, 4, follow=False)]
     assert [(line.node, line.at_s) for line in told] == [("b", 2.0), ("b", 3.0), ("a", 4.0), ("b", 5.0)]
 
 
 async def test_following_logs_streams_lines_until_client_leaves(group: FakeCluster) -> None:
     there = FakeEnvironment(1.0)
-    group.add("a", ANNA)
-    group.add("b", BEN, there)
+    group.add_node("a", ANNA)
+    group.add_node("b", BEN, there)
     following = group.asking["a"].stream_logs(SERVICE, 10, follow=True)
     assert (await anext(following)).text == "at 1.0"
     coming = asyncio.ensure_future(anext(following))
@@ -147,8 +161,8 @@ async def test_following_logs_streams_lines_until_client_leaves(group: FakeClust
 
 
 async def test_unauthorized_log_request_gets_explanation(group: FakeCluster) -> None:
-    group.add("a", ANNA, FakeEnvironment(1.0))
-    group.add("b", BEN, FakeEnvironment(2.0))
+    group.add_node("a", ANNA, FakeEnvironment(1.0))
+    group.add_node("b", BEN, FakeEnvironment(2.0))
     told = [line async for line in group.asking["b"].stream_logs(SERVICE, 10, follow=False)]
     (note,) = [line for line in told if line.stream == "note"]
     assert note.node == "a" and "owner and administrators may read" in note.text
@@ -156,8 +170,8 @@ async def test_unauthorized_log_request_gets_explanation(group: FakeCluster) -> 
 
 
 async def test_stats_skip_unreachable_nodes(group: FakeCluster) -> None:
-    group.add("a", ANNA, FakeEnvironment())
-    group.add("b", BEN, FakeEnvironment())
+    group.add_node("a", ANNA, FakeEnvironment())
+    group.add_node("b", BEN, FakeEnvironment())
     group.programs[NodeId(b"gone")] = FakeEnvironment()
     used = await group.asking["a"].fetch_stats(SERVICE)
     assert used == tuple(ReplicaStatsInfo(name, REPLICA.hex(), 1.5, 7, 2) for name in ("a", "b"))
@@ -168,8 +182,8 @@ async def run(group: FakeCluster, asker: str, where: str = "") -> list[ServiceEx
 
 
 async def test_exec_runs_on_requested_node(group: FakeCluster) -> None:
-    group.add("a", ANNA, FakeEnvironment())
-    group.add("b", BEN, FakeEnvironment())
+    group.add_node("a", ANNA, FakeEnvironment())
+    group.add_node("b", BEN, FakeEnvironment())
     for where, node in (("", "a"), ("b", "b")):
         assert await run(group, "a", where) == [
             ServiceExecOutput(node, "ls -l"),
@@ -180,59 +194,87 @@ async def test_exec_runs_on_requested_node(group: FakeCluster) -> None:
 
 
 async def test_exec_needs_permission_of_service_and_node_owner(group: FakeCluster) -> None:
-    group.add("a", ANNA)
-    group.add("b", BEN, FakeEnvironment(), Contribution())
+    group.add_node("a", ANNA)
+    group.add_node("b", BEN, FakeEnvironment(), Contribution())
     (refused,) = await run(group, "a")
     assert "does not allow others to run commands" in refused.error
-    group.add("c", MemberId(b"cem"))
+    group.add_node("c", MemberId(b"cem"))
     (refused,) = await run(group, "c")
     assert "owner and administrators may run commands" in refused.error
 
 
-async def test_malformed_request_closes_stream(group: FakeCluster) -> None:
-    group.add("a", ANNA)
-    for nonsense in (b"{}\n", b"x" * 70_000, b'{"service":"","method":"all"}\n'):
-        near, far = stream_pair()
-        await near.write(nonsense)
-        await group.asking["a"].serve(NodeId(b"b"), far)
-        with pytest.raises(LinkError):
-            await near.read(1)
-
-
 async def test_exec_is_refused_if_audit_record_fails(group: FakeCluster) -> None:
-    group.add("a", ANNA)
-    group.add("b", BEN, FakeEnvironment())
+    group.add_node("a", ANNA)
+    group.add_node("b", BEN, FakeEnvironment())
     (output,) = [line async for line in group.asking["a"].exec_command(SERVICE, ("untraced",), 5.0, "")]
     assert "disk is full" in output.error and not output.text
 
 
-async def test_rejected_requests_do_not_count_against_the_owner(group: FakeCluster) -> None:
-    group.add("a", ANNA)
-    group.add("b", ANNA, FakeEnvironment(1.0))
-    group.add("c", BEN)
-    streams = [await group.open_stream(NodeId(b"c"), NodeId(b"b")) for _ in range(20)]
-    for stream in streams:
-        await stream.write(msgspec.json.encode(ReplicaRpcRequest(SERVICE, "stats")) + b"\n")
-        assert b"Only the service's owner" in await stream.read(1000)
-    found = await group.asking["a"].fetch_stats(SERVICE)
-    for stream in streams:
-        await stream.abort()
-    assert len(found) == 1
-
-
-async def test_remote_errors_keep_their_code(group: FakeCluster) -> None:
-    group.add("a", ANNA)
-    group.add("b", ANNA)
-    group.add("c", BEN)
-    for asker, code in (("a", "not_running"), ("c", "not_allowed")):
+@pytest.mark.parametrize(
+    ("method", "sent", "refused"),
+    [
+        (methods.READ_LOGS, methods.LogsRequest(SERVICE, 1, False), "cdx"),
+        (methods.READ_RELEASE_OUTPUT, methods.ReleaseOutputRequest(SERVICE, 0), "cdx"),
+        (methods.READ_STATS, methods.ReplicaRequest(SERVICE), "cdx"),
+        (methods.READ_FAILURES, methods.ReplicaRequest(SERVICE), "cdx"),
+        (methods.EXEC_COMMAND, methods.CommandRequest(SERVICE, ("ls",), 1.0), "cdx"),
+        (terminals.OPEN_TERMINAL, TerminalOpening(SERVICE, 0, 0), "bcdx"),
+        (terminals.OPEN_TERMINAL, TerminalOpening(SERVICE, 0, 0, command=("ls",)), "cdx"),
+        (methods.START_JOB, methods.JobStartRequest(SERVICE, "mail"), "cx"),
+        (methods.READ_CAPACITY, methods.ReplicaRequest(SERVICE), "x"),
+        (methods.READ_READINESS, None, "x"),
+    ],
+)
+async def test_who_may_call_each_method(group: FakeCluster, method: Any, sent: Any, refused: str) -> None:
+    """Anna owns the service, Dora is its delegate, Ben owns the called node `b`, and `x` has no owner."""
+    for name, owner in zip("abcdx", (ANNA, BEN, BEN, DORA, BEN), strict=True):
+        group.add_node(name, owner)
+    del group.owners[NodeId(b"x")]
+    handlers = group.nodes[NodeId(b"b")]._handlers
+    reached = AsyncMock(side_effect=CollaError("reached", "The handler ran."))
+    handlers[method.name] = handlers[method.name]._replace(handle=reached)
+    for name in "abcdx":
         with pytest.raises(CollaError) as raised:
-            await anext(group.asking[asker]._call(NodeId(b"b"), ReplicaRpcRequest(SERVICE, "exec")))
-        assert raised.value.code == code
+            await group.nodes[NodeId(name.encode())].call(NodeId(b"b"), method, sent, None)
+        assert raised.value.code == ("not_allowed" if name in refused else "reached"), name
+
+
+async def start_waiting(group: FakeCluster) -> Any:
+    async def type_nothing() -> AsyncIterator[TerminalInput]:
+        yield await asyncio.Queue[TerminalInput]().get()
+
+    opening = TerminalOpening(SERVICE, 0, 0, command=("wait",), stdin="none")
+    frames = open_terminal(group.components["a"], NodeId(b"b"), opening, type_nothing())
+    assert [(await anext(frames)).text for _ in range(2)] == ["", "wait"]
+    return frames
+
+
+async def test_terminals_count_against_the_limit_of_exec_until_they_disconnect(group: FakeCluster) -> None:
+    group.add_node("a", ANNA)
+    group.add_node("b", BEN, program := FakeEnvironment())
+    running = [await start_waiting(group) for _ in range(8)]
+    assert "too many" in (await run(group, "a"))[0].error
+    for frames in running:
+        await frames.aclose()
+    await group.wait_until_idle()
+    assert program.left.is_set() and (await run(group, "a"))[-1].exit_code == 3
+
+
+async def test_a_terminal_ends_when_the_consent_is_withdrawn(
+    group: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(terminals, "RECHECK_S", 0.01)
+    group.add_node("a", ANNA)
+    group.add_node("b", BEN, program := FakeEnvironment())
+    frames = await start_waiting(group)
+    group.components["b"].core.contribution = Contribution()
+    await program.left.wait()
+    assert ["does not allow commands" in one.error async for one in frames] == [True]
 
 
 async def test_a_command_runs_once_on_a_node_with_two_replicas(group: FakeCluster) -> None:
     program = FakeEnvironment()
-    group.add("a", ANNA, program)
+    group.add_node("a", ANNA, program)
     replicas: Any = group.asking["a"]._replicas
     replicas.list_for_service = lambda _: [(REPLICA, program), (ReplicaId(b"n" * 16), program)]
     outputs = [one async for one in group.asking["a"].exec_command(SERVICE, ("migrate",), 5.0, "")]

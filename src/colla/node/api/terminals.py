@@ -1,7 +1,6 @@
 """The two ends of a terminal in a replica: the node of the member who types, and the node that runs it.
 
-A terminal uses one stream of its own, with JSON lines in both directions. This module is loaded when the
-first terminal opens. `colla run` uses the same stream, with a command in place of the shell.
+A terminal is one RPC that streams in both directions. `colla run` uses it with a command instead of a shell.
 
 Invariants:
 - A terminal opens only for the service's owner or an administrator, and only if the owner of the replica's
@@ -18,6 +17,7 @@ import asyncio
 import contextlib
 import secrets
 from collections.abc import AsyncGenerator, AsyncIterator
+from functools import partial
 from typing import Annotated, Final, Literal
 
 import msgspec
@@ -34,14 +34,14 @@ from colla.environments.protocol import (
     TerminalRequest,
     TerminalSize,
 )
-from colla.model.errors import DECODE_ERRORS, CollaError
+from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ReplicaId, ServiceId
 from colla.model.location import ReplicaPhase
 from colla.model.processes import RUN_LOG_LABEL
 from colla.model.service import SECONDS_MAX
 from colla.node.api.routes import NodeComponents
-from colla.node.links import LinkError, LinkStream
-from colla.node.replicas.rpc import LINE_BYTES_MAX, RESPONSE_TIMEOUT_S, TERMINAL_STREAM, read_lines
+from colla.node.links.peer_rpc import RpcMethod
+from colla.node.replicas.rpc import EXEC_COMMAND
 from colla.tasks import spawn_awaited
 
 SHELL: Final = ("sh", "-c", "export HISTFILE=/dev/null; command -v bash >/dev/null && exec bash; exec sh")
@@ -51,7 +51,7 @@ RECHECK_S: Final = 2.0
 
 
 class TerminalOpening(msgspec.Struct, frozen=True):
-    """The first line of a terminal's stream. Every further line from the caller is a `TerminalInput`.
+    """A request for a shell or a command in a replica.
 
     Attributes:
         container: The container of a pod, or "" for the one that serves its requests.
@@ -74,11 +74,28 @@ class TerminalOpening(msgspec.Struct, frozen=True):
 
 
 class TerminalFrame(msgspec.Struct, frozen=True, omit_defaults=True):
-    """One line from the replica's node. The first is empty, and the last has an `exit_code` or an `error`."""
+    """A terminal's output. The first frame is empty, and the last has an `exit_code` or an `error`."""
 
     text: str = ""
     exit_code: int | None = None
     error: str = ""
+
+
+OPEN_TERMINAL: Final = RpcMethod(
+    "open-terminal",
+    TerminalOpening,
+    TerminalFrame,
+    concurrent_max=EXEC_COMMAND.concurrent_max,
+    shares_limit_with=EXEC_COMMAND.name,
+    inputs=TerminalInput,
+    request_bytes_max=256 << 10,
+    idle_timeout_s=None,
+)
+
+
+def serve_terminals(node: NodeComponents) -> None:
+    """Let this node and others open terminals in its replicas."""
+    node.rpc.register(OPEN_TERMINAL, partial(_run, node), authorize=partial(_check_permission, node))
 
 
 async def open_terminal(
@@ -88,73 +105,21 @@ async def open_terminal(
 
     The shell ends when `inputs` does. A failure is reported as the last frame.
     """
-    is_local = target == node.core.identity.node
-    frames = _run(node, target, opening, inputs) if is_local else _call(node, target, opening, inputs)
-    async with contextlib.aclosing(frames):
-        async for frame in frames:
-            yield frame
-
-
-async def _call(
-    node: NodeComponents, target: NodeId, opening: TerminalOpening, inputs: AsyncIterator[TerminalInput]
-) -> AsyncGenerator[TerminalFrame, None]:
-    name = node.core.node_name(target)
     try:
-        async with asyncio.timeout(RESPONSE_TIMEOUT_S):
-            stream = await node.links.open_stream(target, TERMINAL_STREAM)
-    except (LinkError, TimeoutError):
-        yield TerminalFrame(error=f"{name} is not responding. Check that it is online, and try again.")
-        return
-
-    async def send() -> None:
-        with contextlib.suppress(LinkError):  # The reading side reports it.
-            await stream.write(msgspec.json.encode(opening) + b"\n")
-            async for one in inputs:
-                await stream.write(msgspec.json.encode(one) + b"\n")
-        await stream.abort()
-
-    sender = spawn_awaited(send())
-    error = f"{name} did not open a terminal. {opening.retry_hint}"
-    try:
-        with contextlib.suppress(LinkError, ValueError, *DECODE_ERRORS):  # The last frame reports it.
-            async for line in read_lines(stream, LINE_BYTES_MAX):
-                yield (frame := msgspec.json.decode(line, type=TerminalFrame))
-                if frame.error or frame.exit_code is not None:
+        async with contextlib.aclosing(
+            node.rpc.stream(target, OPEN_TERMINAL, opening, None, inputs)
+        ) as frames:
+            async for frame in frames:
+                yield frame
+                if frame.exit_code is not None:
                     return
-                error = f"The connection to {name} was lost. {opening.retry_hint}"
-        yield TerminalFrame(error=error)
-    finally:
-        sender.cancel()
-        await asyncio.gather(sender, return_exceptions=True)
-        await stream.abort()
+    except CollaError as error:
+        yield TerminalFrame(
+            error=f"{error.message} {opening.retry_hint}" if error.code == "unreachable" else str(error)
+        )
 
 
-async def serve_terminal(node: NodeComponents, peer: NodeId, stream: LinkStream) -> None:
-    """Serve a terminal that `peer` has opened in a replica on this node."""
-    lines = read_lines(stream, LINE_BYTES_MAX)
-    disconnected = asyncio.Event()
-
-    async def receive() -> AsyncIterator[TerminalInput]:
-        with contextlib.suppress(LinkError, ValueError, *DECODE_ERRORS):  # This ends the terminal.
-            async for line in lines:
-                yield msgspec.json.decode(line, type=TerminalInput)
-        disconnected.set()
-
-    try:
-        with contextlib.suppress(LinkError, TimeoutError, ValueError, *DECODE_ERRORS):  # So does this.
-            async with asyncio.timeout(RESPONSE_TIMEOUT_S):
-                opening = msgspec.json.decode(await anext(lines, b""), type=TerminalOpening)
-            async with contextlib.aclosing(_run(node, peer, opening, receive())) as frames:
-                async for frame in frames:
-                    await stream.write(msgspec.json.encode(frame) + b"\n")
-            await stream.finish()
-            # Aborting at once could discard the last frame before the peer has read it.
-            await asyncio.sleep(0 if disconnected.is_set() else RESPONSE_TIMEOUT_S)
-    finally:
-        await stream.abort()
-
-
-def _check_permission(node: NodeComponents, caller: NodeId, opening: TerminalOpening) -> None:
+async def _check_permission(node: NodeComponents, caller: NodeId, opening: TerminalOpening) -> None:
     core = node.core
     if opening.command and caller == core.identity.node:
         return
@@ -219,7 +184,10 @@ async def _wait_replicated(node: NodeComponents, service: ServiceId, replica: Re
 async def _run(
     node: NodeComponents, caller: NodeId, opening: TerminalOpening, inputs: AsyncIterator[TerminalInput]
 ) -> AsyncGenerator[TerminalFrame, None]:
-    """Run a shell in the local replica for `caller`, and yield its frames."""
+    """Run a shell in the local replica for `caller`, and yield its frames.
+
+    The session is a separate task, so that it still checks the permission while the caller reads nothing.
+    """
     frames: asyncio.Queue[TerminalFrame] = asyncio.Queue(1)
     session = spawn_awaited(_run_session(node, caller, opening, inputs, frames))
     try:
@@ -231,12 +199,7 @@ async def _run(
                     yield getter.result()
             finally:
                 getter.cancel()
-        if session.cancelled():  # Another member has claimed its share of this node's commands.
-            yield TerminalFrame(error="That node is running too many commands at once. Try again later.")
-        else:
-            session.result()
-    except CollaError as error:
-        yield TerminalFrame(error=str(error))
+        session.result()
     finally:
         session.cancel()
         await asyncio.gather(session, return_exceptions=True)
@@ -250,7 +213,6 @@ async def _run_session(
     frames: asyncio.Queue[TerminalFrame],
 ) -> None:
     """Run until the shell exits, `inputs` ends or the permission is withdrawn. Raises `CollaError`."""
-    _check_permission(node, caller, opening)
     replica, client = _find_replica(node, opening)
     has_input = opening.stdin != "none" and "terminal" in client.info.capabilities
     terminal, started = secrets.token_hex(16) if has_input else "", asyncio.Event()
@@ -284,15 +246,14 @@ async def _run_session(
             while terminal and not await write(one):
                 await frames.put(TerminalFrame())  # Only sending can reveal that the caller has gone.
 
-    with node.replica_rpc.hold_slot(caller, "exec"):
-        await node.core_client.submit(AuditExec(caller, opening.service, opening.command or ("sh", "-i")))
-        tasks = [spawn_awaited(forward_output()), spawn_awaited(forward_input())]
-        try:
-            while not any(one.done() for one in tasks):
-                await asyncio.wait(tasks, timeout=RECHECK_S, return_when=asyncio.FIRST_COMPLETED)
-                _check_permission(node, caller, opening)
-            next(one for one in tasks if one.done()).result()
-        finally:
-            for one in tasks:
-                one.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+    await node.core_client.submit(AuditExec(caller, opening.service, opening.command or ("sh", "-i")))
+    tasks = [spawn_awaited(forward_output()), spawn_awaited(forward_input())]
+    try:
+        while not any(one.done() for one in tasks):
+            await asyncio.wait(tasks, timeout=RECHECK_S, return_when=asyncio.FIRST_COMPLETED)
+            await _check_permission(node, caller, opening)
+        next(one for one in tasks if one.done()).result()
+    finally:
+        for one in tasks:
+            one.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)

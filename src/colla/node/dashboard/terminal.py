@@ -51,6 +51,8 @@ async def serve_websocket(node: NodeComponents, request: web.BaseRequest) -> web
     async def read_inputs() -> AsyncIterator[TerminalInput]:
         while (one := await queue.get()) is not None:
             yield one
+        # An error ends the call at once, without waiting for the other node to confirm the end.
+        raise CollaError("canceled", "The terminal was closed.")
 
     receiver = spawn_linked(receive())
     try:

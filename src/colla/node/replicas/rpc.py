@@ -1,8 +1,8 @@
 """RPCs to the nodes that run a service's replicas: logs, stats, exec, failures and free capacity.
 
-Each request uses its own stream and is answered in JSON lines. This module merges the responses of several
-nodes. Any member may query capacity. The other calls are limited to the service's owner and administrators,
-except that a node's owner may query everything on that node. Exec also needs the consent of the node's owner.
+This module declares and serves the methods, and merges the responses of several nodes. Any member may query
+capacity and readiness. The other calls are limited to the service's owner and administrators, except that a
+node's owner may query everything on that node. Exec also needs the consent of the node's owner.
 
 Backpressure is end to end: a slow reader slows the streams, while the replica's log stays bounded on its node
 by dropping the oldest lines. A disconnect ends the response and any running command. No command runs before
@@ -13,11 +13,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import math
 import platform
 import sys
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
-from typing import Final, Literal
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
+from types import NoneType
+from typing import Annotated, Final, Literal, TypeAlias
 
 import msgspec
 
@@ -28,35 +28,21 @@ from colla.core.node import Core
 from colla.core.services.catalog import may_change
 from colla.core.services.messages import ExecutorCapacity
 from colla.core.services.readiness import INDIRECT_LINKS_MAX, ReadinessReport
+from colla.environments.client import EnvironmentClient
 from colla.environments.protocol import ReplicaExecRequest, ReplicaLogLine, TerminalInput
-from colla.fair_pool import FairPool
-from colla.model.errors import DECODE_ERRORS, CollaError
+from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ReplicaId, ServiceId
 from colla.model.service import Service
 from colla.model.wheelhouse import WheelTarget
-from colla.node.links import LinkError, Links, LinkStream
+from colla.node.links import Links
+from colla.node.links.peer_rpc import PeerRpc, RpcMethod
 from colla.node.replicas.manager import ReplicaFailureRecord, ReplicaManager
 from colla.node.runner import now
-from colla.tasks import spawn_awaited, spawn_linked
+from colla.tasks import spawn_linked
 
-REPLICA_RPC_STREAM: Final = "question"
-TERMINAL_STREAM: Final = "terminal"
-"""The kind of stream that `node/api/terminals.py` serves."""
-REQUEST_BYTES_MAX: Final = 64 << 10
-LINE_BYTES_MAX: Final = 256 << 10
+COMMAND_BYTES_MAX: Final = 64 << 10
 LINES_MAX: Final = 1000
 """Limit on the past log lines that one node returns per replica."""
-CONCURRENT_REQUESTS_MAX: Final = {
-    "logs": 16,
-    "stats": 16,
-    "exec": 8,
-    "job": 8,
-    "failures": 16,
-    "capacity": 16,
-    "readiness": 16,
-    "release": 16,
-}
-"""Limit on the concurrent requests from other nodes, per method. Members share it fairly."""
 RESPONSE_TIMEOUT_S: Final = 5.0
 """How long a node may take to start responding and to send its past log lines."""
 QUICK_TIMEOUT_S: Final = 2.0
@@ -68,54 +54,74 @@ REPLICA_POLL_S: Final = 2.0
 """How often a followed log stream checks for new replicas."""
 
 
-class ReplicaRpcRequest(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A request to one node about its replicas of a service.
-
-    Attributes:
-        method: The operation. `failures` lists recent failures, and `capacity` reports free capacity.
-            `readiness` concerns all services, and ignores `service`.
-        lines: For `logs`, how many past lines to send per replica. For `release`, which returns the output of
-            the latest release phase, the number of the last line that the caller has.
-        follow: For `logs`, whether to stream new lines too.
-        command: For `exec`, the command, which may run for `timeout_s` seconds.
-        container: For `exec`, the container to run in, or empty for the main one.
-        job: For `job`, the name of the scheduled job to start.
-    """
+class ReplicaRequest(msgspec.Struct, frozen=True):
+    """A request to one node about its replicas of a service."""
 
     service: ServiceId
-    method: Literal["logs", "stats", "exec", "failures", "capacity", "readiness", "release", "job"]
-    lines: int = 0
-    follow: bool = False
-    command: tuple[str, ...] = ()
-    timeout_s: float = 0.0
+
+
+class LogsRequest(ReplicaRequest, frozen=True):
+    """Asks for the last `lines` lines of each replica. With `follow`, None and then the new lines follow."""
+
+    lines: int
+    follow: bool
+
+
+class ReleaseOutputRequest(ReplicaRequest, frozen=True):
+    """Asks for the lines of the latest release phase whose number is greater than `after`."""
+
+    after: int
+
+
+class CommandRequest(ReplicaRequest, frozen=True):
+    """Asks to run a command for at most `timeout_s` in a container, which is the main one if it is ""."""
+
+    command: tuple[str, ...]
+    timeout_s: Annotated[float, msgspec.Meta(gt=0)]
     container: str = ""
-    job: str = ""
 
 
-class ReplicaRpcFrame(msgspec.Struct, frozen=True, omit_defaults=True):
-    """One JSON line of a node's response about its replicas. Apart from `error_code`, one field is set.
+class JobStartRequest(ReplicaRequest, frozen=True):
+    """Asks to start a scheduled job now. The response is the token of the run."""
 
-    Attributes:
-        output: A chunk of the output of an `exec` command.
-        live: Marks the end of the past lines in a followed log.
-        error: Why the request failed.
-        failure: A recent failure of a replica.
-        capacity: The node's free resources for a new version of the service.
-        readiness: Which services the node could take over.
-        error_code: The `CollaError.code` of `error`.
-        job_run: The token of the run that `job` has started.
-    """
+    job: str
 
-    log: ServiceLogLine | None = None
-    stats: ReplicaStatsInfo | None = None
-    output: ServiceExecOutput | None = None
-    live: bool = False
-    error: str = ""
-    failure: ReplicaFailureRecord | None = None
-    capacity: ExecutorCapacity | None = None
-    readiness: ReadinessReport | None = None
-    error_code: str = ""
-    job_run: int | None = None
+
+READ_LOGS: Final[RpcMethod[LogsRequest, ServiceLogLine | None]] = RpcMethod(
+    "read-logs", LogsRequest, ServiceLogLine | None, concurrent_max=16, idle_timeout_s=None
+)
+READ_RELEASE_OUTPUT: Final = RpcMethod(
+    "read-release-output", ReleaseOutputRequest, ServiceLogLine, concurrent_max=16
+)
+READ_STATS: Final = RpcMethod("read-stats", ReplicaRequest, list[ReplicaStatsInfo], concurrent_max=16)
+READ_FAILURES: Final = RpcMethod(
+    "read-failures",
+    ReplicaRequest,
+    list[ReplicaFailureRecord],
+    concurrent_max=16,
+    message_bytes_max=512 << 10,
+)
+READ_CAPACITY: Final = RpcMethod("read-capacity", ReplicaRequest, ExecutorCapacity, concurrent_max=16)
+READ_READINESS: Final = RpcMethod("read-readiness", NoneType, ReadinessReport, concurrent_max=16)
+EXEC_COMMAND: Final = RpcMethod(
+    "exec",
+    CommandRequest,
+    ServiceExecOutput,
+    concurrent_max=8,
+    request_bytes_max=COMMAND_BYTES_MAX + 16,  # The frame adds a few bytes.
+    idle_timeout_s=None,
+    hint="The command may have run in part. Check its effects before you repeat it.",
+)
+START_JOB: Final = RpcMethod(
+    "start-job",
+    JobStartRequest,
+    int,
+    concurrent_max=8,
+    hint="The job may have started. Run `colla job history SERVICE` to find out.",
+)
+
+_LogQueue: TypeAlias = asyncio.Queue[tuple[NodeId, ServiceLogLine | Literal["live", "ended"]]]
+"""The lines of several nodes. `live` follows a node's past lines, and `ended` its last line."""
 
 
 class ReplicaRpc:
@@ -125,6 +131,7 @@ class ReplicaRpc:
         self,
         core: Callable[[], Core],
         links: Links,
+        rpc: PeerRpc,
         replicas: ReplicaManager,
         submit: Callable[[AuditExec], Awaitable[object]],
         start_job: Callable[[ServiceId, str], Awaitable[int]],
@@ -137,9 +144,15 @@ class ReplicaRpc:
         self._core = core
         self._links = links
         self._replicas = replicas
-        self._pools = {
-            method: FairPool(limit, idle_s=math.inf) for method, limit in CONCURRENT_REQUESTS_MAX.items()
-        }
+        self._rpc = rpc
+        rpc.register(READ_LOGS, self._read_logs, authorize=self._authorize_reading)
+        rpc.register(READ_RELEASE_OUTPUT, self._read_release_output, authorize=self._authorize_reading)
+        rpc.register(READ_STATS, self._read_stats, authorize=self._authorize_reading)
+        rpc.register(READ_FAILURES, self._read_failures, authorize=self._authorize_reading)
+        rpc.register(READ_CAPACITY, self._read_capacity, authorize=rpc.require_member)
+        rpc.register(READ_READINESS, self._read_readiness, authorize=rpc.require_member)
+        rpc.register(EXEC_COMMAND, self._run_command, authorize=self._authorize_command)
+        rpc.register(START_JOB, self._run_job, authorize=self._authorize_job)
 
     # -- client ---------------------------------------------------------------------------------------------
 
@@ -158,11 +171,11 @@ class ReplicaRpc:
             unready: Additional nodes to query, whose replicas are still starting.
             failed: Nodes to ask for the last output of failed replicas.
         """
-        queue: asyncio.Queue[tuple[NodeId, ReplicaRpcFrame | None]] = asyncio.Queue(QUEUE_LINES)
-        rpc_request = ReplicaRpcRequest(service, "logs", min(lines, LINES_MAX), follow)
+        queue: _LogQueue = asyncio.Queue(QUEUE_LINES)
+        request = LogsRequest(service, min(lines, LINES_MAX), follow)
         readers: dict[NodeId, asyncio.Task[None]] = {}
         try:
-            self._query_new_nodes(rpc_request, readers, queue, unready)
+            self._query_new_nodes(request, readers, queue, unready)
             backlog = await self._collect_backlog(readers, queue)
             for node, failures in (await self.fetch_failures(service, failed)).items():
                 backlog += [
@@ -177,13 +190,13 @@ class ReplicaRpc:
             while follow:
                 with contextlib.suppress(TimeoutError):
                     node, line = await asyncio.wait_for(queue.get(), REPLICA_POLL_S)
-                    if line is None:
+                    if line == "ended":
                         readers.pop(node)
-                    elif line.log is not None:
-                        yield line.log
+                    elif isinstance(line, ServiceLogLine):
+                        yield line
                 for entry in await release_lines():
                     yield entry
-                self._query_new_nodes(msgspec.structs.replace(rpc_request, lines=LINES_MAX), readers, queue)
+                self._query_new_nodes(msgspec.structs.replace(request, lines=LINES_MAX), readers, queue)
         finally:
             for reading in readers.values():
                 reading.cancel()
@@ -196,10 +209,13 @@ class ReplicaRpc:
         """
         lines, node = list[ServiceLogLine](), service.release.node
         if self._core().presence.is_present(node):
+            responses = self._rpc.stream(
+                node, READ_RELEASE_OUTPUT, ReleaseOutputRequest(service.id, after), None
+            )
             with contextlib.suppress(TimeoutError, CollaError):
-                async with asyncio.timeout(RESPONSE_TIMEOUT_S):
-                    async for frame in self._call(node, ReplicaRpcRequest(service.id, "release", after)):
-                        lines += [frame.log] if frame.log and len(lines) < LINES_MAX else []
+                async with asyncio.timeout(RESPONSE_TIMEOUT_S), contextlib.aclosing(responses):
+                    async for line in responses:
+                        lines += [line] if len(lines) < LINES_MAX else []
         return lines
 
     def _follow_release_output(self, service: ServiceId) -> Callable[[], Awaitable[list[ServiceLogLine]]]:
@@ -229,73 +245,40 @@ class ReplicaRpc:
         A node reports at most two failures: the first and the last of the version that failed most recently.
         The list is empty for a node that refuses or does not respond within two seconds.
         """
-        responses = await asyncio.gather(
-            *(self._quick_call(node, ReplicaRpcRequest(service, "failures")) for node in nodes)
-        )
-        return {
-            node: [line.failure for line in lines if line.failure]
-            for node, lines in zip(nodes, responses, strict=True)
-        }
+
+        async def ask(node: NodeId) -> list[ReplicaFailureRecord]:
+            with contextlib.suppress(CollaError):
+                return (await self._rpc.call(node, READ_FAILURES, ReplicaRequest(service), QUICK_TIMEOUT_S))[
+                    :2
+                ]
+            return []
+
+        return dict(zip(nodes, await asyncio.gather(*map(ask, nodes)), strict=True))
 
     async def fetch_capacity(self, service: ServiceId, node: NodeId) -> ExecutorCapacity | None:
         """Ask `node` which resources it has free to run a new version of the service.
 
         Returns None if the node refuses or does not respond within two seconds.
         """
-        return next(
-            (line.capacity for line in await self._quick_call(node, ReplicaRpcRequest(service, "capacity"))),
-            None,
-        )
+        with contextlib.suppress(CollaError):
+            return await self._rpc.call(node, READ_CAPACITY, ReplicaRequest(service), QUICK_TIMEOUT_S)
+        return None
 
     async def fetch_readiness(self, node: NodeId) -> ReadinessReport | None:
         """Ask `node` which services it could take over.
 
         Returns None if the node does not respond within two seconds.
         """
-        lines = await self._quick_call(node, ReplicaRpcRequest(ServiceId(b""), "readiness"))
-        return next((line.readiness for line in lines), None)
-
-    def _report_readiness(self) -> ReadinessReport:
-        core = self._core()
-        entries = filter(None, map(core.presence.entry, core.presence.present()))
-        relays = {
-            url.rstrip("/"): one.announcement.node
-            for one in entries
-            if (url := one.announcement.contribution.relay)
-        }
-        indirect = []
-        for peer in core.context.online_peers():
-            path = self._links.path(peer)
-            if path is None or path.direct:
-                continue
-            if path.forwarded:
-                indirect.append((peer, path.forwarder or NodeId(b"")))
-            elif relay := relays.get(path.address.removeprefix(RELAY_PREFIX).rstrip("/")):
-                indirect.append((peer, relay))
-        return msgspec.structs.replace(
-            core.executor.report_readiness(now()),
-            platform=WheelTarget.from_platform(
-                sys.version_info[:2], sys.platform, platform.machine()
-            ).platform,
-            indirect_links=tuple(indirect[:INDIRECT_LINKS_MAX]),
-        )
-
-    async def _quick_call(self, node: NodeId, rpc_request: ReplicaRpcRequest) -> list[ReplicaRpcFrame]:
-        lines: list[ReplicaRpcFrame] = []
-        with contextlib.suppress(TimeoutError, CollaError):
-            async with asyncio.timeout(QUICK_TIMEOUT_S):
-                async for line in self._call(node, rpc_request):
-                    lines = [*lines[:1], line]
-        return lines
+        with contextlib.suppress(CollaError):
+            return await self._rpc.call(node, READ_READINESS, None, QUICK_TIMEOUT_S)
+        return None
 
     async def fetch_stats(self, service: ServiceId) -> tuple[ReplicaStatsInfo, ...]:
         """Return the resource usage of each replica, omitting nodes that do not respond."""
 
         async def one(node: NodeId) -> list[ReplicaStatsInfo]:
-            with contextlib.suppress(TimeoutError, CollaError):
-                async with asyncio.timeout(RESPONSE_TIMEOUT_S):
-                    lines = self._call(node, ReplicaRpcRequest(service, "stats"))
-                    return [line.stats async for line in lines if line.stats]
+            with contextlib.suppress(CollaError):
+                return await self._rpc.call(node, READ_STATS, ReplicaRequest(service), RESPONSE_TIMEOUT_S)
             return []
 
         found = await asyncio.gather(*map(one, self._list_replica_nodes(service)))
@@ -317,26 +300,19 @@ class ReplicaRpc:
             CollaError: `not_running` if there is no such replica, or `bad_command` if the command is empty or
                 too long.
         """
-        rpc_request = ReplicaRpcRequest(
-            service, "exec", command=command, timeout_s=timeout_s, container=container
-        )
-        if not command or len(msgspec.json.encode(rpc_request)) >= REQUEST_BYTES_MAX:
+        request = CommandRequest(service, command, timeout_s, container)
+        if not command or len(msgspec.msgpack.encode(request)) > COMMAND_BYTES_MAX:
             raise CollaError(
                 "bad_command", "The command is empty or too long.", "Put a long command into a script file."
             )
         node = self.choose_node(service, node_name)
-        ended = False
         try:
-            async for line in self._call(node, rpc_request):
-                if line.output is not None:
-                    ended = line.output.exit_code is not None
-                    yield line.output
-            if not ended:
-                raise CollaError(
-                    "unreachable",
-                    "The node stopped responding.",
-                    "The command may have run in part. Check its effects before you repeat it.",
-                )
+            async with contextlib.aclosing(self._rpc.stream(node, EXEC_COMMAND, request, None)) as outputs:
+                async for output in outputs:
+                    yield output
+                    if output.exit_code is not None:
+                        return
+            raise self._rpc.unreachable_error(node, EXEC_COMMAND, "it sent no exit code")
         except CollaError as error:
             yield ServiceExecOutput(self._core().node_name(node), error=str(error))
 
@@ -346,15 +322,8 @@ class ReplicaRpc:
         Raises:
             CollaError: `not_running`, `unreachable`, or the reason why the node refused.
         """
-        node, token = self.choose_node(service, ""), None
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(JOB_START_TIMEOUT_S):
-                async for line in self._call(node, ReplicaRpcRequest(service, "job", job=job)):
-                    token = line.job_run
-        if token is None:
-            hint = "The job may have started. Run `colla job history SERVICE` to find out."
-            raise CollaError("unreachable", "The node stopped responding.", hint)
-        return node, token
+        node = self.choose_node(service, "")
+        return node, await self._rpc.call(node, START_JOB, JobStartRequest(service, job), JOB_START_TIMEOUT_S)
 
     def _allows_exec(self, node: NodeId) -> bool:
         entry = self._core().presence.entry(node)
@@ -382,36 +351,28 @@ class ReplicaRpc:
 
     def _query_new_nodes(
         self,
-        rpc_request: ReplicaRpcRequest,
+        request: LogsRequest,
         readers: dict[NodeId, asyncio.Task[None]],
-        queue: asyncio.Queue[tuple[NodeId, ReplicaRpcFrame | None]],
+        queue: _LogQueue,
         more: Sequence[NodeId] = (),
     ) -> None:
-        for node in (*self._list_replica_nodes(rpc_request.service), *more):
+        for node in (*self._list_replica_nodes(request.service), *more):
             if node not in readers:
-                readers[node] = spawn_linked(self._read_into_queue(node, rpc_request, queue))
+                readers[node] = spawn_linked(self._read_into_queue(node, request, queue))
 
-    async def _read_into_queue(
-        self,
-        node: NodeId,
-        rpc_request: ReplicaRpcRequest,
-        queue: asyncio.Queue[tuple[NodeId, ReplicaRpcFrame | None]],
-    ) -> None:
+    async def _read_into_queue(self, node: NodeId, request: LogsRequest, queue: _LogQueue) -> None:
         try:
-            async for line in self._call(node, rpc_request):
-                await queue.put((node, line))
+            async with contextlib.aclosing(self._rpc.stream(node, READ_LOGS, request, None)) as lines:
+                async for line in lines:
+                    await queue.put((node, line or "live"))
         except CollaError as error:
             name = self._core().node_name(node)
-            note = ServiceLogLine(
-                node=name, replica="", number=0, at_s=0.0, stream="note", text=error.message
-            )
-            await queue.put((node, ReplicaRpcFrame(log=note)))
-        await queue.put((node, None))
+            note = ServiceLogLine(node=name, replica="", number=0, at_s=0.0, stream="note", text=str(error))
+            await queue.put((node, note))
+        await queue.put((node, "ended"))
 
     async def _collect_backlog(
-        self,
-        readers: dict[NodeId, asyncio.Task[None]],
-        queue: asyncio.Queue[tuple[NodeId, ReplicaRpcFrame | None]],
+        self, readers: dict[NodeId, asyncio.Task[None]], queue: _LogQueue
     ) -> list[ServiceLogLine]:
         """Collect past log lines until every node has sent its backlog or the timeout expires."""
         backlog: list[ServiceLogLine] = []
@@ -420,196 +381,140 @@ class ReplicaRpc:
             async with asyncio.timeout(RESPONSE_TIMEOUT_S):
                 while waited:
                     node, line = await queue.get()
-                    if line is not None and line.log is not None:
-                        backlog.append(line.log)
-                    elif line is None or line.live:
+                    if isinstance(line, ServiceLogLine):
+                        backlog.append(line)
+                    else:
                         waited.pop(node, None)
-                    if line is None:
+                    if line == "ended":
                         readers.pop(node)
         return backlog
 
-    async def _call(self, node: NodeId, rpc_request: ReplicaRpcRequest) -> AsyncIterator[ReplicaRpcFrame]:
-        """Send a request to a local or remote node and yield its response frames.
-
-        Raises:
-            CollaError: `unreachable`, or the reason why the node rejected the request.
-        """
-        if node == self._core().identity.node:
-            async for line in self._handle_locally(node, rpc_request):
-                yield line
-            return
-        try:
-            async with asyncio.timeout(RESPONSE_TIMEOUT_S):
-                stream = await self._links.open_stream(node, REPLICA_RPC_STREAM)
-        except (LinkError, TimeoutError) as error:
-            reason = str(error) or "timed out"
-            raise CollaError(
-                "unreachable",
-                f"The node is not responding: {reason}.",
-                "Check that it is online with `colla node ls`, then try again.",
-            ) from None
-        try:
-            await stream.write(msgspec.json.encode(rpc_request) + b"\n")
-            async for raw in read_lines(stream, LINE_BYTES_MAX):
-                line = msgspec.json.decode(raw, type=ReplicaRpcFrame)
-                if line.error:
-                    raise CollaError(line.error_code or "failed", line.error)
-                yield line
-        except (LinkError, ValueError, *DECODE_ERRORS) as error:
-            raise CollaError(
-                "unreachable",
-                f"The node stopped responding: {error}.",
-                "Check that it is online with `colla node ls`, then try again.",
-            ) from None
-        finally:
-            await stream.abort()
-
     # -- server ---------------------------------------------------------------------------------------------
 
-    async def serve(self, peer: NodeId, stream: LinkStream) -> None:
-        """Answer another node's request about local replicas: logs, stats, exec, failures or capacity.
-
-        Any member may ask for the capacity. The other requests are refused unless `peer` belongs to the
-        service's owner or an administrator, and exec also needs the consent of this node's owner. If the peer
-        disconnects, the response and any running command end.
-        """
-        try:
-            async with asyncio.timeout(RESPONSE_TIMEOUT_S):
-                raw = await anext(read_lines(stream, REQUEST_BYTES_MAX), b"")
-            rpc_request = msgspec.json.decode(raw, type=ReplicaRpcRequest)
-        except (LinkError, TimeoutError, ValueError, *DECODE_ERRORS):
-            await stream.abort()  # The request was missing or malformed.
-            return
-        writer_task = spawn_awaited(self._write_response(stream, peer, rpc_request))
-        # The client sends nothing more, so this read completes only when it disconnects.
-        disconnect_task = spawn_awaited(stream.read(1))
-        try:
-            await asyncio.wait({writer_task, disconnect_task}, return_when=asyncio.FIRST_COMPLETED)
-            if writer_task.done() and not writer_task.cancelled():  # An eviction cancels the task.
-                writer_task.result()
-        finally:
-            for each in (writer_task, disconnect_task):
-                each.cancel()
-            await asyncio.gather(writer_task, disconnect_task, return_exceptions=True)
-            await stream.abort()
-
-    async def _write_response(self, stream: LinkStream, peer: NodeId, rpc_request: ReplicaRpcRequest) -> None:
-        with contextlib.suppress(LinkError):
-            try:
-                if refusal := self._rejection_reason(peer, rpc_request):
-                    raise CollaError("not_allowed", refusal)
-                with self.hold_slot(peer, rpc_request.method):
-                    async for line in self._handle_locally(peer, rpc_request):
-                        await stream.write(msgspec.json.encode(line) + b"\n")
-            except CollaError as error:
-                frame = ReplicaRpcFrame(error=str(error), error_code=error.code)
-                await stream.write(msgspec.json.encode(frame) + b"\n")
-            await stream.finish()
-            # Wait for the peer to read everything and disconnect, which cancels this task.
-            await asyncio.sleep(RESPONSE_TIMEOUT_S)
-
-    def _rejection_reason(self, peer: NodeId, rpc_request: ReplicaRpcRequest) -> str:
-        core, is_exec = self._core(), rpc_request.method == "exec"
-        service, member = core.catalog.service(rpc_request.service), core.membership.owner_of(peer)
-        owns = (
-            service is not None and member is not None and may_change(core.membership, member, service.owner)
-        )
-        if rpc_request.method == "job":
-            # A job's command is part of the specification, so starting it needs no consent to exec.
-            is_delegate = service and member and may_change(core.membership, member, *service.delegates)
-            return "" if owns or is_delegate else "Only those who may change the service may start its jobs."
-        if not owns and (rpc_request.method not in ("capacity", "readiness") or member is None):
-            if is_exec:
-                return "Only the service's owner and administrators may run commands in its replicas."
-            return "Only the service's owner and administrators may read its logs and stats from other nodes."
-        if is_exec and not core.contribution.allows_exec:
-            return (
-                "The owner of this node does not allow others to run commands in replicas. To allow it, run "
-                f"`colla node contribute --exec` on {core.node_name(core.identity.node)}."
-            )
-        return ""
-
-    @contextlib.contextmanager
-    def hold_slot(self, peer: NodeId, method: str) -> Iterator[None]:
-        """Count an authorized request against its member's share. An eviction cancels the calling task."""
-        task = asyncio.current_task()
-        assert task is not None
-        slot = self._pools[method].acquire((self._core().membership.owner_of(peer),), task.cancel)
-        if slot is None:
-            what = "is running too many commands" if method == "exec" else "is handling too many requests"
-            raise CollaError("busy", f"This node {what} at once. Try again later.")
-        try:
-            yield
-        finally:
-            slot.release()
-
-    async def _handle_locally(
-        self, caller: NodeId, rpc_request: ReplicaRpcRequest
-    ) -> AsyncIterator[ReplicaRpcFrame]:
-        """Yield the response frames for this node's replicas. Raises `CollaError` on failure."""
+    def _may_manage(self, caller: NodeId, service_id: ServiceId, *, as_delegate: bool = False) -> bool:
         core = self._core()
-        name = core.node_name(core.identity.node)
-        if rpc_request.method == "capacity":
-            yield ReplicaRpcFrame(capacity=core.executor.capacity_for_update(rpc_request.service))
-            return
-        if rpc_request.method == "readiness":
-            yield ReplicaRpcFrame(readiness=self._report_readiness())
-            return
-        if rpc_request.method == "release":
-            service = core.catalog.service(rpc_request.service)
-            release_id = service.release.id if service else 0
-            for stored in await asyncio.to_thread(self.read_release_output, rpc_request.service, release_id):
-                if stored.number > rpc_request.lines:
-                    yield ReplicaRpcFrame(log=stored)
-            return
-        if rpc_request.method == "failures":
-            for failure in self._replicas.list_failures(rpc_request.service):
-                yield ReplicaRpcFrame(failure=failure)
-            return
-        if rpc_request.method == "job":
-            yield ReplicaRpcFrame(job_run=await self._start_job(rpc_request.service, rpc_request.job))
-            return
-        found = self._replicas.list_for_service(rpc_request.service)
-        capable = [
-            (replica, client) for replica, client in found if rpc_request.method in client.info.capabilities
-        ]
-        if rpc_request.method == "exec" and not found:
+        service, member = core.catalog.service(service_id), core.membership.owner_of(caller)
+        if service is None or member is None:
+            return caller == core.identity.node
+        allowed = (service.owner, *(service.delegates if as_delegate else ()))
+        return caller == core.identity.node or may_change(core.membership, member, *allowed)
+
+    async def _authorize_reading(self, caller: NodeId, request: ReplicaRequest) -> None:
+        if not self._may_manage(caller, request.service):
+            text = "Only the service's owner and administrators may read its logs and stats from other nodes."
+            raise CollaError("not_allowed", text)
+
+    async def _authorize_job(self, caller: NodeId, request: JobStartRequest) -> None:
+        # A job's command is part of the specification, so starting it needs no consent to exec.
+        if not self._may_manage(caller, request.service, as_delegate=True):
+            raise CollaError("not_allowed", "Only those who may change the service may start its jobs.")
+
+    async def _authorize_command(self, caller: NodeId, request: CommandRequest) -> None:
+        core = self._core()
+        if not self._may_manage(caller, request.service):
+            text = "Only the service's owner and administrators may run commands in its replicas."
+            raise CollaError("not_allowed", text)
+        if caller != core.identity.node and not core.contribution.allows_exec:
+            raise CollaError(
+                "not_allowed",
+                "The owner of this node does not allow others to run commands in replicas.",
+                f"To allow it, run `colla node contribute --exec` on {self._get_own_name()}.",
+            )
+
+    async def _read_capacity(self, caller: NodeId, request: ReplicaRequest) -> ExecutorCapacity:
+        return self._core().executor.capacity_for_update(request.service)
+
+    async def _read_readiness(self, caller: NodeId, request: None) -> ReadinessReport:
+        core = self._core()
+        entries = filter(None, map(core.presence.entry, core.presence.present()))
+        relays = {
+            url.rstrip("/"): one.announcement.node
+            for one in entries
+            if (url := one.announcement.contribution.relay)
+        }
+        indirect = []
+        for peer in core.context.online_peers():
+            path = self._links.path(peer)
+            if path is None or path.direct:
+                continue
+            if path.forwarded:
+                indirect.append((peer, path.forwarder or NodeId(b"")))
+            elif relay := relays.get(path.address.removeprefix(RELAY_PREFIX).rstrip("/")):
+                indirect.append((peer, relay))
+        return msgspec.structs.replace(
+            core.executor.report_readiness(now()),
+            platform=WheelTarget.from_platform(
+                sys.version_info[:2], sys.platform, platform.machine()
+            ).platform,
+            indirect_links=tuple(indirect[:INDIRECT_LINKS_MAX]),
+        )
+
+    async def _read_release_output(
+        self, caller: NodeId, request: ReleaseOutputRequest
+    ) -> AsyncGenerator[ServiceLogLine, None]:
+        service = self._core().catalog.service(request.service)
+        release_id = service.release.id if service else 0
+        for stored in await asyncio.to_thread(self.read_release_output, request.service, release_id):
+            if stored.number > request.after:
+                yield stored
+
+    async def _read_failures(self, caller: NodeId, request: ReplicaRequest) -> list[ReplicaFailureRecord]:
+        return list(self._replicas.list_failures(request.service))
+
+    async def _run_job(self, caller: NodeId, request: JobStartRequest) -> int:
+        return await self._start_job(request.service, request.job)
+
+    async def _read_stats(self, caller: NodeId, request: ReplicaRequest) -> list[ReplicaStatsInfo]:
+        found = []
+        for replica, client in self._list_capable(request.service, "stats"):
+            used = await client.stats(replica)
+            figures = (used.cpu_seconds, used.memory_bytes, used.processes, used.unpersisted_files)
+            found.append(ReplicaStatsInfo(self._get_own_name(), replica.hex(), *figures))
+        return found
+
+    async def _read_logs(
+        self, caller: NodeId, request: LogsRequest
+    ) -> AsyncGenerator[ServiceLogLine | None, None]:
+        name = self._get_own_name()
+        for replica, client in self._list_capable(request.service, "logs"):
+            buffered = [line async for line in client.logs(replica)]
+            for line in buffered[max(0, len(buffered) - min(request.lines, LINES_MAX)) :]:
+                yield _make_log_line(name, replica, line)
+            if request.follow:
+                yield None
+                after = buffered[-1].number if buffered else 0
+                async for line in client.logs(replica, follow=True, after=after):
+                    yield _make_log_line(name, replica, line)
+
+    async def _run_command(
+        self, caller: NodeId, request: CommandRequest
+    ) -> AsyncGenerator[ServiceExecOutput, None]:
+        if not self._replicas.list_for_service(request.service):
             raise CollaError(
                 "not_running",
                 "The service no longer has a replica on this node.",
                 "Run `colla ps` to see where its replicas run.",
             )
-        if rpc_request.method == "exec" and not capable:
+        if not (capable := self._list_capable(request.service, "exec")):
             raise CollaError(
                 "not_supported",
                 "The service's execution environment does not support exec.",
                 "Use `colla logs SERVICE` to inspect the service instead.",
             )
-        for replica, client in capable:
-            match rpc_request.method:
-                case "exec":
-                    await self._submit(AuditExec(caller, rpc_request.service, rpc_request.command))
-                    request = ReplicaExecRequest(
-                        command=rpc_request.command,
-                        timeout_s=rpc_request.timeout_s,
-                        container=rpc_request.container,
-                    )
-                    async for output in client.exec(replica, request):
-                        yield ReplicaRpcFrame(output=ServiceExecOutput(name, output.text, output.exit_code))
-                    return  # During an update, the node can have a second replica.
-                case "stats":
-                    used = await client.stats(replica)
-                    figures = (used.cpu_seconds, used.memory_bytes, used.processes, used.unpersisted_files)
-                    yield ReplicaRpcFrame(stats=ReplicaStatsInfo(name, replica.hex(), *figures))
-                case "logs":
-                    buffered = [line async for line in client.logs(replica)]
-                    for line in buffered[max(0, len(buffered) - min(rpc_request.lines, LINES_MAX)) :]:
-                        yield _make_log_frame(name, replica, line)
-                    if rpc_request.follow:
-                        yield ReplicaRpcFrame(live=True)
-                        after = buffered[-1].number if buffered else 0
-                        async for line in client.logs(replica, follow=True, after=after):
-                            yield _make_log_frame(name, replica, line)
+        replica, client = capable[0]  # During an update, the node can have a second replica.
+        await self._submit(AuditExec(caller, request.service, request.command))
+        command = ReplicaExecRequest(
+            command=request.command, timeout_s=request.timeout_s, container=request.container
+        )
+        async for output in client.exec(replica, command):
+            yield ServiceExecOutput(self._get_own_name(), output.text, output.exit_code)
+
+    def _list_capable(self, service: ServiceId, capability: str) -> list[tuple[ReplicaId, EnvironmentClient]]:
+        found = self._replicas.list_for_service(service)
+        return [(replica, client) for replica, client in found if capability in client.info.capabilities]
+
+    def _get_own_name(self) -> str:
+        return self._core().node_name(self._core().identity.node)
 
 
 def _format_failure_lines(name: str, failure: ReplicaFailureRecord) -> list[ServiceLogLine]:
@@ -617,18 +522,5 @@ def _format_failure_lines(name: str, failure: ReplicaFailureRecord) -> list[Serv
     return [ServiceLogLine(name, failure.replica.hex(), 0, failure.at_s, "stderr", text) for text in texts]
 
 
-def _make_log_frame(name: str, replica: ReplicaId, line: ReplicaLogLine) -> ReplicaRpcFrame:
-    return ReplicaRpcFrame(
-        log=ServiceLogLine(name, replica.hex(), line.number, line.at, line.stream, line.text)
-    )
-
-
-async def read_lines(stream: LinkStream, bytes_max: int) -> AsyncIterator[bytes]:
-    """Yield the lines of a stream. Raises `ValueError` if one exceeds `bytes_max`, or `LinkError`."""
-    rest = b""
-    while data := await stream.read(64 << 10):
-        *whole, rest = (rest + data).split(b"\n")
-        if len(rest) > bytes_max:
-            raise ValueError("a line is too long")
-        for line in whole:
-            yield line
+def _make_log_line(name: str, replica: ReplicaId, line: ReplicaLogLine) -> ServiceLogLine:
+    return ServiceLogLine(name, replica.hex(), line.number, line.at, line.stream, line.text)
