@@ -165,7 +165,7 @@ class SimEnvironment:
         behavior = self._get_behavior(running)
         if behavior.launch_error and self._rng.random() < behavior.launch_error_probability:
             del self.replicas[effect.replica]
-            done(LaunchFailed(effect.id, effect.replica, behavior.launch_error, is_crash=True))
+            done(LaunchFailed(effect.id, effect.replica, behavior.launch_error, is_crash=True, code="failed"))
             return
         if not running.launched and not behavior.never_materializes:
             if running.specification.volume is not None:
@@ -284,7 +284,7 @@ class SimEnvironment:
     def _exit(self, running: SimReplica, reason: str) -> None:
         if self._is_running(running):
             del self.replicas[running.replica]
-            self._post_if_attached(ReplicaExited(running.replica, reason, is_crash=True))
+            self._post_if_attached(ReplicaExited(running.replica, reason, is_crash=True, code="failed"))
 
     # -- queries and faults ---------------------------------------------------------------------------------
 

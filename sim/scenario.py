@@ -630,4 +630,5 @@ def execute_run(scenario_run: ScenarioRun) -> ScenarioResult:
 def summarize_error(error: BaseException) -> str:
     """Return the error's first line, followed by the first inconsistency if the group did not converge."""
     lines = str(error).splitlines() or [""]
-    return " ".join(line.strip() for line in lines[:2]) if lines[0].startswith("not consistent") else lines[0]
+    has_list = isinstance(error, SimulationFailedError) and lines[0].endswith(":")
+    return " ".join(line.strip() for line in lines[:2]) if has_list else lines[0]

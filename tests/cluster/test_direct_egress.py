@@ -226,8 +226,8 @@ async def test_process_reaches_outside_and_not_the_lan(home: HomeNetwork, tmp_pa
         assert (await run("python3", "ask.py", target)).startswith("HTTP/1.1 403"), target
     log = await colla(home, node, "logs", "app")
     assert f'worker | {{"{OUTSIDE_NAME} 587": "220 outside"}}' in log, log
-    assert f"Blocked a connection to {outside}:25, because the owner of this node has not opened" in log
-    assert "Blocked a connection to nas.example.org, because it is not a public Internet address" in log
+    assert f"[colla:port_25 {outside}:25] Blocked the connection, because the owner of this node" in log
+    assert "[colla:private nas.example.org] Blocked the connection, because it is not a public" in log
 
     await colla(home, node, "node", "contribute", "--port-25")
     await check({f"{outside} 25": "220 outside", f"{ROUTER} 25": "blocked"})
@@ -312,7 +312,7 @@ async def check_containers(home: HomeNetwork, node: RealNode, image: Path) -> No
     assert "reset by peer" in await run("single", download)
     assert "proxy" not in (await run("single", "busybox env")).lower()
     assert "172.29.0." in await run("pod", "busybox nslookup -type=a admin")
-    assert f"Blocked a connection to {METADATA}:{PORT}" in await colla(home, node, "logs", "pod")
+    assert f"[colla:private {METADATA}:{PORT}]" in await colla(home, node, "logs", "pod")
 
     # All the capabilities that a container can have do not let it change its network.
     assert "refused" in await run("pod --container admin", TAMPER)

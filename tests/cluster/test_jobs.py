@@ -86,7 +86,11 @@ async def test_workers_and_jobs_continue_after_their_node_is_killed(tmp_path: Pa
         other = cluster.running_except(primary)[0]
         first = await wait_for_run(other, "shop", "tick", "succeeded")
         logs = await colla(other, "logs", "shop")
-        for line in ("worker | working", "flaky | [colla] The worker exited with code 7", "+00:00 hush"):
+        for line in (
+            "worker | working",
+            "flaky | [colla:worker_exited] The worker exited with code 7",
+            "+00:00 hush",
+        ):
             assert line in logs
         assert (
             logs.count("flaky | broken") > 1 and "job.tick | [colla] The command exited with code 0" in logs

@@ -153,7 +153,7 @@ def test_executor_refuses_offer_based_on_stale_contribution(new_scenario):
     group.run_until(lambda: group.count_serving(web) == 4, 8.0, "the others run it")
     why = group.call(group[0], ExplainService(web))
     (line,) = [one for one in why.lines if one.node == unwilling.node]
-    assert line.verdict == "refused" and line.reason.startswith("own_only")
+    assert line.verdict == "refused" and line.code == "own_only"
 
 
 @ONE_SEED

@@ -7,6 +7,7 @@ from typing import Annotated
 import msgspec
 
 from colla.api.services import ServiceLogLine
+from colla.model.failures import FailureCode
 from colla.model.release_phase import ReleaseState
 
 
@@ -29,6 +30,7 @@ class ReleasePhaseInfo(msgspec.Struct, frozen=True):
         has_fallback: While it is `starting`, whether a failure would restore an earlier version.
         is_guarded: Whether it began with a release command or a trial, so that a failure leaves no data.
         crashes: How many replicas of the version crashed before any had served.
+        failure: If it has failed, how its command or its trial ended.
         lines: Its output, if its node is online and the caller may read the service's logs. Each node
             numbers its lines from 1.
     """
@@ -44,3 +46,4 @@ class ReleasePhaseInfo(msgspec.Struct, frozen=True):
     has_fallback: bool = False
     is_guarded: bool = False
     crashes: int = 0
+    failure: FailureCode = "failed"

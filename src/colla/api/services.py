@@ -7,6 +7,7 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
+from colla.model.failures import FailureCode
 from colla.model.findings import Finding
 from colla.model.service import SECRETS_MAX, SettingOrigins, Specification
 from colla.model.service_settings import SettingChange
@@ -113,6 +114,7 @@ class ReplicaFailureInfo(msgspec.Struct, frozen=True):
         hint: How to fix it.
         log_lines: The replica's last log lines. Empty unless the caller may read the service's logs.
         node_specific: Whether the cause lies with this node, so that the service may run on another one.
+        code: How the replica ended, for programs.
     """
 
     node: str
@@ -123,6 +125,7 @@ class ReplicaFailureInfo(msgspec.Struct, frozen=True):
     hint: str
     log_lines: tuple[str, ...] = ()
     node_specific: bool = False
+    code: FailureCode = "failed"
 
 
 class PlacementCheckRequest(msgspec.Struct, frozen=True):

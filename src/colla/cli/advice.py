@@ -1,6 +1,7 @@
 """Adds `--group` and `--home` to the commands that a message suggests, so that they work when pasted.
 
-Messages come from the node, which does not know how the user selected it. They put each command in backticks.
+Messages come from the node, which does not know how the user selected it. They put each command in backticks,
+and follow one that is for another computer directly with "on".
 """
 
 from __future__ import annotations
@@ -13,8 +14,6 @@ from colla.platforms import quote_argument
 COMMAND = re.compile(r"`colla ([a-z][^`\n]*)`")
 WITHOUT_GROUP = ("join", "group join", "group create", "group ls", "app catalog")
 """The commands that do not act on the selected group."""
-OTHER_PERSON = re.compile(r"\b(?:Ask|Their|their|on a node)\b[^.]*$")
-"""Matches the start of a sentence whose command is for another person or computer."""
 
 
 def add_global_options(text: str, group: str | None, home: Path | None) -> str:
@@ -29,7 +28,7 @@ def add_global_options(text: str, group: str | None, home: Path | None) -> str:
 
     def complete(found: re.Match[str]) -> str:
         command, separator, program = found[1].partition(" -- ")
-        is_local = not (text.startswith(" on ", found.end()) or OTHER_PERSON.search(text[: found.start()]))
+        is_local = not text.startswith(" on ", found.end())
         if group is not None and not command.startswith(WITHOUT_GROUP) and " --group " not in command:
             command += f" --group {quote_argument(group)}"
         if home is not None and is_local and " --home " not in command:

@@ -350,9 +350,8 @@ class RolloutMonitor:
         failures = [item for item in why.failures if item.version == version and item.age_s <= since_s]
         if failures and phase is not None and phase.has_fallback:
             return  # The group decides whether the update has failed.
-        # Exit summaries from an environment are capitalized sentences. Lowercase ones come from the node,
-        # such as missing files or keys, and may be transient.
-        exited = [item for item in failures if item.log_lines or item.exit_summary[:1].isupper()]
+        # What the node itself could not provide, such as files or keys, may still arrive.
+        exited = [item for item in failures if item.code != "node_failed"]
         for item in exited:
             if not item.node_specific:
                 raise self._build_start_error(item, why)

@@ -697,7 +697,7 @@ async def _warn_about_failing_workers(context: CommandContext, client: Client, r
     lines = [line.text async for line in client.stream_logs(report.name, 1000) if line.replica in replicas]
     for name in report.specification.workers:
         own = [line.removeprefix(f"{name} | ") for line in lines if line.startswith(f"{name} | ")]
-        exits = [at for at, line in enumerate(own) if line.startswith("[colla] The worker ")]
+        exits = [at for at, line in enumerate(own) if line.startswith("[colla:worker_exited]")]
         if exits:
             context.out.warn(
                 f"The worker {name} has exited, and colla keeps restarting it. "

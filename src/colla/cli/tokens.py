@@ -104,8 +104,8 @@ async def create_token(
     elif not response.links:
         context.out.warn(
             "Phones cannot reach this node, because it has no LAN address or is not a LAN gateway. The "
-            "password works on every LAN gateway of the group. To open one on a node that is connected to a "
-            "LAN, run `colla node contribute --gateway lan:8642`."
+            "password works on every LAN gateway of the group. To open one, run "
+            "`colla node contribute --gateway lan:8642` on a node that is connected to a LAN."
         )
     for one in response.links:
         context.out.warn(*one.findings)

@@ -105,6 +105,15 @@ Isolation = Literal[
     "nothing-executed", "webassembly", "container", "bubblewrap", "landlock", "root-container", "none"
 ]
 ExitReason = Literal["exited", "killed", "stopped", "out_of_memory", "not_started", "never_listened", "lost"]
+ExitCause = Literal[
+    "environment_failed",
+    "exec_failed",
+    "out_of_memory",
+    "scratch_full",
+    "killed",
+    "not_listening",
+    "not_http",
+]
 ReplicaSignal = Literal["SIGTERM", "SIGINT", "SIGQUIT", "SIGHUP", "SIGUSR1", "SIGUSR2"]
 StopSignal = Literal["SIGTERM", "SIGINT", "SIGQUIT", "SIGHUP"]
 
@@ -427,6 +436,10 @@ class ReplicaExit(ProtocolStruct, frozen=True, kw_only=True):
         signal: The number of the signal that killed the program, if any.
         message: An explanation for users.
         last_lines: The last lines of the program's output.
+        cause: A more precise cause, if the environment knows one. It selects the advice that users get:
+            `environment_failed` (this node is at fault), `exec_failed` (`message` then quotes the system's
+            error as `FILE: ERROR`), `out_of_memory` (probably), `scratch_full`, `killed` (from outside),
+            `not_listening` (it opened no port) or `not_http` (it did not respond in HTTP).
     """
 
     reason: ExitReason
@@ -434,6 +447,7 @@ class ReplicaExit(ProtocolStruct, frozen=True, kw_only=True):
     signal: int | None = None
     message: str = ""
     last_lines: tuple[str, ...] = ()
+    cause: ExitCause | None = None
 
 
 class ReplicaStatus(ReplicaScopedStruct, frozen=True, kw_only=True):

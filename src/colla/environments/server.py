@@ -23,7 +23,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, Protocol, TypeVar, runtime_checkable
+from typing import Any, Final, NamedTuple, Protocol, TypeVar, runtime_checkable
 
 import msgspec
 from aiohttp import web
@@ -43,6 +43,7 @@ from colla.environments.protocol import (
     EnvironmentHandshake,
     EnvironmentHealth,
     EnvironmentInfo,
+    ExitCause,
     FreezeRequest,
     FreezeStatus,
     PrepareProgress,
@@ -96,6 +97,13 @@ from colla.tasks import TaskFailureLog, describe_failure, spawn, spawn_awaited, 
 # -- interfaces that each kind of environment implements --
 
 
+class HealthProblem(NamedTuple):
+    """Why a replica is not ready, as a clause for users or "" for no problem, and the cause if known."""
+
+    text: str
+    cause: ExitCause | None = None
+
+
 class RunningReplica(Protocol):
     """The interface through which the environment server monitors and stops one launched replica.
 
@@ -135,8 +143,8 @@ class RunningReplica(Protocol):
         This is called only if the environment declares the capability `check_command`.
         """
 
-    def explain_not_listening(self) -> str:
-        """Return a diagnosis of why the program is not accepting connections, or "" if there is none."""
+    def explain_not_listening(self) -> HealthProblem:
+        """Return a diagnosis of why the program is not accepting connections."""
 
     def stats(self) -> ReplicaStats:
         """Return the replica's current resource usage."""
@@ -302,19 +310,19 @@ def validate_health_check(health: HealthCheck) -> None:
         )
 
 
-async def probe_http(socket: Path, path: str, timeout_s: float) -> str:
-    """Send `GET path` to a Unix socket. Return "" if the status is below 400, or else what went wrong."""
+async def probe_http(socket: Path, path: str, timeout_s: float) -> HealthProblem:
+    """Send `GET path` to a Unix socket, and return what went wrong. A status below 400 is no problem."""
     try:
         async with asyncio.timeout(timeout_s):
             connect = open_local_connection(socket)
             status = await probe(connect, path, ("Host", "localhost"), ("User-Agent", "colla-health"))
     except TimeoutError:
-        return f"no response to GET {path} within {timeout_s:g} s"
+        return HealthProblem(f"no response to GET {path} within {timeout_s:g} s")
     except (OSError, ValueError) as error:
-        return f"GET {path} failed: {error}"
+        return HealthProblem(f"GET {path} failed: {error}")
     if status is None:
-        return f"GET {path} was not answered in HTTP"
-    return "" if status < HEALTHY_BELOW else f"GET {path} returned status {status}"
+        return HealthProblem(f"GET {path} was not answered in HTTP", "not_http")
+    return HealthProblem("" if status < HEALTHY_BELOW else f"GET {path} returned status {status}")
 
 
 async def probe_tcp(socket: Path, timeout_s: float) -> str:
@@ -548,16 +556,17 @@ class ManagedReplica:
                 await running.wait_materialized()
             if (wait_until_created := getattr(running, "wait_until_created", None)) is not None:
                 await wait_until_created()
+            problem = HealthProblem("")
             try:
                 async with asyncio.timeout(check.start_period_s):
                     await running.wait_until_listening()
-                    while problem := await self._run_health_check(running, check):
-                        self._unhealthy_reason = problem
+                    while (problem := await self._run_health_check(running, check)).text:
+                        self._unhealthy_reason = problem.text
                         await asyncio.sleep(STARTUP_CHECK_INTERVAL_S)
             except TimeoutError:
-                reason = self._unhealthy_reason or running.explain_not_listening()
+                reason, cause = problem if problem.text else running.explain_not_listening()
                 message = f"It was not ready within {check.start_period_s:g} s: {reason}."
-                self._exit_override = ReplicaExit(reason="never_listened", message=message)
+                self._exit_override = ReplicaExit(reason="never_listened", message=message, cause=cause)
                 # Use a separate task, because this one is canceled as soon as the program exits.
                 spawn(running.stop("SIGTERM", NEVER_LISTENED_GRACE_S), self._on_monitoring_failed)
                 return
@@ -572,7 +581,7 @@ class ManagedReplica:
         failures = 0
         while True:
             await asyncio.sleep(check.interval_s)
-            problem = await self._run_health_check(running, check)
+            problem = (await self._run_health_check(running, check)).text
             failures = failures + 1 if problem else 0
             if problem and failures == check.retries and not self._unhealthy_reason:
                 self._unhealthy_reason = problem
@@ -583,14 +592,14 @@ class ManagedReplica:
                 self._emit_ready()
                 return
 
-    async def _run_health_check(self, running: RunningReplica, check: HealthCheck) -> str:
+    async def _run_health_check(self, running: RunningReplica, check: HealthCheck) -> HealthProblem:
         if self.record.spec.specification.containers and (problem := await running.get_health_error()):
-            return problem
+            return HealthProblem(problem)
         if check.path:
             return await probe_http(self.paths.endpoint, check.path, check.timeout_s)
         if check.tcp:
-            return await probe_tcp(self.paths.endpoint, check.timeout_s)
-        return await running.get_health_error() if check.command else ""
+            return HealthProblem(await probe_tcp(self.paths.endpoint, check.timeout_s))
+        return HealthProblem(await running.get_health_error() if check.command else "")
 
     def _emit_ready(self) -> None:
         assert self.record.ready_at is not None

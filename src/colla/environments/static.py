@@ -35,7 +35,7 @@ from colla.environments.protocol import (
     StopSignal,
 )
 from colla.environments.runtime import ReplicaPaths, check_artifact, count_artifact, make_error
-from colla.environments.server import make_builtin_info
+from colla.environments.server import HealthProblem, make_builtin_info
 from colla.files import htaccess
 from colla.http.server import RedactingServer
 from colla.model.service import LimitName
@@ -401,8 +401,8 @@ class StaticReplica:
         """Always return "", which means healthy, because a static site cannot run a health check command."""
         return ""
 
-    def explain_not_listening(self) -> str:
-        return ""
+    def explain_not_listening(self) -> HealthProblem:
+        return HealthProblem("")
 
     def stats(self) -> ReplicaStats:
         """Return empty statistics, because all sites share one process and cannot be measured separately."""

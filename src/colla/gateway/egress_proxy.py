@@ -38,10 +38,13 @@ ADDRESSES_MAX: Final = 4
 """The most addresses of one host name that are tried, one after another."""
 PORTS_REFUSED: Final = frozenset({25})
 """SMTP is blocked by default, because mail from a member's home would put its address on spam blocklists."""
-NOT_PUBLIC: Final = "it is not a public Internet address outside this node's networks"
-NOT_REQUESTED: Final = "the service was deployed without Internet access"
-NOT_ALLOWED: Final = "the owner of this node does not allow Internet access"
-PORT_CLOSED: Final = "the owner of this node has not opened port {} (`colla node contribute --port-25`)"
+NOT_PUBLIC, NOT_REQUESTED, NOT_ALLOWED, PORT_CLOSED = "private", "not_requested", "no_egress", "port_25"
+BLOCK_REASONS: Final = {
+    NOT_PUBLIC: "it is not a public Internet address outside this node's networks",
+    NOT_REQUESTED: "the service was deployed without Internet access",
+    NOT_ALLOWED: "the owner of this node does not allow Internet access",
+    PORT_CLOSED: "the owner of this node has not opened port 25 (`colla node contribute --port-25`)",
+}
 """Why a connection is blocked. The reason reaches the replica's log, where `client.diagnosis` finds it."""
 GLOBAL_UNICAST: Final = ipaddress.ip_network("2000::/3")
 """All public IPv6 addresses. `is_global` also accepts site-local ones and the prefixes of NAT64 and SIIT."""
@@ -76,8 +79,11 @@ class EgressRejectedError(Exception):
 
 
 def describe_block(destination: str, reason: str) -> str:
-    """Return the sentence that tells a service's owner why a host name or address was blocked."""
-    return f"Blocked a connection to {destination}, because {reason}."
+    """Return the log line that says why a host name or address was blocked.
+
+    `reason` is a key of `BLOCK_REASONS`. Programs read only the tag at the start of the line.
+    """
+    return f"[colla:{reason} {destination}] Blocked the connection, because {BLOCK_REASONS[reason]}."
 
 
 class EgressTarget(msgspec.Struct, frozen=True):
@@ -117,7 +123,7 @@ async def serve_egress(
         resolver_threads: The threads that look up the destination, which a slow DNS server can block.
         slot: The connection's place in a pool, which evicts it if too many are idle or stalled.
         ports_refused: The destination ports that the node's owner keeps closed.
-        block_reason: Why the replica may not use the Internet at all, or "" if it may.
+        block_reason: Why the replica may not use the Internet at all, as a key of `BLOCK_REASONS`, or "".
     Raises:
         ConnectionError: The connection to either side failed.
     """
@@ -125,7 +131,7 @@ async def serve_egress(
     try:
         destination = parse_egress_request(await _receive_head(reader))
         if block_reason or destination.port in ports_refused:
-            raise destination.make_block_error(block_reason or PORT_CLOSED.format(destination.port))
+            raise destination.make_block_error(block_reason or PORT_CLOSED)
         upstream = await _connect(destination, public_addresses, resolver_threads)
     except EgressRejectedError as refused:
         await client.write(encode_text_response(refused.status, refused.reason, *refused.headers))

@@ -11,6 +11,7 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
+from colla.model.failures import FailureCode
 from colla.model.ids import NodeId, ReplicaId, ServiceId
 from colla.model.service import EPOCH_MAX
 
@@ -86,7 +87,8 @@ class Replica(msgspec.Struct, frozen=True, array_like=True):
     """The state of one replica, as its executor reports it. `version` is the service version that it runs.
 
     `detail` is a status message for users, such as the reason for a failure, or "". `progress` grows while a
-    replica that is not ready yet gets further, for example in fetching its files.
+    replica that is not ready yet gets further, for example in fetching its files. `failure` is set in the
+    phase `failed`. `is_deactivated` means that it stops because its service was deactivated or removed.
     """
 
     id: ReplicaId
@@ -96,6 +98,8 @@ class Replica(msgspec.Struct, frozen=True, array_like=True):
     phase: ReplicaPhase
     detail: str = ""
     progress: int = 0
+    failure: FailureCode | None = None
+    is_deactivated: bool = False
 
 
 class ReplicaLocation(msgspec.Struct, frozen=True, array_like=True):

@@ -11,6 +11,7 @@ from typing import Final, Literal
 
 import msgspec
 
+from colla.model.failures import FailureCode
 from colla.model.ids import NodeId
 
 RELEASE_ID_MAX: Final = 2**53
@@ -42,6 +43,7 @@ class ReleasePhase(msgspec.Struct, frozen=True):
         is_guarded: Whether it began with a release command or a trial, so that a failure leaves no data.
         crashes: How many replicas have crashed while it was `starting`.
         has_fallback: While it is `starting`, whether a failure would restore an earlier version.
+        failure: If it has failed, how its command or its trial ended.
     """
 
     id: int = 0
@@ -56,6 +58,7 @@ class ReleasePhase(msgspec.Struct, frozen=True):
     is_guarded: bool = False
     crashes: int = 0
     has_fallback: bool = False
+    failure: FailureCode = "failed"
 
     @property
     def is_unresolved(self) -> bool:

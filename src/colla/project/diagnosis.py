@@ -1,8 +1,8 @@
 """Diagnoses a failed replica from its exit and its last log lines, and suggests a fix. It does no I/O.
 
-Failures are recognized by the messages of kernels, C libraries and common languages. Logs are untrusted, so
-only plain names are copied from them into commands that a user may paste. An unrecognized failure is reported
-by quoting its last error line.
+Failures are recognized by their code, and by the messages of kernels, C libraries and common languages. Logs
+are untrusted, so only plain names are copied from them into commands that a user may paste. An unrecognized
+failure is reported by quoting its last error line.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 
 from colla.api.services import NodePlacementInfo
 from colla.model.errors import CollaError
+from colla.model.failures import FailureCode
 from colla.model.processes import JOB_LOG_PREFIX, get_main_worker
 from colla.model.service import Specification
 from colla.project.egress_diagnosis import NO_NETWORK_PATTERN, describe_egress, find_blocked_connection
@@ -51,9 +52,10 @@ class FailureDiagnosis(NamedTuple):
 
 
 class FailureSignature(NamedTuple):
-    """A known cause of replica failures, with a regex that recognizes it in log lines or in the exit status.
+    """A known cause of replica failures, with a regex that recognizes it in the output of other programs.
 
-    The texts are format strings, in which `{0}` is what the regex captured.
+    The texts are format strings, in which `{0}` is what the regex captured. The regex is empty if only a
+    failure code identifies the cause.
 
     Attributes:
         text: The cause, as a sentence.
@@ -82,7 +84,7 @@ class FailureSignature(NamedTuple):
 
 
 OUT_OF_MEMORY: Final = FailureSignature(
-    r"more memory than|out of memory|MemoryError|cannot allocate memory|bad_alloc|memory size of \d+ "
+    r"out of memory|MemoryError|cannot allocate memory|bad_alloc|memory size of \d+ "
     r"bytes exhausted",
     "The service exceeded its memory limit of {mib} MiB.",
     "Deploy it with --memory {more_mib}MiB.",
@@ -91,7 +93,7 @@ OUT_OF_MEMORY: Final = FailureSignature(
     ),
 )
 WRONG_ARCHITECTURE: Final = FailureSignature(
-    r"exec format error|cannot execute binary|wrong ELF class|invalid ELF header|SIGILL|illegal instruction",
+    r"exec format error|cannot execute binary|wrong ELF class|invalid ELF header|illegal instruction",
     "The program was built for another CPU architecture or operating system, or is a script without "
     "a `#!…` line.",
     "Build it for that node (run `uname -sm` there), or choose other nodes with --allow.",
@@ -103,26 +105,34 @@ UNREACHABLE_HOST: Final = FailureSignature(
     "{internet} To reach another service, list it under `uses` in colla.toml.",
     compose_hint="{internet} Access to another service needs `x-colla: {{uses: [NAME]}}`.",
 )
-DEFINITIVE_SIGNATURES: Final[tuple[FailureSignature, ...]] = (
-    OUT_OF_MEMORY,
-    WRONG_ARCHITECTURE,
-    FailureSignature(
-        r"into its scratch directory|SIGXFSZ",
+UNSET_VARIABLE: Final = FailureSignature(
+    rf"KeyError: '{VARIABLE_PATTERN}'|{VARIABLE_PATTERN}[\"'`:]* (?:env\w* var\w* |setting |parameter "
+    r")?(?:is |was )?(?:not (?:set|defined|specified)|required|missing|unset|unbound|must (?:be "
+    r"set|not be empty))"
+    rf"|\b(?:missing|set|specify|env(?:ironment)? var\w*)\b[a-z :\"'`$]{{1,40}}?{VARIABLE_PATTERN}",
+    "The variable {0} is not set.",
+    SET_VARIABLE_HINT,
+)
+DEFINITIVE_SIGNATURES: Final[dict[FailureCode, FailureSignature]] = {
+    "out_of_memory": OUT_OF_MEMORY,
+    "illegal_instruction": WRONG_ARCHITECTURE,
+    "scratch_full": FailureSignature(
+        "",
         "The service wrote more data than is allowed without a volume.",
         "{data}",
     ),
-    FailureSignature(
-        r"Python packages are for",
+    "wrong_packages": FailureSignature(
+        "",
         "The bundled Python packages do not match that node's Python version or platform.",
         "List that node's version and platform under [python] in colla.toml.",
         True,
     ),
-    FailureSignature(
-        r"SIGSEGV|SIGBUS|code 139\b",
+    "native_crash": FailureSignature(
+        "",
         "The program crashed in native code.",
         "Check that it runs outside colla, and build its native code for that node.",
     ),
-)
+}
 """Failures that the environment observed. They take precedence over anything in the logs."""
 LOG_SIGNATURES: Final = (
     FailureSignature(
@@ -172,14 +182,7 @@ LOG_SIGNATURES: Final = (
         "Fix the line shown. If the code runs on your machine, that node has an older version of "
         "the language.",
     ),
-    FailureSignature(
-        rf"KeyError: '{VARIABLE_PATTERN}'|{VARIABLE_PATTERN}[\"'`:]* (?:env\w* var\w* |setting |parameter "
-        r")?(?:is |was )?(?:not (?:set|defined|specified)|required|missing|unset|unbound|must (?:be "
-        r"set|not be empty))"
-        rf"|\b(?:missing|set|specify|env(?:ironment)? var\w*)\b[a-z :\"'`$]{{1,40}}?{VARIABLE_PATTERN}",
-        "The variable {0} is not set.",
-        SET_VARIABLE_HINT,
-    ),
+    UNSET_VARIABLE,
     FailureSignature(
         r"validation errors? for \w*Settings",
         "The application's settings are incomplete.",
@@ -251,7 +254,7 @@ LOG_SIGNATURES: Final = (
         "Provide the input with a command-line option or with --env.",
     ),
     FailureSignature(
-        rf"(?:started:|sh: (?:line )?\d+:(?: exec:)?) {NAME_PATTERN}: Permission denied",
+        rf"(?:^exec:|sh: (?:line )?\d+:(?: exec:)?) {NAME_PATTERN}: Permission denied",
         "{0} is not executable.",
         "Run: chmod +x {0}",
     ),
@@ -261,13 +264,13 @@ LOG_SIGNATURES: Final = (
         "Convert it: dos2unix FILE",
     ),
     FailureSignature(
-        r"(?:started:|sh: (?:line )?\d+:(?: exec:)?) ([\w.-]*/[\w./-]+): (?:No such file|not found)",
+        r"(?:^exec:|sh: (?:line )?\d+:(?: exec:)?) ([\w.-]*/[\w./-]+): (?:No such file|not found)",
         "{0} does not exist, or the interpreter in its `#!` line does not.",
         "Check the command and the file's `#!…` line, and make sure that the file has no Windows "
         "line endings.",
     ),
     FailureSignature(
-        rf"(?:started:|env:) \W?{NAME_PATTERN}\W?: No such file|: {NAME_PATTERN}: (?:command )?not found",
+        rf"(?:^exec:|env:) \W?{NAME_PATTERN}\W?: No such file|: {NAME_PATTERN}: (?:command )?not found",
         "The program {0} is not installed on that node.",
         "Check its spelling; add its package to the project, install it there, or deploy with a Dockerfile.",
         True,
@@ -300,15 +303,21 @@ LOG_SIGNATURES: Final = (
     ),
 )
 """Failures recognized in the logs. The match on the latest line wins."""
-FALLBACK_SIGNATURES: Final = (
-    FailureSignature(
-        r"(?<!In a )Kubernetes|namespace does not allow|lacks a permission|machine of (?:the|its) ",
+NODE_CANNOT_RUN: Final = FailureSignature(
+    "",
+    "That node could not run the service.",
+    "Run `colla doctor` on that node for details, or choose other nodes with --allow.",
+    True,
+)
+FALLBACK_SIGNATURES: Final[dict[FailureCode, FailureSignature]] = {
+    "cluster_failed": FailureSignature(
+        "",
         "The Kubernetes cluster could not run it.",
         "Show this message to the cluster's owner, or choose other nodes with --allow.",
         True,
     ),
-    FailureSignature(
-        r"does not answer in HTTP|not answered in HTTP",
+    "not_http": FailureSignature(
+        "",
         "The service accepts connections, but hangs or does not speak plain HTTP.",
         "Turn off its TLS. If it uses another protocol, add this line at the top of colla.toml: "
         'protocol = "tcp"',
@@ -317,8 +326,8 @@ FALLBACK_SIGNATURES: Final = (
             "{{protocol: tcp}}"
         ),
     ),
-    FailureSignature(
-        r"nothing listens",
+    "not_listening": FailureSignature(
+        "",
         "The service is running, but did not open a port in time.",
         (
             "Make it listen on $PORT. If it is just slow, add this at the top of colla.toml: "
@@ -327,32 +336,30 @@ FALLBACK_SIGNATURES: Final = (
         ),
         compose_hint="Specify its port in the Compose file: x-colla: {{port: SERVICE:PORT}}",
     ),
-    FailureSignature(
-        r"not ready within",
+    "not_ready": FailureSignature(
+        "",
         "The service's health check does not pass.",
         "Fix --healthcheck or [healthcheck] in colla.toml, or raise `start_period_s` there.",
         compose_hint="Fix --healthcheck or the container's `healthcheck`, or raise its `start_period`.",
     ),
-    FailureSignature(
-        r"with code 0\b",
+    "finished": FailureSignature(
+        "",
         "The program finished or moved to the background, but a service must keep running.",
         "Use a command that runs the server in the foreground: --command '…'",
     ),
-    FailureSignature(
-        r"SIGKILL|code 137\b|killed from outside",
+    "killed": FailureSignature(
+        "",
         "The program was killed, possibly because the node ran out of memory.",
         f"Check that node's free memory. {OUT_OF_MEMORY.hint}",
         True,
         compose_hint=f"Check that node's free memory. {OUT_OF_MEMORY.compose_hint}",
     ),
-    FailureSignature(
-        r"could not be (?:started|fetched|made)|were corrupt|^(?-i:[a-z])",
-        "That node could not run the service.",
-        "Run `colla doctor` on that node for details, or choose other nodes with --allow.",
-        True,
-    ),
-)
-"""Failures recognized in the exit summary when no log line matches."""
+    "node_failed": NODE_CANNOT_RUN,
+    "environment_failed": NODE_CANNOT_RUN,
+    "exec_failed": NODE_CANNOT_RUN,
+}
+"""What a failure code says when no message of another program is recognized."""
+EXEC_ERROR: Final = re.compile(rf"{NAME_PATTERN}: (?:No such file|Permission denied|Exec format error)")
 ERROR_LINE: Final = re.compile(r"(Error|Exception)\b.{0,300}:|\b(?i:fatal|panic|error)\b")
 NOISE_LINE: Final = re.compile(
     r"^\s*(at .*[\d)] ?\{?|[~^]*|Node\.js v.*)$|<frozen |HaltServer|Worker (failed to "
@@ -383,14 +390,22 @@ def _select_main_lines(lines: Sequence[str], specification: Specification) -> li
     return [line.removeprefix(main) for line in lines if not line.startswith(others)]
 
 
+def extract_exec_error(exit_summary: str, code: FailureCode) -> str:
+    """Return the system's error for a program that could not be executed, as `exec: FILE: ERROR`, or ""."""
+    found = EXEC_ERROR.search(exit_summary[: 4 * LINE_CHARS_MAX]) if code == "exec_failed" else None
+    return f"exec: {found[0]}" if found else ""
+
+
 def diagnose_failure(
-    exit_summary: str, log_lines: Sequence[str], specification: Specification
+    exit_summary: str, log_lines: Sequence[str], specification: Specification, code: FailureCode = "failed"
 ) -> FailureDiagnosis:
     """Return the likely cause of a replica's failure, and how to fix it.
 
     Args:
-        exit_summary: How the replica ended, as its node reported it.
+        exit_summary: How the replica ended, as its node reported it. Only the errors of other programs
+            that it quotes are recognized.
         log_lines: The replica's last log lines, oldest first.
+        code: How the replica ended.
     """
     log_lines = _select_main_lines(log_lines, specification)
     lines = [ANSI_COLORS.sub("", line[:LINE_CHARS_MAX]) for line in log_lines[-LINES_MAX:]]
@@ -398,39 +413,30 @@ def diagnose_failure(
     lines = [line.lstrip() if line.startswith("  [cause]: ") else line for line in lines]
     lines = [line for line, _ in groupby(lines) if not NOISE_LINE.search(line)]
     blocked = find_blocked_connection(lines)
-    end, exit_summary = len(lines), exit_summary[: 4 * LINE_CHARS_MAX]
+    end, exit_summary = (
+        len(lines),
+        extract_exec_error(exit_summary, code) or exit_summary[: 4 * LINE_CHARS_MAX],
+    )
     error = next((at for at in reversed(range(end)) if ERROR_LINE.search(lines[at])), None)
     # Skip quoted code (indented lines), warnings, and errors that the program survived much earlier.
     since = max(0, (end if error is None else error) - 3 * LINES_SHOWN)
     candidates = [at for at in range(since, end) if not re.search(r"^\s|(?i:\bwarn)|Warning", lines[at])]
-    searches = [(DEFINITIVE_SIGNATURES, exit_summary, end)]
-    searches += [(LOG_SIGNATURES, _line_with_context(lines, at), at + 3) for at in reversed(candidates)]
-    for kinds, text, until in (
-        *searches,
-        (LOG_SIGNATURES, exit_summary, end),
-        (FALLBACK_SIGNATURES, exit_summary, end),
-    ):
-        for kind in kinds:
+    searches = [(_line_with_context(lines, at), at + 3) for at in reversed(candidates)]
+    if definitive := DEFINITIVE_SIGNATURES.get(code):
+        return _fill_in(definitive, specification, "", lines)
+    for text, until in (*searches, (exit_summary, end)):
+        for kind in LOG_SIGNATURES:
             if found := re.search(kind.pattern, text, re.IGNORECASE):
-                # A program that waits for a blocked host never listens. A blocked IPv6 address gives EACCES.
-                follows_block = (
-                    kind is UNREACHABLE_HOST or kinds is FALLBACK_SIGNATURES or text.endswith(DENIED)
-                )
-                if blocked and follows_block:
+                # A blocked IPv6 address gives EACCES.
+                if blocked and (kind is UNREACHABLE_HOST or text.endswith(DENIED)):
                     return FailureDiagnosis(*blocked, _select_excerpt(lines[:until]))
-                captured, facts = (
-                    next(filter(None, found.groups()), ""),
-                    _template_values(specification, text, lines[:until]),
-                )
-                hint = kind.select_hint(specification)
-                if hint == SET_VARIABLE_HINT and specification.env.get(captured):
-                    hint = VARIABLE_IS_SET_HINT
-                messages = (part.format(captured, **facts) for part in (kind.text, hint))
-                return FailureDiagnosis(
-                    next(messages), next(messages), _select_excerpt(lines[:until]), kind.node_specific
-                )
+                captured = next(filter(None, found.groups()), "")
+                return _fill_in(kind, specification, text, lines[:until], captured)
+    # This precedes the fallback, because a program that waits for a blocked host never listens.
     if blocked:
         return FailureDiagnosis(*blocked, _select_excerpt(lines))
+    if fallback := FALLBACK_SIGNATURES.get(code):
+        return _fill_in(fallback, specification, exit_summary, lines)
     hint = f"Fix the error and deploy again. Run `colla logs {specification.name}` for more output."
     if not lines:
         return FailureDiagnosis(
@@ -445,6 +451,17 @@ def diagnose_failure(
                 text = f"The program failed while reading the variable {name}, which is not set."
                 return FailureDiagnosis(text, SET_VARIABLE_HINT.format(name, name=specification.name), shown)
     return FailureDiagnosis(f"The program reported: {lines[last].strip().rstrip('.')}.", hint, shown)
+
+
+def _fill_in(
+    kind: FailureSignature, specification: Specification, line: str, lines: list[str], captured: str = ""
+) -> FailureDiagnosis:
+    """Return the diagnosis for a cause that was recognized in `line`, at the end of the log `lines`."""
+    facts, hint = _template_values(specification, line, lines), kind.select_hint(specification)
+    if kind is UNSET_VARIABLE and specification.env.get(captured):
+        hint = VARIABLE_IS_SET_HINT
+    text, hint = (part.format(captured, **facts) for part in (kind.text, hint))
+    return FailureDiagnosis(text, hint, _select_excerpt(lines), kind.node_specific)
 
 
 def _select_excerpt(lines: list[str]) -> tuple[str, ...]:
@@ -525,7 +542,8 @@ def no_capacity_error(
         for one in sorted(nodes, key=lambda one: one.node != local_node)
     )
     hint = next(filter(None, fixes), "") or (
-        "Ask the owner of one of these nodes to change that setting, which `colla node contribute` shows."
+        "Ask the owner of one of these nodes to change that setting. `colla node contribute` on their node "
+        "shows it."
         if nodes
         else "Run `colla node contribute --agents all` to let this node run services."
     )

@@ -4,7 +4,7 @@ A replica with egress gets a line from colla for each destination that its node 
 egress has no network, so only the errors of its own program show that it tried to connect.
 
 Invariant: logs are untrusted, so nothing is copied from them but a destination that consists of plain
-characters. The reasons are the texts of `gateway.egress_proxy`.
+characters. The codes of the reasons are those of `gateway.egress_proxy`.
 """
 
 from __future__ import annotations
@@ -21,30 +21,28 @@ NO_NETWORK_PATTERN: Final = (
     r"|getaddrinfo (?:for \S{1,253} )?failed|bad address '"
 )
 """How common languages report that a name was not found or that there is no route."""
-BLOCKED_LINE: Final = re.compile(
-    r"\[colla\] Blocked a connection to ([\w.:\[\]-]{1,260}), because (.{1,200})", re.ASCII
-)
-PROXY_ONLY_LINE: Final = "[colla] This node offers the Internet only through the proxy"
+BLOCKED_LINE: Final = re.compile(r"\[colla:(\w{1,20}) ([\w.:\[\]-]{1,260})\] ", re.ASCII)
+PROXY_ONLY_LINE: Final = "[colla:proxy_only]"
 REQUEST_HINT: Final = "For Internet access, deploy it with --internet."
 BLOCK_REASONS: Final = {
-    "port 25": (
+    "port_25": (
         "port 25 is closed unless the node's owner opens it",
         "Send mail through a provider on port 587 or 465. To deliver it directly, a node's owner runs "
         '`colla node contribute --port-25`, and you write labels."colla.port-25" = "yes" in colla.toml, so '
         "that the service runs only on such nodes.",
     ),
-    "not a public": (
+    "private": (
         "that is a private address, the node itself, or a host in the node's own networks",
         "No setting opens those. Use the host's public address, or deploy it as a service and list it under "
         "`uses`.",
     ),
-    "does not allow": (
+    "no_egress": (
         "the node's owner does not allow Internet access",
         "The owner can run `colla node contribute --egress`.",
     ),
-    "deployed without": ("the service has no Internet access", REQUEST_HINT),
+    "not_requested": ("the service has no Internet access", REQUEST_HINT),
 }
-"""Words of a reason in the log, mapped to the explanation and to the way to allow the connection."""
+"""The code of a reason in the log, mapped to the explanation and to the way to allow the connection."""
 
 
 class BlockedConnection(NamedTuple):
@@ -57,9 +55,9 @@ class BlockedConnection(NamedTuple):
 def find_blocked_connection(log_lines: Sequence[str]) -> BlockedConnection | None:
     """Return the last connection that colla reports as blocked in a replica's log, or None."""
     for found in filter(None, map(BLOCKED_LINE.match, reversed(log_lines))):
-        for words, (reason, hint) in BLOCK_REASONS.items():
-            if words in found[2]:
-                return BlockedConnection(f"The connection to {found[1]} was blocked: {reason}.", hint)
+        if found[1] in BLOCK_REASONS:
+            reason, hint = BLOCK_REASONS[found[1]]
+            return BlockedConnection(f"The connection to {found[2]} was blocked: {reason}.", hint)
     return None
 
 

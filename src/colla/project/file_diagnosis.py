@@ -11,11 +11,11 @@ import msgspec
 from msgspec import inspect
 
 from colla.api.services import ReplicaFailureInfo
-from colla.project.diagnosis import NAME_PATTERN
+from colla.project.diagnosis import NAME_PATTERN, extract_exec_error
 
 HEAD_BYTES: Final = 256
 EXEC_FAILURE: Final = re.compile(
-    rf"(?:started:|sh: (?:line )?\d+:(?: exec:)?) {NAME_PATTERN}: (?:No such file|not found|Exec "
+    rf"(?:^exec:|sh: (?:line )?\d+:(?: exec:)?) {NAME_PATTERN}: (?:No such file|not found|Exec "
     r"format|cannot execute)"
 )
 ELF_ARCHITECTURES: Final = {
@@ -51,7 +51,8 @@ def refine_exec_failure(failure: ReplicaFailureInfo, directory: Path) -> Replica
         `failure` with a more precise cause and hint, or unchanged if it is another kind of failure or the
         file reveals nothing.
     """
-    output = "\n".join((failure.exit_summary, *failure.log_lines[-1:]))
+    summary = extract_exec_error(failure.exit_summary, failure.code) or failure.exit_summary
+    output = "\n".join((summary, *failure.log_lines[-1:]))
     if not (found := EXEC_FAILURE.search(output)) or "/" not in found[1]:
         return failure
     name = found[1].replace("/app/", "./", 1) if found[1].startswith("/app/") else found[1]

@@ -200,7 +200,7 @@ async def test_container_whose_prepared_process_is_discarded_ends_the_pod(bench:
     programs = (ContainerSpec("db", healthcheck=check), ContainerSpec("web", depends_on={"db": "healthy"}))
     spec = bench.pod_spec(image(), *programs, ports=(ContainerPort("web"),), stop_grace_s=1.0)
     replica, _ = await bench.launch(spec)
-    await eventually(lambda: "db is not healthy" in replica.explain_not_listening())
+    await eventually(lambda: "db is not healthy" in replica.explain_not_listening().text)
     cleanup = ["podman", "container", "cleanup", container_name(spec.replica, "web")]
     await asyncio.to_thread(subprocess.run, cleanup, check=True)
     await run_in(replica, "db", "touch /well")
@@ -213,11 +213,11 @@ async def test_pod_reports_why_it_is_not_ready(bench: ContainerHarness) -> None:
     programs = (ContainerSpec("db", healthcheck=check), ContainerSpec("web", depends_on={"db": "healthy"}))
     replica, _ = await bench.launch(bench.pod_spec(image(), *programs, ports=(ContainerPort("web", 3000),)))
     sick = "the container db is not healthy: the health check command exited with code 1 (no socket)"
-    await eventually(lambda: replica.explain_not_listening() == sick)
+    await eventually(lambda: replica.explain_not_listening().text == sick)
     await run_in(replica, "db", "touch /well")
     await eventually(
         lambda: (
-            replica.explain_not_listening()
+            replica.explain_not_listening().text
             == "nothing in the container web listens on port 3000, only on 172.29.0.3:80"
         )
     )

@@ -43,7 +43,7 @@ async def test_workers_are_restarted_and_get_time_to_stop(programs):
     await programs.client.stop(spec.replica_id, 600.0)
     lines = await read_log(programs, spec)
     assert {"slow | bye", "job.x | a", "job.x | me"} <= set(lines)
-    assert "flaky | [colla] The worker exited with code 7. It restarts in 1 s." in lines
+    assert "flaky | [colla:worker_exited] The worker exited with code 7. It restarts in 1 s." in lines
     assert any(line.startswith("missing | no-such-command: No such file") for line in lines)
     assert any(line.startswith("job.x | [colla] The command exited with code 2") for line in lines)
 
@@ -97,7 +97,10 @@ async def test_an_images_workers_share_its_volumes_and_network(tmp_path):
                 return [line.text for line in bench.driver.logs(paths, 0)]
 
             await eventually(lambda: read().count("fetch | got k") > 1, limit_s=120)
-            assert any(line.startswith("fetch | [colla] The worker exited with code 5") for line in read())
+            assert any(
+                line.startswith("fetch | [colla:worker_exited] The worker exited with code 5")
+                for line in read()
+            )
             assert "hello" in await run_in(replica, "", "until busybox grep hello /data/page; do :; done")
             outputs = [one async for one in copy_to_log(replica.exec(JOB), JOB, replica.append_log)]
             assert outputs[-1].exit_code == 2 and "job.x | me" in read()

@@ -15,7 +15,7 @@ from colla.cli.advice import add_global_options
         ("Run `colla why a`.", "Run `colla why a --group club --home '/my data'`."),
         ("Run `colla exec a -- ls`.", "Run `colla exec a --group club --home '/my data' -- ls`."),
         ("Run `colla doctor` on attic.", "Run `colla doctor --group club` on attic."),
-        ("Ask Ben to run `colla ls`.", "Ask Ben to run `colla ls --group club`."),
+        ("Ask Ben to run `colla ls` on his node.", "Ask Ben to run `colla ls --group club` on his node."),
         ("Ask Ben. Run `colla join`.", "Ask Ben. Run `colla join --home '/my data'`."),
         ("colla runs `make`.", "colla runs `make`."),
     ],

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Any
 
 import pytest
 
-from colla.api.services import ReplicaFailureInfo
+from colla.api.services import NodePlacementInfo, ReplicaFailureInfo
+from colla.environments.protocol import ReplicaExit
 from colla.model.errors import CollaError
 from colla.model.service import EGRESS_USE, ContainerSpec, Specification, VolumeSpec
+from colla.node.replicas.failures import classify_exit
 from colla.project.deploy_plan import plan_deploy
-from colla.project.diagnosis import diagnose_failure
+from colla.project.diagnosis import diagnose_failure, no_capacity_error
 from colla.project.file_diagnosis import EXAMPLE_LINES, refine_exec_failure
 
 
@@ -62,7 +65,7 @@ def test_exec_failure_is_diagnosed_from_the_file(
 ) -> None:
     (directory := tmp_path / "in").mkdir()
     (directory / "run").write_bytes(head)
-    failure = ReplicaFailureInfo("attic", 1, 0.0, f"It could not be started: {ending}", "as before", "")
+    failure = ReplicaFailureInfo("attic", 1, 0.0, f"Any words {ending}", "as before", "", code="exec_failed")
     assert cause in refine_exec_failure(failure, directory).cause
 
 
@@ -119,3 +122,41 @@ def test_advice_does_not_repeat_what_the_service_has(line: str, expected: str) -
     hint = diagnose_failure("It exited with code 1.", [line], specification).hint
     assert expected in hint
     assert not any(flag in hint for flag in ("--volume . ", "--internet", "--env API_KEY"))
+
+
+@pytest.mark.parametrize(
+    ("ending", "cause"),
+    [
+        ({"reason": "out_of_memory"}, "memory limit"),
+        ({"reason": "killed", "signal": 9, "cause": "scratch_full"}, "without a volume"),
+        ({"reason": "killed", "signal": 4}, "another CPU"),
+        ({"reason": "killed", "signal": 9}, "was killed"),
+        ({"reason": "exited", "code": 139}, "native code"),
+        ({"reason": "exited", "code": 0}, "must keep running"),
+        ({"reason": "exited", "code": 9}, "no output"),
+        ({"reason": "never_listened"}, "health check"),
+        ({"reason": "never_listened", "cause": "not_listening"}, "did not open a port"),
+        ({"reason": "never_listened", "cause": "not_http"}, "plain HTTP"),
+        ({"reason": "not_started", "cause": "exec_failed"}, "./run is not executable"),
+        ({"reason": "not_started", "cause": "environment_failed"}, "could not run"),
+    ],
+)
+def test_an_exit_is_diagnosed_whatever_its_summary_says(ending: dict[str, Any], cause: str) -> None:
+    code = classify_exit(ReplicaExit(**ending), "process")
+    summary = "other words ./run: Permission denied" if code == "exec_failed" else "other words"
+    assert cause in diagnose_failure(summary, (), Specification("a", "process"), code).text
+
+
+@pytest.mark.parametrize(
+    ("code", "needed", "step"),
+    [
+        ("no_memory", "64", "--memory +64MiB` on attic"),
+        ("replicas_max", "3", "--replicas-max 3` on attic"),
+        ("label_missing", "a=b; reboot", "--label 'a=b; reboot'` on attic"),
+        ("paused", "", "colla node resume` on attic"),
+        ("own_only", "", "Ask the owner"),
+    ],
+)
+def test_a_refusal_gets_its_advice_whatever_its_reason_says(code: str, needed: str, step: str) -> None:
+    refusal = NodePlacementInfo("attic", "refused", "other words", 0.0, code, needed)
+    assert step in no_capacity_error(Specification("a", "process"), [refusal]).hint

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from colla.environments.shim.direct_egress import LOG_PREFIX, describe_fallback
+from colla.environments.shim.direct_egress import describe_fallback
 from colla.gateway import egress_proxy
 from colla.model.service import EGRESS_USE, Specification
 from colla.project.diagnosis import diagnose_failure
@@ -15,27 +15,27 @@ EXITED = "It exited with code 1."
 
 
 def make_line(reason: str, destination: str = "[3ffe::1]:25") -> str:
-    return LOG_PREFIX + egress_proxy.describe_block(destination, reason)
+    return egress_proxy.describe_block(destination, reason)
 
 
 @pytest.mark.parametrize(
     ("reason", "advice"),
     [
-        (egress_proxy.PORT_CLOSED.format(25), "`colla node contribute --port-25`"),
+        (egress_proxy.PORT_CLOSED, "`colla node contribute --port-25`"),
         (egress_proxy.NOT_PUBLIC, "list it under `uses`"),
         (egress_proxy.NOT_ALLOWED, "`colla node contribute --egress`"),
         (egress_proxy.NOT_REQUESTED, "--internet"),
     ],
 )
 def test_each_reason_gets_its_advice(reason: str, advice: str) -> None:
-    for summary, last_line in (
-        (EXITED, "OSError: [Errno 113] No route to host"),
-        (EXITED, "PermissionError: [Errno 13] Permission denied"),
-        (EXITED, "Error: connect EACCES 3ffe::1:25"),
-        (EXITED, "FATAL: the mail server is down"),
-        ("It was not ready: nothing listens on $PORT.", "waiting for the database"),
+    for code, last_line in (
+        ("failed", "OSError: [Errno 113] No route to host"),
+        ("failed", "PermissionError: [Errno 13] Permission denied"),
+        ("failed", "Error: connect EACCES 3ffe::1:25"),
+        ("failed", "FATAL: the mail server is down"),
+        ("not_listening", "waiting for the database"),
     ):
-        found = diagnose_failure(summary, [make_line(reason), last_line], WITH)
+        found = diagnose_failure(EXITED, [make_line(reason), last_line], WITH, code)
         assert "[3ffe::1]:25 was blocked" in found.text and advice in found.hint, last_line
     assert advice in format_blocked_warning(WITH, [make_line(reason), "listening"])
 

@@ -16,7 +16,7 @@ from colla.environments import server
 from colla.environments.conformance.subject import make_replica_spec
 from colla.environments.protocol import PrepareProgress, ReplicaExit, ReplicaExitedEvent, ReplicaLogLine
 from colla.environments.runtime import ReplicaPaths, ReplicaRecord, RuntimeDirectory
-from colla.environments.server import EnvironmentDriver, ManagedReplica, ReplicaEventLog
+from colla.environments.server import EnvironmentDriver, HealthProblem, ManagedReplica, ReplicaEventLog
 from colla.model.service import HealthCheck
 
 
@@ -84,8 +84,8 @@ class FakeProgram:
         if not self.exit_requested.done():
             self.exit_requested.set_result(ReplicaExit(reason="stopped", code=0))
 
-    def explain_not_listening(self) -> str:
-        return ""
+    def explain_not_listening(self) -> HealthProblem:
+        return HealthProblem("")
 
 
 class FakeDriver:

@@ -254,7 +254,7 @@ async def test_egress_needs_declaration_and_node_permission(open_socket: Any) ->
         (EGRESS_USE, Contribution(port_25=True), 25, NOT_ALLOWED),
         ("back", lets_out, 1, NOT_REQUESTED),
         (EGRESS_USE, lets_out, 1, NOT_PUBLIC),
-        (EGRESS_USE, lets_out, 25, PORT_CLOSED.format(25)),
+        (EGRESS_USE, lets_out, 25, PORT_CLOSED),
         (EGRESS_USE, Contribution(egress=True, port_25=True), 25, NOT_PUBLIC),
     ):
         request = b"CONNECT 127.0.0.1:%d HTTP/1.1\r\n\r\n" % port

@@ -11,6 +11,7 @@ import msgspec
 
 from colla.core.contract.codec import NO_PROOF, LivenessProof, PeerMessage, Timer
 from colla.core.contract.views import PresenceChange, RecordChange
+from colla.model.failures import FailureCode
 from colla.model.ids import NodeId, ObjectId, ReplicaId, ServiceId
 from colla.model.record import TOPIC_CATALOG
 from colla.model.volume import VolumeContents, VolumePosition
@@ -209,6 +210,7 @@ class LaunchFailed(EffectOutcome, frozen=True):
     why: str
     is_crash: bool = False
     """Whether the program is at fault, as opposed to this node or the volume."""
+    code: FailureCode = "node_failed"
 
 
 class ReplicaReady(CoreEvent, frozen=True):
@@ -253,6 +255,7 @@ class ReplicaExited(CoreEvent, frozen=True):
     why: str
     is_crash: bool = False
     """See `LaunchFailed.is_crash`."""
+    code: FailureCode = "node_failed"
 
 
 class ReplicaStopped(EffectOutcome, frozen=True):

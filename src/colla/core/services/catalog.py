@@ -397,5 +397,5 @@ def refuse_guests(membership: MembershipView, author: MemberId) -> None:
         raise CollaError(
             "guest",
             "Guests can use services but cannot deploy or change them.",
-            "Ask an administrator for another role: `colla member role NAME member`.",
+            "Ask an administrator to run `colla member role NAME member` on their node.",
         )

@@ -409,7 +409,7 @@ class CatalogEditor:
             raise CollaError(
                 "guest",
                 f"{info.name} is a guest, and guests cannot own services.",
-                f"Ask an administrator to run `colla member role {info.name} member`.",
+                f"Ask an administrator to run `colla member role {info.name} member` on their node.",
             )
         allowed_nodes = AllowedNodesBody(entry.allowed_nodes.runs_on, self._frontiers_of(service))
         body = TransferBody(owner, allowed_nodes, entry.records.list_accepted())

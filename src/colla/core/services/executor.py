@@ -80,6 +80,7 @@ from colla.core.services.replicas import (
 )
 from colla.core.services.secrets import LocalSecrets
 from colla.model.contribution import NO_CONTRIBUTION
+from colla.model.failures import FailureCode
 from colla.model.ids import MemberId, NodeId, ReplicaId, ServiceId
 from colla.model.location import NO_BALLOT, Ballot, Replica, first_ballot
 from colla.model.service import (
@@ -1076,13 +1077,15 @@ class Executor:
             self._context.outbox.notify("unpersisted_write", text, service=local.service)
 
     @handles(ReplicaExited)
-    def on_replica_exited(self, replica: ReplicaId, why: str, is_crash: bool, now: Instant) -> None:
+    def on_replica_exited(
+        self, replica: ReplicaId, why: str, is_crash: bool, code: FailureCode, now: Instant
+    ) -> None:
         """Remove a local replica whose program has exited, and tell the service's scheduler.
 
         Unless the replica was being stopped anyway, this counts as a failure with the reason `why`, and
         delays the next start of that version on this node.
         """
-        self._lifecycle.on_exited(replica, why, now, is_crash=is_crash)
+        self._lifecycle.on_exited(replica, why, now, is_crash=is_crash, code=code)
         self._flush(now)
 
     @handles(PresenceChanged)

@@ -11,7 +11,6 @@ has no effects and uses no randomness.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from math import inf
@@ -24,7 +23,6 @@ from colla.core.contract.views import PresencePhase
 from colla.core.services.mastership import SERVING, Mastership, MastershipPhase, VacancyKind
 from colla.core.services.outage_state import AvailabilityState, OpenOutage
 from colla.core.services.placement import PlacementVerdict
-from colla.core.services.replicas import INACTIVE_REASON, REMOVED_REASON
 from colla.model.availability import CAUSE_CHARS_MAX, AvailabilitySpan
 from colla.model.ids import NodeId
 from colla.model.location import Replica, ReplicaPhase
@@ -46,7 +44,6 @@ BLOCKED_AFTER_S = 5.0
 """How long a service must be unable to start before that is a cause. Brief refusals are routine."""
 NODES_NAMED_MAX = 2
 FAILURE_CODES = ("failed", "backing_off")
-_RETRY_NOTE = re.compile(r" \(retrying on this node in \d{1,9} s\)$")
 
 
 def has_majority(context: Context) -> bool:
@@ -84,12 +81,8 @@ def describe_shortage(context: Context, mastership: Mastership, verdicts: Sequen
     return f"no node can take a replica ({'; '.join(sorted(reasons)[:NODES_NAMED_MAX])}{more})"
 
 
-def _strip_retry_note(replica: Replica) -> str:
-    return _RETRY_NOTE.sub("", replica.detail) or "no reason was reported"
-
-
 def _describe_failure(context: Context, replica: Replica) -> str:
-    return f"it failed on {context.node_name(replica.node)}: {_strip_retry_note(replica)}"
+    return f"it failed on {context.node_name(replica.node)}: {replica.detail or 'no reason was reported'}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -186,7 +179,7 @@ class OutageObserver:
         outage.is_silent |= any(one.replica.phase in SERVING for one in mastership.replicas.values())
         if state.failure is not None and state.new_failures:
             outage.failures += state.new_failures
-            reason = _strip_retry_note(state.failure)
+            reason = state.failure.detail
             if not outage.first_cause:
                 outage.first_cause, outage.first_reason = (
                     _describe_failure(self.context, state.failure),
@@ -289,8 +282,7 @@ class OutageObserver:
     def _explain_loss(self, mastership: Mastership, state: AvailabilityState, outage: OpenOutage) -> str:
         """Return what happened to the replicas that served last, or "" if that is unknown or intended."""
         # The news of a deactivation can reach an executor before it reaches the master.
-        details = [one.replica.detail for one in mastership.replicas.values()]
-        outage.is_intended |= INACTIVE_REASON in details or REMOVED_REASON in details
+        outage.is_intended |= any(one.replica.is_deactivated for one in mastership.replicas.values())
         if outage.is_intended:
             return ""
         causes = [self._explain_lost_replica(mastership, one) for one in state.serving]

@@ -35,6 +35,7 @@ from colla.core.services.release_records import KIND_RELEASE, ReleaseReportBody
 from colla.core.services.replicas import AdmissionRefusal, LocalReplica, ReplicaChanges
 from colla.core.services.secrets import LocalSecrets
 from colla.model.errors import CollaError
+from colla.model.failures import FailureCode
 from colla.model.ids import NodeId, ServiceId
 from colla.model.processes import get_main_worker
 from colla.model.record import TOPIC_CATALOG, RecordKey, encode_body
@@ -58,6 +59,7 @@ class ReportReleasePhase(WriteRequest, frozen=True):
     release_id: int
     state: ReleaseState
     reason: str = ""
+    failure: FailureCode = "failed"
 
 
 class ReleaseReviewDue(Timer, frozen=True):
@@ -138,7 +140,13 @@ class ReleasePhaseCoordinator:
                     self._publish_failure(service, report)
             elif self._should_settle(service):
                 body = ReleaseReportBody(
-                    phase.id, phase.state, phase.attempt, phase.node, phase.reason, phase.crashes
+                    phase.id,
+                    phase.state,
+                    phase.attempt,
+                    phase.node,
+                    phase.reason,
+                    phase.crashes,
+                    phase.failure,
                 )
                 self._try_write(service, body, now)
             elif _awaits_command(service):
@@ -176,7 +184,8 @@ class ReleasePhaseCoordinator:
         attempt = min(phase.attempt + (request.state == "pending"), COUNT_MAX)
         # A user cancels on any node, and the output is still on the one that ran the command.
         node = phase.node if request.state == "failed" and phase.node else context.me
-        body = ReleaseReportBody(phase.id, request.state, attempt, node, request.reason[:REASON_CHARS_MAX])
+        reason = request.reason[:REASON_CHARS_MAX]
+        body = ReleaseReportBody(phase.id, request.state, attempt, node, reason, failure=request.failure)
         items = [(RecordKey(KIND_RELEASE, service.id), encode_body(body))]
         self._writes.submit_for_request(request_id, TOPIC_CATALOG, items, int, now)
         self._publish_failure(service, body)

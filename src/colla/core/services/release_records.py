@@ -17,6 +17,7 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
+from colla.model.failures import FailureCode
 from colla.model.ids import KEY_BYTES, NodeId
 from colla.model.release_phase import RELEASE_ID_MAX, ReleasePhase, ReleaseState
 from colla.model.volume import Count, ReasonText
@@ -40,6 +41,7 @@ class ReleaseReportBody(msgspec.Struct, frozen=True, array_like=True):
     node: Annotated[NodeId, Meta(max_length=KEY_BYTES)]
     reason: ReasonText = ""
     crashes: Count = 0
+    failure: FailureCode = "failed"
 
 
 decode_release_report = msgspec.msgpack.Decoder(ReleaseReportBody).decode
@@ -67,7 +69,7 @@ def merge_release_reports(
     reports = [one for one in (*settled, *by_editors, *by_nodes) if one.id == release_id]
     best = max(
         final if final and not has_volume else reports,
-        key=lambda one: (RANKS[one.state], one.crashes, one.attempt, one.node, one.reason),
+        key=lambda one: (RANKS[one.state], one.crashes, one.attempt, one.node, one.reason, one.failure),
         default=ReleaseReportBody(release_id, "pending", 0, NodeId(b"")),
     )
     return ReleasePhase(
@@ -81,4 +83,5 @@ def merge_release_reports(
         settled=any(one.state == best.state for one in settled),
         is_guarded=is_guarded,
         crashes=best.crashes,
+        failure=best.failure,
     )

@@ -89,6 +89,7 @@ from colla.model.contribution import (
     check_policy,
     check_unbounded_policy,
 )
+from colla.model.failures import FailureCode
 from colla.model.ids import MemberId, NodeId, ObjectId, ReplicaId, ServiceId, random_id
 from colla.model.kubernetes import KUBERNETES, choose_environment, find_kubernetes_obstacle
 from colla.model.location import Replica, ReplicaPhase
@@ -102,7 +103,6 @@ PREFETCHES_MAX = 2
 SHORT_RETRY_S = 1.0
 LONG_RETRY_S = 10.0
 MIB = 2**20
-INACTIVE_REASON, REMOVED_REASON = "the service is not active", "the service was removed"
 
 
 class DrainDue(Timer, frozen=True):
@@ -248,6 +248,7 @@ class LocalReplica(msgspec.Struct):
         reported_s: When that last happened.
         fetched_bytes: The most bytes of its files that a download has reported.
         materializing: Whether it was launched, and has not received all files of its volume yet.
+        is_deactivated: Whether it stops because its service was deactivated or removed.
     """
 
     id: ReplicaId
@@ -272,6 +273,7 @@ class LocalReplica(msgspec.Struct):
     reported_s: float = -inf
     fetched_bytes: int = 0
     materializing: bool = False
+    is_deactivated: bool = False
     renew_s: float = 0.0
     """The boot clock time before which the files of its next version are not requested again."""
 
@@ -372,7 +374,16 @@ class ReplicaTable:
         if draining and phase is ReplicaPhase.READY:
             phase = ReplicaPhase.DRAINING
         detail = (local.why if local.is_stopping else local.detail)[: self._detail_chars_max]
-        return Replica(local.id, local.service, node, local.version, phase, detail, local.progress)
+        return Replica(
+            local.id,
+            local.service,
+            node,
+            local.version,
+            phase,
+            detail,
+            local.progress,
+            is_deactivated=local.is_deactivated,
+        )
 
 
 def store_replica_write(
@@ -787,10 +798,10 @@ class ReplicaLifecycle:
             service = self._context.catalog.service(local.service)
             refusal = check_owner_policy(owner, local.specification, self._member_name(local.specification))
             refusal = refusal or check_transfer(owner, service)
-            if service is None:
-                self.stop(local, 0.0, REMOVED_REASON, now)
-            elif not service.active:
-                self.stop(local, 0.0, INACTIVE_REASON, now)
+            if service is None or not service.active:
+                local.is_deactivated = True
+                why = "the service was removed" if service is None else "the service is not active"
+                self.stop(local, 0.0, why, now)
             elif not self._context.is_allowed_node(local.service, self._context.me):
                 self.stop(local, 0.0, NODE_NOT_ALLOWED, now)
             elif refusal is not None:
@@ -893,7 +904,8 @@ class ReplicaLifecycle:
             if local.stage is ReplicaStage.LEAVING and (failed or local.stop_due):
                 self._stop_now(local)
         elif isinstance(outcome, LaunchFailed):
-            self._fail(local, f"it could not be started: {outcome.why}", now, is_crash=outcome.is_crash)
+            why = f"it could not be started: {outcome.why}"
+            self._fail(local, why, now, is_crash=outcome.is_crash, code=outcome.code)
         elif local.stage is ReplicaStage.LAUNCHING:
             local.stage, local.slot_until_s = ReplicaStage.STARTING, now.boot_s + self._config.start_slot_s
             self._context.outbox.wake_in(self._config.start_slot_s, StartSlotDue(local.id), now)
@@ -916,7 +928,15 @@ class ReplicaLifecycle:
             self._mark_changed(local.service)
             self._fill_slots(now)
 
-    def on_exited(self, replica: ReplicaId, why: str, now: Instant, *, is_crash: bool = False) -> None:
+    def on_exited(
+        self,
+        replica: ReplicaId,
+        why: str,
+        now: Instant,
+        *,
+        is_crash: bool = False,
+        code: FailureCode = "node_failed",
+    ) -> None:
         local = self.table.by_id(replica)
         if local is None or local.stage is ReplicaStage.STOPPING:
             return
@@ -924,7 +944,7 @@ class ReplicaLifecycle:
             self._remove(local, now)
             return
         self._notify("replica_exited", f"a replica exited: {why}", local)
-        self._fail(local, why, now, is_crash=is_crash)
+        self._fail(local, why, now, is_crash=is_crash, code=code)
 
     def _on_stopped(self, local: LocalReplica, outcome: EffectOutcome, now: Instant) -> None:
         if not isinstance(outcome, StopFailed):
@@ -1130,19 +1150,29 @@ class ReplicaLifecycle:
         self._mark_changed(local.service)
         self._context.outbox.put(StopReplica(request, local.id, grace_s))
 
-    def _fail(self, local: LocalReplica, why: str, now: Instant, *, is_crash: bool = False) -> None:
+    def _fail(
+        self,
+        local: LocalReplica,
+        why: str,
+        now: Instant,
+        *,
+        is_crash: bool = False,
+        code: FailureCode = "node_failed",
+    ) -> None:
         if is_crash:
             self._changes.crashed.append(local)
-        self._report_failure(local, why, now)
+        self._report_failure(local, why, now, code)
         self._remove(local, now)
 
-    def _report_failure(self, local: LocalReplica, why: str, now: Instant) -> None:
+    def _report_failure(
+        self, local: LocalReplica, why: str, now: Instant, code: FailureCode = "node_failed"
+    ) -> None:
         ran_s = now.boot_s - local.ready_since_s if local.ready_since_s is not None else 0.0
         reason = why[: self._config.detail_chars_max]
-        pause_s = self.backoff.record_failure(local.service, local.version, ran_s, now, reason)
-        local.detail = f"{why} (retrying on this node in {pause_s:.0f} s)"
+        self.backoff.record_failure(local.service, local.version, ran_s, now, reason)
+        local.detail = why
         report = self.table.to_report(local, self._context.me, draining=False)
-        self._changes.failed.append(msgspec.structs.replace(report, phase=ReplicaPhase.FAILED))
+        self._changes.failed.append(msgspec.structs.replace(report, phase=ReplicaPhase.FAILED, failure=code))
 
     def _remove(self, local: LocalReplica, now: Instant) -> None:
         self.table.remove(local)

@@ -90,7 +90,7 @@ from colla.environments.runtime import (
     remove_tree,
 )
 from colla.environments.sandbox import list_exhaustion_threats
-from colla.environments.server import make_builtin_info
+from colla.environments.server import HealthProblem, make_builtin_info
 from colla.files.atomic_file import write_atomically
 from colla.host.engine_images import build_image_name
 from colla.model.contribution import HOST_ROOT_ISOLATION
@@ -293,8 +293,8 @@ class ContainerReplica:
         finally:
             self._checked_s = time.monotonic()
 
-    def explain_not_listening(self) -> str:
-        return read_report(self._paths.path).problem
+    def explain_not_listening(self) -> HealthProblem:
+        return HealthProblem(read_report(self._paths.path).problem)
 
     def stats(self) -> ReplicaStats:
         running = [one for one in read_report(self._paths.path).init_processes.values() if one.is_alive()]

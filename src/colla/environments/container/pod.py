@@ -295,7 +295,10 @@ class PodContainer:
                 return
             if not pod.ending.is_set():
                 if program.name in pod.spec.specification.workers:
-                    text = f"[colla] The worker exited with code {self.code}. It restarts in {pause_s:g} s."
+                    text = (
+                        f"[colla:worker_exited] The worker exited with code {self.code}. "
+                        f"It restarts in {pause_s:g} s."
+                    )
                     self._write_log_lines(2, [text.encode()])
                 else:
                     log_warning(f"{exit.message} Restarting it.")
@@ -407,11 +410,13 @@ class PodContainer:
             )
         if self.code in SIGNAL_EXIT_CODES:
             # Not every engine reports an out-of-memory kill.
-            hint = ", possibly because it ran out of memory" if self.code - 128 == signal.SIGKILL else ""
+            is_sigkill = self.code - 128 == signal.SIGKILL
+            hint = ", possibly because it ran out of memory" if is_sigkill else ""
             return ReplicaExit(
                 reason="killed",
                 signal=self.code - 128,
                 message=f"{who} was killed by signal {self.code - 128}{hint}.",
+                cause="out_of_memory" if is_sigkill else None,
             )
         message = f"{who} exited with code {self.code}.{text}{_ids_hint(self._last_line)}"
         return ReplicaExit(reason="exited", code=self.code, message=message)

@@ -52,7 +52,7 @@ from colla.environments.protocol import (
     StopSignal,
 )
 from colla.environments.runtime import ReplicaPaths, RuntimeDirectory, count_artifact, log_warning, make_error
-from colla.environments.server import make_builtin_info
+from colla.environments.server import HealthProblem, make_builtin_info
 from colla.files.atomic_file import write_atomically
 from colla.model.contribution import HOST_ROOT_ISOLATION
 from colla.model.kubernetes import KUBERNETES, find_kubernetes_obstacle
@@ -202,11 +202,12 @@ class KubernetesReplica:
                 return
             await asyncio.sleep(CONNECT_RETRY_S)
 
-    def explain_not_listening(self) -> str:
-        return (
+    def explain_not_listening(self) -> HealthProblem:
+        text = (
             f"nothing accepts connections on port {self._port} of its pod. In a Kubernetes cluster, a "
             f"program must listen on 0.0.0.0.{self._hint}"
-        ).rstrip(".")
+        )
+        return HealthProblem(text.rstrip("."))
 
     async def wait_for_exit(self) -> ReplicaExit:
         following = spawn_restarting(self._follow_log)

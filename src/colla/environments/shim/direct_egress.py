@@ -38,8 +38,7 @@ UDP_DNS_BYTES_MAX = 512
 DNS_HEADER_BYTES, TRUNCATED = 12, 0x02
 LOG_REPEAT_S, LOG_LINES_MAX = 60.0, 20
 """In each period of this length, this many different messages are logged, each of them once."""
-LOG_PREFIX = "[colla] "
-AT_LIMIT = "New connections wait, because the service has reached its limit of outgoing connections."
+AT_LIMIT = "[colla] New connections wait, because the service has reached its limit of outgoing connections."
 ICMP_CODES = {"refused": (3, 4), "unreachable": (1, 3), "blocked": (13, 1)}
 """The codes of "destination unreachable" in IPv4 and IPv6. The program sees ECONNREFUSED for `refused`."""
 
@@ -129,7 +128,7 @@ class DirectEgress:
             self.logged, self.log_period_end_s = set(), time.monotonic() + LOG_REPEAT_S
         if message not in self.logged and len(self.logged) < LOG_LINES_MAX:
             self.logged.add(message)
-            self.write_log(LOG_PREFIX + message)
+            self.write_log(message)
 
     # --- requests to the node ---
 
@@ -295,14 +294,15 @@ class DirectEgress:
 def describe_fallback(cause: object) -> str:
     """Return the log line for a replica that cannot have direct egress. `cause` is an error or a clause."""
     return (
-        f"{LOG_PREFIX}This node offers the Internet only through the proxy in $HTTPS_PROXY, because {cause}."
+        "[colla:proxy_only] This node offers the Internet only through the proxy in $HTTPS_PROXY, "
+        f"because {cause}."
     )
 
 
 def find_block_reason(answer: bytes) -> str:
     """Return why the node blocked a name, or "". The node puts that in a TXT record at the answer's end."""
     is_explained = answer[3] & 0xF and answer[6:12] == b"\0\0\0\0\0\1"
-    at = answer.rfind(b"Blocked ") if is_explained else -1
+    at = answer.rfind(b"[colla:") if is_explained else -1
     return answer[at:].decode(errors="replace") if at > 0 else ""
 
 

@@ -21,8 +21,8 @@ agent. It is started with `python -I -S -c` and reads its configuration from a f
 - reaps orphans and leaves no process behind when the program exits.
 
 The status file holds JSON lines: {"program": pid, "port": n}, {"listening": "unix"|"port"}, {"silent":
-[port]}, {"check": text}, {"failed": text}, {"overfull": text}, {"unkept": directory}, {"exited": code|null,
-"signal": n|null}.
+[port]}, {"check": text}, {"failed": text}, {"overfull": text, "scratch_full": bool},
+{"unkept": directory}, {"exited": code|null, "signal": n|null}.
 
 The shim uses only the standard library and the capture package; the rest of colla is not visible in the
 sandbox.
@@ -259,7 +259,7 @@ class Shim:
         for output in self.outputs:
             if output.prefix == f"{label} | ".encode():
                 output.read()
-        self.log.write("e", f"{label} | [colla] {text}".encode())
+        self.log.write("e", f"{label} | {text}".encode())
 
     def step_workers(self) -> float | None:
         """Start or stop the workers as needed, and return the seconds until the next call, or None."""
@@ -432,7 +432,7 @@ class Shim:
             self.write_status(unkept=self.scratch_quota.unpersisted_dir)
         if violation and not self.over_quota:
             self.over_quota = True
-            self.write_status(overfull=f"it wrote {violation} into its scratch directory")
+            self.write_status(overfull=f"it wrote {violation} into its scratch directory", scratch_full=True)
         if self.over_quota and self.program_status is None:
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(self.program_pid, signal.SIGKILL)  # `shut_down` kills its descendants.

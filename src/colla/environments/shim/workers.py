@@ -91,7 +91,9 @@ class WorkerSupervisor:
         """Log how a worker ended, and set the time of its next start."""
         if time.monotonic() - worker.started_s >= RESTART_S_MAX:
             worker.pause_s = RESTART_FIRST_S
-        self.note(worker.name, f"The worker {how}. It restarts in {worker.pause_s:g} s.")
+        self.note(
+            worker.name, f"[colla:worker_exited] The worker {how}. It restarts in {worker.pause_s:g} s."
+        )
         worker.due_s = time.monotonic() + worker.pause_s
         worker.pause_s = min(2 * worker.pause_s, RESTART_S_MAX)
 

@@ -137,11 +137,11 @@ async def _connect_back(call: ApiCall[ConnectBackRequest]) -> ConnectBackRespons
             await asyncio.sleep(POLL_S)
         elif linked:
             text = "The invitee's node responded, but has not joined."
-            raise CollaError("no_route", text, "The output of their `colla join` shows why.")
+            raise CollaError("no_route", text, "The output of `colla join` on their computer shows why.")
         else:
             hint = (
-                "If their `colla join` is still running, your routers block the connection. Enable UPnP or "
-                f"PCP on one of them, or create a new invite with {EXTERNAL_RELAY_COMMAND}."
+                "If `colla join` on their computer is still running, your routers block the connection. "
+                f"Enable UPnP or PCP on one of them, or create a new invite with {EXTERNAL_RELAY_COMMAND}."
             )
             raise CollaError("no_route", f"No response from {', '.join(addresses)}.", hint)
     return ConnectBackResponse(info.name)

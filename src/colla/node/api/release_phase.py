@@ -75,6 +75,7 @@ async def _describe_phase(call: ApiCall[Any], after: int) -> ReleasePhaseInfo:
         phase.has_fallback,
         phase.is_guarded,
         phase.crashes,
+        phase.failure,
     )
 
 

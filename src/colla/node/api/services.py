@@ -322,12 +322,13 @@ async def _collect_failures(
     for replica, age_s in found.failed:
         known = exits.get(replica.node, [])
         known = known if any(one.replica == replica.id for one in known) else []
-        failures = [(age_s + known[-1].at_s - one.at_s, one.text, one.lines) for one in known]
-        for ago_s, text, lines in failures or [(age_s, replica.detail, ())]:
-            cause = await asyncio.to_thread(diagnose_failure, text, lines, service.specification)
-            reports.append(
-                ReplicaFailureInfo(call.core.node_name(replica.node), replica.version, ago_s, text, *cause)
-            )
+        failures = [(age_s + known[-1].at_s - one.at_s, one.text, one.lines, one.code) for one in known]
+        name = call.core.node_name(replica.node)
+        for ago_s, text, lines, code in failures or [
+            (age_s, replica.detail, (), replica.failure or "failed")
+        ]:
+            cause = await asyncio.to_thread(diagnose_failure, text, lines, service.specification, code)
+            reports.append(ReplicaFailureInfo(name, replica.version, ago_s, text, *cause, code))
     return tuple(sorted(reports, key=lambda report: -report.age_s))
 
 

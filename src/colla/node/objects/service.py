@@ -769,7 +769,7 @@ def no_capacity_error(placed: ObjectPlaced) -> CollaError:
     return CollaError(
         "no_capacity",
         f"No node in the group could store the object: {reason}.",
-        "Contribute more disk space on a node with `colla node contribute --disk +SIZE`.",
+        "Contribute more disk space with `colla node contribute --disk +SIZE` on a node.",
     )
 
 

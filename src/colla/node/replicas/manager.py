@@ -47,11 +47,13 @@ from colla.environments.client import SHUT_DOWN_GRACE_S, EnvironmentClient
 from colla.gateway.interface import TunnelError
 from colla.gateway.tunnels import Endpoint, TcpEndpoint, UnixEndpoint
 from colla.model.errors import CollaError
+from colla.model.failures import FailureCode
 from colla.model.ids import RANDOM_ID_BYTES, MemberId, ObjectId, ReplicaId, ServiceId, parse_hex, short_id
 from colla.model.kubernetes import choose_environment
 from colla.model.service import SignedSpecification
 from colla.model.single_sign_on import OIDC_SIGNING_KEY
 from colla.node.objects import ObjectStore
+from colla.node.replicas.failures import PROGRAM_FAULTS, classify_exit, classify_launch_error
 from colla.node.volumes import VolumeManager
 from colla.node.volumes.trial import VolumeTrial
 from colla.tasks import report_failure, spawn_restarting
@@ -73,21 +75,6 @@ FAILED_SERVICES_MAX, FAILURE_LINES_MAX, FAILURE_LINE_CHARS_MAX = 64, 100, 400
 """Limits on the failure history, which keeps the first and last failure of each service."""
 PROGRESS_EVERY_S = 5.0
 """How often the progress of a slow preparation is logged."""
-PROGRAM_FAULTS = (
-    *("exec_failed", "not_started", "command_missing", "command_malformed", "command_too_long"),
-    *("artifact_empty", "fallback_missing", "health_check_malformed", "health_path_malformed"),
-    *(
-        "image_malformed",
-        "image_missing",
-        "image_not_linux",
-        "layer_refused",
-        "pod_malformed",
-        "port_malformed",
-    ),
-    *("module_is_component", "module_malformed", "module_missing", "module_too_complex", "module_too_large"),
-    *("packages_do_not_fit", "packages_failed", "packages_malformed", "packages_too_large"),
-)
-"""The codes with which an environment refuses a launch because of the service's files or settings."""
 HIDDEN_DIRECTORY = "hidden"
 """Holds an empty file for each hidden replica. A label would not do, because a replica can be revealed."""
 
@@ -152,6 +139,7 @@ class ReplicaFailureRecord(msgspec.Struct, frozen=True):
     at_s: float
     text: str
     lines: tuple[str, ...] = ()
+    code: FailureCode = "failed"
 
 
 class PrepareProgressLogger:
@@ -422,9 +410,10 @@ class ReplicaManager:
             started = await client.start(spec)
         except CollaError as error:
             log.warning("replica %s of %s: %s", short_id(effect.replica), specification.name, error)
-            self._record_failure(effect.replica, f"The replica failed to start: {error}")
+            code = classify_launch_error(error, tracked.kind)
+            self._record_failure(effect.replica, code, f"The replica failed to start: {error}")
             await self._forget(effect.replica)
-            return LaunchFailed(effect.id, effect.replica, str(error), error.code in PROGRAM_FAULTS)
+            return LaunchFailed(effect.id, effect.replica, str(error), error.code in PROGRAM_FAULTS, code)
         except OSError as error:
             await self._forget(effect.replica)
             return LaunchFailed(effect.id, effect.replica, f"{error.strerror or error}")
@@ -638,26 +627,30 @@ class ReplicaManager:
         """
         return self._failures.get(service, ())
 
-    def _record_failure(self, replica: ReplicaId, text: str, output: tuple[str, ...] = ()) -> None:
+    def _record_failure(
+        self, replica: ReplicaId, code: FailureCode, text: str, output: tuple[str, ...] = ()
+    ) -> None:
         if (tracked := self._tracked.get(replica)) is None:
             return
         first = [one for one in self._failures.pop(tracked.service, ())[:1] if one.version == tracked.version]
         lines = tuple(line[:FAILURE_LINE_CHARS_MAX] for line in output[-FAILURE_LINES_MAX:])
         self._failures[tracked.service] = (
             *first,
-            ReplicaFailureRecord(replica, tracked.version, time.time(), text, lines),
+            ReplicaFailureRecord(replica, tracked.version, time.time(), text, lines, code),
         )
         if len(self._failures) > FAILED_SERVICES_MAX:
             del self._failures[next(iter(self._failures))]
 
-    async def _record_exit(self, replica: ReplicaId, replica_exit: protocol.ReplicaExit) -> None:
+    async def _record_exit(
+        self, replica: ReplicaId, replica_exit: protocol.ReplicaExit, code: FailureCode
+    ) -> None:
         output, client = replica_exit.last_lines, self._clients.get(self._tracked[replica].kind)
         if client is not None and len(output) >= protocol.EXIT_LINES_MAX:
             # The cause often precedes a long stack trace, so fetch the full log if it is available quickly.
             with contextlib.suppress(CollaError, TimeoutError):
                 async with asyncio.timeout(RESPONSE_WAIT_S):
                     output = tuple([line.text async for line in client.logs(replica)]) or output
-        self._record_failure(replica, replica_exit.message or replica_exit.reason, output)
+        self._record_failure(replica, code, replica_exit.message or replica_exit.reason, output)
 
     def count(self, kind: str | None = None) -> int:
         """Return the number of running local replicas, optionally of only one environment kind."""
@@ -828,12 +821,14 @@ class ReplicaManager:
 
     async def _on_exited(self, replica: ReplicaId, replica_exit: protocol.ReplicaExit) -> None:
         self._remove_endpoint(replica)
-        if replica_exit.reason != "stopped" and replica in self._tracked:
-            await self._record_exit(replica, replica_exit)
+        tracked = self._tracked.get(replica)
+        code = classify_exit(replica_exit, tracked.kind if tracked else "")
+        if replica_exit.reason != "stopped" and tracked is not None:
+            await self._record_exit(replica, replica_exit, code)
         if self._volumes:
             await self._volumes.on_replica_ended(replica)
         is_crash = replica_exit.reason not in ("stopped", "lost")
-        self._post(ReplicaExited(replica, _summarize_exit(replica_exit), is_crash))
+        self._post(ReplicaExited(replica, _summarize_exit(replica_exit), is_crash, code))
 
     async def _cancel_supervisor(self, kind: str) -> None:
         supervisor = self._supervisors.pop(kind)

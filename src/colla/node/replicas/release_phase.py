@@ -36,11 +36,14 @@ from colla.core.node import Core
 from colla.core.services.release_phase import ReportReleasePhase
 from colla.environments.protocol import ReplicaExit, ReplicaStatus
 from colla.model.errors import CollaError
+from colla.model.failures import FailureCode
 from colla.model.ids import RANDOM_ID_BYTES, ReplicaId, ServiceId
+from colla.model.kubernetes import choose_environment
 from colla.model.processes import get_main_worker
 from colla.model.release_phase import WORKER_WATCH_S, ReleaseState
 from colla.model.service import HealthCheck, Service, SignedSpecification
 from colla.node.objects.service import ObjectService
+from colla.node.replicas.failures import classify_exit
 from colla.node.replicas.manager import ReplicaManager
 from colla.node.replicas.release_output import ReleaseOutput, ReleaseOutputStore
 from colla.node.volumes import VolumeManager
@@ -61,7 +64,11 @@ START_MARGIN_S: Final = 60.0
 
 
 class ReleaseFailedError(Exception):
-    """The new version has failed its release phase. The argument says why, and does not quote its output."""
+    """The new version has failed its release phase. `reason` says why, and does not quote its output."""
+
+    def __init__(self, reason: str, code: FailureCode = "failed") -> None:
+        super().__init__(reason)
+        self.code: FailureCode = code
 
 
 class ReleaseInterruptedError(Exception):
@@ -120,7 +127,7 @@ class ReleasePhaseRunner:
                 launch = await self._prepare_stateless(require_assignment)
                 await self._run_release_command(launch, self._begin_output(launch), require_assignment, None)
             except ReleaseFailedError as error:
-                await self._report(effect.service, effect.release_id, "failed", str(error))
+                await self._report(effect.service, effect.release_id, "failed", str(error), error.code)
             else:
                 await self._report(effect.service, effect.release_id, "starting")
         except ReleaseInterruptedError as error:
@@ -133,7 +140,8 @@ class ReleasePhaseRunner:
         try:
             await self._files.ensure_local(service.specification.object, core.identity.node)
         except CollaError as error:
-            raise ReleaseFailedError(f"{name} could not fetch the new files. {error.message}") from None
+            reason = f"{name} could not fetch the new files. {error.message}"
+            raise ReleaseFailedError(reason, "node_failed") from None
         deadline_s = time.monotonic() + KEYS_WAIT_S
         while self._core().keyring.missing_secrets(require_assignment().id):
             if time.monotonic() > deadline_s:
@@ -183,8 +191,8 @@ class ReleasePhaseRunner:
                 # The program passed its health check, and exited while its changes were being stored.
                 await self._report_committed(effect.service, release_id)
             else:
-                await self._report(effect.service, release_id, "failed", str(error))
-            return LaunchFailed(effect.id, effect.replica, str(error))
+                await self._report(effect.service, release_id, "failed", str(error), error.code)
+            return LaunchFailed(effect.id, effect.replica, str(error), code=error.code)
         finally:
             progress.cancel()
         return (
@@ -237,7 +245,7 @@ class ReleasePhaseRunner:
                 if time.monotonic() >= deadline_s:
                     return status
         await output.add_program_lines(self._replicas.read_log(launch.replica))
-        raise _describe_exit("The new version did not pass its health check", status.exit)
+        raise self._describe_exit("The new version did not pass its health check", launch, status.exit)
 
     async def _commit(
         self, launch: LaunchReplica, trial: VolumeTrial, marker: ReleaseMarker, check: Callable[[], object]
@@ -319,7 +327,7 @@ class ReleasePhaseRunner:
                 if time.monotonic() > deadline_s:
                     raise ReleaseFailedError(f"The release command did not finish within {timeout_s:g} s.")
         if (status.exit.reason, status.exit.code) != ("exited", 0):
-            raise _describe_exit("The release command failed", status.exit)
+            raise self._describe_exit("The release command failed", launch, status.exit)
 
     @contextlib.asynccontextmanager
     async def _run_hidden(
@@ -329,7 +337,7 @@ class ReleasePhaseRunner:
         try:
             started = await self._replicas.start(launch, hidden=True, trial=trial)
             if isinstance(started, LaunchFailed):
-                raise ReleaseFailedError(f"{subject} could not be started: {started.why}")
+                raise ReleaseFailedError(f"{subject} could not be started: {started.why}", started.code)
             yield
         finally:
             await self._replicas.remove_hidden(launch.replica, launch.specification.stop_grace_s)
@@ -342,12 +350,26 @@ class ReleasePhaseRunner:
         check()
         return status
 
+    def _describe_exit(self, summary: str, launch: LaunchReplica, replica_exit: ReplicaExit) -> Exception:
+        if replica_exit.reason in ("stopped", "lost"):
+            return ReleaseInterruptedError(f"its program was {replica_exit.reason}")
+        kind = choose_environment(launch.specification, self._core().contribution.environments)
+        code = classify_exit(replica_exit, kind)
+        if replica_exit.reason == "exited" and replica_exit.code is not None:
+            return ReleaseFailedError(f"{summary}: it exited with code {replica_exit.code}.", code)
+        return ReleaseFailedError(f"{summary}. {replica_exit.message or replica_exit.reason}", code)
+
     async def _report(
-        self, service: ServiceId, release_id: int, state: ReleaseState, reason: str = ""
+        self,
+        service: ServiceId,
+        release_id: int,
+        state: ReleaseState,
+        reason: str = "",
+        failure: FailureCode = "failed",
     ) -> None:
         for attempts_left in reversed(range(REPORT_ATTEMPTS_MAX)):
             try:
-                await self._submit(ReportReleasePhase(service, release_id, state, reason))
+                await self._submit(ReportReleasePhase(service, release_id, state, reason, failure))
             except CollaError as error:
                 if not attempts_left:
                     raise ReleaseInterruptedError(f"its state could not be recorded: {error}") from None
@@ -373,11 +395,3 @@ def _as_release_command(specification: SignedSpecification) -> SignedSpecificati
         healthcheck=HealthCheck(start_period_s=specification.release_timeout_s + START_MARGIN_S),
         socket_activation=False,
     )
-
-
-def _describe_exit(summary: str, replica_exit: ReplicaExit) -> Exception:
-    if replica_exit.reason in ("stopped", "lost"):
-        return ReleaseInterruptedError(f"its program was {replica_exit.reason}")
-    if replica_exit.reason == "exited" and replica_exit.code is not None:
-        return ReleaseFailedError(f"{summary}: it exited with code {replica_exit.code}.")
-    return ReleaseFailedError(f"{summary}. {replica_exit.message or replica_exit.reason}")

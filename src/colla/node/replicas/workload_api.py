@@ -521,7 +521,7 @@ class EgressServer:
             await serve_egress(*streams, self._own_hosts(), threads, slot, refused, find_block())
 
     def _find_block_reason(self, service: ServiceId) -> str:
-        """Return why a service may not use the Internet on this node, or "" if it may."""
+        """Return the code of the reason why a service may not use the Internet on this node, or ""."""
         core = self._core()
         if (known := core.catalog.service(service)) is None or not known.specification.needs_egress:
             return NOT_REQUESTED

@@ -167,7 +167,7 @@ def prepare_join(
         raise CollaError(
             "invite_expired",
             "The invite has expired.",
-            "Ask a member to create a new one with `colla invite`.",
+            "Ask a member to create a new one with `colla invite` on their node.",
         )
     check_name("group", join_token.group_name)
     check_name("node", node_name)

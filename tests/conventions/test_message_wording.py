@@ -1,0 +1,75 @@
+"""No program decides anything from the wording of one of colla's messages (decision 0112)."""
+
+from __future__ import annotations
+
+import ast
+import re
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+SOURCE = Path(__file__).parents[2] / "src" / "colla"
+PROSE_FIELDS = frozenset(
+    {"message", "hint", "reason", "why", "detail", "problem", "error", "cause", "exit_summary", "warning"}
+)
+SEARCH_METHODS = frozenset(
+    {"startswith", "endswith", "partition", "rpartition", "split", "find", "search", "match", "fullmatch"}
+)
+SENTENCE_CONSTANT = re.compile(r"[A-Z_]+_(?:REASON|DETAIL|HINT|MESSAGE|TEXT|ERROR)")
+WORDS = re.compile(r"[a-z]:? [a-z`]", re.IGNORECASE)
+QUOTING_OTHER_PROGRAMS = frozenset({"project/image_variants.py", "node/links/endpoint.py"})
+"""The modules that search an error for the words of another program, which its message quotes."""
+
+
+def is_message(node: ast.AST) -> bool:
+    """Return whether the expression is a field with text for users, or `str(error)`."""
+    if isinstance(node, ast.Call):
+        return ast.unparse(node) == "str(error)" or (not node.args and is_message(node.func))
+    return isinstance(node, ast.Attribute) and node.attr in PROSE_FIELDS
+
+
+def is_wording(node: ast.AST) -> bool:
+    """Return whether the expression has several words, or names a constant that is a sentence."""
+    if isinstance(node, ast.Tuple | ast.JoinedStr):
+        return any(map(is_wording, ast.iter_child_nodes(node)))
+    if isinstance(node, ast.Constant):
+        return isinstance(node.value, str) and bool(WORDS.search(node.value))
+    return bool(SENTENCE_CONSTANT.fullmatch(getattr(node, "id", "") or getattr(node, "attr", "")))
+
+
+def find_uses_of_wording(source: str) -> Iterator[int]:
+    """Yield the lines that compare a message with words, or search it for them."""
+    for node in ast.walk(ast.parse(source)):
+        operands: list[ast.expr] = []
+        if isinstance(node, ast.Compare):
+            operands = [node.left, *node.comparators]
+        elif isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute):
+            operands = [node.func.value, *node.args] if node.func.attr in SEARCH_METHODS else []
+        if any(map(is_message, operands)) and any(map(is_wording, operands)):
+            yield operands[0].lineno
+
+
+@pytest.mark.parametrize(
+    ("source", "is_found"),
+    [
+        ('"is full" in error.message', True),
+        ("run.detail != OVERLAP_DETAIL", True),
+        ("str(error).startswith(protocol.OVER_LIMIT_ERROR)", True),
+        ('re.search(r"it runs (\\d+) replicas", line.reason)', True),
+        ('replica_exit.reason == "out_of_memory"', False),
+        ('"wrong password" in done.stderr', False),
+    ],
+)
+def test_the_check_tells_wording_from_codes(source: str, is_found: bool) -> None:
+    assert bool(list(find_uses_of_wording(source))) == is_found
+
+
+def test_no_module_reads_the_wording_of_a_message() -> None:
+    found = [
+        f"{name}:{line}"
+        for path in sorted(SOURCE.rglob("*.py"))
+        if (name := path.relative_to(SOURCE).as_posix()) not in QUOTING_OTHER_PROGRAMS
+        for line in find_uses_of_wording(path.read_text("utf-8"))
+    ]
+    assert not found, "Give the error, refusal or outcome a code or a field, and test that instead."
