@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import os
+import signal
 import sqlite3
 import subprocess
 import sys
 from pathlib import Path
+from typing import Any
 
 import msgspec
 import pytest
@@ -33,6 +35,7 @@ from colla.node.storage.record_store import RecordStore
 from colla.node.volumes.store import VolumeStore
 from colla.node.volumes.volume_replica import STORE_FILE
 from colla.platforms.process_identity import ProcessIdentity
+from colla.platforms.processes import start_detached
 from colla.version import build_version
 
 PASSES = "printf 2 >passed"
@@ -132,6 +135,26 @@ def test_an_interrupted_check_is_repeated_only_a_few_times(node: InstalledNode) 
         assert not node.state.failed
     assert node.start("1", upgrade=True) == "1"
     assert "interrupted 3 times" in node.state.failure
+
+
+def test_a_stop_while_the_check_is_being_started_ends_its_program(
+    node: InstalledNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    children = []
+
+    def start_and_stop(command: list[str], **options: Any) -> subprocess.Popen[bytes]:
+        children.append(start_detached(command, **options))
+        signal.raise_signal(signal.SIGTERM)
+        return children[0]
+
+    monkeypatch.setattr(program_switch, "start_detached", start_and_stop)
+    node.set_pending("exec sleep 1000")
+    try:
+        with pytest.raises(SystemExit):
+            node.start("1", upgrade=True)
+        assert children[0].poll() == -signal.SIGKILL
+    finally:
+        children[0].kill()
 
 
 def test_a_program_under_test_does_not_outlive_the_next_start(node: InstalledNode) -> None:

@@ -20,6 +20,7 @@ import os
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import NoReturn
@@ -57,6 +58,7 @@ log = logging.getLogger(__name__)
 
 UPGRADE_OPTION = "--upgrade"
 START_CHECK_S = 120.0
+POLL_S = 0.05
 ATTEMPTS_MAX = 3
 CHILD_NAME = "child.json"
 OUTPUT_TAIL_BYTES = 4096
@@ -188,7 +190,7 @@ def run_start_check(directory: Path, installation: Installation, version: str, t
     """
     try:
         copy = copy_for_start_check(directory)
-        with _exit_on_termination(), (directory / START_CHECK_LOG_NAME).open("wb") as output:
+        with _defer_termination() as stop_signals, (directory / START_CHECK_LOG_NAME).open("wb") as output:
             child = start_detached(
                 [
                     *installation.build_command(version),
@@ -206,9 +208,11 @@ def run_start_check(directory: Path, installation: Installation, version: str, t
             )
             try:
                 (copy.parent / CHILD_NAME).write_bytes(msgspec.json.encode(ProcessIdentity.of(child.pid)))
-                status = child.wait(timeout_s)
-            except subprocess.TimeoutExpired:
-                return f"It had not started after {timeout_s:.0f} s."
+                deadline_s = time.monotonic() + timeout_s
+                while (status := child.poll()) is None and not stop_signals:
+                    if time.monotonic() > deadline_s:
+                        return f"It had not started after {timeout_s:.0f} s."
+                    time.sleep(POLL_S)
             finally:
                 if child.poll() is None:
                     _kill_with_descendants(child.pid)
@@ -250,21 +254,29 @@ def _kill_with_descendants(pid: int) -> None:
 
     with contextlib.suppress(psutil.NoSuchProcess):
         parent = psutil.Process(pid)
+        parent.suspend()  # It could otherwise start another child after they have been listed.
         for process in (parent, *parent.children(recursive=True)):
             with contextlib.suppress(psutil.NoSuchProcess):
                 process.kill()
 
 
 @contextlib.contextmanager
-def _exit_on_termination() -> Iterator[None]:
-    """Turn a request to stop the node into `SystemExit`, so that the program under test is ended too."""
+def _defer_termination() -> Iterator[list[int]]:
+    """Collect the signals that ask the node to stop, and raise `SystemExit` after the block if there are any.
+
+    A handler that raised at once could interrupt the start or the killing of the program under test, which
+    would then keep running.
+    """
+    received: list[int] = []
     numbers = (signal.SIGTERM, signal.SIGINT)
-    before = [signal.signal(number, lambda *_: sys.exit(0)) for number in numbers]
+    before = [signal.signal(number, lambda number, _: received.append(number)) for number in numbers]
     try:
-        yield
+        yield received
     finally:
         for number, handler in zip(numbers, before, strict=True):
             signal.signal(number, handler)
+        if received:
+            sys.exit(0)
 
 
 @contextlib.contextmanager
