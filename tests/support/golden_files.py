@@ -122,6 +122,11 @@ _TYPES: dict[str, Any] = {
     "stream/replication-span": store.PageSpan,
     "stream/replication-chunk": store.ChunkWrite,
     "stream/tunnel": TunnelHeader,
+    "rpc/volume-request": rpc.VolumeRequest,
+    "rpc/volume-read-request": rpc.VolumeReadRequest,
+    "rpc/snapshot-request": rpc.SnapshotRequest,
+    "rpc/snapshot-response": rpc.SnapshotResponse,
+    "rpc/import-call": import_service.ImportCall,
     "rpc/frame": RpcFrame,
     "rpc/error": ApiError,
     "rpc/installer-query": InstallerQuery,
@@ -170,8 +175,6 @@ def serialized_types() -> dict[str, Any]:
         "record/object-name": names.NameRecordBody.__args__,
         "object/manifest": Manifest.__args__,
         "stream/replication": wire._MESSAGE_DECODER.type.__args__,
-        "stream/volume-import": (import_service.ImportCall, import_service.ImportReply),
-        "stream/snapshot": (rpc.SnapshotRequest, rpc.SnapshotResponse, rpc.TreeChunk),
         "stream/object": (transfer.ChunkRequest, transfer.ChunkFound, transfer.ChunkNotFound),
     }
     return _TYPES | {

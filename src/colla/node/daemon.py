@@ -53,7 +53,7 @@ from colla.node.api.deploy_keys import create_deploy_handler
 from colla.node.api.diagnostics import DISK_FULL, CorruptionMonitor
 from colla.node.api.routes import LocalApiServer
 from colla.node.api.terminals import serve_terminals
-from colla.node.backups.committed_state import BACKUP_STREAM, CommittedStateReader
+from colla.node.backups.committed_state import CommittedStateReader
 from colla.node.backups.service import BackupService
 from colla.node.dashboard.server import DashboardServer
 from colla.node.domains.service import HttpsService
@@ -111,8 +111,7 @@ from colla.node.storage.settings import (
     read_node_key,
 )
 from colla.node.volumes import VOLUME_STREAM, UploadLimiter, VolumeContext, VolumeManager
-from colla.node.volumes.import_service import IMPORT_STREAM, ImportService
-from colla.node.volumes.snapshots.rpc import SNAPSHOT_STREAM
+from colla.node.volumes.import_service import ImportService
 from colla.node.volumes.snapshots.service import SnapshotService
 from colla.platforms.clock import boot_s
 from colla.platforms.process_identity import ProcessIdentity
@@ -307,14 +306,14 @@ class NodeDaemon:
         self.workload_api = WorkloadApiServer(
             core, replicas, core_client, self.node_events, self.files, resolver, self.volumes
         )
-        self.import_service = ImportService(core, self.volumes, links)
+        self.import_service = ImportService(core, self.volumes, self.rpc)
         self.snapshot_service = SnapshotService(
             self.directory / "packing",
             core,
             self.volumes,
             self.objects,
             self.files,
-            links,
+            self.rpc,
             core_client,
             self.runner.post,
             self.node_events.publish,
@@ -357,7 +356,7 @@ class NodeDaemon:
         def core() -> Core:
             return self.core
 
-        reader = CommittedStateReader(core, self.volumes, self.links, self.core_client)
+        reader = CommittedStateReader(core, self.volumes, self.rpc, self.core_client)
         self.backups = BackupService(
             self.directory / "backups",
             core,
@@ -835,8 +834,8 @@ class NodeDaemon:
     def on_stream_opened(self, peer: NodeId, kind: str, stream: LinkStream) -> None:
         """Start a background task that serves a byte stream that another node has opened.
 
-        `kind` selects the handler: object downloads, tunnels to replicas, volume replication, snapshots,
-        installer queries, RPCs about replicas or forwarded packets. A stream of an unknown kind is aborted.
+        `kind` selects the handler: object downloads, tunnels to replicas, volume replication, RPCs or
+        forwarded packets. A stream of an unknown kind is aborted.
         """
 
         def abort(_: BaseException) -> None:
@@ -848,12 +847,6 @@ class NodeDaemon:
             self._tasks.spawn(self.tunnels.serve(peer, stream), abort)
         elif kind == VOLUME_STREAM:
             self._tasks.spawn(self.volumes.serve(peer, stream), abort)
-        elif kind == SNAPSHOT_STREAM:
-            self._tasks.spawn(self.snapshot_service.serve(peer, stream), abort)
-        elif kind == BACKUP_STREAM:
-            self._tasks.spawn(self.backups.reader.serve(peer, stream), abort)
-        elif kind == IMPORT_STREAM:
-            self._tasks.spawn(self.import_service.serve(peer, stream), abort)
         elif kind.startswith(RPC_STREAM_PREFIX):
             self._tasks.spawn(self.rpc.serve(peer, kind, stream), abort)
         elif kind in FORWARDING_STREAMS:

@@ -40,7 +40,7 @@ async def _import_directory(
     if not service.active:
         text = f"{name} is stopped, and files can only be imported while it runs."
         raise CollaError("not_running", text, f"Run `colla start {name}` first.")
-    run = DirectoryImport(service.id, parse_absolute_path(body.path), target, overwrite=body.overwrite)
+    run = DirectoryImport(parse_absolute_path(body.path), target, overwrite=body.overwrite)
     try:
         status: VolumeStatus = await call.submit(DescribeVolume(service.id))
         if not status.primary or status.trouble:

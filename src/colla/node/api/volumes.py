@@ -401,7 +401,9 @@ async def _replace_contents(call: ApiCall[Any], service: Service, source: Volume
     rpc = SnapshotRequest(service.id, "replace", version=version)
     if not isinstance(source, VolumeSource):
         reply = await snapshot_service.call(primary, rpc, source)
-    elif source.node == primary or (source.snapshot and not source.snapshot.metadata.digest):
+    elif source.name and (
+        source.node == primary or (source.snapshot and not source.snapshot.metadata.digest)
+    ):
         reply = await snapshot_service.call(primary, replace(rpc, snapshot=source.name))
     else:
         reply = await snapshot_service.call(

@@ -1,24 +1,17 @@
 """Reads a committed state of a volume as the difference from files that the reader already has.
 
 The state contains every write that was acknowledged before the read began. It comes from this node's volume
-replica if that has caught up, and otherwise from the primary, over a stream with the messages of the snapshot
-RPC:
-
-1. The client sends a `SnapshotRequest`, and the server accepts it with an empty `SnapshotResponse`.
-2. The client sends its inventory as `TreeChunk`s.
-3. The server sends the changes as `TreeChunk`s, ended by an empty one, or an error.
+replica if that has caught up, and otherwise from the primary. The caller then streams its inventory, and the
+primary responds with the changes. Both are chunks of encoded messages of the capture protocol.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
-from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from typing import Final
 
-from colla.api.protocol import ApiError
 from colla.capture import protocol
 from colla.capture.protocol import FileChange, MalformedMessageError, VolumeInventory
 from colla.core.node import Core
@@ -27,28 +20,35 @@ from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ServiceId
 from colla.model.service import Service
 from colla.model.volume import NO_POSITION, VolumePosition, VolumeStatus
-from colla.node.links import LinkError, Links, LinkStream
+from colla.node.links.peer_rpc import PeerRpc, RpcMethod
 from colla.node.runner import CoreClient
 from colla.node.volumes import VolumeManager
 from colla.node.volumes.snapshots.rpc import (
+    CHUNK_BYTES_MAX,
     IDLE_TIMEOUT_S,
-    SnapshotChannel,
-    SnapshotRequest,
-    SnapshotResponse,
-    TreeChunk,
+    RPCS_MAX,
+    VOLUME_HINT,
+    VolumeRequest,
     authorize_request,
-    unreachable_error,
 )
-from colla.node.volumes.snapshots.service import RPCS_MAX
 from colla.node.volumes.snapshots.tree_stream import BATCH_BYTES
 from colla.node.volumes.store import diff_inventories
 
-log = logging.getLogger(__name__)
-
-BACKUP_STREAM: Final = "backup"
 PRIMARY_WAIT_S, PRIMARY_POLL_S = 60.0, 0.2
 CATCH_UP_S: Final = 30.0
 """How long a volume replica may take to learn that the wanted writes are committed."""
+READ_CHANGES: Final = RpcMethod(
+    "read-volume-changes",
+    VolumeRequest,
+    bytes,
+    concurrent_max=RPCS_MAX,
+    limits_each_node=True,
+    inputs=bytes,
+    input_bytes_max=CHUNK_BYTES_MAX,
+    response_bytes_max=CHUNK_BYTES_MAX,
+    idle_timeout_s=IDLE_TIMEOUT_S,
+    hint=VOLUME_HINT,
+)
 
 
 class CommittedStateReader:
@@ -58,12 +58,12 @@ class CommittedStateReader:
         self,
         core: Callable[[], Core],
         volumes: VolumeManager,
-        links: Links,
+        rpc: PeerRpc,
         requests: CoreClient,
     ) -> None:
-        self._core, self._volumes, self._links = core, volumes, links
+        self._core, self._volumes, self._rpc = core, volumes, rpc
         self._submit = requests.submit
-        self._serving: Counter[NodeId] = Counter()
+        rpc.register(READ_CHANGES, self._send_changes, authorize=self._authorize)
 
     async def wait_for_primary(self, service: Service) -> VolumeStatus:
         """Return the volume's status once a primary has a quorum. Raises `no_primary` after a minute."""
@@ -116,67 +116,55 @@ class CommittedStateReader:
     async def _read_remote(
         self, status: VolumeStatus, existing: VolumeInventory
     ) -> AsyncIterator[list[FileChange]]:
-        name = self._core().node_name(status.primary)
-        try:
-            stream = await self._links.open_stream(status.primary, BACKUP_STREAM)
-        except LinkError as error:
-            raise unreachable_error(name, str(error)) from None
-        try:
-            channel = SnapshotChannel(stream, name)
-            await channel.send(SnapshotRequest(status.service, "read"))
-            await channel.receive(SnapshotResponse)
+        async def encode_inventory() -> AsyncIterator[bytes]:
             frames = bytearray()
             for message in existing.to_messages():
                 frames += protocol.encode(message)
                 if len(frames) >= BATCH_BYTES or isinstance(message, protocol.InventoryEnd):
-                    await channel.send(TreeChunk(bytes(frames)))
+                    yield bytes(frames)
                     frames.clear()
-            decoder = protocol.CaptureFrameDecoder()
-            while (part := await channel.receive(TreeChunk, IDLE_TIMEOUT_S)).frames:
-                messages = decoder.feed(part.frames)
-                changes = [one for one in messages if isinstance(one, FileChange)]
-                if len(changes) != len(messages):
-                    raise MalformedMessageError("it sent a message that is not a change")
-                yield changes
-        except MalformedMessageError as error:
-            raise unreachable_error(name, str(error)) from None
-        finally:
-            await stream.abort()
 
-    async def serve(self, peer: NodeId, stream: LinkStream) -> None:
-        """Send a committed state to `peer` if it may export the volume, and close the stream."""
-        channel = SnapshotChannel(stream, self._core().node_name(peer))
-        self._serving[peer] += 1
+        request, decoder = VolumeRequest(status.service), protocol.CaptureFrameDecoder()
+        chunks = self._rpc.stream(status.primary, READ_CHANGES, request, IDLE_TIMEOUT_S, encode_inventory())
         try:
-            try:
-                await self._send_changes(peer, channel)
-                response = SnapshotResponse()
-            except MalformedMessageError as error:
-                response = SnapshotResponse(error=ApiError("bad_request", f"Invalid request: {error}."))
-            except CollaError as error:
-                response = SnapshotResponse(error=ApiError(error.code, error.message, error.hint))
-            await channel.finish(response)
-        except CollaError as error:
-            log.info("sending a volume for a backup failed: %s", error.message)
-        finally:
-            self._serving[peer] -= 1
-            await stream.abort()
+            async with contextlib.aclosing(chunks):
+                async for chunk in chunks:
+                    messages = decoder.feed(chunk)
+                    changes = [one for one in messages if isinstance(one, FileChange)]
+                    if len(changes) != len(messages):
+                        raise MalformedMessageError("it sent a message that is not a change")
+                    yield changes
+        except MalformedMessageError as error:
+            raise self._rpc.unreachable_error(status.primary, READ_CHANGES, str(error)) from None
 
-    async def _send_changes(self, peer: NodeId, channel: SnapshotChannel) -> None:
-        service = self._core().catalog.service((await channel.receive(SnapshotRequest)).service)
-        if service is None or service.id not in self._volumes.services() or self._serving[peer] > RPCS_MAX:
+    def _require_service(self, request: VolumeRequest) -> Service:
+        service = self._core().catalog.service(request.service)
+        if service is None or service.id not in self._volumes.services():
             raise CollaError("busy", "The primary cannot send the volume now.", "Try again in a moment.")
-        authorize_request(self._core(), service, peer)
-        await channel.send(SnapshotResponse())
-        existing, decoder, is_complete = VolumeInventory(), protocol.CaptureFrameDecoder(), False
-        while not is_complete:
-            for message in decoder.feed((await channel.receive(TreeChunk, IDLE_TIMEOUT_S)).frames):
-                is_complete = existing.receive(message)
-        position = (await self.wait_for_primary(service)).confirmed
-        await self._wait_until_committed(service.id, position)
-        async with contextlib.aclosing(self._read_local(service.id, position, existing)) as batches:
+        return service
+
+    async def _authorize(self, caller: NodeId, request: VolumeRequest) -> None:
+        authorize_request(self._core(), self._require_service(request), caller)
+
+    async def _send_changes(
+        self, caller: NodeId, request: VolumeRequest, chunks: AsyncIterator[bytes]
+    ) -> AsyncGenerator[bytes, None]:
+        existing = await _receive_inventory(chunks)
+        position = (await self.wait_for_primary(self._require_service(request))).confirmed
+        await self._wait_until_committed(request.service, position)
+        async with contextlib.aclosing(self._read_local(request.service, position, existing)) as batches:
             async for batch in batches:
                 frames = b"".join(map(protocol.encode, batch))
                 for at in range(0, len(frames), BATCH_BYTES):
-                    await channel.send(TreeChunk(frames[at : at + BATCH_BYTES]))
-        await channel.send(TreeChunk())
+                    yield frames[at : at + BATCH_BYTES]
+
+
+async def _receive_inventory(chunks: AsyncIterator[bytes]) -> VolumeInventory:
+    inventory, decoder = VolumeInventory(), protocol.CaptureFrameDecoder()
+    try:
+        async for chunk in chunks:
+            if any(map(inventory.receive, decoder.feed(chunk))):
+                return inventory
+        raise MalformedMessageError("the inventory is incomplete")
+    except MalformedMessageError as error:
+        raise CollaError("bad_request", f"Invalid request: {error}.") from None

@@ -85,7 +85,7 @@ class InstallerQuery(msgspec.Struct, frozen=True):
 
 
 LOCATE_INSTALLER = RpcMethod(
-    "locate-installer", InstallerQuery, str, concurrent_max=32, request_bytes_max=300, message_bytes_max=300
+    "locate-installer", InstallerQuery, str, concurrent_max=32, request_bytes_max=300, response_bytes_max=300
 )
 
 

@@ -57,9 +57,10 @@ class RpcMethod(Generic[Q, R]):
     Attributes:
         concurrent_max: The limit on calls from other nodes, which members share fairly. A node's calls to
             itself have a separate limit of the same size.
+        limits_each_node: Whether each calling node has the limit to itself. No call is then canceled to make
+            room for another member's.
         shares_limit_with: The name of a method against whose limit the calls count instead.
         inputs: The type of the messages that the caller streams after the request, if it does.
-        message_bytes_max: The size limit of each response and each input.
         idle_timeout_s: How long the server waits for the caller to send an input or to take a response. None
             is for callers that a person can pause.
         hint: What a user should do if the call breaks off.
@@ -70,10 +71,12 @@ class RpcMethod(Generic[Q, R]):
     response: type[R] | UnionType
     _: KW_ONLY
     concurrent_max: int
+    limits_each_node: bool = False
     shares_limit_with: str = ""
     inputs: type | None = None
     request_bytes_max: int = 16 << 10
-    message_bytes_max: int = 256 << 10
+    input_bytes_max: int = 256 << 10
+    response_bytes_max: int = 256 << 10
     idle_timeout_s: float | None = 10.0
     hint: str = "Check that it is online with `colla node ls`, then try again."
 
@@ -101,7 +104,7 @@ class PeerRpc:
         self._core, self._links = core, links
         self._handlers: dict[str, _RpcHandler] = {}
         self._pending = FairPool(PENDING_CALLS_MAX, idle_s=math.inf)
-        self._pools: dict[tuple[str, bool], FairPool] = {}
+        self._pools: dict[tuple[str, NodeId | None], FairPool] = {}
 
     def register(
         self,
@@ -194,7 +197,7 @@ class PeerRpc:
         handler = self._handlers[method.name]
         await handler.authorize(node, request)
         # All calls in this pool have the same member, so none is evicted.
-        with self._hold_slot(self._get_pool(method, is_local=True), node, evict=lambda: None):
+        with self._hold_slot(self._get_pool(method, node), node, evict=lambda: None):
             async with contextlib.aclosing(_run_handler(handler, node, request, inputs)) as responses:
                 async for response in responses:
                     yield response
@@ -208,10 +211,10 @@ class PeerRpc:
                 stack.push_async_callback(stream.abort)
                 channel = _RpcChannel(stream, idle_timeout_s=None)
                 await channel.send("data", request)
-                _require_kind(await channel.receive(method.message_bytes_max), "accepted")
+                _require_kind(await channel.receive(method.response_bytes_max), "accepted")
             sender = spawn_linked(channel.send_inputs(inputs)) if method.inputs else None
             try:
-                async for response in channel.receive_all(method.response, method.message_bytes_max):
+                async for response in channel.receive_all(method.response, method.response_bytes_max):
                     yield response
             finally:
                 if sender is not None:
@@ -248,7 +251,7 @@ class PeerRpc:
 
         async def read_inputs() -> AsyncIterator[object]:
             with self._translate_errors(peer, method):
-                async for one in channel.receive_all(method.inputs, method.message_bytes_max):
+                async for one in channel.receive_all(method.inputs, method.input_bytes_max):
                     yield one
 
         async with self._interruptible() as interrupt:
@@ -256,7 +259,7 @@ class PeerRpc:
                 async with asyncio.timeout(REQUEST_TIMEOUT_S):
                     request = _decode_data(await channel.receive(method.request_bytes_max), method.request)
                 await handler.authorize(peer, request)
-            with self._hold_slot(self._get_pool(method, is_local=False), peer, interrupt):
+            with self._hold_slot(self._get_pool(method, peer), peer, interrupt):
                 await channel.send("accepted")
                 watcher = None if method.inputs else spawn_linked(channel.call_on_disconnect(interrupt))
                 try:
@@ -285,8 +288,9 @@ class PeerRpc:
                 raise self._busy_error() from None
             raise
 
-    def _get_pool(self, method: RpcMethod[Any, Any], *, is_local: bool) -> FairPool:
-        key = (method.shares_limit_with or method.name, is_local)
+    def _get_pool(self, method: RpcMethod[Any, Any], caller: NodeId) -> FairPool:
+        has_own_pool = method.limits_each_node or caller == self._core().identity.node
+        key = (method.shares_limit_with or method.name, caller if has_own_pool else None)
         return self._pools.setdefault(key, FairPool(method.concurrent_max, idle_s=math.inf))
 
     @contextlib.contextmanager

@@ -86,7 +86,7 @@ PUSH_TIMELINES: Final = RpcMethod(
     "push-timelines", TimelinePush, NoneType, concurrent_max=16, request_bytes_max=600 << 10
 )
 READ_TIMELINE: Final = RpcMethod(
-    "read-timeline", TimelineQuery, list[AvailabilitySpan], concurrent_max=32, message_bytes_max=2 << 20
+    "read-timeline", TimelineQuery, list[AvailabilitySpan], concurrent_max=32, response_bytes_max=2 << 20
 )
 
 

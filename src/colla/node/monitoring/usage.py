@@ -128,7 +128,7 @@ class NodeUsageReport(msgspec.Struct, frozen=True):
 
 
 READ_USAGE: Final = RpcMethod(
-    "read-usage", NodeUsageQuery, NodeUsageReport, concurrent_max=16, message_bytes_max=2 << 20
+    "read-usage", NodeUsageQuery, NodeUsageReport, concurrent_max=16, response_bytes_max=2 << 20
 )
 
 

@@ -99,7 +99,7 @@ READ_FAILURES: Final = RpcMethod(
     ReplicaRequest,
     list[ReplicaFailureRecord],
     concurrent_max=16,
-    message_bytes_max=512 << 10,
+    response_bytes_max=512 << 10,
 )
 READ_CAPACITY: Final = RpcMethod("read-capacity", ReplicaRequest, ExecutorCapacity, concurrent_max=16)
 READ_READINESS: Final = RpcMethod("read-readiness", NoneType, ReadinessReport, concurrent_max=16)

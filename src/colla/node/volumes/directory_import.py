@@ -36,7 +36,6 @@ from colla.capture.protocol import (
     is_valid_path,
 )
 from colla.model.errors import CollaError
-from colla.model.ids import ServiceId
 from colla.node.volumes.import_channel import import_error
 from colla.node.volumes.import_service import ImportCall, ImportCaller
 
@@ -65,8 +64,8 @@ def _has_attributes(tree: FileTree, entry: FileEntry, found: os.stat_result) -> 
 class DirectoryImport:
     """One run of an import of the local directory `source` to the volume path `target`."""
 
-    def __init__(self, service: ServiceId, source: Path, target: bytes, *, overwrite: bool) -> None:
-        self._service, self._source, self._target, self._overwrite = service, source, target, overwrite
+    def __init__(self, source: Path, target: bytes, *, overwrite: bool) -> None:
+        self._source, self._target, self._overwrite = source, target, overwrite
         self._wanted: list[FileEntry] = []
         self._unanswered: deque[FileEntry] = deque()
         """The entries that were sent and have no verdict yet."""
@@ -91,7 +90,7 @@ class DirectoryImport:
                     yield self._report("comparing")
                 elif self._plan(entry, verdict) == ADDED:
                     added_bytes, added_entries = added_bytes + entry.size, added_entries + 1
-            await perform(ImportCall(self._service, added_bytes=added_bytes, added_entries=added_entries))
+            await perform(ImportCall(added_bytes=added_bytes, added_entries=added_entries))
             yield self._report("estimate")
             changes = itertools.chain.from_iterable(self._read(tree, entry) for entry in self._wanted)
             async for entry, verdict in self._send(perform, WRITE, changes):
@@ -109,7 +108,7 @@ class DirectoryImport:
                 "import_failed", text, "Check that it is a directory that you can read."
             ) from error
         yield self._report("replicating")
-        await perform(ImportCall(self._service, SETTLE))
+        await perform(ImportCall(SETTLE))
         yield self._report("done")
 
     def _report(self, phase: str) -> DirectoryImportProgress:
@@ -129,7 +128,7 @@ class DirectoryImport:
     ) -> AsyncIterator[tuple[FileEntry | None, int]]:
         """Send changes in batches. Yield each entry with its verdict, and None after each batch."""
         while frames := await asyncio.to_thread(self._encode_batch, changes):
-            verdicts = await perform(ImportCall(self._service, step, self._overwrite, frames))
+            verdicts = await perform(ImportCall(step, self._overwrite, frames))
             if len(verdicts) > len(self._unanswered) or not {*verdicts} <= {ADDED, REPLACED, SAME, *REASONS}:
                 raise import_error("the primary's reply is invalid")
             for verdict in verdicts:

@@ -1,7 +1,8 @@
 """The primary's side of `colla volume import`, and the RPC by which another node reaches it.
 
-The caller sends `ImportCall`s on one stream, and each gets an `ImportReply`. The primary pre-copies the
-content and passes the call on to the capture sidecar (`colla.capture.file_import`).
+The primary sends an empty response when the import can begin. The caller then streams `ImportCall`s, and each
+gets its verdicts as a response. The primary pre-copies the content and passes the call on to the capture
+sidecar (`colla.capture.file_import`).
 
 Invariant: a `SETTLE` call succeeds only when a quorum has everything that the import has placed or skipped.
 """
@@ -10,34 +11,27 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 import shutil
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from typing import Annotated, Final
 
 import msgspec
 
-from colla.api.protocol import ApiError
 from colla.capture import protocol
 from colla.capture.file_import import COMPARE, SETTLE, WRITE
 from colla.core.node import Core
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ServiceId
 from colla.model.volume import Count
-from colla.node.links import LinkError, Links, LinkStream
-from colla.node.links.framing import FrameError, FrameReader, encode_frame
+from colla.node.links.peer_rpc import PeerRpc, RpcMethod
 from colla.node.volumes.import_channel import import_error
 from colla.node.volumes.ingest import ChangeIngest
 from colla.node.volumes.manager import VolumeManager
 from colla.node.volumes.request_bodies import has_node_room
-from colla.node.volumes.snapshots.rpc import IDLE_TIMEOUT_S, authorize_request
+from colla.node.volumes.snapshots.rpc import IDLE_TIMEOUT_S, RPCS_MAX, VolumeRequest, authorize_request
 from colla.node.volumes.store import RESERVE_BYTES
 
-log = logging.getLogger(__name__)
-
-IMPORT_STREAM: Final = "volume-import"
 FRAME_BYTES_MAX: Final = protocol.DATA_BYTES_MAX + 1024
-FIRST_CALL_BYTES_MAX: Final = 1024
 BACKLOG_S: Final = 0.5
 """How much transfer time may be queued. Other writes wait for it, and uploads may queue more."""
 READY_WAIT_S: Final = 10.0
@@ -51,7 +45,6 @@ class ImportCall(msgspec.Struct, frozen=True):
     The primary first checks that `added_bytes` and `added_entries` would fit.
     """
 
-    service: ServiceId
     step: Annotated[int, msgspec.Meta(ge=COMPARE, le=SETTLE)] = COMPARE
     overwrite: bool = False
     frames: Annotated[bytes, msgspec.Meta(max_length=protocol.DATA_BYTES_MAX)] = b""
@@ -59,16 +52,20 @@ class ImportCall(msgspec.Struct, frozen=True):
     added_entries: Count = 0
 
 
-class ImportReply(msgspec.Struct, frozen=True):
-    """The verdicts for an `ImportCall`, or the error that ends the import."""
-
-    verdicts: bytes = b""
-    error: ApiError | None = None
-
-
+IMPORT_FILES: Final = RpcMethod(
+    "import-files",
+    VolumeRequest,
+    bytes,
+    concurrent_max=RPCS_MAX,
+    limits_each_node=True,
+    inputs=ImportCall,
+    request_bytes_max=1024,
+    input_bytes_max=FRAME_BYTES_MAX,
+    response_bytes_max=FRAME_BYTES_MAX,
+    idle_timeout_s=IDLE_TIMEOUT_S,
+)
 ImportCaller = Callable[[ImportCall], Awaitable[bytes]]
 """Performs a call on the primary and returns its verdicts, or raises `CollaError`."""
-_CALL_DECODER, _REPLY_DECODER = msgspec.msgpack.Decoder(ImportCall), msgspec.msgpack.Decoder(ImportReply)
 
 
 @contextlib.asynccontextmanager
@@ -146,68 +143,48 @@ async def _check_import_fits(ingest: ChangeIngest, call: ImportCall) -> None:
 class ImportService:
     """Connects imports to the node that runs their service."""
 
-    def __init__(self, core: Callable[[], Core], volumes: VolumeManager, links: Links) -> None:
-        self._core, self._volumes, self._links = core, volumes, links
+    def __init__(self, core: Callable[[], Core], volumes: VolumeManager, rpc: PeerRpc) -> None:
+        self._core, self._volumes, self._rpc = core, volumes, rpc
+        rpc.register(IMPORT_FILES, self._perform_calls, authorize=self._authorize)
 
     @contextlib.asynccontextmanager
     async def open(self, primary: NodeId, service: ServiceId) -> AsyncIterator[ImportCaller]:
         """Start an import on `primary`, which may be this node. Raises `CollaError`."""
-        if primary == self._core().identity.node:
-            async with open_local_import(self._volumes, service) as perform:
-                yield perform
-            return
+        calls: asyncio.Queue[ImportCall] = asyncio.Queue()
 
-        def unreachable(error: Exception) -> CollaError:
-            name = self._core().node_name(primary)
-            return import_error(f"{name} is unreachable ({error})")
-
-        async def send(call: ImportCall) -> bytes:
-            try:
-                await stream.write(encode_frame(call))
-                reply = await reader.read_frame(_REPLY_DECODER, FRAME_BYTES_MAX)
-            except (LinkError, FrameError) as error:
-                raise unreachable(error) from None
-            if reply.error is not None:
-                raise CollaError(reply.error.code, reply.error.message, reply.error.hint)
-            return reply.verdicts
-
-        try:
-            stream = await self._links.open_stream(primary, IMPORT_STREAM)
-        except LinkError as error:
-            raise unreachable(error) from None
-        try:
-            reader = FrameReader(stream, idle_timeout_s=None)
-            await send(ImportCall(service))
-            yield send
-        finally:
-            await stream.abort()
-
-    async def serve(self, peer: NodeId, stream: LinkStream) -> None:
-        """Perform the calls of `peer` until it closes the stream. Each call is authorized anew."""
-        reader = FrameReader(stream, idle_timeout_s=IDLE_TIMEOUT_S)
-        try:
-            try:
-                await self._serve_calls(peer, stream, reader)
-            except CollaError as error:
-                reply = ImportReply(error=ApiError(error.code, error.message, error.hint))
-                await stream.write(encode_frame(reply))
-                await reader.read_exactly(1)  # Aborting before the peer does would discard the reply.
-        except (LinkError, FrameError, TimeoutError) as error:
-            log.debug("an import stream has ended: %r", error)
-        finally:
-            await stream.abort()
-
-    async def _serve_calls(self, peer: NodeId, stream: LinkStream, reader: FrameReader) -> None:
-        call = await reader.read_frame(_CALL_DECODER, FIRST_CALL_BYTES_MAX)
-        service = call.service
-        self._authorize(peer, service)
-        async with open_local_import(self._volumes, service) as perform:
+        async def read_calls() -> AsyncIterator[ImportCall]:
             while True:
-                await stream.write(encode_frame(ImportReply(await perform(call))))
-                call = await reader.read_frame(_CALL_DECODER, FRAME_BYTES_MAX)
-                self._authorize(peer, service)
+                yield await calls.get()
 
-    def _authorize(self, peer: NodeId, service: ServiceId) -> None:
-        if (known := self._core().catalog.service(service)) is None:
+        async def receive() -> bytes:
+            try:
+                return await anext(replies)
+            except StopAsyncIteration:
+                raise import_error("the primary has ended it") from None
+            except CollaError as error:
+                if error.code == "unreachable":
+                    raise import_error(error.message) from None
+                raise
+
+        async def perform(call: ImportCall) -> bytes:
+            calls.put_nowait(call)
+            return await receive()
+
+        replies = self._rpc.stream(primary, IMPORT_FILES, VolumeRequest(service), None, read_calls())
+        async with contextlib.aclosing(replies):
+            await receive()
+            yield perform
+
+    async def _perform_calls(
+        self, caller: NodeId, request: VolumeRequest, calls: AsyncIterator[ImportCall]
+    ) -> AsyncGenerator[bytes, None]:
+        async with open_local_import(self._volumes, request.service) as perform:
+            yield b""
+            async for call in calls:
+                await self._authorize(caller, request)  # An import can outlast the caller's permission.
+                yield await perform(call)
+
+    async def _authorize(self, caller: NodeId, request: VolumeRequest) -> None:
+        if (known := self._core().catalog.service(request.service)) is None:
             raise import_error("the primary does not know the service")
-        authorize_request(self._core(), known, peer)
+        authorize_request(self._core(), known, caller)

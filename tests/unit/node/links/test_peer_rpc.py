@@ -24,7 +24,14 @@ SERVER, ANNA, BEN, EVE = (NodeId(name) for name in (b"server", b"anna", b"ben", 
 ERROR = ("disk_full", "The disk is full.", "Free some space.", [ErrorDetail("/data", "0 bytes are free")])
 HOLD = RpcMethod("hold", float, str, concurrent_max=2, request_bytes_max=100)
 ECHO = RpcMethod(
-    "echo", float, bytes, concurrent_max=2, shares_limit_with="hold", inputs=bytes, message_bytes_max=1000
+    "echo",
+    float,
+    bytes,
+    concurrent_max=2,
+    shares_limit_with="hold",
+    inputs=bytes,
+    input_bytes_max=1000,
+    response_bytes_max=2000,
 )
 
 
@@ -145,6 +152,17 @@ async def test_members_share_the_limit_fairly_and_the_node_has_its_own(group: Gr
         await one.aclose()
 
 
+async def test_a_limit_for_each_node_evicts_nobody(group: Group) -> None:
+    method = replace(HOLD, name="each", limits_each_node=True)
+    group.server.register(method, group.hold, authorize=group.server.require_member)
+    running = [group.nodes[one].stream(SERVER, method, 0, None) for one in (ANNA, ANNA, BEN, BEN)]
+    assert [await anext(one) for one in running] == ["first"] * 4 and "ended" not in group.log
+    with pytest.raises(CollaError, match="too many"):
+        await group.nodes[ANNA].call(SERVER, method, 0, None)
+    for one in running:
+        await one.aclose()
+
+
 async def test_a_disconnect_cancels_the_handler_and_frees_its_slot(group: Group) -> None:
     for _ in range(3):
         await (await group.start(ANNA)).aclose()
@@ -216,7 +234,7 @@ async def test_unfinished_requests_are_limited_and_do_not_block_other_members(
         (frame("accepted"), "does not respond"),
         (frame("data", b"a"), "in place of `accepted`"),
         (frame("accepted") + frame("end"), "sent no response"),
-        (frame("accepted") + (1001).to_bytes(4), "exceeds the limit"),
+        (frame("accepted") + (2001).to_bytes(4), "exceeds the limit"),
         (frame("accepted") + frame("error", 7), "cannot be decoded"),
     ],
 )

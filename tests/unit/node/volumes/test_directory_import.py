@@ -31,9 +31,7 @@ class ImportFixture:
         self, target: bytes = b"data", *, overwrite: bool = False, after_batch: Callable[[], object] = bytes
     ) -> DirectoryImportProgress:
         async with open_local_import(self.primary.data, SERVICE) as perform:
-            async for progress in DirectoryImport(SERVICE, self.source, target, overwrite=overwrite).run(
-                perform
-            ):
+            async for progress in DirectoryImport(self.source, target, overwrite=overwrite).run(perform):
                 if progress.phase == "copying":
                     self.batches += 1
                     after_batch()

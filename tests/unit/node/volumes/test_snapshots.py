@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import io
 import os
 import subprocess
@@ -16,6 +17,7 @@ import msgspec
 import pytest
 import zstandard
 from msgspec.structs import replace
+from rpc_network import RpcNetwork
 
 from colla.capture.protocol import (
     BLOCK_BYTES,
@@ -35,7 +37,11 @@ from colla.core.services.requests import RemoveService
 from colla.model.errors import CollaError
 from colla.model.service import AllowedNodes, EncryptedSecret, Service, SignedSpecification
 from colla.model.volume import NO_POSITION, VolumePosition, VolumeReplicaStatus
+from colla.node.backups.committed_state import READ_CHANGES, CommittedStateReader
+from colla.node.links.peer_rpc import PeerRpc
 from colla.node.objects import ObjectStore
+from colla.node.volumes import import_service
+from colla.node.volumes.import_service import IMPORT_FILES, ImportCall, ImportService
 from colla.node.volumes.retention import DAY_S, HOUR_S, WEEK_S
 from colla.node.volumes.snapshots import packs
 from colla.node.volumes.snapshots.retention import (
@@ -45,7 +51,13 @@ from colla.node.volumes.snapshots.retention import (
     next_sequence,
     select_expired,
 )
-from colla.node.volumes.snapshots.rpc import SnapshotChannel, SnapshotRequest, SnapshotResponse, TreeChunk
+from colla.node.volumes.snapshots.rpc import (
+    MANAGE_VOLUME,
+    READ_VOLUME,
+    SnapshotRequest,
+    VolumeReadRequest,
+    VolumeRequest,
+)
 from colla.node.volumes.snapshots.service import SnapshotService
 from colla.node.volumes.snapshots.tar import SECRETS_FILE, VolumeArchive, write_archive
 from colla.node.volumes.snapshots.tree_stream import validated_changes
@@ -366,7 +378,7 @@ async def test_after_a_clock_jump_maintenance_takes_a_snapshot_and_deletes_none(
     core.clocks.find_skewed.return_value = {}
     data = Mock(services=lambda: [b"wiki"], get_volume_replica=lambda _: Mock(role="writes"))
     objects, requests = AsyncMock(), AsyncMock()
-    snapshots = SnapshotService(tmp_path, lambda: core, data, None, objects, None, requests, print, print)
+    snapshots = SnapshotService(tmp_path, lambda: core, data, None, objects, Mock(), requests, print, print)
     snapshots._take_snapshot, snapshots.start_reconciling = AsyncMock(), Mock()
     await snapshots.run_maintenance(100 * WEEK_S + jump_s, 0)
     snapshots._take_snapshot.assert_awaited_once()
@@ -385,7 +397,7 @@ async def test_trash_is_emptied_only_when_safe(tmp_path, hindrance):
     core.presence.is_present.return_value = hindrance != "voter offline"
     ask = AsyncMock(return_value=Mock(replicas=[VolumeReplicaStatus(b"cellar", "voter", None)]))
     snapshot_service = SnapshotService(
-        tmp_path, lambda: core, Mock(services=tuple), None, None, None, Mock(submit=ask), print, print
+        tmp_path, lambda: core, Mock(services=tuple), None, None, Mock(), Mock(submit=ask), print, print
     )
     for awake_s in (0, 60 if hindrance == "just woke" else HOUR_S):
         await snapshot_service.run_maintenance((29 if hindrance == "early" else 31) * DAY_S, awake_s)
@@ -395,7 +407,7 @@ async def test_trash_is_emptied_only_when_safe(tmp_path, hindrance):
 async def test_prune_failure_does_not_block_new_snapshot(tmp_path):
     core = Mock(catalog=Mock(services=lambda: [Mock(id=b"wiki", trashed_ms=0)]))
     data = Mock(services=lambda: [b"wiki"], get_volume_replica=lambda _: Mock(role="writes"))
-    snapshot_service = SnapshotService(tmp_path, lambda: core, data, None, None, None, Mock(), print, print)
+    snapshot_service = SnapshotService(tmp_path, lambda: core, data, None, None, Mock(), Mock(), print, print)
     snapshot_service._prune, snapshot_service._snapshot_if_due = (
         AsyncMock(side_effect=CollaError("busy", "No.")),
         AsyncMock(),
@@ -404,56 +416,70 @@ async def test_prune_failure_does_not_block_new_snapshot(tmp_path):
     snapshot_service._snapshot_if_due.assert_awaited_once()
 
 
-class RecordedStream:
-    """A stream that yields the given bytes and then ends, and that records what is written."""
-
-    def __init__(self, said: bytes = b"") -> None:
-        self.written, reader = bytearray(), asyncio.StreamReader()
-        reader.feed_data(said)
-        reader.feed_eof()
-        self.read, self.write, self.abort = (
-            reader.read,
-            AsyncMock(side_effect=self.written.extend),
-            AsyncMock(),
-        )
-
-
-async def serve_request(asker: bytes, role: Role, data, *said) -> SnapshotChannel:
-    """Send raw requests to a volume replica of Anna's service, which Ben may run, and return the
-    responses.
-    """
-    runs_on, core = AllowedNodes(members=(b"ben".hex(),)), Mock()
+def connect_to_primary(caller: bytes, role: Role, data) -> tuple[PeerRpc, Mock]:
+    """Return the caller's RPC client, and the core of `primary`. Ben may run Anna's service `wiki`."""
+    runs_on, core = AllowedNodes(members=(b"ben".hex(),)), Mock(identity=Mock(node=b"primary"))
     wiki = SignedSpecification(
         "wiki", "process", runs_on=runs_on, owner=b"anna", version=1, object=b"", object_bytes=0
     )
     core.catalog.service.return_value = Service(b"wiki", wiki, True, 1)
     core.membership = Mock(owner_of=lambda node: node, member=lambda one: MemberInfo(one, "", role, 0))
-    asking = RecordedStream()
-    for one in said:
-        await SnapshotChannel(asking, "").send(one)
-    stream = RecordedStream(asking.written)
-    await SnapshotService(None, lambda: core, data, None, None, None, Mock(), print, print).serve(
-        asker, stream
-    )
-    return SnapshotChannel(RecordedStream(stream.written), "")
+    data.services.return_value = [b"wiki"]
+    rpc = (network := RpcNetwork()).add(core)
+    SnapshotService(None, lambda: core, data, None, None, rpc, Mock(), print, print)
+    ImportService(lambda: core, data, rpc)
+    CommittedStateReader(lambda: core, data, rpc, Mock())
+    return network.add(Mock(identity=Mock(node=caller))), core
 
 
-@pytest.mark.parametrize("what", ["read", "replace", "drop"])
+@pytest.mark.parametrize(
+    ("method", "sent"),
+    [
+        (READ_VOLUME, VolumeReadRequest(b"wiki")),
+        (MANAGE_VOLUME, SnapshotRequest(b"wiki", "replace")),
+        (MANAGE_VOLUME, SnapshotRequest(b"wiki", "drop")),
+        (IMPORT_FILES, VolumeRequest(b"wiki")),
+        (READ_CHANGES, VolumeRequest(b"wiki")),
+    ],
+)
 @pytest.mark.parametrize(
     ("asker", "role"), [(b"ben", Role.MEMBER), (b"eve", Role.ADMINISTRATOR), (b"anna", Role.GUEST)]
 )
-async def test_serving_node_enforces_authorization(asker, role, what):
+async def test_serving_node_enforces_authorization(asker, role, method, sent):
+    rpc, _ = connect_to_primary(asker, role, Mock())
     with pytest.raises(CollaError, match=r"allowed to run wiki|may not manage the volume of wiki"):
-        await (await serve_request(asker, role, None, SnapshotRequest(b"wiki", what))).receive(
-            SnapshotResponse
-        )
+        await rpc.call(b"primary", method, sent, None)
 
 
-async def test_truncated_restore_stream_is_an_error():
-    data = Mock(replace=lambda service, tree, why: collect_tree(tree))
-    channel = await serve_request(
-        b"anna", Role.MEMBER, data, SnapshotRequest(b"wiki", "replace"), TreeChunk(encode(TOP))
-    )
-    await channel.receive(SnapshotResponse)
-    with pytest.raises(CollaError, match="ended unexpectedly"):
-        await channel.receive(SnapshotResponse)
+@pytest.mark.parametrize(
+    ("chunks", "reason"),
+    [
+        ([], "incomplete"),
+        ([encode(TOP)], "incomplete"),
+        ([b"\xff" * 20, b""], "cannot be used|Invalid request"),
+        ([encode(PathDeletion(b"data")), b""], "neither a file entry nor|unexpected PathDeletion"),
+    ],
+)
+async def test_truncated_or_malformed_contents_and_inventories_are_errors(chunks, reason):
+    async def upload():
+        for chunk in chunks:
+            yield chunk
+
+    rpc, _ = connect_to_primary(b"anna", Role.MEMBER, Mock(replace=lambda _, tree, why: collect_tree(tree)))
+    for method, sent in (
+        (MANAGE_VOLUME, SnapshotRequest(b"wiki", "replace")),
+        (READ_CHANGES, VolumeRequest(b"wiki")),
+    ):
+        with pytest.raises(CollaError, match=reason):
+            await rpc.call(b"primary", method, sent, None, upload())
+
+
+async def test_each_call_of_an_import_is_authorized(monkeypatch):
+    local_import = contextlib.nullcontext(AsyncMock(return_value=b"verdicts"))
+    monkeypatch.setattr(import_service, "open_local_import", lambda *_: local_import)
+    rpc, core = connect_to_primary(b"anna", Role.MEMBER, Mock())
+    async with ImportService(None, None, rpc).open(b"primary", b"wiki") as perform:
+        assert await perform(ImportCall()) == b"verdicts"
+        core.membership.owner_of = lambda _: None
+        with pytest.raises(CollaError, match="may not manage the volume"):
+            await perform(ImportCall())

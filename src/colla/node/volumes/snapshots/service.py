@@ -14,13 +14,12 @@ import contextlib
 import logging
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from pathlib import Path
 from typing import Final
 
 import msgspec
 
-from colla.api.protocol import ApiError
 from colla.api.volumes import TRASH_RETENTION_DAYS
 from colla.capture.protocol import FileChange
 from colla.core.contract.effects import LocalEvent
@@ -35,7 +34,7 @@ from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ObjectId, ServiceId
 from colla.model.service import SecretText, Service
 from colla.model.volume import VolumeStatus, add_reserve
-from colla.node.links import LinkError, Links, LinkStream
+from colla.node.links.peer_rpc import PeerRpc
 from colla.node.objects import ObjectStore, StoredObject
 from colla.node.objects.service import PLACE_TIMEOUT_S, ObjectService, no_capacity_error
 from colla.node.runner import CoreClient, now
@@ -53,13 +52,16 @@ from colla.node.volumes.snapshots.retention import (
     select_expired,
 )
 from colla.node.volumes.snapshots.rpc import (
+    IDLE_TIMEOUT_S,
+    MANAGE_VOLUME,
+    READ_VOLUME,
     RESPONSE_TIMEOUT_S,
-    SNAPSHOT_STREAM,
-    SnapshotChannel,
     SnapshotRequest,
     SnapshotResponse,
+    VolumeReadRequest,
     authorize_request,
-    unreachable_error,
+    decode_tree,
+    encode_tree,
 )
 from colla.node.volumes.snapshots.tree_stream import TreeStream, bad_data_error, validated_changes
 from colla.tasks import BackgroundTasks
@@ -71,8 +73,6 @@ SNAPSHOT_WAIT_S: Final = 15.0
 """How long a request waits for its snapshot. A larger snapshot continues to be stored in the background."""
 PENDING_SNAPSHOTS_MAX: Final = 4
 """The limit per service."""
-RPCS_MAX: Final = 8
-"""The limit on concurrent RPCs per peer."""
 VERSION_POLL_S: Final = 0.05
 PURGE_GRACE_S: Final = HOUR_S
 """How long a node must be in contact with the others before it purges a service, since it may have missed a
@@ -103,22 +103,23 @@ class SnapshotService:
         volumes: VolumeManager,
         objects: ObjectStore,
         object_service: ObjectService,
-        links: Links,
+        rpc: PeerRpc,
         requests: CoreClient,
         post: Callable[[CoreEvent], None],
         notify: Callable[[LocalEvent], None],
     ) -> None:
         """`directory` holds temporary files while a snapshot is being packed."""
         self._directory, self._core, self._volumes = directory, core, volumes
-        self._objects, self._object_service, self._links = objects, object_service, links
+        self._objects, self._object_service, self._rpc = objects, object_service, rpc
         self._submit, self._post, self._notify = requests.submit, post, notify
         self._background = BackgroundTasks()
         self._locks: dict[ServiceId, asyncio.Lock] = {}
         self._pending: Counter[ServiceId] = Counter()
-        self._serving: Counter[NodeId] = Counter()
         self._failed: dict[ServiceId, tuple[float, str]] = {}
         self._overdue_s: dict[ServiceId, float] = {}
         self._reconciling: dict[ServiceId, asyncio.Task[None]] = {}
+        rpc.register(READ_VOLUME, self._send_tree, authorize=self._authorize_reading)
+        rpc.register(MANAGE_VOLUME, self._execute, authorize=self._authorize_operation)
 
     async def close(self) -> None:
         """Cancel the snapshots that are still being stored."""
@@ -426,13 +427,15 @@ class SnapshotService:
             snapshot_name: The name of a snapshot, or of a diverged state (a branch) that `node` has saved. If
                 it is empty, the volume's current contents are read.
         """
-        request = SnapshotRequest(service, "read", snapshot_name)
+        request = VolumeReadRequest(service, snapshot_name)
         async with contextlib.AsyncExitStack() as stack:
+            # A local read has no timeout, because it may first have to fetch a large snapshot's packs.
             if node == self._core().identity.node:
-                await self._authorize(node, request)
+                await self._authorize_reading(node, request)
                 tree = self._read_tree(service, snapshot_name)
             else:
-                tree = (await self._open_channel(node, request, stack)).receive_tree()
+                chunks = self._rpc.stream(node, READ_VOLUME, request, IDLE_TIMEOUT_S)
+                tree = decode_tree(await stack.enter_async_context(contextlib.aclosing(chunks)))
             async for change in tree:
                 yield change
 
@@ -449,74 +452,24 @@ class SnapshotService:
         Raises:
             CollaError: The node is unreachable, refuses the request, or fails to perform it.
         """
-        if node == self._core().identity.node:
-            return await self._execute(await self._authorize(node, request), request, tree)
-        async with contextlib.AsyncExitStack() as stack:
-            channel = await self._open_channel(node, request, stack)
-            if tree is not None:
-                await channel.send_tree(tree)
-            is_slow = request.operation == "replace" or request.trigger == "import"
-            return await channel.receive(
-                SnapshotResponse, DAY_S if is_slow else SNAPSHOT_WAIT_S + RESPONSE_TIMEOUT_S
-            )
+        is_slow = request.operation == "replace" or request.trigger == "import"
+        timeout_s = DAY_S if is_slow else SNAPSHOT_WAIT_S + RESPONSE_TIMEOUT_S
+        return await self._rpc.call(
+            node, MANAGE_VOLUME, request, timeout_s, encode_tree(tree) if tree else None
+        )
 
-    async def _open_channel(
-        self, node: NodeId, request: SnapshotRequest, stack: contextlib.AsyncExitStack
-    ) -> SnapshotChannel:
-        name = self._core().node_name(node)
-        try:
-            stream = await self._links.open_stream(node, SNAPSHOT_STREAM)
-        except LinkError as error:
-            raise unreachable_error(name, str(error)) from None
-        stack.push_async_callback(stream.abort)
-        channel = SnapshotChannel(stream, name)
-        await channel.send(request)
-        await channel.receive(SnapshotResponse)
-        return channel
+    async def _authorize_reading(self, caller: NodeId, request: VolumeReadRequest) -> None:
+        authorize_request(self._core(), await self._wait_for_service(request.service), caller)
 
-    async def serve(self, peer: NodeId, stream: LinkStream) -> None:
-        """Authorize and perform one volume request from `peer`, such as taking or restoring a snapshot.
+    async def _authorize_operation(self, caller: NodeId, request: SnapshotRequest) -> None:
+        service = await self._wait_for_service(request.service, request.version)
+        accesses_data = request.operation not in ("capture", "snapshot")
+        authorize_request(self._core(), service, caller, accesses_data=accesses_data)
 
-        A refusal or failure is sent to the peer as the response. The stream is closed afterward.
-        """
-        channel = SnapshotChannel(stream, self._core().node_name(peer))
-        self._serving[peer] += 1
-        try:
-            await channel.finish(await self._handle_request(peer, channel))
-        except CollaError as error:
-            log.info("snapshot RPC failed: %s", error.message)
-        finally:
-            self._serving[peer] -= 1
-            await stream.abort()
-
-    async def _handle_request(self, peer: NodeId, channel: SnapshotChannel) -> SnapshotResponse:
-        try:
-            request = await channel.receive(SnapshotRequest)
-            if self._serving[peer] > RPCS_MAX:
-                raise CollaError(
-                    "busy", "The node is handling too many volume requests.", "Try again in a moment."
-                )
-            service = await self._authorize(peer, request)
-            await channel.send(SnapshotResponse())
-            if request.operation != "read":
-                return await self._execute(
-                    service, request, None if request.snapshot else channel.receive_tree()
-                )
-            await channel.send_tree(self._read_tree(service.id, request.snapshot))
-        except CollaError as error:
-            return SnapshotResponse(error=ApiError(error.code, error.message, error.hint))
-        return SnapshotResponse()
-
-    async def _authorize(self, requester: NodeId, request: SnapshotRequest) -> Service:
+    async def _wait_for_service(self, service_id: ServiceId, version: int = 0) -> Service:
         for _ in range(round(RESPONSE_TIMEOUT_S / 2 / VERSION_POLL_S)):
-            service = self._core().catalog.service(request.service)
-            if service is not None and service.specification.version >= request.version:
-                authorize_request(
-                    self._core(),
-                    service,
-                    requester,
-                    accesses_data=request.operation not in ("capture", "snapshot"),
-                )
+            service = self._core().catalog.service(service_id)
+            if service is not None and service.specification.version >= version:
                 return service
             await asyncio.sleep(VERSION_POLL_S)
         raise CollaError(
@@ -525,19 +478,19 @@ class SnapshotService:
             "Try again.",
         )
 
+    def _send_tree(self, caller: NodeId, request: VolumeReadRequest) -> AsyncGenerator[bytes, None]:
+        return encode_tree(self._read_tree(request.service, request.snapshot))
+
     async def _execute(
-        self, service: Service, request: SnapshotRequest, tree: TreeStream | None
+        self, caller: NodeId, request: SnapshotRequest, chunks: AsyncIterator[bytes]
     ) -> SnapshotResponse:
+        service = await self._wait_for_service(request.service)
         if request.operation == "snapshot":
             return SnapshotResponse(await self._take_snapshot(service, request.trigger))
         if request.operation == "replace":
-            reason = "before a restore"
+            tree = self._read_tree(service.id, request.snapshot) if request.snapshot else decode_tree(chunks)
             return SnapshotResponse(
-                await self._volumes.replace(
-                    service.id,
-                    validated_changes(tree or self._read_tree(service.id, request.snapshot)),
-                    reason,
-                )
+                await self._volumes.replace(service.id, validated_changes(tree), "before a restore")
             )
         if request.operation == "drop":
             await self._volumes.drop_branch(service.id, request.snapshot)
@@ -549,4 +502,4 @@ class SnapshotService:
             return SnapshotResponse(problem=problem, problem_code=code)
         if report.error:
             problem, code = report.error, report.code
-        return SnapshotResponse(report.mode, report.reason, problem, None, ingest.sidecar_bytes_max, code)
+        return SnapshotResponse(report.mode, report.reason, problem, ingest.sidecar_bytes_max, code)
