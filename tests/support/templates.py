@@ -308,7 +308,9 @@ def compare_container(
         "no-new-privileges" in host["SecurityOpt"],
     )
     if size := service.get("shm_size"):
-        yield "shm_size", int(size[:-1]) << {"m": 20, "g": 30}[size[-1]], host["ShmSize"]
+        options = next(one["options"] for one in process["mounts"] if one["destination"] == "/dev/shm")
+        size_bytes = int(size[:-1]) << {"m": 20, "g": 30}[size[-1]]
+        yield "shm_size", [f"size={size_bytes}"], [one for one in options if one.startswith("size=")]
     added, has = {f"CAP_{one}" for one in service.get("cap_add", ())}, set(about["BoundingCaps"] or ())
     yield "cap_add", added, has if "cap_drop" in service else has & added
     for line in service.get("sysctls", ()):

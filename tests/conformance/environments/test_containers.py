@@ -12,14 +12,14 @@ import aiohttp
 import oci
 import pytest
 import pytest_asyncio
-from container_harness import ContainerHarness, isolated_podman
+from container_harness import ContainerHarness, isolated_podman, run_in, shell
 
 from colla.environments.container.engine import container_name
 from colla.environments.container.plan import read_report
 from colla.environments.container.processes import set_frozen
 from colla.environments.protocol import EnvironmentCallError
 from colla.environments.runtime import ReplicaPaths, make_error
-from colla.model.service import HealthCheck
+from colla.model.service import ContainerSpec, HealthCheck
 
 pytestmark = [
     pytest.mark.skipif(bool(oci.problem()), reason=oci.problem() or "podman works"),
@@ -119,6 +119,26 @@ async def test_abandoned_container_is_removed_although_the_engine_is_busy(
     monkeypatch.setattr(engine, "remove", remove_reluctantly)
     await bench.driver.abandon(place)
     assert not responses and not engine.list_containers(spec.replica)
+
+
+async def test_shared_memory_is_not_mounted_on_the_host(bench: ContainerHarness) -> None:
+    """Podman's cleanup after an exit can leave such a mount behind, which makes the removal fail at times."""
+    spec = bench.make_spec(SITE)
+    await bench.start_until_ready(spec)
+    about = bench.driver._engine.call("GET", f"/containers/{container_name(spec.replica, 'app')}/json")
+    mounts = await asyncio.to_thread(Path("/proc/self/mountinfo").read_text)
+    assert f"{about['Id']}/userdata/shm" not in mounts
+
+
+@pytest.mark.parametrize(("shm_bytes", "expected_bytes"), [(0, 64 << 20), (8 << 20, 8 << 20)])
+async def test_shared_memory_has_its_size_and_is_open_to_any_user(
+    bench: ContainerHarness, shm_bytes: int, expected_bytes: int
+) -> None:
+    program = ContainerSpec("app", command=shell("sleep 600"), shm_bytes=shm_bytes, read_only=True)
+    replica, _ = await bench.start_until_ready(bench.pod_spec(oci.image([], port=None), program))
+    script = "touch /dev/shm/x && busybox stat -c %a /dev/shm && busybox stat -f -c '%b %S' /dev/shm"
+    mode, blocks, block_bytes = (await run_in(replica, "app", script)).split()
+    assert (mode, int(blocks) * int(block_bytes)) == ("1777", expected_bytes)
 
 
 async def test_unrunnable_images_are_rejected(bench: ContainerHarness) -> None:

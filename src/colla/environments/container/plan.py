@@ -51,6 +51,8 @@ ID_COUNT: Final = 1 << 20
 DOCKER_ID_COUNT: Final = 1 << 16
 """The number of IDs that Docker's `userns-remap` provides by default."""
 NETWORKS_MAX: Final = 32
+SHM_BYTES: Final = 64 << 20
+"""The default size of a container's /dev/shm, as in Docker."""
 OOM_SCORE: Final = 500
 """Makes the OOM killer prefer a container to its runner and to the owner's own programs."""
 ULIMITS: Final = {"nofile": (65536, 65536), "nproc": (16384, 16384), "core": (0, 0)}
@@ -457,10 +459,9 @@ def build_podman_request(
         "use_image_hosts": True,
         "use_image_resolve_conf": True,
         "sysctl": build_sysctls(program),
-        "mounts": mounts,
+        "mounts": _add_shared_memory(mounts, program.shm_bytes or SHM_BYTES),
         "image_volume_mode": "ignore",
         "read_only_filesystem": program.read_only,
-        "shm_size": program.shm_bytes or None,
         "cap_drop": ["ALL"],
         "cap_add": program.capabilities,
         "no_new_privileges": program.no_new_privileges,
@@ -493,6 +494,18 @@ def build_podman_request(
             {"userns": shared, "idmappings": None} if root_host_id else {}
         )
     return request
+
+
+def _add_shared_memory(mounts: list[dict[str, Any]], size_bytes: int) -> list[dict[str, Any]]:
+    """Return the mounts with a tmpfs at /dev/shm, unless they already have something there.
+
+    Podman would otherwise mount one on the host. As root, it cleans up after an exit in a copy of the host's
+    mount namespace, so the host's mount stays, and the removal then fails with "device or resource busy".
+    """
+    if any(mount["destination"] == "/dev/shm" for mount in mounts):
+        return mounts
+    options = ["rw", "nodev", "nosuid", "noexec", "notmpcopyup", "mode=1777", f"size={size_bytes}"]
+    return [*mounts, {"type": "tmpfs", "source": "shm", "destination": "/dev/shm", "options": options}]
 
 
 def is_root(user: str) -> bool:

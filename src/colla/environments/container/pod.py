@@ -76,9 +76,9 @@ POLL_S: Final = 0.1
 """The polling interval. No event signals that a program listens or that the engine has noticed an exit."""
 LINE_BYTES_MAX: Final = 8000
 OUTPUT_DRAIN_S: Final = 2.0
+"""How long to wait for a container's remaining output after it exits."""
 CLEANUP_WAIT_S: Final = 60.0
 """How long a restart waits for Podman to clean up after the container's previous run."""
-"""How long to wait for a container's remaining output after it exits."""
 FAILURES_MAX: Final = 3
 """The number of consecutive failures, each within `STARTUP_WINDOW_S` of its start, that is permanent."""
 STARTUP_WINDOW_S: Final = 60.0
