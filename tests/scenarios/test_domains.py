@@ -95,7 +95,8 @@ def test_a_host_name_needs_the_approval_of_the_domain_owner() -> None:
     assert registry.list_certified_hosts(domain) == ["blog.club.example", "login.club.example"]
     assert registry.find_service(WIKI) is None
     assert registry.find_service("elsewhere.example").id == impostor
-    assert f"`colla domain bind {WIKI} impostor`" in list_name_conflicts(ada.core, impostor)[0]
+    (fix,) = list_name_conflicts(ada.core, impostor)[0].fixes
+    assert (fix.action, fix.value, fix.service) == ("bind_host", WIKI, "impostor")
 
     bindings = (HostBinding(WIKI, wiki), HostBinding("login.club.example", impostor))
     write(group, bob, SetDomain(replace(domain, settings=DomainSettings(hosts=bindings))))

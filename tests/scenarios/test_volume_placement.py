@@ -90,7 +90,8 @@ class StatefulService:
 def test_initial_consistency_mode_depends_on_the_number_of_nodes() -> None:
     group = group_of(2)
     wiki = StatefulService(group)
-    assert (wiki.status().consistency, wiki.status().findings) == ("available", ())
+    assert wiki.status().consistency == "available"
+    assert [one.code for one in wiki.status().findings] == ["guarantee_pending"]
     group.join()
     group.run(4.0)
     other = group.deploy("other", volume=VolumeSpec())

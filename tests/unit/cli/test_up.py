@@ -124,7 +124,8 @@ def test_a_failed_start_reports_why_and_removes_the_directory(
 ) -> None:
     result = colla("group", "create", "choir", "--json")
     assert result.exit_code == 1 and spawned == [home / "choir"]
-    assert json.loads(result.stderr) == {"code": "port_in_use", "message": "Taken.", "hint": "Use --port."}
+    error = {"code": "port_in_use", "message": "Taken.", "hint": "Use --port.", "details": []}
+    assert json.loads(result.stderr) == error
     assert not (home / "choir").exists()
 
 

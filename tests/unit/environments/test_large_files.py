@@ -202,7 +202,7 @@ class ScheduledVolume:
         )
         monkeypatch.setattr(growing_files, "time", clock)
         monkeypatch.setattr(sidecar, "BARRIER_DELAY_S_MAX", 0.0)
-        self.scheduler = sidecar.CaptureScheduler(volume.capture, self, str, None)
+        self.scheduler = sidecar.CaptureScheduler(volume.capture, self, str, None, None)
 
     def send(self, message: protocol.CaptureMessage) -> None:
         self.acks += [message] if isinstance(message, protocol.FlushBarrierAck) else []
