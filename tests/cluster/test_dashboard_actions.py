@@ -545,6 +545,7 @@ async def test_a_service_whose_standbys_are_paused_is_shown_as_unavailable(
     await club.visit("")
     await club.tab.locator("h1", has_text="notes is unavailable.").wait_for()
     await club.tab.locator(".warning.bad", has_text="notes:").get_by_text("Show nodes").wait_for()
+    assert await club.tab.locator(".chip.unavailable").all_inner_texts() == ["notes"]
     await club.check_accessibility("unavailable")
     for node in standbys:
         await node.ask(lambda client: client.contribute(everything()))

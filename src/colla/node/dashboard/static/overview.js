@@ -17,6 +17,8 @@ const ANIMATION = { duration: 700, easing: 'cubic-bezier(.3,.9,.3,1)' }
 
 const namesOf = items => items.map(item => item.name)
 const listFindings = tolerance => (tolerance || []).flatMap(one => one.findings)
+const listUnavailable = tolerance =>
+  listFindings(tolerance).filter(({ code }) => code === 'volume_unavailable').map(one => one.service)
 const countMembers = nodes => new Set(nodes.map(node => node.member)).size
 
 const acceptsReplicas = node => isUp(node) && !node.paused && !node.draining
@@ -37,8 +39,8 @@ function assessHealth({ services }, tolerance) {
     return ['warn', ...labels.secretsMissing(namesOf(down))]
   }
   if (down.length) return ['bad', ...labels.down(namesOf(down))]
-  const blocked = listFindings(tolerance).filter(({ code }) => code === 'volume_unavailable')
-  if (blocked.length) return ['bad', ...labels.unavailable(blocked.map(one => one.service))]
+  const blocked = listUnavailable(tolerance)
+  if (blocked.length) return ['bad', ...labels.unavailable(blocked)]
   const withOutcome = outcome =>
     (tolerance || []).filter(one => one.outcome === outcome).map(one => one.service)
   const stopping = withOutcome('stops'), uncertain = withOutcome('unknown')
@@ -130,6 +132,7 @@ export function Overview({ status, activity, trash, refresh }) {
     const running = active.filter(service => runningNodes(service).includes(node.name))
     const standbys = active.filter(service => standbyNodes(service, volumes).includes(node.name))
     return html`<${NodeTile} key=${node.node} ...${{ node, isSelected, select }}
+      unavailable=${listUnavailable(tolerance)}
       running=${forecasts && isSelected ? [] : running}
       standbys=${isSelected || !isUp(node) ? [] : standbys}
       incoming=${(forecasts || []).filter(forecast => forecast.candidate_nodes.includes(node.name))} />`
@@ -189,8 +192,11 @@ function Forecast({ nodeName, forecasts }) {
   </section>`
 }
 
-/** One node of the diagram. `incoming` holds the forecasts that name it as a candidate. */
-function NodeTile({ node, running, standbys, incoming, isSelected, select }) {
+/**
+ * One node of the diagram. `incoming` holds the forecasts that name it as a candidate, and `unavailable` the
+ * names of the services whose volume is not writable.
+ */
+function NodeTile({ node, running, unavailable, standbys, incoming, isSelected, select }) {
   const isEmpty = !running.length && !standbys.length && !incoming.length
   const emptyLabel = acceptsReplicas(node) ? labels.idle : labels.notContributing
   const caption = isSelected ? texts.forecast.assumedDown : describeNodeStatus(node) || isEmpty && emptyLabel
@@ -201,7 +207,8 @@ function NodeTile({ node, running, standbys, incoming, isSelected, select }) {
   return html`
     <article class=${`node ${isSelected || node.status !== 'online' ? 'down' : ''}`} aria-label=${node.name}>
       <div class="screen">
-        ${running.map(service => html`<a key=${service.id} class="chip" href=${serviceHref(service.name)}
+        ${running.map(service => html`<a key=${service.id} href=${serviceHref(service.name)}
+          class=${unavailable.includes(service.name) ? 'chip unavailable' : 'chip'}
           data-chip=${`${service.name}@${node.name}`}>${service.name}</a>`)}
         ${incoming.map(forecast => html`
           <span key=${forecast.service} class="chip incoming" data-chip=${`${forecast.service}@${node.name}`}>
