@@ -12,13 +12,25 @@ import pytest
 SOURCE = Path(__file__).parents[2] / "src" / "colla"
 PROSE_FIELDS = frozenset(
     {"message", "hint", "reason", "why", "detail", "problem", "error", "cause", "exit_summary", "warning"}
+    | {"text", "description", "summary", "advice"}
 )
 SEARCH_METHODS = frozenset(
     {"startswith", "endswith", "partition", "rpartition", "split", "find", "search", "match", "fullmatch"}
+    | {"replace", "removeprefix", "index", "findall", "sub"}
 )
 SENTENCE_CONSTANT = re.compile(r"[A-Z_]+_(?:REASON|DETAIL|HINT|MESSAGE|TEXT|ERROR)")
 WORDS = re.compile(r"[a-z]:? [a-z`]", re.IGNORECASE)
-QUOTING_OTHER_PROGRAMS = frozenset({"project/image_variants.py", "node/links/endpoint.py"})
+FRAGMENT = re.compile(r"[a-z]{2}|^ $|->", re.IGNORECASE)
+"""Part of a sentence. An equally short text that is compared with a whole field is a code."""
+QUOTING_OTHER_PROGRAMS = frozenset(
+    {
+        "environments/container/engine.py",
+        "environments/container/terminal.py",
+        "node/links/endpoint.py",
+        "project/compose/document.py",
+        "project/image_variants.py",
+    }
+)
 """The modules that search an error for the words of another program, which its message quotes."""
 
 
@@ -29,12 +41,12 @@ def is_message(node: ast.AST) -> bool:
     return isinstance(node, ast.Attribute) and node.attr in PROSE_FIELDS
 
 
-def is_wording(node: ast.AST) -> bool:
-    """Return whether the expression has several words, or names a constant that is a sentence."""
+def is_wording(node: ast.AST, pattern: re.Pattern[str]) -> bool:
+    """Return whether the expression has text with the pattern, or names a constant that is a sentence."""
     if isinstance(node, ast.Tuple | ast.JoinedStr):
-        return any(map(is_wording, ast.iter_child_nodes(node)))
+        return any(is_wording(one, pattern) for one in ast.iter_child_nodes(node))
     if isinstance(node, ast.Constant):
-        return isinstance(node.value, str) and bool(WORDS.search(node.value))
+        return isinstance(node.value, str) and bool(pattern.search(node.value))
     return bool(SENTENCE_CONSTANT.fullmatch(getattr(node, "id", "") or getattr(node, "attr", "")))
 
 
@@ -42,11 +54,15 @@ def find_uses_of_wording(source: str) -> Iterator[int]:
     """Yield the lines that compare a message with words, or search it for them."""
     for node in ast.walk(ast.parse(source)):
         operands: list[ast.expr] = []
+        pattern = FRAGMENT
         if isinstance(node, ast.Compare):
             operands = [node.left, *node.comparators]
+            pattern = WORDS if is_message(node.left) else FRAGMENT
         elif isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute):
             operands = [node.func.value, *node.args] if node.func.attr in SEARCH_METHODS else []
-        if any(map(is_message, operands)) and any(map(is_wording, operands)):
+            if node.func.attr == "replace":
+                operands = operands[:2]  # The new text is not searched for.
+        if any(map(is_message, operands)) and any(is_wording(one, pattern) for one in operands):
             yield operands[0].lineno
 
 
@@ -57,6 +73,10 @@ def find_uses_of_wording(source: str) -> Iterator[int]:
         ("run.detail != OVERLAP_DETAIL", True),
         ("str(error).startswith(protocol.OVER_LIMIT_ERROR)", True),
         ('re.search(r"it runs (\\d+) replicas", line.reason)', True),
+        ('event.text.rpartition(" ")[2]', True),
+        ('"->" in change.description', True),
+        ('error.hint.replace("DOMAIN", name)', True),
+        ('error.message.split("\\n")', False),
         ('replica_exit.reason == "out_of_memory"', False),
         ('"wrong password" in done.stderr', False),
     ],

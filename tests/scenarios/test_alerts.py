@@ -44,6 +44,7 @@ from colla.model.errors import CollaError
 from colla.model.ids import ServiceId
 from colla.model.record import TOPIC_ALERTS, RecordKey, encode_body
 from colla.model.service import AllowedNodes, JobSpec, SecretText, VolumeSpec
+from colla.model.text import ELSEWHERE
 from colla.node.api.alerts import describe_subscription
 from sim.environment import ReplicaBehavior
 from sim.group import DEFAULT_CONTRIBUTION, SimGroup
@@ -588,7 +589,7 @@ def test_subscriber_with_one_sender_is_told_what_to_do() -> None:
     assert "if n0 fails or sleeps, you get no alerts" in alone
     assert "`colla alert add URL --via n2`" in alone and "`colla alert add --heartbeat URL`" in alone
     closed = warn(allows_any_node=False, senders=AllowedNodes(nodes=(group[1].node.hex(),)))
-    assert "`colla node contribute --egress` on n1" in closed
+    assert f"`colla node contribute --egress`{ELSEWHERE}on n1" in closed
     assert warn() == ""
 
 

@@ -18,6 +18,7 @@ from colla.core.services.fault_tolerance import (
 from colla.core.services.requests import CreateService
 from colla.model.contribution import AgentKind, Contribution
 from colla.model.service import EGRESS_USE, VolumeSpec
+from colla.model.text import ELSEWHERE
 from colla.node.monitoring.fault_tolerance import describe_fault_tolerance
 from sim.consistency import watch_active_services
 from sim.fault_tolerance import check_each_failure, observe_group
@@ -153,7 +154,7 @@ async def test_report_says_how_to_let_another_node_run_a_service_with_egress(
 
     before = await report()
     assert before.outcome == ("stops" if options else "survives")
-    assert before.summary.endswith(f"run `colla node contribute {options}` on n1.") == bool(options)
+    assert before.summary.endswith(f"run `colla node contribute {options}`{ELSEWHERE}on n1.") == bool(options)
     other.contribute(is_open)
     assert (await report()).summary == "a survives the failure of any one node."
 

@@ -1,7 +1,7 @@
 """Adds `--group` and `--home` to the commands that a message suggests, so that they work when pasted.
 
 Messages come from the node, which does not know how the user selected it. They put each command in backticks,
-and follow one that is for another computer directly with "on".
+and follow one that is for another computer directly with the marker `ELSEWHERE`.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+from colla.model.text import ELSEWHERE
 from colla.platforms import quote_argument
 
 COMMAND = re.compile(r"`colla ([a-z][^`\n]*)`")
@@ -28,11 +29,11 @@ def add_global_options(text: str, group: str | None, home: Path | None) -> str:
 
     def complete(found: re.Match[str]) -> str:
         command, separator, program = found[1].partition(" -- ")
-        is_local = not text.startswith(" on ", found.end())
+        is_local = not text.startswith(ELSEWHERE, found.end())
         if group is not None and not command.startswith(WITHOUT_GROUP) and " --group " not in command:
             command += f" --group {quote_argument(group)}"
         if home is not None and is_local and " --home " not in command:
             command += f" --home {quote_argument(str(home))}"
         return f"`colla {command}{separator}{program}`"
 
-    return text if group is None and home is None else COMMAND.sub(complete, text)
+    return COMMAND.sub(complete, text).replace(f"`{ELSEWHERE}", "` ")

@@ -721,16 +721,17 @@ def report_contribution_changes(out: CommandOutput, before: Contribution, after:
         if old != new:
             out.note(f"Changed {label}: {old.removesuffix(FORWARDING_HINT)} -> {new}")
     old_lists, new_lists = _list_entries(before), _list_entries(after)
-    for label, entries in old_lists.items():
-        removed = [one for one in entries if one not in new_lists[label]]
+    for field, entries in old_lists.items():
+        removed = [one for one in entries if one not in new_lists[field]]
         # An empty list of allowed entries allows all.
-        if removed and (new_lists[label] or not label.startswith("allowed")):
+        if removed and (new_lists[field] or field not in ("allowed_members", "allowed_labels")):
             edits = ",".join(f"+{one}" for one in removed)
             undo = {
                 "environments": f" To undo that, run `colla node contribute --environments {edits}`.",
                 "agents": f" To undo that, run `colla node contribute --agents {edits}`.",
             }
-            out.warn(f"This removed {format_list(removed)} from the {label}.{undo.get(label, '')}")
+            label = field.replace("_", " ")
+            out.warn(f"This removed {format_list(removed)} from the {label}.{undo.get(field, '')}")
     if _get_gateway_settings(before) != _get_gateway_settings(after):
         _warn_about_gateway(out, after)
 
@@ -759,12 +760,12 @@ def _list_entries(contribution: Contribution) -> dict[str, Sequence[str]]:
     return {
         "environments": contribution.environments,
         "agents": contribution.agents,
-        "trusted proxies": contribution.trusted_proxies or (),
-        "VPN addresses": contribution.vpn_addresses or (),
-        "allowed members": contribution.allowed_members,
-        "denied members": contribution.denied_members,
-        "allowed labels": ["=".join(one) for one in contribution.allowed_labels],
-        "denied labels": ["=".join(one) for one in contribution.denied_labels],
+        "trusted_proxies": contribution.trusted_proxies or (),
+        "VPN_addresses": contribution.vpn_addresses or (),
+        "allowed_members": contribution.allowed_members,
+        "denied_members": contribution.denied_members,
+        "allowed_labels": ["=".join(one) for one in contribution.allowed_labels],
+        "denied_labels": ["=".join(one) for one in contribution.denied_labels],
     }
 
 

@@ -35,7 +35,7 @@ from colla.client.client import Client
 from colla.model.contribution import AgentKind, Contribution
 from colla.model.errors import CollaError
 from colla.model.findings import Finding
-from colla.model.text import escape_controls
+from colla.model.text import ELSEWHERE, escape_controls
 from colla.model.volume import unsent_writes_warning
 from colla.platforms.process_identity import ProcessIdentity
 from colla.tasks import spawn
@@ -137,7 +137,9 @@ async def warn_about_absence(context: CommandContext, client: Client, *, stays_o
             warnings = await client.describe_absence(stays_online=stays_online)
     except (CollaError, TimeoutError) as error:
         why = error.message if isinstance(error, CollaError) else "Some nodes did not respond in time."
-        context.out.warn(f"The effect on the services is unknown. {why} Run `colla status` on another node.")
+        context.out.warn(
+            f"The effect on the services is unknown. {why} Run `colla status`{ELSEWHERE}on another node."
+        )
     else:
         context.out.warn(*warnings)
 

@@ -29,7 +29,7 @@ from colla.cli.advice import add_global_options
 from colla.cli.wrapping import COLUMN_GAP, fit_columns, wrap_words
 from colla.model.errors import CollaError
 from colla.model.findings import Finding
-from colla.model.text import escape_controls, escape_json_controls
+from colla.model.text import ERROR_LABEL, escape_controls, escape_json_controls
 from colla.platforms.processes import HANGUP_SIGNAL
 
 if TYPE_CHECKING:
@@ -224,7 +224,7 @@ class CommandOutput:
             return
         # Further lines are indented, so that untrusted text cannot pose as a separate message.
         first, *more = self.complete_commands(error.message).split("\n")
-        self._stderr.write_labeled(("colla: ", "bold red"), first)
+        self._stderr.write_labeled((ERROR_LABEL, "bold red"), first)
         for line in [*more, self.complete_commands(error.hint)] if error.hint else more:
             self._stderr.write_wrapped(" " * ERROR_INDENT + line, indent=ERROR_INDENT)
 
@@ -401,7 +401,7 @@ SIZE = re.compile(r"(\d+(?:\.\d+)?)\s*([kmgt]?)(i?b)?", re.IGNORECASE)
 DURATION = re.compile(r"(\d+(?:\.\d+)?)\s*(s|m|min|h|d|w)?", re.IGNORECASE)
 DURATION_S = {"s": 1.0, "m": 60.0, "min": 60.0, "h": 3600.0, "d": 86400.0, "w": 604800.0}
 SHORT_ID_LENGTH = 10
-ERROR_INDENT = len("colla: ")
+ERROR_INDENT = len(ERROR_LABEL)
 
 
 def format_size(size_bytes: float) -> str:

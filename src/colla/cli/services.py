@@ -48,6 +48,7 @@ from colla.cli.service_access import check_active
 from colla.client.client import Client
 from colla.model.errors import CollaError
 from colla.model.service import REPLICAS_MAX
+from colla.model.text import ELSEWHERE
 from colla.project.egress_diagnosis import REQUEST_HINT, format_blocked_warning, is_network_error
 
 
@@ -618,7 +619,7 @@ def _show_missing_links(context: CommandContext, report: WhyResponse) -> None:
     if report.missing_links:
         context.out.print_text(
             "Requests and volume data cannot pass between such nodes. To connect them, run "
-            "`colla node contribute --forwarding` on a node that reaches both."
+            f"`colla node contribute --forwarding`{ELSEWHERE}on a node that reaches both."
         )
 
 

@@ -21,6 +21,7 @@ from colla.cli.output import (
 )
 from colla.client.client import Client
 from colla.model.contribution import LAN_ADDRESS
+from colla.model.text import ELSEWHERE
 
 NETWORK_LABELS = {"internet": "from anywhere", "lan": "on the LAN", "vpn": "in the VPN"}
 
@@ -105,7 +106,7 @@ async def create_token(
         context.out.warn(
             "Phones cannot reach this node, because it has no LAN address or is not a LAN gateway. The "
             "password works on every LAN gateway of the group. To open one, run "
-            "`colla node contribute --gateway lan:8642` on a node that is connected to a LAN."
+            f"`colla node contribute --gateway lan:8642`{ELSEWHERE}on a node that is connected to a LAN."
         )
     for one in response.links:
         context.out.warn(*one.findings)

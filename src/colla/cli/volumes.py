@@ -24,6 +24,7 @@ from colla.cli.snapshots import (
 )
 from colla.model.errors import CollaError
 from colla.model.service import VOLUME_REPLICAS_MAX
+from colla.model.text import ELSEWHERE
 
 CONSISTENCY_MODES = {
     "consistent": "consistent (responses wait until a quorum has stored the writes)",
@@ -276,7 +277,9 @@ async def force_failover(
             context.confirm(f"Make {node_name} the primary?", yes)
         elif not force:
             text = f"{name} needs no failover: {report.primary} is its primary."
-            raise CollaError("bad_usage", text, f"To move it, run `colla node drain` on {report.primary}.")
+            raise CollaError(
+                "bad_usage", text, f"To move it, run `colla node drain`{ELSEWHERE}on {report.primary}."
+            )
         change = await client.force_failover(name, node_name)
         with context.out.show_progress(f"{name}: starting on {node_name}"):
             await poll_until(lambda: client.get_volume(name), lambda now: not now.error, WAIT_S, 0.2)

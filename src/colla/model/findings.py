@@ -10,6 +10,8 @@ from typing import Final, Literal
 
 import msgspec
 
+from colla.model.text import ELSEWHERE
+
 FindingStatus = Literal["ok", "waiting", "warning", "problem"]
 FixAction = Literal[
     "explain_service",
@@ -134,7 +136,7 @@ class Fix(msgspec.Struct, frozen=True):
 
     def __str__(self) -> str:
         """Return a sentence with the command that applies the fix, or "" if there is no such command."""
-        where = f" on {self.node}" if self.node else ""
+        where = f"{ELSEWHERE}on {self.node}" if self.node else ""
         return FIX_SENTENCES.get(self.action, "").format(where=where, **msgspec.structs.asdict(self))
 
 

@@ -1,8 +1,13 @@
-"""Escapes untrusted text, so that it cannot inject control sequences into a terminal."""
+"""Escapes untrusted text for a terminal, and defines the markers that programs may look for in a message."""
 
 from __future__ import annotations
 
 import re
+
+ELSEWHERE = "\N{NO-BREAK SPACE}"
+"""Replaces the space after a suggested command that is for another computer. The CLI then adds no --home."""
+ERROR_LABEL = "colla: "
+"""Starts the first line of a fatal error on stderr."""
 
 # Control characters (C0, DEL, C1), line and paragraph separators, and bidirectional text controls.
 UNSAFE_CHARACTERS = re.compile(

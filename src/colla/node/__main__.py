@@ -17,6 +17,7 @@ import msgspec
 
 from colla.api.protocol import ApiError
 from colla.model.errors import CollaError
+from colla.model.text import ERROR_LABEL
 from colla.node.daemon import run_node
 from colla.node.install.upgrades.program_switch import UPGRADE_OPTION, choose_program, execute_node
 from colla.node.install.upgrades.start_check import is_start_check
@@ -73,7 +74,7 @@ def main() -> int:
         output = msgspec.json.encode(ApiError(failure.code, failure.message, failure.hint)).decode()
     else:
         # In a start check, the hint would refer to a copy of the data that is about to be deleted.
-        output = f"colla: {failure.message if is_start_check() else failure}"
+        output = f"{ERROR_LABEL}{failure.message if is_start_check() else failure}"
     if options.quiet:
         log.error("the node failed: %s", failure)
     print(output, file=sys.stderr)

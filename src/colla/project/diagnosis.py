@@ -19,6 +19,7 @@ from colla.model.errors import CollaError
 from colla.model.failures import FailureCode
 from colla.model.processes import JOB_LOG_PREFIX, get_main_worker
 from colla.model.service import Specification
+from colla.model.text import ELSEWHERE
 from colla.project.egress_diagnosis import NO_NETWORK_PATTERN, describe_egress, find_blocked_connection
 from colla.project.volumes import format_data_hint, suggest_volume
 
@@ -306,7 +307,7 @@ LOG_SIGNATURES: Final = (
 NODE_CANNOT_RUN: Final = FailureSignature(
     "",
     "That node could not run the service.",
-    "Run `colla doctor` on that node for details, or choose other nodes with --allow.",
+    f"Run `colla doctor`{ELSEWHERE}on that node for details, or choose other nodes with --allow.",
     True,
 )
 FALLBACK_SIGNATURES: Final[dict[FailureCode, FailureSignature]] = {
@@ -538,12 +539,14 @@ def no_capacity_error(
         local_node: The name of the user's node, whose fix is preferred.
     """
     fixes = (
-        _suggest_node_change(specification, one, "" if one.node == local_node else f" on {one.node}")
+        _suggest_node_change(
+            specification, one, "" if one.node == local_node else f"{ELSEWHERE}on {one.node}"
+        )
         for one in sorted(nodes, key=lambda one: one.node != local_node)
     )
     hint = next(filter(None, fixes), "") or (
-        "Ask the owner of one of these nodes to change that setting. `colla node contribute` on their node "
-        "shows it."
+        f"Ask the owner of one of these nodes to change that setting. `colla node contribute`{ELSEWHERE}on "
+        "their node shows it."
         if nodes
         else "Run `colla node contribute --agents all` to let this node run services."
     )

@@ -14,6 +14,7 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from colla.model.service import Specification
+from colla.model.text import ELSEWHERE
 
 NO_NETWORK_PATTERN: Final = (
     r"name resolution|name or service not known|network is unreachable|\bENOTFOUND|EAI_AGAIN|ENETUNREACH"
@@ -82,8 +83,8 @@ def format_blocked_warning(specification: Specification, log_lines: Sequence[str
     if specification.needs_egress and any(line.startswith(PROXY_ONLY_LINE) for line in log_lines):
         return (
             f"{specification.name} is running, but reaches the Internet only through the proxy in "
-            "$HTTPS_PROXY, which mail libraries and some other programs ignore. Run `colla doctor` on its "
-            "node to see why."
+            "$HTTPS_PROXY, which mail libraries and some other programs ignore. Run `colla doctor`"
+            f"{ELSEWHERE}on its node to see why."
         )
     if not specification.needs_egress and any(map(is_network_error, log_lines)):
         return (

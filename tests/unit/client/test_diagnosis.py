@@ -11,6 +11,7 @@ from colla.api.services import NodePlacementInfo, ReplicaFailureInfo
 from colla.environments.protocol import ReplicaExit
 from colla.model.errors import CollaError
 from colla.model.service import EGRESS_USE, ContainerSpec, Specification, VolumeSpec
+from colla.model.text import ELSEWHERE
 from colla.node.replicas.failures import classify_exit
 from colla.project.deploy_plan import plan_deploy
 from colla.project.diagnosis import diagnose_failure, no_capacity_error
@@ -150,10 +151,10 @@ def test_an_exit_is_diagnosed_whatever_its_summary_says(ending: dict[str, Any], 
 @pytest.mark.parametrize(
     ("code", "needed", "step"),
     [
-        ("no_memory", "64", "--memory +64MiB` on attic"),
-        ("replicas_max", "3", "--replicas-max 3` on attic"),
-        ("label_missing", "a=b; reboot", "--label 'a=b; reboot'` on attic"),
-        ("paused", "", "colla node resume` on attic"),
+        ("no_memory", "64", f"--memory +64MiB`{ELSEWHERE}on attic"),
+        ("replicas_max", "3", f"--replicas-max 3`{ELSEWHERE}on attic"),
+        ("label_missing", "a=b; reboot", f"--label 'a=b; reboot'`{ELSEWHERE}on attic"),
+        ("paused", "", f"colla node resume`{ELSEWHERE}on attic"),
         ("own_only", "", "Ask the owner"),
     ],
 )

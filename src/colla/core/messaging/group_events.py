@@ -59,6 +59,7 @@ from colla.core.services.requests import (
     ForceJobFailover,
     ModifyService,
     RemoveService,
+    ServiceWritten,
     SetActive,
     SetAllowedNodes,
     SetJob,
@@ -620,14 +621,18 @@ class GroupEvents:
         Nothing is published if no event was prepared or `result` is a refusal.
         """
         change = self._pending_changes.pop(request_id, None)
-        if change is not None and not isinstance(result, RequestRefusal):
-            self._publish_group_event(change, now)
+        if change is None or isinstance(result, RequestRefusal):
+            return
+        if isinstance(result, ServiceWritten):
+            # A new service had no id when its event was prepared.
+            change = replace(change, service=result.service)
+        self._publish_group_event(change, now)
 
     def _flush(self, now: Instant) -> None:
         """Publish the queued group events while writes are possible."""
         context = self._context
         while self._unpublished and self._record_set.is_writable(TOPIC_GROUP_EVENTS):
-            event = with_service_id(self._context, self._unpublished[0])
+            event = self._unpublished[0]
             try:
                 self._writes.submit(
                     TOPIC_GROUP_EVENTS,
@@ -835,9 +840,6 @@ class GroupEventFilter:
 # Turning API requests and node events into group events.
 
 
-CREATED = "created"
-
-
 def event_for_request(context: Context, request: Any) -> GroupEvent | None:
     """Return the group event, such as "ana updated wiki", to publish once an API request has succeeded.
 
@@ -854,7 +856,7 @@ def _service_change_event(context: Context, me: MemberId, request: Any) -> Group
     who = _member_name(context, me)
     match request:
         case CreateService(specification=specification):
-            return GroupEvent(CREATED, f"{who} created {specification.name}", member=me)
+            return GroupEvent("created", f"{who} created {specification.name}", member=me)
         case UpdateService(service=service):
             return GroupEvent(
                 "updated", f"{who} updated {_service_name(context, service)}", service, member=me
@@ -973,19 +975,6 @@ def event_for_node_event(context: Context, kind: str, node_event: LocalEvent) ->
             text = f"{service}: {node_event.text}" if node_event.service else node_event.text
     relevant = owner if node_event.node or kind == "role_changed" else None
     return GroupEvent(kind, text, node_event.service, node_event.node, relevant or MemberId(b""))
-
-
-def with_service_id(context: Context, event: GroupEvent) -> GroupEvent:
-    """Return an event that reports a service's creation with the new service's id filled in.
-
-    The id is unknown when the event is prepared, so it is looked up by name and owner. Any other event, or
-    one whose service is not found, is returned unchanged.
-    """
-    if event.kind != CREATED or event.service:
-        return event
-    name = event.text.rpartition(" ")[2]
-    ours = [one.id for one in context.catalog.services() if one.name == name and one.owner == event.member]
-    return replace(event, service=ours[0]) if ours else event
 
 
 def _member_name(context: Context, member: MemberId) -> str:

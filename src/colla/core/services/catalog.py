@@ -60,6 +60,7 @@ from colla.model.service_settings import (
     ServiceSettings,
     revert_update,
 )
+from colla.model.text import ELSEWHERE
 
 
 def may_change(membership: MembershipView, member: MemberId, *owners: MemberId) -> bool:
@@ -397,5 +398,5 @@ def refuse_guests(membership: MembershipView, author: MemberId) -> None:
         raise CollaError(
             "guest",
             "Guests can use services but cannot deploy or change them.",
-            "Ask an administrator to run `colla member role NAME member` on their node.",
+            f"Ask an administrator to run `colla member role NAME member`{ELSEWHERE}on their node.",
         )

@@ -72,6 +72,7 @@ from colla.model.service_settings import (
     UpdateOutcome,
     with_setting,
 )
+from colla.model.text import ELSEWHERE
 
 UNKNOWN_ORIGINS = SettingOrigins()
 
@@ -409,7 +410,8 @@ class CatalogEditor:
             raise CollaError(
                 "guest",
                 f"{info.name} is a guest, and guests cannot own services.",
-                f"Ask an administrator to run `colla member role {info.name} member` on their node.",
+                f"Ask an administrator to run `colla member role {info.name} member`{ELSEWHERE}on their "
+                "node.",
             )
         allowed_nodes = AllowedNodesBody(entry.allowed_nodes.runs_on, self._frontiers_of(service))
         body = TransferBody(owner, allowed_nodes, entry.records.list_accepted())

@@ -30,7 +30,7 @@ from colla.core.services.replicas import ProgramPhase
 from colla.core.volumes.controller import LAUNCHED
 from colla.environments.protocol import THREATS
 from colla.model.findings import Finding, Fix
-from colla.model.text import escape_controls
+from colla.model.text import ELSEWHERE, escape_controls
 from colla.node.api.diagnostics import (
     diagnose_core,
     diagnose_engines,
@@ -334,7 +334,10 @@ def _check_connections(node: NodeComponents) -> list[Finding]:
     unreachable = sorted(info.name for info in online if info.id in unreached)
     if unreachable:
         text = f"These nodes are online, but this node cannot connect to them: {', '.join(unreachable)}."
-        hint = f"{FORWARDING_HINT} Run `colla node contribute --forwarding` on that node. {_relay_hint(node)}"
+        hint = (
+            f"{FORWARDING_HINT} Run `colla node contribute --forwarding`{ELSEWHERE}on that node. "
+            f"{_relay_hint(node)}"
+        )
         checks.append(Finding("warning", "links", text, hint))
     if not relayed and not forwarded and not unreachable:
         checks.append(Finding("ok", "links", "All open connections are direct."))

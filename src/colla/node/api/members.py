@@ -50,7 +50,7 @@ from colla.model.errors import CollaError
 from colla.model.findings import Finding, Fix, warn_about_service
 from colla.model.ids import MemberId, NodeId
 from colla.model.keys import SecretKey
-from colla.model.text import escape_controls
+from colla.model.text import ELSEWHERE, escape_controls
 from colla.node.api.alerts import list_alert_warnings
 from colla.node.api.audit import secret_rotation_warnings
 from colla.node.api.diagnostics import diagnose_core, list_name_conflicts
@@ -123,8 +123,8 @@ def _check_membership(node: NodeComponents) -> list[Finding]:
     if not core.joined and not node.settings.current.join_token:
         text = "The group does not know this node: its key has changed or its files are missing."
         hint = (
-            "Restore its directory from a backup, or join again with an invite (run `colla invite --my-node` "
-            "on another node of yours)."
+            "Restore its directory from a backup, or join again with an invite (run `colla invite --my-node`"
+            f"{ELSEWHERE}on another node of yours)."
         )
         return [Finding("problem", "node_unknown", text, hint, (Fix("archive_node"),))]
     return []

@@ -29,6 +29,7 @@ from colla.core.members.join_tokens import (
 from colla.model.errors import CollaError
 from colla.model.findings import Finding, Fix
 from colla.model.ids import NodeId
+from colla.model.text import ELSEWHERE
 from colla.node.api.routes import ApiCall, NodeComponents, RouteTable
 from colla.node.links import RELAY_PREFIX
 from colla.node.links.addresses import (
@@ -137,11 +138,14 @@ async def _connect_back(call: ApiCall[ConnectBackRequest]) -> ConnectBackRespons
             await asyncio.sleep(POLL_S)
         elif linked:
             text = "The invitee's node responded, but has not joined."
-            raise CollaError("no_route", text, "The output of `colla join` on their computer shows why.")
+            raise CollaError(
+                "no_route", text, f"The output of `colla join`{ELSEWHERE}on their computer shows why."
+            )
         else:
             hint = (
-                "If `colla join` on their computer is still running, your routers block the connection. "
-                f"Enable UPnP or PCP on one of them, or create a new invite with {EXTERNAL_RELAY_COMMAND}."
+                f"If `colla join`{ELSEWHERE}on their computer is still running, your routers block the "
+                "connection. Enable UPnP or PCP on one of them, or create a new invite with "
+                f"{EXTERNAL_RELAY_COMMAND}."
             )
             raise CollaError("no_route", f"No response from {', '.join(addresses)}.", hint)
     return ConnectBackResponse(info.name)

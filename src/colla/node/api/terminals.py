@@ -39,6 +39,7 @@ from colla.model.ids import NodeId, ReplicaId, ServiceId
 from colla.model.location import ReplicaPhase
 from colla.model.processes import RUN_LOG_LABEL
 from colla.model.service import SECONDS_MAX
+from colla.model.text import ELSEWHERE
 from colla.node.api.routes import NodeComponents
 from colla.node.links.peer_rpc import RpcMethod
 from colla.node.replicas.rpc import EXEC_COMMAND
@@ -129,7 +130,9 @@ async def _check_permission(node: NodeComponents, caller: NodeId, opening: Termi
         raise CollaError("not_allowed", f"Only the service's owner and administrators may {what}.")
     if not core.contribution.allows_exec:
         name = core.node_name(core.identity.node)
-        hint = f"To allow it, run `colla node contribute --exec` on {name}." if opening.command else ""
+        hint = (
+            f"To allow it, run `colla node contribute --exec`{ELSEWHERE}on {name}." if opening.command else ""
+        )
         raise CollaError("not_allowed", f"The owner of {name} does not allow commands in its replicas.", hint)
 
 

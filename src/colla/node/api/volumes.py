@@ -52,6 +52,7 @@ from colla.model.findings import Finding, warn_about_service
 from colla.model.ids import NodeId
 from colla.model.service import SecretText, Service, VolumeSpec
 from colla.model.service_settings import ServiceSettings
+from colla.model.text import ELSEWHERE
 from colla.model.volume import (
     VolumeBranch,
     VolumeContents,
@@ -700,7 +701,9 @@ async def _force_failover(call: ApiCall[VolumeFailoverRequest]) -> ServiceChange
     if status.primary and not status.trouble:
         text = f"{name} needs no failover: its primary on {core.node_name(status.primary)} is healthy."
         raise CollaError(
-            "failover_not_needed", text, "To move the service, run `colla node drain` on that node."
+            "failover_not_needed",
+            text,
+            f"To move the service, run `colla node drain`{ELSEWHERE}on that node.",
         )
     if node not in core.context.executors_for(service.id):
         text = f"{core.node_name(node)} is offline or is not allowed to run {name}."

@@ -68,9 +68,9 @@ def _redact(response: object) -> object:
             jobs = (replace(one, job=replace(one.job, command=one.job.command[:1])) for one in response.jobs)
             return replace(response, jobs=tuple(jobs))
         case RollbackPreview():
-            # A description of the form `OLD -> NEW` can quote a command.
+            # Any other description has the old and new values, which can be commands.
             changes = (
-                replace(one, description="changed") if "->" in one.description else one
+                one if one.description in ("added", "removed") else replace(one, description="changed")
                 for one in response.changes
             )
             return replace(response, changes=tuple(changes))

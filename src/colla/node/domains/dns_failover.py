@@ -197,9 +197,7 @@ class DnsFailover:
                 await update_records(writer.provider, secret or "", wanted)
             except CollaError as error:
                 schedule.record_failure(time.monotonic(), is_refused=error.code == "dns_refused")
-                writer.error = CollaError(
-                    error.code, error.message, error.hint.replace("DOMAIN", domain.name)
-                )
+                writer.error = error
                 failing_s = time.monotonic() - (schedule.failing_since_s or 0.0)
                 if not writer.is_reported and (error.code == "dns_refused" or failing_s >= DAY_S):
                     writer.is_reported = True

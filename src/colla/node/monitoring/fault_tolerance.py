@@ -34,6 +34,7 @@ from colla.model.findings import Finding, Fix, warn_about_service
 from colla.model.ids import NodeId, ServiceId
 from colla.model.node_platform import NodePlatform, format_platforms
 from colla.model.service import Service
+from colla.model.text import ELSEWHERE
 from colla.model.volume import VolumeStatus
 from colla.node.replicas.rpc import ReplicaRpc
 from colla.node.runner import CoreClient, now
@@ -274,8 +275,8 @@ def _describe_missing_egress(core: Core, service: Service) -> str:
         return ""
     where = " or ".join(nodes[:NODES_NAMED_MAX])
     if PORT_25_LABEL in service.specification.labels:
-        return f" It needs port 25, so run `colla node contribute --egress --port-25` on {where}."
-    return f" It needs Internet access, so run `colla node contribute --egress` on {where}."
+        return f" It needs port 25, so run `colla node contribute --egress --port-25`{ELSEWHERE}on {where}."
+    return f" It needs Internet access, so run `colla node contribute --egress`{ELSEWHERE}on {where}."
 
 
 def _describe_unstable(display_name: str, nodes: list[str], blocker: Blocker) -> Finding:

@@ -53,6 +53,7 @@ from colla.model.encryption import EPHEMERAL_BYTES, DecryptionError, DecryptionK
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId, ObjectId
 from colla.model.service import SecretText, WrappedKey
+from colla.model.text import ELSEWHERE
 from colla.node.objects import (
     ChunkMissingError,
     CorruptChunkError,
@@ -769,7 +770,7 @@ def no_capacity_error(placed: ObjectPlaced) -> CollaError:
     return CollaError(
         "no_capacity",
         f"No node in the group could store the object: {reason}.",
-        "Contribute more disk space with `colla node contribute --disk +SIZE` on a node.",
+        f"Contribute more disk space with `colla node contribute --disk +SIZE`{ELSEWHERE}on a node.",
     )
 
 

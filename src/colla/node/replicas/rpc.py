@@ -33,6 +33,7 @@ from colla.environments.protocol import ReplicaExecRequest, ReplicaLogLine, Term
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ReplicaId, ServiceId
 from colla.model.service import Service
+from colla.model.text import ELSEWHERE
 from colla.model.wheelhouse import WheelTarget
 from colla.node.links import Links
 from colla.node.links.peer_rpc import PeerRpc, RpcMethod
@@ -418,7 +419,7 @@ class ReplicaRpc:
             raise CollaError(
                 "not_allowed",
                 "The owner of this node does not allow others to run commands in replicas.",
-                f"To allow it, run `colla node contribute --exec` on {self._get_own_name()}.",
+                f"To allow it, run `colla node contribute --exec`{ELSEWHERE}on {self._get_own_name()}.",
             )
 
     async def _read_capacity(self, caller: NodeId, request: ReplicaRequest) -> ExecutorCapacity:

@@ -37,6 +37,7 @@ from colla.model.contribution import Contribution, check_contribution
 from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.ids import GroupId, check_name
 from colla.model.record import TOPIC_MEMBERSHIP, SignedRecord, verify_record
+from colla.model.text import ELSEWHERE
 from colla.node.storage.durable_files import replace_file, translate_disk_errors
 from colla.node.storage.settings import (
     DEFAULT_GATEWAY_PORT,
@@ -167,7 +168,7 @@ def prepare_join(
         raise CollaError(
             "invite_expired",
             "The invite has expired.",
-            "Ask a member to create a new one with `colla invite` on their node.",
+            f"Ask a member to create a new one with `colla invite`{ELSEWHERE}on their node.",
         )
     check_name("group", join_token.group_name)
     check_name("node", node_name)

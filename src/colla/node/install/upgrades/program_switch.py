@@ -40,7 +40,7 @@ from colla.host.installation import (
     write_program_state,
 )
 from colla.model.errors import DECODE_ERRORS, CollaError
-from colla.model.text import escape_controls
+from colla.model.text import ERROR_LABEL, escape_controls
 from colla.model.versions import is_newer
 from colla.node.install.upgrades.start_check import (
     CHECK_DIRECTORY,
@@ -232,8 +232,8 @@ def read_last_line(path: Path) -> str:
     with path.open("rb") as output:
         output.seek(max(0, path.stat().st_size - OUTPUT_TAIL_BYTES))
         lines = output.read().decode(errors="replace").strip().splitlines() or ["it printed nothing"]
-    line = next((one for one in reversed(lines) if one.startswith("colla: ")), lines[-1])
-    return escape_controls(line.removeprefix("colla: ")[:REASON_CHARS_MAX]).rstrip(".")
+    line = next((one for one in reversed(lines) if one.startswith(ERROR_LABEL)), lines[-1])
+    return escape_controls(line.removeprefix(ERROR_LABEL)[:REASON_CHARS_MAX]).rstrip(".")
 
 
 def _clean_up_check(directory: Path) -> None:
