@@ -149,4 +149,30 @@ def list_reachable_images(prefix: str) -> list[TaggedImage]:
 
 def remove_image(image: TaggedImage) -> None:
     """Remove a tag, and its image unless that has another tag. Raises like `run_engine` if it is in use."""
-    run_engine(image.engine, "rmi", image.name)
+    try:
+        run_engine(image.engine, "rmi", image.name)
+    except CollaError:
+        if image.engine != "podman" or not (containers := _list_incomplete_containers(image)):
+            raise
+        run_engine("podman", "rm", "--force", *containers)
+        run_engine("podman", "rmi", image.name)
+
+
+def _list_incomplete_containers(image: TaggedImage) -> list[str]:
+    """Return the names of colla's containers of this image that exist only in Podman's storage.
+
+    Podman leaves one if it is killed, or the power fails, while it creates or removes a container. Such a
+    container has no labels and is not listed with the others, but it keeps its image in use.
+    """
+    # Podman 4.3 applies no filter to these containers.
+    listed = run_engine(
+        "podman", "ps", "--all", "--external", "--format", "{{.Names}}|{{.ImageID}}|{{.State}}"
+    )
+    rows = (line.split("|") for line in listed.splitlines())
+    return [
+        name
+        for name, image_id, state in rows
+        if re.match(r"colla-[0-9a-f]{32}-", name)
+        and image_id.startswith(image.id)
+        and state.lower() == "storage"
+    ]

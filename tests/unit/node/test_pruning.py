@@ -8,7 +8,12 @@ from pathlib import Path
 import oci
 import pytest
 
-from colla.environments.container.engine import ContainerEngine, find_engine, stop_podman_service
+from colla.environments.container.engine import (
+    ContainerEngine,
+    container_name,
+    find_engine,
+    stop_podman_service,
+)
 from colla.environments.container.image import read_image
 from colla.environments.runtime import RuntimeDirectory
 from colla.host import engine_images, service_units
@@ -54,6 +59,27 @@ async def test_only_collas_unused_images_are_removed(tmp_path: Path, engine: Con
     for name in ("club", "choir"):
         assert remove_node(tmp_path / name, archive=False) == (None, [])
     assert list_present() == ["untagged", "adopted"]
+
+
+@pytest.mark.extended
+@pytest.mark.skipif(bool(oci.problem()), reason=oci.problem() or "podman works")
+def test_a_half_created_container_keeps_no_image(tmp_path: Path, engine: ContainerEngine) -> None:
+    runtime = RuntimeDirectory(tmp_path / "club/run/container").path
+    images = {}
+    for name in (container_name("0" * 32, "app"), "the-users-own"):
+        images[name] = image = read_image(oci.write_directory(tmp_path / name, oci.image([name])))
+        engine.load(image, tmp_path, engine_images.build_image_name(runtime, Path(name), image.id))
+        engine_images.run_engine("podman", "create", "--name", name, image.id)
+    stop_podman_service(RuntimeDirectory(tmp_path / "engine"))
+    # A Podman that is killed during `create` has also stored the container's files, but not its record.
+    for database in ("bolt_state.db", "db.sql"):
+        for path in list((tmp_path / "podman").rglob(database)):
+            path.unlink()
+    assert not engine_images.run_engine("podman", "ps", "--all", "--quiet")
+
+    _, problems = remove_node(tmp_path / "club", archive=False)
+    remaining = engine_images.run_engine("podman", "images", "--no-trunc", "--quiet").split()
+    assert remaining == [images["the-users-own"].id] and len(problems) == 1
 
 
 async def test_only_unused_versions_are_removed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
