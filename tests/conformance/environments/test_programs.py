@@ -412,7 +412,8 @@ async def test_logs_are_bounded_on_disk(programs):
             print(f"line {number} " + "x" * 50)
         sys.stderr.write("y" * 20000)
     """
-    spec = programs.make_spec(programs.artifact(app_py=chatty))
+    # The program never listens, and a busy machine needs more than the default start period for its output.
+    spec = programs.make_spec(programs.artifact(app_py=chatty), healthcheck=HealthCheck(start_period_s=120.0))
     await programs.client.start(spec)
     exit = (await programs.exited(spec)).exit
     assert exit.code == 0 and len(exit.last_lines) == EXIT_LINES_MAX
