@@ -109,6 +109,7 @@ class FreezeWindow:
         deadline_s: When the workload must be resumed, in seconds of `time.monotonic()`.
         deferred: Work that is postponed until the workload runs again.
         staged_bytes: How much file content was set aside in the staging file during this freeze.
+        held_bytes: How much was read while the tracking file system waited.
         compared: The very large files that were compared with the node's copy.
         compared_s: How long that took. The deadline has moved by this time.
         extended_s: When the supervisor was last asked to extend the freeze.
@@ -120,6 +121,7 @@ class FreezeWindow:
     extended_s: float = 0.0
     deferred: list[Callable[[], None]] = dataclasses.field(default_factory=list)
     staged_bytes: int = 0
+    held_bytes: int = 0
 
 
 class CaptureEngine:
@@ -185,6 +187,19 @@ class CaptureEngine:
             database.close()
         self.watcher.close()
         self._staging.close()
+
+    @property
+    def change_descriptor(self) -> int:
+        """A descriptor that becomes readable when the program writes, or -1."""
+        return self.watcher.fd
+
+    @property
+    def is_urgent(self) -> bool:
+        """Whether the program's writes are waiting for the next batch."""
+        return False
+
+    def allow_writes(self) -> None:
+        """Prepare for this process's own writes to the volume."""
 
     # --- status reporting ---
 
@@ -428,25 +443,28 @@ class CaptureEngine:
 
     def _drain_inotify(self) -> None:
         for path, suspicion in self.watcher.read_changes():
-            is_included = self._scope.includes(path)
-            is_due = is_included and path == strip_sqlite_suffix(path) and not self._scope.is_background(path)
-            if suspicion == WRITTEN:
-                self._attributes.touch_directory(parent_path(path), is_due=is_due)
-            elif path in self.databases:
-                self._touched_databases.add(path)
-            if not path or is_included:
-                self.last_write_at = time.monotonic()
-                if path.endswith(b"-journal") and len(self._journaled) < DATABASES_MAX:
-                    self._journaled.add(strip_sqlite_suffix(path))
-                if strip_sqlite_suffix(path) not in self.databases:
-                    self._mark_dirty(path, suspicion)
-            elif path.startswith(APP_PREFIX) and not self._written_outside and not self._scope.covers(path):
-                found = self._tree.stat(path)
-                self._written_outside = (
-                    strip_sqlite_suffix(path)
-                    if found and found.st_size and stat.S_ISREG(found.st_mode) and suspicion == WRITTEN
-                    else b""
-                )
+            self._note_change(path, suspicion)
+
+    def _note_change(self, path: bytes, suspicion: int) -> None:
+        is_included = self._scope.includes(path)
+        is_due = is_included and path == strip_sqlite_suffix(path) and not self._scope.is_background(path)
+        if suspicion == WRITTEN:
+            self._attributes.touch_directory(parent_path(path), is_due=is_due)
+        elif path in self.databases:
+            self._touched_databases.add(path)
+        if not path or is_included:
+            self.last_write_at = time.monotonic()
+            if path.endswith(b"-journal") and len(self._journaled) < DATABASES_MAX:
+                self._journaled.add(strip_sqlite_suffix(path))
+            if strip_sqlite_suffix(path) not in self.databases:
+                self._mark_dirty(path, suspicion)
+        elif path.startswith(APP_PREFIX) and not self._written_outside and not self._scope.covers(path):
+            found = self._tree.stat(path)
+            self._written_outside = (
+                strip_sqlite_suffix(path)
+                if found and found.st_size and stat.S_ISREG(found.st_mode) and suspicion == WRITTEN
+                else b""
+            )
 
     def _detect_all_writes(self) -> None:
         """Drain inotify, and also mark files that may have changed without an event (mmap, direct I/O)."""
@@ -512,18 +530,24 @@ class CaptureEngine:
         try:
             return self._compare(path, suspicion)
         except PermissionError:
-            if len(self._unreadable) < DIRTY_PATHS_MAX:
-                self._unreadable.add(path)
-                self._attributes.note_unreadable(path)
+            self._on_unreadable(path)
         except OSError as error:
             if error.errno not in MISSING_ERRNOS:
                 raise
             self._mark_dirty(path, WRITTEN)
         return []
 
+    def _on_unreadable(self, path: bytes) -> None:
+        if len(self._unreadable) < DIRTY_PATHS_MAX:
+            self._unreadable.add(path)
+            self._attributes.note_unreadable(path)
+
+    def _watch(self, path: bytes, directory: int) -> None:
+        self.watcher.add(path, directory)
+
     def _scan_directory(self, path: bytes) -> list[tuple[bytes, int]]:
         with self._tree.open(path, os.O_DIRECTORY) as directory:
-            self.watcher.add(path, directory)
+            self._watch(path, directory)
             children = {*self._tree.list_directory(path), *self._ledger.children.get(path, ())}
             return [(each, SUSPECT) for each in children if not self._is_unchanged_file(each, directory)]
 
@@ -566,23 +590,29 @@ class CaptureEngine:
             return others
         self._observe(path, found)
         if entry.kind == FILE:
-            if suspicion == METADATA and known and known.stamp and known.stamp[:3] == make_stamp(found)[:3]:
-                # Reading the file would replicate whatever the disk has corrupted in it.
-                racy = known.racy or is_racy(found)
-                self._ledger.put(LedgerEntry(entry, bytearray(known.hashes), make_stamp(found), racy))
-                if entry != known.entry:
-                    self._emit_change(entry)
-            elif known is None or known.stamp != make_stamp(found):
-                if suspicion > SUSPECT or not self._copy_renamed(entry, make_stamp(found)):
-                    self._read(path)
-            elif suspicion > (OPEN if known.racy else SUSPECT):
-                self._read(path)
+            self._sync_file(entry, found, known, suspicion)
             return others
         if known is None or known.entry != entry:
             self._ledger.put(LedgerEntry(entry))
             self._emit_change(entry)
             suspicion = WRITTEN
         return others + (self._scan_directory(path) if entry.kind == DIRECTORY and suspicion > OPEN else [])
+
+    def _sync_file(
+        self, entry: FileEntry, found: os.stat_result, known: LedgerEntry | None, suspicion: int
+    ) -> None:
+        path = entry.path
+        if suspicion == METADATA and known and known.stamp and known.stamp[:3] == make_stamp(found)[:3]:
+            # Reading the file would replicate whatever the disk has corrupted in it.
+            racy = known.racy or is_racy(found)
+            self._ledger.put(LedgerEntry(entry, bytearray(known.hashes), make_stamp(found), racy))
+            if entry != known.entry:
+                self._emit_change(entry)
+        elif known is None or known.stamp != make_stamp(found):
+            if suspicion > SUSPECT or not self._copy_renamed(entry, make_stamp(found)):
+                self._read(path)
+        elif suspicion > (OPEN if known.racy else SUSPECT):
+            self._read(path)
 
     def _copy_renamed(self, entry: FileEntry, stamp: FileStamp) -> bool:
         """If the node has this file under another path, tell it to copy that, and return True.
@@ -701,7 +731,7 @@ class CaptureEngine:
         entry, old = new.entry, self._ledger.entries.get(new.entry.path)
         if not self._check_quota(entry):
             return
-        self._ledger.put(new)
+        self._put_read_file(new)
         if entry_sent := old is None or old.entry != entry:
             self._emit_change(entry)
         for block, data in compare_blocks(old, new, file, extents):
@@ -715,6 +745,9 @@ class CaptureEngine:
             header = os.pread(file, min(entry.size, PAGE_BYTES), extents[0][1])
             if header.startswith(SQLITE_MAGIC):
                 self._record_untailed_reason(entry.path, header)
+
+    def _put_read_file(self, new: LedgerEntry) -> None:
+        self._ledger.put(new)
 
     # --- databases ---------------------------------------------------------------------------------------
 

@@ -33,6 +33,7 @@ from .protocol import (
     is_valid_path,
     locate_hash,
 )
+from .tracker import FileDelta
 
 MISSING_ERRNOS: Final = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ENXIO)
 """The errors that mean that a path was removed or replaced since it was last seen."""
@@ -56,6 +57,11 @@ def make_stamp(stat_result: os.stat_result) -> FileStamp:
 def is_racy(stat_result: os.stat_result) -> bool:
     """Return whether the file changed too recently for its timestamps to be trusted (as in "racy Git")."""
     return abs(time.time_ns() - stat_result.st_ctime_ns) < RACY_WINDOW_NS
+
+
+def keep_readable(mode: int, is_directory: bool) -> int:
+    """Return `mode` with the rights that the sidecar needs as the owner of a file or directory."""
+    return mode | stat.S_IRUSR | (stat.S_IXUSR if is_directory else 0)
 
 
 def parent_path(path: bytes) -> bytes:
@@ -371,6 +377,10 @@ class LedgerEntry:
     this path at the last consistency point."""
     extent_hashes: bytes = b""
     """A hash of each whole MiB of a file that was read more than once, with zeros where it is unknown."""
+    delta: FileDelta | None = None
+    """The tracked changes that the node lacks, or None if the file is not followed (see `tracked_engine`)."""
+    batch: int = 0
+    """The number of the batch in which the ledger got this entry."""
 
 
 class CaptureLedger:
@@ -395,6 +405,21 @@ class CaptureLedger:
         """The verified entries that were dropped or replaced since the last consistency point."""
         self.unsaved_bytes = 0
         """The cost of reading the verified files that the stat cache lacks."""
+        self._batch = 0
+        self.earlier: dict[int, LedgerEntry] = {}
+        """The followed entries of the last consistency point that were dropped or replaced, by inode."""
+
+    def begin_batch(self) -> None:
+        """Note that the node has all entries as of a consistency point."""
+        self._batch += 1
+        self.earlier.clear()
+
+    def find_followed(self, inode: int) -> LedgerEntry | None:
+        """Return a followed entry that this inode had at the last consistency point, under any path."""
+        entries = (self.entries[path] for path in self.paths_by_inode.get(inode, ()))
+        return next(
+            (one for one in entries if one.delta and one.batch < self._batch), self.earlier.get(inode)
+        )
 
     def put(self, ledger_entry: LedgerEntry) -> None:
         """Record the metadata and hashes that the node now has for one file path, replacing any
@@ -402,7 +427,7 @@ class CaptureLedger:
         """
         path = ledger_entry.entry.path
         self._forget(path)
-        self.entries[path] = ledger_entry
+        self.entries[path], ledger_entry.batch = ledger_entry, self._batch
         self.children.setdefault(parent_path(path), set()).add(path)
         self.size_bytes += ledger_entry.entry.size
         if ledger_entry.stamp is not None:
@@ -447,6 +472,8 @@ class CaptureLedger:
         self.size_bytes -= old.entry.size
         if old.stamp is not None:
             self.unverified.pop(path, None)
+            if old.delta and old.batch < self._batch:
+                self.earlier[old.stamp[0]] = old
             if old.verified:
                 self.replaced[old.stamp] = old
             names = self.paths_by_inode.pop(old.stamp[0])

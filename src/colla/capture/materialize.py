@@ -40,6 +40,7 @@ from .file_tree import (
     VolumeScope,
     ignore_missing,
     is_racy,
+    keep_readable,
     make_stamp,
     parent_path,
     strip_sqlite_suffix,
@@ -88,8 +89,11 @@ class VolumeMaterializer:
     This happens before the workload starts. All methods raise `OSError` on disk errors.
     """
 
-    def __init__(self, tree: FileTree, scope: VolumeScope, boot: str = "") -> None:
-        """`boot` is the ID of the current boot, for the stat cache."""
+    def __init__(
+        self, tree: FileTree, scope: VolumeScope, boot: str = "", *, is_tracked: bool = False
+    ) -> None:
+        """`boot` is the ID of the current boot. `is_tracked` says that `tracking_fs` serves the files."""
+        self._keeps_readable = is_tracked and not tree.preserve_owners
         self._tree, self._scope, self._boot = tree, scope, boot
         self._is_warm = False
         """Whether the files come from the warm cache, so that the node knows their hashes."""
@@ -135,6 +139,8 @@ class VolumeMaterializer:
             if entry.kind == FILE and not self._is_warm:
                 if (cached := cache.get_hashes(make_stamp(found))) is None:
                     known.hashes = self._tree.hash_blocks(entry.path, partial(on_block, entry))
+                elif UNKNOWN_HASH in cached:  # Tracked writes leave the hashes of partly written blocks open.
+                    known.hashes = self._tree.hash_blocks(entry.path, partial(on_block, entry), cached)
                 else:
                     known.hashes, known.verified = bytearray(cached), True
             self.ledger.put(known)
@@ -197,7 +203,7 @@ class VolumeMaterializer:
             if self.ledger.get_kind(path) != FILE:
                 raise MalformedMessageError("received pages for a path that is not a file")
             self._changed |= not is_attribute_file(path)
-            _update_hashes(self.ledger.entries[path], change)
+            update_hashes(self.ledger.entries[path], change)
             with self._tree.open(path, os.O_WRONLY) as file:
                 _write(file, change.data, change.first_page * PAGE_BYTES)
         else:
@@ -486,7 +492,8 @@ class VolumeMaterializer:
                 os.utime(file, ns=(entry.mtime_ns, entry.mtime_ns))
             # Clear setuid and setgid, so that an untrusted file never runs with the rights of the node's
             # owner.
-            os.fchmod(file, entry.mode & (0o1777 if entry.kind == FILE else 0o7777))
+            mode = keep_readable(entry.mode, entry.kind == DIRECTORY) if self._keeps_readable else entry.mode
+            os.fchmod(file, mode & (0o1777 if entry.kind == FILE else 0o7777))
             return os.fstat(file)
 
     def _remove(self, top: bytes) -> None:
@@ -522,7 +529,7 @@ def _journal_marker_path(database: bytes) -> bytes:
     return JOURNAL_MARKER_PREFIX + hashlib.sha256(database).hexdigest().encode()
 
 
-def _update_hashes(known: LedgerEntry, pages: PageWrite) -> None:
+def update_hashes(known: LedgerEntry, pages: PageWrite) -> None:
     """Replace the hashes of the blocks that `pages` changes. A partly written block is read at the end."""
     start = pages.first_page * PAGE_BYTES
     first, end = start // BLOCK_BYTES, count_blocks(start + len(pages.data))

@@ -23,6 +23,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import select
 import socket
 import subprocess
 import sys
@@ -76,6 +77,8 @@ class SidecarConfig(TypedDict):
     """Maps a persistent directory to a host directory that initializes it if the volume lacks it."""
     artifact: NotRequired[str]
     """The deployed directory, if the program runs in a copy of it at `protocol.APP` in the tree."""
+    tracking: NotRequired[tuple[int, str]]
+    """The descriptor of the tracking file system's control socket, and the path of its mounted root."""
     filter: NotRequired[str]
     """A seccomp filter, in hexadecimal, that the sidecar applies to itself."""
     fence: NotRequired[dict[str, Any]]
@@ -153,6 +156,18 @@ class CaptureSupervisor:
         """Why the supervisor gave up, or "" if it has not."""
         self._thread = threading.Thread(target=self._run, name="capture-supervisor", daemon=True)
         self._thread.start()
+        if "tracking" in config:
+            threading.Thread(target=self._watch_server, args=(config["tracking"][0],), daemon=True).start()
+
+    def _watch_server(self, control: int) -> None:
+        """End the workload when the server of its mount dies. The server never writes to this socket."""
+        with contextlib.suppress(ConnectionError):
+            os.write(control, b"\0")  # This tells the server that the sandbox has been set up.
+        select.select([control], [], [])
+        self.error = "the server of its volume's file system has died"
+        if self._materialized:
+            self._workload.abort(self.error)
+        self._startup_done.set()
 
     def wait_materialized(self, timeout_s: float | None = None) -> bool:
         """Wait until the volume's files are on disk, and return whether the workload may start.
@@ -197,6 +212,7 @@ class CaptureSupervisor:
         with ours:
             with theirs:
                 passed = [self._listener, theirs.fileno()]
+                tracking = self._config.get("tracking")
                 package_parent = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
                 arguments = json.dumps(
                     [{"boot": _read_boot_id(), **self._config}, self._materialized, *passed]
@@ -213,7 +229,10 @@ class CaptureSupervisor:
                     arguments,
                 ]
                 child = subprocess.Popen(
-                    command, stdin=self._exit_pipe_read, pass_fds=passed, start_new_session=True
+                    command,
+                    stdin=self._exit_pipe_read,
+                    pass_fds=[*passed, *([tracking[0]] if tracking else [])],
+                    start_new_session=True,
                 )
             self.pid = child.pid
             try:

@@ -944,6 +944,8 @@ class ShimVolumeWorkload:
         self.holds_freezer_lock = False
         for file in config["kept_files"]:
             os.set_inheritable(file, False)
+        if "tracking" in config["kept"]:
+            os.set_inheritable(config["kept"]["tracking"][0], False)
         self.supervisor = CaptureSupervisor(config["kept"], config["kept_files"][0], self)
         SIDECAR_PID_GETTERS.append(lambda: self.supervisor.pid)
         if not self.supervisor.wait_materialized():
