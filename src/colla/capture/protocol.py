@@ -251,7 +251,8 @@ class CaptureStatus:
     """A message that tells the node, for display to users, how a volume's file changes are being captured.
 
     Attributes:
-        mode: `sqlite` if commits are read from SQLite's write-ahead log, or `freeze` if the service's
+        mode: `tracking` if the volume's file system records the changed pages,
+            `sqlite` if commits are read from SQLite's write-ahead log, or `freeze` if the service's
             processes are briefly suspended to read their files.
         reason: Why this mode is used.
         error: What is wrong and what to do, or "" if capture works.

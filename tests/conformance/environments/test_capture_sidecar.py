@@ -22,7 +22,10 @@ from colla.environments.runtime import ReplicaRecord, RuntimeDirectory, remove_t
 from colla.model.service import VolumeSpec
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="data are followed on Linux")
-for_each_isolation = pytest.mark.parametrize("followed", ["bubblewrap", "landlock", "none"], indirect=True)
+for_each_isolation = pytest.mark.parametrize(
+    "followed", ["bubblewrap", "untracked", "landlock", "none"], indirect=True
+)
+without_tracking = pytest.mark.parametrize("followed", ["untracked"], indirect=True)
 POSTGRES = sorted(Path("/usr/lib/postgresql").glob("*/bin/pgbench"))
 
 
@@ -34,7 +37,9 @@ def rounds(few: int, many: int):
 def driver_of(tmp_path_factory):
     @cache
     def make(isolation: str) -> ProcessDriver:
-        driver = ProcessDriver("instance", RuntimeDirectory(tmp_path_factory.mktemp(isolation)), isolation)
+        directory = RuntimeDirectory(tmp_path_factory.mktemp(isolation))
+        driver = ProcessDriver("instance", directory, isolation.replace("untracked", "bubblewrap"))
+        driver._is_tracking &= isolation != "untracked"
         if isolation == "none":
             driver._groups = CgroupManager({}, 0)  # Freeze with signals.
         return driver
@@ -52,6 +57,10 @@ def followed(request, driver_of, bubblewrap, tmp_path):
         pytest.skip(error.message)
     yield made
     made.die()
+
+
+def get_wal_mode(followed: CapturedProgram) -> str:
+    return "tracking" if followed.driver._is_tracking else "sqlite"
 
 
 def database_with(notes: int) -> bytes:
@@ -152,10 +161,11 @@ def test_only_changed_pages_are_sent(followed):
         # The sleep makes the mtime old enough to be trusted at the next write.
         followed.confirm(f"mapped[:8] = b'round {number}.'; time.sleep(0.15)")
         assert followed.files["data/large"][:8] == b"round %d." % number
-    assert followed.node.pages_bytes - sent == 3 * 65536
+    assert followed.node.pages_bytes - sent == 3 * (4096 if followed.driver._is_tracking else 65536)
     assert set(followed.files) == {"data/large", "data/deep/logs/mine"}
 
 
+@without_tracking
 def test_capture_survives_inotify_overflow(followed):
     events = int(Path("/proc/sys/fs/inotify/max_queued_events").read_text())
     followed.start()
@@ -185,7 +195,7 @@ def test_writes_over_the_size_limit_are_not_acknowledged(followed):
     assert not followed.node.status.error
 
 
-@pytest.mark.parametrize("followed", ["bubblewrap"], indirect=True)
+@without_tracking
 def test_unreadable_file_is_reported(followed):
     followed.start()
     followed.confirm('os.write(os.open(data / "closed", os.O_CREAT | 1, 0), b"word")')
@@ -239,7 +249,7 @@ def test_deploy_updates_code_and_preserves_program_writes(followed):
         Path.home().joinpath(".flows/flow").write_text("mine"); Path.home().joinpath("elsewhere").touch()
         db = connect(mode=""); note(db)
     """)
-    assert followed.node.status.mode == "sqlite", "its journal was not switched"
+    assert followed.node.status.mode == get_wal_mode(followed), "its journal was not switched"
     followed.die()
     second = dict.fromkeys(("code", "new/code", "edited", "deleted", "made", "db-wal"), b"2")
     followed.start(second | {"db": database_with(7)}, paths=("/app", "/home/.flows"))
@@ -282,6 +292,7 @@ def test_system_directories_and_volumes_in_use_are_rejected(followed):
 # -- SQLite --------------------------------------------------------------------------------------------------
 
 
+@without_tracking
 def test_wal_commits_are_streamed_without_freezing(followed):
     followed.start()
     followed.confirm("db = connect(); note(db, 1 << 20)")
@@ -300,6 +311,7 @@ def test_wal_commits_are_streamed_without_freezing(followed):
     assert set(followed.node.consistency_points) == {ConsistencyPoint(pause_us=0)}
 
 
+@without_tracking
 def test_capture_is_transparent_to_database_operations(followed):
     followed.start()
     followed.confirm("db = connect(); note(db)")
@@ -337,7 +349,7 @@ def test_uploaded_database_is_not_modified(followed):
     followed.stop()
     followed.start()
     followed.confirm("db = connect(mode=''); note(db)")
-    assert followed.files["data/upload"] == upload and followed.node.status.mode == "sqlite"
+    assert followed.files["data/upload"] == upload and followed.node.status.mode == get_wal_mode(followed)
 
 
 WRITERS = {

@@ -927,6 +927,8 @@ def create_freezer(cgroup: dict[str, Any] | None) -> Freezer[int]:
 
 
 VOLUME_FILES_MAX = 1_000_000
+VOLUME_DEPTH_MAX = 256
+"""The tracking file system refuses deeper paths, so this kills only a program that runs without it."""
 
 
 class ShimVolumeWorkload:
@@ -963,7 +965,9 @@ class ShimVolumeWorkload:
         sidecar_config = self.shim.config["kept"]
         bytes_max = sidecar_config["bytes_max"] + self.shim.scratch_quota.bytes_max
         monitor = DiskQuotaMonitor(
-            {"scratch": [sidecar_config["root"]], "scratch_bytes_max": bytes_max}, VOLUME_FILES_MAX
+            {"scratch": [sidecar_config["root"]], "scratch_bytes_max": bytes_max},
+            VOLUME_FILES_MAX,
+            VOLUME_DEPTH_MAX,
         )
         try:
             while not (found := monitor.step())[1]:
@@ -1241,7 +1245,8 @@ class DiskQuotaMonitor:
     keep in a temporary directory instead of a volume.
     """
 
-    def __init__(self, config: dict[str, Any], files_max: int = 0) -> None:
+    def __init__(self, config: dict[str, Any], files_max: int = 0, depth_max: int = 0) -> None:
+        self.depth_max = depth_max or DEPTH_MAX
         self.volume_home = config.get("kept_home")
         """The volume's home directory, which is mounted inside the scratch directory but not counted."""
         self.files_max = files_max or FILES_MAX
@@ -1323,8 +1328,8 @@ class DiskQuotaMonitor:
                                 + entry.stat(follow_symlinks=False).st_size
                             )
                         elif entry.is_dir(follow_symlinks=False) and entry.path != self.volume_home:
-                            if depth == DEPTH_MAX:
-                                return f"directories nested deeper than {DEPTH_MAX} levels"
+                            if depth == self.depth_max:
+                                return f"directories nested deeper than {self.depth_max} levels"
                             pending.append((entry.path, depth + 1))
             if written > self.bytes_max:
                 break
