@@ -256,6 +256,8 @@ def test_deploy_updates_code_and_preserves_program_writes(followed):
     assert followed.confirm('answer = Path("code").read_text()') == "2"
     assert followed.notes("app/db") == 2
     mine = dict.fromkeys(("app/edited", "app/made", "home/.flows/flow"), b"mine")
+    if followed.driver._is_tracking:  # The log is then a file of the volume, which `notes` has just read.
+        mine["app/db-wal"] = (followed.volume_root / "app/db-wal").read_bytes()
     assert followed.files | {"app/db": b""} == mine | {"app/code": b"2", "app/new/code": b"2", "app/db": b""}
     assert b"app/old" not in followed.node.entries
     assert "deployed version: /app/db, /app/deleted, /app/edited and 1 more" in followed.node.status.reason

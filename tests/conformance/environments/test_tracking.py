@@ -80,7 +80,8 @@ def test_mapping_of_a_process_that_is_not_dumpable_is_captured(program):
 def test_write_only_file_and_excluded_hard_link_are_captured(program):
     program.confirm("""
         os.write(os.open(data / "closed", os.O_CREAT | os.O_WRONLY, 0o200), b"word")
-        (data / "file").write_text("old"); (data / "cache").mkdir(); os.link(data / "file", data / "cache/twin")
+        (data / "file").write_text("old"); (data / "cache").mkdir()
+        os.link(data / "file", data / "cache/twin")
     """)
     program.confirm('(data / "cache/twin").write_text("new")')
     assert program.files == {"data/closed": b"word", "data/file": b"new"}
