@@ -43,6 +43,13 @@ SQLITE_MAGIC: Final = b"SQLite format 3\0"
 RACY_WINDOW_NS: Final = 100_000_000
 """File timestamps are coarse, so a file modified this recently may change again without a new timestamp."""
 
+METADATA, OPEN, SUSPECT, WRITTEN = 1, 2, 3, 4
+"""Suspicion levels: how likely it is that a path has changed.
+
+`METADATA`: trust the file's stamp even if its ctime has changed. `OPEN`: trust its stamp. `SUSPECT`: trust it
+unless it was racy, and rescan a directory. `WRITTEN`: read the file.
+"""
+
 UNKNOWN_HASH: Final = bytes(HASH_BYTES)
 """A block hash that matches no content."""
 
@@ -361,7 +368,6 @@ class LedgerEntry:
         stamp: The local file's inode, size, mtime and ctime when it last matched, or None if unknown. It lets
             a scan skip unchanged files.
         racy: Whether the file had changed so recently then that another write might not change `stamp`.
-        synced: Whether the file was synced to disk then, so that a later write through mmap changes `stamp`.
     """
 
     entry: FileEntry
@@ -370,13 +376,9 @@ class LedgerEntry:
     """The stamp of the local file when it matched this entry."""
     racy: bool = False
     """Whether the file had changed too recently at that time for the stamp to be trusted."""
-    synced: bool = False
-    """Whether the file was synced to disk at that time, so that a later mmap write changes the stamp."""
     verified: bool = False
     """Whether a file with this stamp always has these hashes (see `stat_cache`), and the node had them at
     this path at the last consistency point."""
-    extent_hashes: bytes = b""
-    """A hash of each whole MiB of a file that was read more than once, with zeros where it is unknown."""
     delta: FileDelta | None = None
     """The tracked changes that the node lacks, or None if the file is not followed (see `tracked_engine`)."""
     batch: int = 0

@@ -69,12 +69,9 @@ from .protocol import (
     hash_block,
     is_valid_path,
 )
-from .sqlite_wal import JOURNAL_MODE_BYTES, ROLLBACK, WAL, page_bytes
 from .stat_cache import StatCache
 
 DEPLOY_MANIFEST: Final = METADATA_DIR + b"/deployed"
-JOURNAL_MARKER_PREFIX: Final = METADATA_DIR + b"/journalled-"
-"""The prefix of empty marker files, one for each database that the program wrote through SQLite."""
 DEPLOY_MANIFEST_VERSION: Final = 2
 DEPLOY_MANIFEST_BYTES_MAX: Final = 64 << 20
 RACY_WAIT_BYTES_MIN: Final = 64 << 20
@@ -236,8 +233,7 @@ class VolumeMaterializer:
         """Make the volume's directories ready for the service to start, after the node's last change.
 
         This removes stale files that are not replicated, creates missing persistent directories, merges in
-        the deployed files, and sets modes, owners and times. It also switches deployed SQLite databases, and
-        those that the program has written, to WAL mode, in which they are cheaper to replicate.
+        the deployed files, and sets modes, owners and times.
 
         Args:
             seeds: Maps a persistent directory to the host directory that initializes it if it is new.
@@ -286,9 +282,6 @@ class VolumeMaterializer:
                     self._record_stamp(entry, found)
         restorer.save_notes()
         self._wait_out_racy_stamps()
-        # Any other database may be a user's upload, which must not be modified.
-        for entry in [*self._find_journaled_databases(), *self._copied]:
-            self._switch_to_wal(entry)
         return conflicts
 
     def _record_stamp(self, entry: FileEntry, found: os.stat_result) -> None:
@@ -299,24 +292,6 @@ class VolumeMaterializer:
         """Make an entry writable, and have its mode and stamp renewed at the end."""
         self._grant_owner_access(entry, 0o700 if entry.kind == DIRECTORY else 0o600)
         self._pending_metadata.setdefault(entry.path, entry)
-
-    def _find_journaled_databases(self) -> list[FileEntry]:
-        """Return the databases that have a journal marker, and delete the markers of missing databases."""
-        markers, found = (
-            {
-                path
-                for path in self.ledger.children.get(METADATA_DIR, ())
-                if path.startswith(JOURNAL_MARKER_PREFIX)
-            },
-            [],
-        )
-        for path, known in self.ledger.entries.items():
-            if markers and (marker := _journal_marker_path(path)) in markers:
-                markers.remove(marker)
-                found.append(known.entry)
-        for marker in markers:
-            self._remove(marker)
-        return found
 
     def _wait_out_racy_stamps(self) -> None:
         """Wait until fresh timestamps are reliable, if that is faster than rereading those files later.
@@ -329,27 +304,6 @@ class VolumeMaterializer:
             time.sleep(RACY_WINDOW_NS / 1e9)
             for known in racy:
                 known.racy = False
-
-    def _switch_to_wal(self, entry: FileEntry) -> None:
-        """Switch a database to WAL mode by setting the two header bytes that `PRAGMA journal_mode` sets.
-
-        Source: sqlite.org/fileformat2.html.
-        """
-        if (
-            not entry.size
-            or entry.size % PAGE_BYTES
-            or not entry.mode & stat.S_IWUSR
-            or not self._scope.includes(entry.path)
-        ):
-            return
-        # A database that the program made inaccessible is captured as an ordinary file.
-        with contextlib.suppress(PermissionError):
-            header = self._tree.read_sqlite_header(entry.path)
-            if header[JOURNAL_MODE_BYTES] != ROLLBACK or page_bytes(header) < PAGE_BYTES:
-                return
-            if not any(self._tree.stat(entry.path + end) for end in (b"-journal", b"-wal")):
-                with self._tree.open(entry.path, os.O_WRONLY) as file:
-                    _write(file, WAL, JOURNAL_MODE_BYTES.start)
 
     # --- deployed files ---
 
@@ -508,25 +462,6 @@ class VolumeMaterializer:
             if not (is_directory and path in self._scope.mount_paths):
                 with self._tree.open_parent(path) as (directory, name):
                     (os.rmdir if is_directory else os.unlink)(name, dir_fd=directory)
-
-
-def mark_for_wal_switch(tree: FileTree, database: bytes) -> None:
-    """Create a marker file in the volume, so that a SQLite database is put in WAL mode at the next start.
-
-    In that mode, its commits can be replicated without suspending the service. This does nothing if the
-    marker exists, or if the program has made the marker's directory unusable.
-    """
-    tree.make_metadata_directory()
-    with (
-        ignore_missing(),
-        contextlib.suppress(FileExistsError, PermissionError),
-        tree.open(_journal_marker_path(database), os.O_WRONLY | os.O_CREAT | os.O_EXCL),
-    ):
-        pass
-
-
-def _journal_marker_path(database: bytes) -> bytes:
-    return JOURNAL_MARKER_PREFIX + hashlib.sha256(database).hexdigest().encode()
 
 
 def update_hashes(known: LedgerEntry, pages: PageWrite) -> None:

@@ -34,7 +34,7 @@ list files without reading them, and so without hashes. Before `StartWorkload`, 
 The node keeps reading while it stops the workload, because the replica ends only after `WorkloadExited`. The
 sidecar waits `LINGER_S` for a node that is not connected. If a connection ends without `WorkloadExited`, the
 node reconnects as long as the replica lives, and repeats its barrier. A slow node slows down the sidecar,
-never the workload.
+and a workload that keeps writing then has to wait.
 
 **Trust.** The sidecar runs with the workload's privileges, so its messages are untrusted. `decode` validates
 each message on its own (lengths, no `..`). The code that applies a change must check it against the tree: the
@@ -251,15 +251,13 @@ class CaptureStatus:
     """A message that tells the node, for display to users, how a volume's file changes are being captured.
 
     Attributes:
-        mode: `tracking` if the volume's file system records the changed pages,
-            `sqlite` if commits are read from SQLite's write-ahead log, or `freeze` if the service's
-            processes are briefly suspended to read their files.
+        mode: `tracking` if the volume's file system records the changed pages, or `freeze` if the service's
+            processes are suspended to read their files.
         reason: Why this mode is used.
         error: What is wrong and what to do, or "" if capture works.
     """
 
     mode: str
-    """`sqlite` for capture commit by commit without freezing, or `freeze` for capture with short freezes."""
     reason: str = ""
     error: str = ""
     """A message for the service's owner that says what is wrong and what to do, or "" if nothing is."""

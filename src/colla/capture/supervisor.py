@@ -7,14 +7,13 @@ The shim runs one supervisor for its program, and the pod runner runs one for al
         ...                             # Start the workload and wait until it has exited.
     supervisor.end()                    # Wait for the final batch.
 
-Invariant: whatever happens to the sidecar, a freeze ends `FREEZE_S_MAX` after the sidecar last asked for it
-or extended it, and never lasts longer than `EXTENDED_FREEZE_S_MAX`.
+Invariant: whatever happens to the sidecar, a freeze ends after `FREEZE_S_MAX`.
 
 The two processes use a line protocol. The sidecar reports `laid` (materialized), `failed REASON` or `done`.
-It requests `open` (the inodes that the workload has open for writing), `freeze`, and `extend` and `thaw`,
-whose reply is `1` if the workload stayed frozen until then. End of file on the sidecar's standard input means
-that the workload has exited, provided that the supervisor still replies to `ended`. This module uses only the
-standard library.
+It requests `open` (the inodes that the workload has open for writing), `freeze`, and `thaw`, whose reply is
+`1` if the workload stayed frozen until then. End of file on the sidecar's standard input means that the
+workload has exited, provided that the supervisor still replies to `ended`. This module uses only the standard
+library.
 """
 
 # ruff: noqa: PTH100, PTH120
@@ -34,8 +33,9 @@ from typing import Any, Final, NotRequired, Protocol, TypedDict
 
 from .inotify import find_writable_inodes
 
-FREEZE_S_MAX: Final = 1.0
-EXTENDED_FREEZE_S_MAX: Final = 10.0
+FREEZE_WAIT_S: Final = 1.0
+"""How long the processes have to come to a stop."""
+FREEZE_S_MAX: Final = 10.0
 """This is too short for the default health check to have a frozen replica replaced."""
 LAST_BATCH_S_MAX: Final = 120.0
 CRASHES_MAX, CRASH_WINDOW_S = 5, 30.0
@@ -120,8 +120,8 @@ class SupervisedWorkload(Protocol):
 class CaptureSupervisor:
     """Runs the capture sidecar, the child process that reports changes in a service's volume to the node.
 
-    A background thread restarts the sidecar when it crashes, and suspends the service's processes for up to a
-    second when the sidecar asks. If the sidecar keeps crashing or fails for good, the service is killed,
+    A background thread restarts the sidecar when it crashes, and suspends the service's processes for up to
+    ten seconds when the sidecar asks. If the sidecar keeps crashing or fails for good, the service is killed,
     because its writes could no longer be replicated.
     """
 
@@ -149,7 +149,6 @@ class CaptureSupervisor:
         self._startup_done = threading.Event()
         self._exit_pipe_read, self._end = os.pipe()
         self._frozen_until: float | None = None
-        self._frozen_since = 0.0
         self.pid = 0
         """The sidecar's process ID, or 0. The sidecar must not be frozen or killed with the workload."""
         self.error = ""
@@ -267,14 +266,8 @@ class CaptureSupervisor:
         if word == "open":
             return json.dumps(list(find_writable_inodes(self._workload.list_pids()).items()))
         if word == "freeze" and self._frozen_until is None:
-            self._frozen_since = time.monotonic()
-            self._frozen_until = self._frozen_since + FREEZE_S_MAX
-            return "1" if self._workload.freeze(self._frozen_until) else ""
-        if word == "extend" and self._frozen_until is not None:
-            self._frozen_until = min(
-                time.monotonic() + FREEZE_S_MAX, self._frozen_since + EXTENDED_FREEZE_S_MAX
-            )
-            return "1"
+            self._frozen_until = time.monotonic() + FREEZE_S_MAX
+            return "1" if self._workload.freeze(time.monotonic() + FREEZE_WAIT_S) else ""
         if word == "thaw":
             return "1" if self._thaw() else ""
         if word == "laid":

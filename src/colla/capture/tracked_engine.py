@@ -20,9 +20,18 @@ from collections.abc import Callable, Collection
 from typing import Final
 
 from .attribute_files import FILES_MAX
-from .engine import PASSES_MAX, CaptureEngine, FreezeWindow
-from .file_tree import CaptureLedger, FileTree, LedgerEntry, VolumeScope, is_racy, make_stamp
-from .inotify import METADATA, SUSPECT, WRITTEN
+from .engine import CaptureEngine, FreezeWindow
+from .file_tree import (
+    METADATA,
+    SUSPECT,
+    WRITTEN,
+    CaptureLedger,
+    FileTree,
+    LedgerEntry,
+    VolumeScope,
+    is_racy,
+    make_stamp,
+)
 from .materialize import update_hashes
 from .protocol import (
     BLOCK_BYTES,
@@ -50,6 +59,7 @@ from .tracker import (
     Tracker,
 )
 
+PASSES_MAX: Final = 4
 HELD_BYTES_MAX: Final = 32 << 20
 """How much is read while the server waits. The rest is sent while the program runs, before another try."""
 BLOCK_PAGES: Final = BLOCK_BYTES // PAGE_BYTES
@@ -68,7 +78,9 @@ REFUSAL_SHOWN_S: Final = 3600.0
 
 
 class TrackedEngine(CaptureEngine):
-    """Sends the pages and names that the tracking file system reports. It tails no database."""
+    """Sends the pages and names that the tracking file system reports."""
+
+    mode, reason, rest_s = "tracking", "the volume's file system records the changed pages", 0.1
 
     def __init__(
         self,
@@ -82,13 +94,14 @@ class TrackedEngine(CaptureEngine):
     ) -> None:
         """Create an engine that owns `tracker`, which must have been connected just now."""
         super().__init__(tree, scope, ledger, bytes_max, send, call_supervisor)
-        self.watcher.close()
         self._tracker = tracker
         self._mmap_updates_ctime = True  # The server writes every page with pwrite.
         self._mapped: set[int] = set()
         """The inodes that the server has reported as mapped since the last consistency point."""
         self._still_mapped: set[int] = set()
         self._refusal, self._refused_s = "", 0.0
+        self.pause_s = 0.0
+        """How long the last freeze took."""
         ledger.begin_batch()
         # A database changes its files right after its start, and they would then be read in full.
         for path in [path for path, known in ledger.entries.items() if known.entry.size > BLOCK_BYTES]:
@@ -96,16 +109,13 @@ class TrackedEngine(CaptureEngine):
                 self._follow_if_unchanged(ledger.entries[path], found)
 
     def close(self) -> None:
-        """Disconnect from the server, and delete the temporary file."""
+        """Disconnect from the server."""
         self._tracker.close()
-        self._staging.close()
 
     @property
     def status(self) -> CaptureStatus:
         """A summary for users, which also names a limit that has recently made a system call fail."""
-        status = dataclasses.replace(
-            super().status, mode="tracking", reason="the volume's file system records the changed pages"
-        )
+        status = super().status
         if self._refusal and not status.code and time.monotonic() - self._refused_s < REFUSAL_SHOWN_S:
             return dataclasses.replace(status, error=f"{self._refusal} {status.error}".strip())
         return status
@@ -120,15 +130,10 @@ class TrackedEngine(CaptureEngine):
         """Whether the program's writes are waiting for the next batch."""
         return FULL in self._tracker.read_notices()
 
-    def poll_databases(self) -> bool:
-        """Only note whether the program is writing."""
+    def poll(self) -> None:
+        """Note whether the program is writing."""
         if self._tracker.read_notices():
             self.last_write_at = time.monotonic()
-        return False
-
-    def should_wait_for_growth(self, *, for_barrier: bool) -> bool:
-        """Return False, because an append costs only its own pages."""
-        return False
 
     def allow_writes(self) -> None:
         """End the back-pressure until the next batch, because this process is about to write itself."""
@@ -142,7 +147,7 @@ class TrackedEngine(CaptureEngine):
 
     # --- consistency points ---
 
-    def capture_batch(self, pause_from: float = 0.0, *, workload_exited: bool = False) -> bool:
+    def capture_batch(self, *, workload_exited: bool = False) -> bool:
         """Send everything that the program has written so far, like `CaptureEngine.capture_batch`."""
         self._verifier.begin(is_last=workload_exited)
         for number in range(PASSES_MAX):
@@ -157,15 +162,13 @@ class TrackedEngine(CaptureEngine):
                     return self._end_batch(0.0, is_last=workload_exited)
                 if number or workload_exited:
                     self._scan_dirty()
-            if must_freeze and time.monotonic() < pause_from:
-                return False
             is_complete = self._capture_while_held(must_freeze=must_freeze)
             is_one_instant = must_freeze or workload_exited or not self._has_mapped_file
             if is_complete and is_one_instant and not self._over_quota:
                 return self._end_batch(self.pause_s if must_freeze else 0.0, is_last=workload_exited)
             if self._over_quota and number:  # A second pass can use the room that deletions have made.
                 return False
-        self._freeze_timeouts += 1
+        self._failed_batches += 1
         return False
 
     @property
@@ -185,8 +188,7 @@ class TrackedEngine(CaptureEngine):
         finally:
             if must_freeze:
                 is_frozen = bool(self._call_supervisor("thaw")) and is_frozen
-                self.paused_at = time.monotonic()
-                self.pause_s = self.paused_at - began_s
+                self.pause_s = time.monotonic() - began_s
         pause = self._pause = FreezeWindow(held_s + HOLD_S / 2)
         self._scan_dirty()
         self._pause, was_held = None, time.monotonic() < held_s + HOLD_S
@@ -220,15 +222,6 @@ class TrackedEngine(CaptureEngine):
             self._note_change(path, suspicion)
 
     # --- files ---
-
-    def _watch(self, path: bytes, directory: int) -> None:
-        """Do nothing, because the server sees every directory."""
-
-    def _start_tailing(self, path: bytes) -> bool:
-        return False
-
-    def _record_untailed_reason(self, path: bytes, header: bytes) -> None:
-        """Do nothing, because every journal mode is captured alike."""
 
     def _on_unreadable(self, path: bytes) -> None:
         raise OSError(f"{os.fsdecode(path[:200])!r} is unreadable or its path is too long")
@@ -299,6 +292,5 @@ class TrackedEngine(CaptureEngine):
                         update_hashes(new, pages := PageWrite(entry.path, first, data))
                         self._emit_change(pages)
 
-    def _put_read_file(self, new: LedgerEntry) -> None:
-        new.delta = UNCHANGED
-        self._ledger.put(new)
+    def _begin_read(self, entry: FileEntry, found: os.stat_result, file: int) -> LedgerEntry:
+        return LedgerEntry(entry, stamp=make_stamp(found), racy=is_racy(found), delta=UNCHANGED)

@@ -32,7 +32,6 @@ CONSISTENCY_MODES = {
 }
 CAPTURE_METHODS = {
     "tracking": "each changed page",
-    "sqlite": "each SQLite commit",
     "freeze": "by briefly freezing the program",
 }
 VOTING_ROLES = {"voter": "voter", "non_voter": "non-voter", "witness": "witness", "former": "former"}

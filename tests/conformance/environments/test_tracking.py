@@ -66,17 +66,6 @@ def test_random_operations_match_a_plain_directory_and_the_copy(program, points)
             program.reconnect()
 
 
-def test_mapping_of_a_process_that_is_not_dumpable_is_captured(program):
-    program.confirm("""
-        import ctypes; assert not ctypes.CDLL(None).prctl(4, 0, 0, 0, 0)
-        (data / "file").write_bytes(b"0")
-        with open(data / "file", "r+b") as file: mapped = mmap.mmap(file.fileno(), 0)
-    """)
-    for digit in (b"1", b"2", b"3"):
-        program.confirm(f"mapped[:] = {digit}")
-        assert program.files == {"data/file": digit}
-
-
 def test_write_only_file_and_excluded_hard_link_are_captured(program):
     program.confirm("""
         os.write(os.open(data / "closed", os.O_CREAT | os.O_WRONLY, 0o200), b"word")

@@ -46,7 +46,6 @@ from colla.node.api.nat_traversal import (
 )
 from colla.node.api.routes import ApiCall, NodeComponents, RouteTable
 from colla.node.runner import now
-from colla.node.volumes.watch_limit import check_watch_limit
 from colla.version import build_version
 
 BUILD_VERSION = build_version()
@@ -135,7 +134,6 @@ async def _run_doctor(call: ApiCall[None]) -> tuple[Finding, ...]:
         *call.node.https.checker.diagnose(),
         *await diagnose_egress(call.core.contribution),
         *await diagnose_tasks(call.node.task_failures, call.node.replicas),
-        *await check_watch_limit([*map(call.node.volumes.get_volume_replica, call.node.volumes.services())]),
     )
 
 

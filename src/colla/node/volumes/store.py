@@ -191,12 +191,14 @@ class PageSpan(msgspec.Struct, frozen=True, array_like=True):
         size_bytes: The length of the range.
         delta_base: The path of a file in the receiver's copy that probably has similar data at the same
             offset, for delta compression. Empty if there is none.
+        lead_pages: How many pages of `delta_base` before that offset are also used for the compression.
     """
 
     path: bytes
     first: int
     size_bytes: int
     delta_base: bytes = b""
+    lead_pages: int = 0
 
 
 class ChunkWrite(msgspec.Struct, frozen=True, array_like=True):
@@ -707,12 +709,6 @@ class VolumeStore:
         """Return the metadata of the file, directory or link at `path` in `version`, or None if absent."""
         value = self._row(version, path, ENTRY_PAGE)[1]
         return None if value is None else _decode_entry(path, value)
-
-    def count_directories(self) -> int:
-        """Return the number of directories in the newest version. This scans all rows."""
-        # The kind is the first element of the MessagePack array that holds an entry.
-        query = "SELECT count(*) FROM items WHERE page = ? AND died IS NULL AND substr(value, 2, 1) = ?"
-        return int(self._query_value(query, ENTRY_PAGE, bytes([DIRECTORY])))
 
     def get_chunk_name(self, version: int, path: bytes, first: int) -> bytes:
         """Return the hash of the chunk that starts at page `first` of a file, or `b""` if there is none."""

@@ -146,6 +146,8 @@ def test_invalid_tree_changes_are_rejected_atomically(store: VolumeStore, lie: l
         ([PageSpan(b"f", 0, 1 << 40, b"f")], 0),
         ([PageSpan(b"f", -1, 1)], 1),
         ([PageSpan(b"f", 0, 2)], 1),
+        ([PageSpan(b"f", 0, 1, b"f", 1)], 1),
+        ([PageSpan(b"f", 1 << 30, 1, b"f", 1 << 30)], 1),
         ([], 3 << 20),
         ([protocol.encode(PathDeletion(b"../x"))[4:]], 0),
         ([protocol.encode(protocol.StartWorkload())[4:]], 0),

@@ -64,6 +64,18 @@ async def restart(host: VolumeHost, damaged: bytes = b"") -> VolumeContents:
     return (await host.do(FenceVolume, b"")).contents
 
 
+async def test_commit_to_a_write_ahead_log_sends_few_bytes(group: Group, tmp_path: Path) -> None:
+    a, b, c, program = group
+    with closing(sqlite3.connect(tmp_path / "notes", isolation_level=None)) as notes:
+        notes.executescript("PRAGMA synchronous = OFF; PRAGMA journal_mode = WAL; CREATE TABLE notes (text)")
+        for _ in range(30):
+            notes.execute("INSERT INTO notes VALUES (?)", (randbytes(300),))
+            await program.commit(*file(b"notes-wal", (tmp_path / "notes-wal").read_bytes()))
+    await a.wait_replicated_to(b, c)
+    assert 300 < a.sent_bytes / 2 / 30 < 1200
+    assert await b.tree() == await c.tree() == program.tree
+
+
 async def test_small_commits_and_renames_send_few_bytes(group: Group, tmp_path: Path) -> None:
     a, b, c, program = group
     with closing(sqlite3.connect(tmp_path / "notes", isolation_level=None)) as notes:
