@@ -623,9 +623,10 @@ class Core:
         kinds: tuple[str, ...],
         isolation: tuple[tuple[str, str], ...],
         unbounded: tuple[str, ...],
+        untracked: tuple[str, ...],
         now: Instant,
     ) -> list[InternalEvent]:
-        self.own.attach(kinds, isolation, unbounded)
+        self.own.attach(kinds, isolation, unbounded, untracked)
         return [ContributionChanged()]
 
 

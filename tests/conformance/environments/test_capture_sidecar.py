@@ -20,6 +20,7 @@ from colla.environments.process import ProcessDriver
 from colla.environments.protocol import EnvironmentCallError
 from colla.environments.runtime import ReplicaRecord, RuntimeDirectory, remove_tree
 from colla.model.service import VolumeSpec
+from colla.node.api.diagnostics import diagnose_tracking
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="data are followed on Linux")
 for_each_isolation = pytest.mark.parametrize(
@@ -65,6 +66,16 @@ def database_with(notes: int) -> bytes:
         db.execute("create table notes(id integer primary key, body)")
         db.executemany("insert into notes(body) values (?)", [("old",)] * notes)
         return db.serialize()
+
+
+@pytest.mark.parametrize("followed", ["bubblewrap", "none"], indirect=True)
+def test_doctor_warns_exactly_if_the_fallback_is_used(followed):
+    followed.start()
+    followed.confirm()
+    findings = diagnose_tracking(followed.driver.info)
+    assert bool(findings) == (followed.node.status.mode == "freeze")
+    if followed.driver.info.isolation == "none":
+        assert "not run in the bubblewrap sandbox" in findings[0].text and "fuse3" in findings[0].hint
 
 
 # -- files ---------------------------------------------------------------------------------------------------

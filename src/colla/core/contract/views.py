@@ -133,6 +133,7 @@ class NodeAnnouncement(msgspec.Struct, frozen=True, array_like=True):
         upgrading: Whether it claims or holds the lock with which nodes upgrade one at a time.
         platform: Its operating system, processor architecture and Python version.
         protocol_version: The newest version of the protocol between nodes that it speaks.
+        untracked: The `environments` that cannot mount the tracking file system, and so replicate slowly.
     """
 
     node: NodeId
@@ -151,6 +152,7 @@ class NodeAnnouncement(msgspec.Struct, frozen=True, array_like=True):
     upgrading: bool = False
     platform: NodePlatform = NodePlatform()
     protocol_version: int = PEER_PROTOCOL_VERSION
+    untracked: tuple[str, ...] = ()
 
 
 class PresencePhase(enum.StrEnum):

@@ -36,6 +36,7 @@ from colla.node.api.diagnostics import (
     diagnose_engines,
     diagnose_root_containers,
     diagnose_tasks,
+    diagnose_tracking,
 )
 from colla.node.api.nat_traversal import (
     RELAY_COMMAND,
@@ -272,7 +273,7 @@ def _collect_doctor_checks(node: NodeComponents) -> list[Finding]:
     for kind in core.contribution.environments:
         if (info := node.replicas.get_environment_info(kind)) is not None:
             checks.append(Finding("ok", f"environment_{kind}", "The environment is running."))
-            checks += diagnose_root_containers(info, core.contribution)
+            checks += diagnose_root_containers(info, core.contribution) + diagnose_tracking(info)
         else:
             checks.append(
                 Finding(
