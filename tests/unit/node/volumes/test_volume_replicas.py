@@ -12,6 +12,7 @@ from pathlib import Path
 from random import randbytes
 
 import pytest
+from capture_methods import for_each_method
 from hardware_faults import flip_bit
 from volume_replicas import SERVICE, FakeSidecar, VolumeHost, apply_changes, file, real_capture, three_hosts
 from waiting import eventually
@@ -409,6 +410,30 @@ async def test_write_that_no_response_followed_is_captured_before_a_snapshot(tmp
             (directory / "by exec").write_bytes(b"new")
             await a.data.capture_pending_writes(SERVICE)
             assert b"data/by exec" in await a.tree()
+
+
+@for_each_method
+async def test_response_of_a_database_waits_for_a_standby_only_after_a_write(
+    tmp_path: Path, method: str
+) -> None:
+    go = asyncio.Event()
+    async with three_hosts(tmp_path) as (a, b, _):
+        await a.become_primary(b)
+        async with real_capture(a, method=method) as (directory, confirmed):
+            with closing(sqlite3.connect(directory / "db", isolation_level=None)) as database:
+                database.executescript("PRAGMA journal_mode = WAL; CREATE TABLE notes (text)")
+                await confirmed()
+                before, a.on_write = a.volume_replica.head, lambda *_: go.wait()
+                for _ in range(5):
+                    database.execute("SELECT * FROM notes").fetchall()
+                    await confirmed()
+                assert a.volume_replica.head == before
+                database.execute("INSERT INTO notes VALUES (1)")
+                held = asyncio.ensure_future(confirmed())
+                await eventually(lambda: a.acked[a.node].number > before.position.number)
+                assert not held.done()
+                go.set()
+                await held
 
 
 async def test_read_view_is_stable_and_can_be_restored(group: Group) -> None:
