@@ -20,6 +20,7 @@ from waiting import eventually
 
 from colla.core.domains.address_records import DYNDNS_WINDOW_S, ProviderSchedule, choose_addresses
 from colla.core.domains.registry import GatewayState
+from colla.http.destinations import DestinationGuard
 from colla.model.domains import DnsProvider, DomainSettings, GroupDomain
 from colla.model.errors import CollaError
 from colla.model.keys import SecretKey
@@ -67,7 +68,7 @@ async def test_restarted_gateway_probes_the_others_before_it_updates_the_provide
         await asyncio.sleep(0)
         return ProbeResult("answered", 200)
 
-    async def update(provider: DnsProvider, secret: str, addresses: tuple[str, ...]) -> None:
+    async def update(provider: DnsProvider, secret: str, addresses: tuple[str, ...], _: object) -> None:
         written.append(addresses)
 
     written, key = [], SecretKey(bytes(32))
@@ -82,7 +83,9 @@ async def test_restarted_gateway_probes_the_others_before_it_updates_the_provide
     for name, value in {"probe": probe, "update_records": update, "load_trusted_roots": object}.items():
         monkeypatch.setattr(dns_failover, name, value)
     monkeypatch.setattr(dns_failover, "POLL_S", 0.01)
-    failover = dns_failover.DnsFailover(lambda: core, SimpleNamespace(board=SimpleNamespace()), print)
+    failover = dns_failover.DnsFailover(
+        lambda: core, SimpleNamespace(board=SimpleNamespace(), load_guard=None), print
+    )
     async with asyncio.TaskGroup() as group:
         tasks = [group.create_task(one()) for one in (failover._probe_offline, failover._update_providers)]
         await eventually(lambda: written)
@@ -134,10 +137,35 @@ def test_unusable_provider_settings_are_refused(changes: dict[str, str], secret:
         check_provider("club.org", replace(PROVIDER, **changes), secret)
 
 
+async def load_exempt_guard(_: str) -> DestinationGuard:
+    guard = await DestinationGuard.load()
+    guard.is_exempt = True
+    return guard
+
+
+@pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])
+@pytest.mark.parametrize("kind", ["dyndns2", "rfc2136"])
+async def test_only_a_provider_that_the_owner_entered_may_be_in_the_lan(kind: str, host: str) -> None:
+    def note(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        connections.append(writer)
+        writer.close()
+
+    connections = []
+    async with await asyncio.start_server(note, "127.0.0.1", 0) as server:
+        address = f"{host}:{server.sockets[0].getsockname()[1]}"
+        provider = replace(PROVIDER, kind=kind, server=f"https://{address}" if kind == "dyndns2" else address)
+        with pytest.raises(CollaError, match="not on the public Internet"):
+            await update_records(provider, "a2V5", ["1.2.3.4"], lambda _: DestinationGuard.load())
+        assert connections == []
+        with pytest.raises(CollaError, match="cannot be reached"):
+            await update_records(provider, "a2V5", ["1.2.3.4"], load_exempt_guard)
+        assert connections
+
+
 async def test_mistyped_server_name_is_refused_and_does_not_crash_the_writer() -> None:
     provider = replace(PROVIDER, server="https://update..dns.example")
     with pytest.raises(CollaError, match="https"):
-        await update_records(provider, "token", ["1.2.3.4"])
+        await update_records(provider, "token", ["1.2.3.4"], load_exempt_guard)
     with pytest.raises(CollaError, match="were not changed"):
         check_provider("club.org", provider, "token")
 
@@ -164,7 +192,7 @@ async def test_dyndns2_sends_all_addresses_and_believes_only_a_confirmation(monk
     async with TestServer(app) as server:
         try:
             provider = replace(PROVIDER, server=str(server.make_url("/")))
-            await update_records(provider, "token", ["1.2.3.4", "5.6.7.8", "2001:db8::1"])
+            await update_records(provider, "token", ["1.2.3.4", "5.6.7.8", "2001:db8::1"], load_exempt_guard)
         except CollaError as error:
             failure = error.code
     query = {"hostname": PROVIDER.name, "myip": "1.2.3.4,5.6.7.8", "myipv6": "2001:db8::1"}
