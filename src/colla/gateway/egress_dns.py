@@ -31,6 +31,7 @@ import dns.rrset
 from dns.rdatatype import RdataType
 from dns.rdtypes.ANY.TXT import TXT
 
+from colla.gateway.dns_query import find_question_end
 from colla.gateway.egress_proxy import NOT_PUBLIC, describe_block
 from colla.http.destinations import DestinationGuard, may_be_public_name
 
@@ -71,13 +72,13 @@ async def serve_dns(
                 if (size := int.from_bytes(await reader.readexactly(2))) > QUERY_BYTES_MAX:
                     return
                 wire = await reader.readexactly(size)
-            if int.from_bytes(wire[4:6]) > 1:  # Hundreds of compressed questions would be slow to parse.
+            if not find_question_end(wire):
                 return
             query = dns.message.from_wire(wire, question_only=True)
             response = dns.message.make_response(query, recursion_available=True)
         except (TimeoutError, asyncio.IncompleteReadError, dns.exception.DNSException):
             return
-        if query.opcode() != dns.opcode.QUERY or len(query.question) != 1:
+        if query.opcode() != dns.opcode.QUERY:
             response.set_rcode(dns.rcode.NOTIMP)
         elif reason := find_block():
             _block(response, reason)

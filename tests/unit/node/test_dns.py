@@ -235,8 +235,50 @@ def test_name_server_amplifies_no_flood_and_survives_garbage(responder, monkeypa
     assert sum(len(one) > len(query) for one in responses) == name_server.RESPONSES_PER_S
     assert len(responder.respond(query, "8.8.8.8")) > len(query)
     assert not responder.respond(responses[0], "7.7.7.7")
-    for _ in range(3000):
-        responder.respond(bytes(rng.randrange(256) if rng.random() < 0.06 else one for one in query))
+    truncated = dns.message.from_wire(responses[name_server.RESPONSES_PER_S + 1])
+    assert truncated.flags & dns.flags.TC and dns.message.from_wire(query).is_response(truncated)
+    for number in range(3000):
+        garbage = bytes(rng.randrange(256) if rng.random() < 0.06 else one for one in query)
+        responder.respond(garbage, tcp_client=str(number))
+
+
+def make_wire(labels: int, counts: tuple[int, ...], rest: bytes = b"") -> bytes:
+    """Return a query for a name in club.org with these numbers of records, which `rest` holds."""
+    header = b"".join(one.to_bytes(2) for one in (7, 0, *counts))
+    return header + b"\1a" * labels + b"\4club\3org\0\0\1\0\1" + rest
+
+
+REPEATED_QUESTION = b"\xc0\x0c\0\1\0\1"
+REPEATED_RECORD = REPEATED_QUESTION + b"\0\0\0\0\0\4\1\2\3\4"
+
+
+@pytest.mark.parametrize(
+    "wire",
+    [
+        make_wire(30, (151, 0, 0, 0), REPEATED_QUESTION * 150),
+        make_wire(30, (1, 60, 0, 0), REPEATED_RECORD * 60),
+        make_wire(30, (1, 0, 0, 60), REPEATED_RECORD * 60),
+        make_wire(30, (1, 0, 0, 1), REPEATED_RECORD),
+        make_wire(120, (1, 0, 0, 0)),
+    ],
+    ids=["questions", "answers", "additional", "not-opt", "labels"],
+)
+def test_name_server_does_not_parse_an_expensive_query(responder, monkeypatch, wire: bytes) -> None:
+    assert dns.message.from_wire(wire).question, "the query is well formed"
+    assert dns.message.from_wire(responder.respond(make_wire(30, (1, 0, 0, 0)))).answer
+    monkeypatch.setattr(dns.message, "from_wire", lambda _: pytest.fail("the query was parsed"))
+    assert responder.respond(wire) == responder.respond(wire, "9.9.9.9") == b""
+
+
+def test_name_server_parses_no_query_above_a_clients_limit(responder, monkeypatch) -> None:
+    monkeypatch.setattr(name_server.time, "monotonic", lambda: 0.0)
+    query = make_wire(1, (1, 0, 0, 0))
+    for _ in range(name_server.RESPONSES_PER_S):
+        assert responder.respond(query, "9.9.9.9") and responder.respond(query, tcp_client="9.9.9.9")
+    assert responder.respond(query, tcp_client="9.9.9.8")
+    monkeypatch.setattr(dns.message, "from_wire", lambda _: pytest.fail("the query was parsed"))
+    assert [len(responder.respond(query, "9.9.9.9")) for _ in range(2)] == [0, len(query)]
+    assert not responder.respond(query, tcp_client="9.9.9.9")
 
 
 def test_name_server_does_not_pad_its_responses(responder, monkeypatch) -> None:
