@@ -855,13 +855,23 @@ class Pod:
         port = msgspec.json.decode(await reader.readuntil(), type=ContainerPort)
         if port not in self.ports:  # The port belongs to another version of the service.
             return
-        find = self.containers[port.container].resolve_port
         # Raw TCP access to an HTTP port would let a client forge identity headers.
-        http_targets = (
-            find(one) for one in self.ports if (one.container, one.protocol) == (port.container, "http")
-        )
-        if port.protocol != "tcp" or find(port) not in http_targets:
+        if port.protocol != "tcp" or not self._leads_to_http_port(port):
             await self._forward_connection(port, (reader, writer))
+
+    def _leads_to_http_port(self, port: ContainerPort) -> bool:
+        """Return whether `port` reaches an HTTP port of its container, or of one that shares its network."""
+        namespace = self._find_network_owner(port.container)
+        return self.containers[port.container].resolve_port(port) in (
+            self.containers[one.container].resolve_port(one)
+            for one in self.ports
+            if one.protocol == "http" and self._find_network_owner(one.container) == namespace
+        )
+
+    def _find_network_owner(self, name: str) -> str:
+        while shared := self.containers[name].program.network_of:
+            name = shared
+        return name
 
     async def _forward_connection(self, port: ContainerPort, client: network.StreamPair) -> None:
         container = self.containers[port.container]
