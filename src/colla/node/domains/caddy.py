@@ -40,7 +40,7 @@ START_POLL_S = 0.05
 STOP_TIMEOUT_S = 1.0
 LOG_LINES_MAX = 3
 HEADER_BYTES_MAX = 32 << 10
-"""The limit on a request's headers after decompression. With HTTP/2, one byte repeats a stored 4 kB header."""
+"""The limit on a request's decompressed headers. With HTTP/2, one byte repeats a stored header of 4 kB."""
 PROXY_SOCKET, ADMIN_DIRECTORY, CHALLENGES_DIRECTORY = "proxy.sock", "admin", "challenges"
 ADMIN_SOCKET = f"{ADMIN_DIRECTORY}/admin.sock"
 INSTALL_HINT = (
