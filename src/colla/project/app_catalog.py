@@ -151,7 +151,7 @@ def is_url(source: str) -> bool:
 class _CatalogRedirects(urllib.request.HTTPRedirectHandler):
     """Keeps a catalog's server from redirecting the request into this computer's LAN."""
 
-    def redirect_request(self, request: urllib.request.Request, *arguments: Any) -> Any:  # type: ignore[override]
+    def redirect_request(self, request: urllib.request.Request, *arguments: Any) -> Any:
         before, target = map(urllib.parse.urlsplit, (request.full_url, arguments[-1]))
         # The name is resolved again for the connection. If DNS then lies, the certificate will not match.
         if target.scheme != "https" or (
