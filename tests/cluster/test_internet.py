@@ -275,7 +275,9 @@ server.serve_forever()
 async def test_another_member_cannot_lead_a_gateway_into_its_lan(tmp_path: Path) -> None:
     async def enter(node: RealNode, directory: str) -> None:
         await node.ask(
-            lambda client: client.add_domain(DomainAddRequest(DOMAIN, ("vps",), acme_directory=directory))
+            lambda client: client.add_domain(
+                DomainAddRequest(DOMAIN, ("vps",), (), "member-of-vps", directory)
+            )
         )
 
     with SmallInternet(tmp_path) as internet:
