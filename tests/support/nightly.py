@@ -22,7 +22,11 @@ PARTS = {
         "tests/cluster/test_pods.py",
         "tests/conformance/environments/test_unprivileged_user.py",
     ),
-    "docker": ("tests/cluster/test_docker_failover.py", "tests/conformance/environments/test_docker.py"),
+    "docker": (
+        "tests/cluster/test_docker_failover.py",
+        "tests/cluster/test_volume_mounts.py",
+        "tests/conformance/environments/test_docker.py",
+    ),
     "machine": ("tests/cluster/test_machine.py",),
     "upgrades": (
         "tests/cluster/test_upgrades.py",

@@ -131,6 +131,8 @@ class CaptureSupervisor:
         listener: int,
         workload: SupervisedWorkload,
         command_prefix: Sequence[str] = (),
+        *,
+        waits_for_seeding: bool = False,
     ) -> None:
         """Start the supervisor's thread.
 
@@ -138,6 +140,8 @@ class CaptureSupervisor:
             listener: The descriptor of the listening socket to which the node connects.
             command_prefix: A wrapper for the sidecar's command, for example to enter a user namespace. It
                 must pass file descriptors through.
+            waits_for_seeding: Whether the sidecar captures nothing until `begin_capture`. A volume that was
+                replicated with a part of its initial content would never get the rest.
         """
         self._config, self._listener, self._workload, self._command_prefix = (
             config,
@@ -146,7 +150,9 @@ class CaptureSupervisor:
             command_prefix,
         )
         self._materialized = self._finished = False
-        self._startup_done = threading.Event()
+        self._startup_done, self._may_capture = threading.Event(), threading.Event()
+        if not waits_for_seeding:
+            self.begin_capture()
         self._exit_pipe_read, self._end = os.pipe()
         self._frozen_until: float | None = None
         self.pid = 0
@@ -176,6 +182,10 @@ class CaptureSupervisor:
         self._startup_done.wait(timeout_s)
         return self._materialized
 
+    def begin_capture(self) -> None:
+        """Report that the materialized volume has all of its initial content."""
+        self._may_capture.set()
+
     def end(self) -> None:
         """Wait until the volume's last changes have been sent to the node, once the service's program has
         exited.
@@ -184,6 +194,7 @@ class CaptureSupervisor:
         finish, and kills that process if it has not done so after two minutes.
         """
         os.close(self._end)
+        self.begin_capture()
         self._thread.join(LAST_BATCH_S_MAX)
         self._finished = True
         if self._thread.is_alive() and (pid := self.pid):
@@ -273,6 +284,7 @@ class CaptureSupervisor:
         if word == "laid":
             self._materialized = True
             self._startup_done.set()
+            self._may_capture.wait()
         elif word == "failed":
             self.error = rest
         elif word == "done":

@@ -5,14 +5,16 @@ There are three methods:
 - `NAMESPACE` mounts in new user and mount namespaces, around the sandbox. The host never sees the mount.
 - `FUSERMOUNT` uses the distribution's setuid helper, for hosts that deny user namespaces to all programs but
   bubblewrap. The host sees the mount only until the sandbox has bound it, or until the server has died.
-- `CURRENT` mounts in the namespaces of the caller, which must be root there, and must unmount it too.
+- `CURRENT` mounts in the namespaces of the caller, which must be root there. A container engine can then bind
+  the mount, which stays until the owner of the mount point removes it.
 
-The server keeps no descriptor of the launch. It has the live directory as its root, or with `FUSERMOUNT` is
-limited to it by Landlock where the kernel allows. It has no capabilities, except those for files if it serves
-several users. This module uses only the standard library.
+The server keeps no descriptor of the launch. It has the live directory as its root and no network, or with
+`FUSERMOUNT` is limited by Landlock where the kernel allows. It runs as the owner of that directory, and has
+no capabilities, except those for files if it serves several users. This module uses only the standard
+library.
 """
 
-# ruff: noqa: PTH123, PTH208
+# ruff: noqa: PTH116, PTH123, PTH208
 from __future__ import annotations
 
 import contextlib
@@ -35,7 +37,8 @@ MOUNT_BOOTSTRAP: Final = (
     "import sys; sys.path.append(sys.argv.pop(1)); from colla.capture.tracking_mount import main; main()"
 )
 FUSERMOUNT_PROGRAM: Final = "fusermount3"
-CLONE_NEWNS, CLONE_NEWUSER = 0x20000, 0x10000000
+CLONE_NEWNS, CLONE_NEWUSER, CLONE_NEWNET = 0x20000, 0x10000000, 0x40000000
+PR_SET_SECUREBITS, SECBIT_NO_SETUID_FIXUP = 28, 4
 MS_NOSUID, MS_NODEV, MS_NOATIME = 2, 4, 1024
 FILE_CAPABILITIES: Final = 0b11011
 """CAP_CHOWN, CAP_DAC_OVERRIDE, CAP_FOWNER and CAP_FSETID."""
@@ -94,7 +97,8 @@ def _enter_new_namespaces() -> None:
 
 def _mount(config: MountConfig) -> tuple[int, None]:
     device = os.open("/dev/fuse", os.O_RDWR)
-    owner = f"user_id={os.getuid()},group_id={os.getgid()}"
+    # `fusermount3` lets this user unmount, even if root has mounted.
+    owner = f"user_id={os.stat(config['mount']).st_uid},group_id={os.getgid()}"
     options = f"fd={device},rootmode=40000,{owner},default_permissions,allow_other"
     flags = ctypes.c_ulong(MS_NOSUID | MS_NODEV | MS_NOATIME)
     _check(_libc.mount(b"colla", os.fsencode(config["mount"]), b"fuse", flags, options.encode()), "mount")
@@ -114,7 +118,7 @@ def _mount_with_helper(config: MountConfig) -> tuple[int, int]:
     with ours:
         with theirs:
             subprocess.run(
-                [FUSERMOUNT_PROGRAM, "-o", "default_permissions,noatime,fsname=colla", "--", config["mount"]],
+                [FUSERMOUNT_PROGRAM, "-o", "default_permissions,fsname=colla", "--", config["mount"]],
                 env={**os.environ, "_FUSE_COMMFD": str(theirs.fileno())},
                 pass_fds=[theirs.fileno()],
                 check=False,
@@ -148,7 +152,9 @@ def _confine(config: MountConfig) -> FileTree:
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     os.chdir(config["live"])
     if config["method"] != FUSERMOUNT:
+        _check(_libc.unshare(CLONE_NEWNET), "unshare")
         os.chroot(".")
+        _become_owner(os.stat("."))
     elif config["filter"] and landlock.get_landlock_abi() >= landlock.ABI_MIN:
         policy = {"read": [], "write": ["."], "ways": [], "connect": False, "filter": config["filter"]}
         landlock.apply_landlock(policy, 0)
@@ -156,3 +162,12 @@ def _confine(config: MountConfig) -> FileTree:
     if config["filter"]:
         landlock.apply_seccomp(config["filter"])
     return FileTree(".", config["owners"])
+
+
+def _become_owner(directory: os.stat_result) -> None:
+    """Change from the host's root to the containers' root, whose new files the sidecar can read at once."""
+    if directory.st_uid != os.getuid():
+        _check(_libc.prctl(PR_SET_SECUREBITS, SECBIT_NO_SETUID_FIXUP, 0, 0, 0), "prctl")
+        os.setgroups([])
+        os.setgid(directory.st_gid)
+        os.setuid(directory.st_uid)

@@ -41,7 +41,7 @@ def driver_of(tmp_path_factory):
     def make(isolation: str) -> ProcessDriver:
         directory = RuntimeDirectory(tmp_path_factory.mktemp(isolation))
         driver = ProcessDriver("instance", directory, isolation.replace("untracked", "bubblewrap"))
-        driver._is_tracking &= isolation != "untracked"
+        driver._mount_method *= isolation != "untracked"
         if isolation == "none":
             driver._groups = CgroupManager({}, 0)  # Freeze with signals.
         return driver
@@ -170,7 +170,7 @@ def test_only_changed_pages_are_sent(followed):
         # The sleep makes the mtime old enough to be trusted at the next write.
         followed.confirm(f"mapped[:8] = b'round {number}.'; time.sleep(0.15)")
         assert followed.files["data/large"][:8] == b"round %d." % number
-    assert followed.node.pages_bytes - sent == 3 * (4096 if followed.driver._is_tracking else 65536)
+    assert followed.node.pages_bytes - sent == 3 * (4096 if followed.driver._mount_method else 65536)
     assert set(followed.files) == {"data/large", "data/deep/logs/mine"}
 
 
@@ -320,7 +320,7 @@ def test_system_directories_and_volumes_in_use_are_rejected(followed):
 
 @pytest.mark.parametrize("followed", ["bubblewrap"], indirect=True)
 def test_wal_commits_are_streamed_without_freezing(followed):
-    if not followed.driver._is_tracking:
+    if not followed.driver._mount_method:
         pytest.skip("this user cannot mount FUSE around bubblewrap")
     followed.start()
     followed.confirm("db = connect(); note(db, 1 << 20)")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import hashlib
+import os
 import sys
 from pathlib import Path
 
@@ -45,7 +46,8 @@ def look(top):
 @pytest.fixture
 def program(tmp_path):
     driver = ProcessDriver("instance", RuntimeDirectory(tmp_path / "driver"))
-    if not driver._is_tracking:
+    assert driver._mount_method == os.environ.get("COLLA_REQUIRE_MOUNT", driver._mount_method)
+    if not driver._mount_method:
         pytest.skip("this user cannot mount FUSE around bubblewrap")
     made = CapturedProgram(driver, tmp_path)
     made.start(exclude=("cache",))
