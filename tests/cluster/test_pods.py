@@ -184,7 +184,9 @@ async def assert_uid_is_remapped(
     (successor,) = (node for node in cluster.nodes if node.name == name)
     assert successor.first_id != dead.first_id
     for node in (dead, successor):
-        assert [path.stat().st_uid for path in node.home.rglob(file)] == [node.first_id + 999]
+        assert [path.stat().st_uid for path in node.home.glob(f"*/volumes/**/{file}")] == [
+            node.first_id + 999
+        ]
 
 
 async def test_python_with_postgresql_and_redis() -> None:

@@ -130,7 +130,7 @@ class ContainerNode(RealNode):
             for process in self._find_pause_process():
                 process.kill()
         else:
-            for report in self.home.rglob(REPORT_FILE):
+            for report in self.home.glob(f"*/run/*/replicas/*/{REPORT_FILE}"):
                 shutil.rmtree(get_secrets_dir(report.parent.name), ignore_errors=True)
             for _ in range(2):  # The first run only notices that the containers have died.
                 subprocess.run([*self.prefix, "podman", "rm", "-af", "-t0"], capture_output=True)
@@ -148,7 +148,7 @@ class ContainerNode(RealNode):
         for process in self.find_processes():
             with suppress(psutil.Error):
                 process.kill()
-        for report in self.home.rglob(REPORT_FILE):
+        for report in self.home.glob(f"*/run/*/replicas/*/{REPORT_FILE}"):
             for freezer in read_report(report.parent).freezers:
                 set_frozen(Path(freezer), False)
         return super().cut_power()
@@ -258,6 +258,6 @@ async def container_cluster(
         except BaseException:
             for node in nodes:
                 print(node.log_tail(20))
-                for log in node.home.rglob("replicas/*/log.0"):
+                for log in node.home.glob("*/run/*/replicas/*/log.0"):
                     print(log.read_text(errors="replace")[-2500:], read_report(log.parent))
             raise
