@@ -89,6 +89,12 @@ class MembershipView(Protocol):
     def role_of(self, node: NodeId) -> Role | None:
         """Return the role of the node's owner, or None if the node belongs to no member."""
 
+    def sponsor_of(self, node: NodeId) -> MemberId | None:
+        """Return the current member who owns `node`, or who owned it until it was retired, or None.
+
+        The access tokens, deploy keys and releases that a node has made count only while it has a sponsor.
+        """
+
     def heads(self) -> tuple[bytes, ...]:
         """Return the digests of the latest known role changes, removals and invite revocations.
 

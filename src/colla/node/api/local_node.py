@@ -76,6 +76,7 @@ async def get_local_node(call: ApiCall[None]) -> LocalNodeInfo:
         member_name=member.name if member is not None else settings.member_name,
         joined=core.joined,
         join_error=(node.joiner.error_message if info is None else "") or core.admission.exclusion_reason(),
+        join_error_code=node.joiner.error_code,
         join_retrying=node.joiner.retrying,
         version=BUILD_VERSION,
         pid=os.getpid(),

@@ -5,6 +5,7 @@ certificates. Both compare the current state with the desired one, so they recov
 
 Invariants:
 - No port is open unless both the domain's owner and this node's owner have consented.
+- A Caddy from a release runs only while that release is in force.
 - A certificate is published as served only after Caddy has loaded it.
 """
 
@@ -182,9 +183,12 @@ class HttpsService:
         """Start, reconfigure or stop Caddy, and return the names whose certificates it now serves."""
         core = self._core()
         is_wanted = bool(core.domains.list_served_here())
-        if not is_wanted or self._started_with != core.contribution.https_ports:
+        # The program changes when its release is withdrawn or its publisher is removed.
+        found = self._releases.find_program("caddy") if is_wanted else None
+        wanted = core.contribution.https_ports, found and found[1].sha256
+        if not is_wanted or self._started_with != wanted:
             await self._stop_listening()
-            self._started_with, self.error, self._restart_s = core.contribution.https_ports, None, 0.0
+            self._started_with, self.error, self._restart_s = wanted, None, 0.0
         if not is_wanted or (self.caddy is None and time.monotonic() < self._restart_s):
             return []
         served = self.certificates.list_served()
