@@ -42,6 +42,8 @@ PR_SET_SECUREBITS, SECBIT_NO_SETUID_FIXUP = 28, 4
 MS_NOSUID, MS_NODEV, MS_NOATIME = 2, 4, 1024
 FILE_CAPABILITIES: Final = 0b11011
 """CAP_CHOWN, CAP_DAC_OVERRIDE, CAP_FOWNER and CAP_FSETID."""
+SERVER_BYTES_MAX: Final = 1 << 30
+"""The server's memory, which nothing else limits on a node without cgroups. A million files need half."""
 
 _libc = ctypes.CDLL(None if os.name == "posix" else "msvcrt", use_errno=True)  # Windows only imports this.
 
@@ -147,8 +149,11 @@ def _serve(config: MountConfig, device: int, unmounter: int | None) -> NoReturn:
 
 def _confine(config: MountConfig) -> FileTree:
     """Restrict this process to the live directory, and return that."""
+    # The program can create any path below the new root, so Python must never load a module from there.
+    sys.meta_path.clear()
     os.umask(0)
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+    resource.setrlimit(resource.RLIMIT_DATA, (SERVER_BYTES_MAX, SERVER_BYTES_MAX))
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     os.chdir(config["live"])
     if config["method"] != FUSERMOUNT:

@@ -969,6 +969,8 @@ class ShimVolumeWorkload:
             VOLUME_FILES_MAX,
             VOLUME_DEPTH_MAX,
         )
+        if "tracking" in sidecar_config:
+            monitor.mounts.append(sidecar_config["tracking"][1])
         try:
             while not (found := monitor.step())[1]:
                 time.sleep(found[0] or 0.0)
@@ -1251,6 +1253,8 @@ class DiskQuotaMonitor:
         """The volume's home directory, which is mounted inside the scratch directory but not counted."""
         self.files_max = files_max or FILES_MAX
         self.directories: list[str] = config.get("scratch", [])
+        self.mounts: list[str] = []
+        """Other file systems that show the same files, and through which the program opens them."""
         self.bytes_max: int = config.get("scratch_bytes_max", 0)
         self.due = time.monotonic() + QUOTA_CHECK_INTERVAL_S
         self.unpersisted_dir = ""
@@ -1334,7 +1338,7 @@ class DiskQuotaMonitor:
             if written > self.bytes_max:
                 break
         else:
-            written += count_deleted_open_bytes(self.directories)
+            written += count_deleted_open_bytes(self.directories + self.mounts)
             self.detect_unpersisted_writes(bytes_by_directory)
         return f"more than {self.bytes_max} bytes" if written > self.bytes_max else ""
 
