@@ -44,6 +44,7 @@ from .protocol import (
     DIRECTORY,
     ENTRIES_MAX,
     FILE,
+    INVENTORY_BYTES_MAX,
     PAGE_BYTES,
     CapturedChange,
     CaptureMessage,
@@ -53,10 +54,13 @@ from .protocol import (
     PageWrite,
     PathDeletion,
     is_valid_path,
+    measure_listed_bytes,
 )
 from .stat_cache import StampVerifier
 
 DIRTY_PATHS_MAX: Final = 100_000
+LISTED_BYTES_MAX: Final = INVENTORY_BYTES_MAX - (16 << 20)
+"""The rest is left for stored paths that this version of the service does not persist."""
 FAILED_BATCHES_MAX: Final = 5
 """How many consecutive batches may end without a consistency point before barriers fail."""
 
@@ -115,6 +119,8 @@ class CaptureEngine(abc.ABC):
         self.last_write_at = time.monotonic()
         self._failed_batches = 0
         self._over_quota: set[bytes] = set()
+        self._hole_bytes: dict[bytes, int] = {}
+        """The results of `FileTree.measure_holes` in this batch."""
         self._unreadable: set[bytes] = set()
         self._written_outside = b""
         """A file that the workload wrote in its application directory but outside the volume."""
@@ -151,9 +157,9 @@ class CaptureEngine(abc.ABC):
         """
         if self._over_quota:
             return (
-                f"The volume exceeds its limit ({self.bytes_max:,} bytes with its reserve, or "
-                f"{ENTRIES_MAX:,} files), so new writes are not saved, and only GET, HEAD and DELETE "
-                "requests reach the service."
+                f"The volume exceeds its limit ({self.bytes_max:,} bytes with its reserve, "
+                f"{ENTRIES_MAX:,} files, or {LISTED_BYTES_MAX >> 20} MiB of paths and block hashes), so new "
+                "writes are not saved, and only GET, HEAD and DELETE requests reach the service."
             )
         if self._failed_batches >= FAILED_BATCHES_MAX:
             return (
@@ -222,6 +228,7 @@ class CaptureEngine(abc.ABC):
             self._send(ConsistencyPoint(round(pause_s * 1e6)))
         self._batch_open, self._failed_batches = False, 0
         self._ledger.replaced.clear()
+        self._hole_bytes.clear()
         self._verifier.finish(self._is_captured)
         return True
 
@@ -392,13 +399,28 @@ class CaptureEngine(abc.ABC):
         self._emit_change(PathDeletion(path))
 
     def _check_quota(self, entry: FileEntry) -> bool:
-        known = self._ledger.entries.get(entry.path)
-        more_bytes = entry.size - (known.entry.size if known else 0)
-        full = known is None and len(self._ledger.entries) >= ENTRIES_MAX
-        if full or (more_bytes > 0 and self._ledger.size_bytes + more_bytes > self.bytes_max):
+        ledger, known = self._ledger, self._ledger.entries.get(entry.path)
+        more_listed_bytes = measure_listed_bytes(entry) - (measure_listed_bytes(known.entry) if known else 0)
+        if (
+            (known is None and len(ledger.entries) >= ENTRIES_MAX)
+            or (more_listed_bytes > 0 and ledger.listed_bytes + more_listed_bytes > LISTED_BYTES_MAX)
+            or self._exceeds_size(entry, entry.size - (known.entry.size if known else 0))
+        ):
             self._over_quota.add(entry.path if len(self._over_quota) < DIRTY_PATHS_MAX else b"")
             return False
         return True
+
+    def _exceeds_size(self, entry: FileEntry, more_bytes: int) -> bool:
+        """Return whether `entry`, which is `more_bytes` longer than before, grows the volume too much."""
+        if (excess_bytes := self._ledger.size_bytes + more_bytes - self.bytes_max) <= 0:
+            return False
+        holes, paths = self._hole_bytes, self._ledger.long_files | {entry.path}
+        holes[entry.path] = self._tree.measure_holes(entry)
+        if more_bytes <= 0 and not holes[entry.path]:  # A sparse file can grow without getting longer.
+            return False
+        for path in paths - holes.keys():
+            holes[path] = self._tree.measure_holes(self._ledger.entries[path].entry)
+        return excess_bytes > sum(holes[path] for path in paths)
 
     # --- files -------------------------------------------------------------------------------------------
 

@@ -20,6 +20,7 @@ from typing import Final
 
 from .protocol import (
     BLOCK_BYTES,
+    DENSE_BYTES,
     DIRECTORY,
     FILE,
     HASH_BYTES,
@@ -32,6 +33,7 @@ from .protocol import (
     hash_zeros,
     is_valid_path,
     locate_hash,
+    measure_listed_bytes,
 )
 from .tracker import FileDelta
 
@@ -275,7 +277,7 @@ class FileTree:
         """
         with self.open(path) as file:
             size = os.fstat(file).st_size
-            hashes = bytearray(hash_zeros(size))
+            hashes = hash_zeros(size)
             for blocks in find_data_blocks(file, size):
                 for block in blocks:
                     if (found := known[locate_hash(block)] or UNKNOWN_HASH) == UNKNOWN_HASH:
@@ -283,6 +285,14 @@ class FileTree:
                         on_block()
                     hashes[locate_hash(block)] = found
         return hashes
+
+    def measure_holes(self, entry: FileEntry) -> int:
+        """Return how many bytes of a file do not count toward a volume's size, or 0 if it is gone."""
+        if entry.size > DENSE_BYTES:
+            with ignore_missing(), contextlib.suppress(PermissionError), self.open(entry.path) as file:
+                data_blocks = sum(map(len, find_data_blocks(file, entry.size, DENSE_BYTES)))
+                return max(0, entry.size - DENSE_BYTES - data_blocks * BLOCK_BYTES)
+        return 0
 
     def read_sqlite_header(self, path: bytes) -> bytes:
         """Return the 100-byte header of a SQLite database, or empty bytes if `path` is not one."""
@@ -396,7 +406,9 @@ class CaptureLedger:
         self.children: dict[bytes, set[bytes]] = {}
         self.paths_by_inode: dict[int, tuple[bytes, ...]] = {}
         """The paths (hard links) of each inode."""
-        self.size_bytes = 0
+        self.size_bytes = self.listed_bytes = 0
+        self.long_files: set[bytes] = set()
+        """The files whose holes do not all count toward the size limit, although `size_bytes` has them."""
         self.has_restored_attributes = False
         """Whether the attribute files on disk describe all entries, because they have just been applied."""
         self.unverified: dict[bytes, LedgerEntry] = {}
@@ -432,6 +444,9 @@ class CaptureLedger:
         self.entries[path], ledger_entry.batch = ledger_entry, self._batch
         self.children.setdefault(parent_path(path), set()).add(path)
         self.size_bytes += ledger_entry.entry.size
+        self.listed_bytes += measure_listed_bytes(ledger_entry.entry)
+        if ledger_entry.entry.size > DENSE_BYTES:
+            self.long_files.add(path)
         if ledger_entry.stamp is not None:
             inode = ledger_entry.stamp[0]
             self.paths_by_inode[inode] = (*self.paths_by_inode.get(inode, ()), path)
@@ -472,6 +487,8 @@ class CaptureLedger:
         if (old := self.entries.pop(path, None)) is None:
             return
         self.size_bytes -= old.entry.size
+        self.listed_bytes -= measure_listed_bytes(old.entry)
+        self.long_files.discard(path)
         if old.stamp is not None:
             self.unverified.pop(path, None)
             if old.delta and old.batch < self._batch:

@@ -63,10 +63,14 @@ TEXT_BYTES_MAX: Final = 4095
 """The maximum length of a symlink target or a user-facing text."""
 FRAME_BYTES_MAX: Final = DATA_BYTES_MAX + PATH_BYTES_MAX + 64
 FILE_BYTES_MAX: Final = 1 << 44
+DENSE_BYTES: Final = 64 << 20
+"""This much of a file counts toward a volume's size by its length, and the rest without its holes."""
 ENTRIES_MAX: Final = 500_000
 """The maximum number of files, directories and symlinks in one volume."""
 INVENTORY_BYTES_MAX: Final = 256 << 20
 """The maximum total size of the paths and hashes in one inventory."""
+COMPARED_BLOCKS: Final = 1024
+"""Two lists of hashes are compared in steps of this many blocks."""
 SCRUB_BLOCKS: Final = 16
 """How many blocks one `ScrubRequest` covers. A flush barrier may have to wait while they are read."""
 LINGER_S: Final = 2.0
@@ -512,15 +516,30 @@ _ZERO_BLOCKS: Final = [
 ]
 
 
-def hash_zeros(size: int) -> bytes:
+def hash_zeros(size: int) -> bytearray:
     """Return the concatenated block hashes of a file of `size` bytes that holds only zeros."""
     blocks, pages = divmod(-(-size // PAGE_BYTES), BLOCK_BYTES // PAGE_BYTES)
-    return _ZERO_BLOCKS[-1] * blocks + _ZERO_BLOCKS[pages]
+    hashes = bytearray(_ZERO_BLOCKS[-1]) * blocks
+    hashes += _ZERO_BLOCKS[pages]  # In place, because those of a sparse file may take 100 MB.
+    return hashes
 
 
 def locate_hash(block: int) -> slice:
     """Return where the hash of a block is in a file's concatenated block hashes."""
     return slice(block * HASH_BYTES, (block + 1) * HASH_BYTES)
+
+
+def find_differing_blocks(one: bytes | bytearray, other: bytes | bytearray, blocks: range) -> Iterator[int]:
+    """Yield those of `blocks` whose hashes differ between two lists. Long equal runs cost little."""
+    for first in blocks[::COMPARED_BLOCKS]:
+        end = min(blocks.stop, first + COMPARED_BLOCKS)
+        if one[first * HASH_BYTES : end * HASH_BYTES] != other[first * HASH_BYTES : end * HASH_BYTES]:
+            yield from (at for at in range(first, end) if one[locate_hash(at)] != other[locate_hash(at)])
+
+
+def measure_listed_bytes(entry: FileEntry) -> int:
+    """Return how much an entry and its block hashes count toward `INVENTORY_BYTES_MAX`."""
+    return len(entry.path) + len(entry.target) + count_blocks(entry.size) * HASH_BYTES
 
 
 class VolumeInventory:

@@ -44,14 +44,19 @@ from .protocol import (
     FileCopy,
     FileEntry,
     PageWrite,
+    count_blocks,
+    hash_zeros,
 )
 from .tracker import (
     DEPTH_MAX,
+    FILE_TOO_LARGE,
     FULL,
     HOLD_S,
+    LENGTH_BYTES_MAX,
     PATH_TOO_LONG,
     TAKE,
     TAKE_AND_HOLD,
+    TAKE_AND_STALL,
     TAKE_AND_THROTTLE,
     TOO_MANY_ENTRIES,
     UNCHANGED,
@@ -72,6 +77,10 @@ REFUSALS: Final = {
     PATH_TOO_LONG: (
         f"The service could not create a file, because a path in a volume has at most {PATH_BYTES_MAX:,} "
         f"bytes and {DEPTH_MAX} levels."
+    ),
+    FILE_TOO_LARGE: (
+        f"The service could not extend a file, because a file in a volume has at most "
+        f"{LENGTH_BYTES_MAX >> 30} GiB, including its holes."
     ),
 }
 REFUSAL_SHOWN_S: Final = 3600.0
@@ -157,8 +166,9 @@ class TrackedEngine(CaptureEngine):
             self._tracker.flush_mappings()
             must_freeze = self._has_mapped_file and not workload_exited
             if must_freeze or number or workload_exited:
-                self._take(TAKE_AND_THROTTLE)
-                if not (self.dirty or self._batch_open or self._over_quota):
+                # On a slow node, a program can fill an epoch faster than a hold can read it.
+                self._take(TAKE_AND_STALL if number > 1 else TAKE_AND_THROTTLE)
+                if not (self.dirty or self._batch_open or self._over_quota or number > 1):
                     return self._end_batch(0.0, is_last=workload_exited)
                 if number or workload_exited:
                     self._scan_dirty()
@@ -268,15 +278,20 @@ class TrackedEngine(CaptureEngine):
     ) -> None:
         """Send how a file differs from `base`, which the node copies first if it has another path."""
         low_size = min(base.entry.size, entry.size, entry.size if delta.low_size is None else delta.low_size)
-        hashes = base.hashes[:]
-        if not low_size == base.entry.size == entry.size:
-            del hashes[low_size // BLOCK_BYTES * HASH_BYTES :]
+        is_copy = base is not self._ledger.entries.get(entry.path)
+        if low_size == base.entry.size == entry.size:
+            # A commit must not cost the length of its file. `base` may share the hashes, because whoever
+            # uses it again also sends its delta again.
+            hashes = base.hashes[:] if is_copy or base.verified else base.hashes
+        else:
+            hashes, end = hash_zeros(entry.size), count_blocks(low_size) * HASH_BYTES
+            hashes[:end] = base.hashes[: low_size // BLOCK_BYTES * HASH_BYTES].ljust(end, b"\0")
         new = LedgerEntry(entry, hashes, make_stamp(found), is_racy(found), delta=UNCHANGED)
         with self._tree.open(entry.path) as file:
             if os.fstat(file).st_ino != found.st_ino:  # The program has replaced it during a pre-copy.
                 self._mark_dirty(entry.path, WRITTEN)
                 return
-            if base is not self._ledger.entries.get(entry.path):
+            if is_copy:
                 self._emit_change(dataclasses.replace(entry, size=base.entry.size))
                 self._emit_change(FileCopy(entry.path, base.entry.path))
             self._ledger.put(new)

@@ -25,7 +25,7 @@ from .protocol import LOCAL_PREFIX
 REQUEST: Final = struct.Struct("<Bq")
 """A command, and how many more entries the volume may get."""
 LENGTH: Final = struct.Struct("<Q")
-LIST, TAKE, TAKE_AND_THROTTLE, TAKE_AND_HOLD, RELEASE = range(5)
+LIST, TAKE, TAKE_AND_THROTTLE, TAKE_AND_STALL, TAKE_AND_HOLD, RELEASE = range(6)
 CHANGED, FULL = range(2)
 """The notices: the first change after an epoch without any, and so many changes that writes begin to wait."""
 HOLD_S: Final = 2.0
@@ -35,7 +35,9 @@ INODE_PREFIX: Final = LOCAL_PREFIX + b"inode-"
 GROUP_PAGES: Final = 256
 DEPTH_MAX: Final = 256
 """The most components in a path. Recursive tools, including Python's, fail at about 1,000."""
-TOO_MANY_ENTRIES, PATH_TOO_LONG = "entries", "path"
+LENGTH_BYTES_MAX: Final = 512 << 30
+"""The longest file. Its block hashes take half of an inventory, even if it is one hole."""
+TOO_MANY_ENTRIES, PATH_TOO_LONG, FILE_TOO_LARGE = "entries", "path", "length"
 """The limits for which the server refuses a system call."""
 
 
@@ -146,8 +148,9 @@ class Tracker:
         """Return the changes of this epoch, and start the next one.
 
         Args:
-            command: `TAKE`; `TAKE_AND_THROTTLE`, after which writes wait once many changes have gathered; or
-                `TAKE_AND_HOLD`, after which no file changes at all until `release` or for `HOLD_S`.
+            command: `TAKE`; `TAKE_AND_THROTTLE`, after which writes wait once many changes have gathered;
+                `TAKE_AND_STALL`, after which they all wait; or `TAKE_AND_HOLD`, after which no file changes
+                at all until `release` or for `HOLD_S`.
             room: How many entries the volume could still get before the changes that this returns.
         """
         changes = TrackedChanges(*self._call(command, room))

@@ -24,7 +24,18 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from .protocol import PAGE_BYTES
-from .tracker import CHANGED, FULL, HOLD_S, LENGTH, LIST, RELEASE, REQUEST, TAKE, TAKE_AND_HOLD
+from .tracker import (
+    CHANGED,
+    FULL,
+    HOLD_S,
+    LENGTH,
+    LIST,
+    RELEASE,
+    REQUEST,
+    TAKE_AND_HOLD,
+    TAKE_AND_STALL,
+    TAKE_AND_THROTTLE,
+)
 from .tracking_fs import (
     FOREVER_S,
     NUMBER,
@@ -72,7 +83,7 @@ class TrackingServer:
         self._buffer = memoryview(bytearray(WRITE_BYTES_MAX + PAGE_BYTES))
         self._sidecar: socket.socket | None = None
         self._parked: deque[tuple[float, memoryview]] = deque()
-        self._is_throttling = False
+        self._last_command = LIST
         self._due_notices: set[int] = set()
         self._poller = select.poll()
         self._poller.register(device, select.POLLIN)
@@ -110,7 +121,8 @@ class TrackingServer:
 
     @property
     def _must_wait(self) -> bool:
-        return self._is_throttling and self._is_full
+        is_throttling = self._last_command in (TAKE_AND_THROTTLE, TAKE_AND_HOLD)
+        return self._last_command == TAKE_AND_STALL or (is_throttling and self._is_full)
 
     def _read_request(self) -> bool:
         """Handle or park one request. Return False if the file system has been unmounted."""
@@ -169,7 +181,7 @@ class TrackingServer:
         if self._sidecar is not None:
             self._poller.unregister(self._sidecar)
             self._sidecar.close()
-        self._sidecar, self._is_throttling, self._due_notices = None, False, set()
+        self._sidecar, self._last_command, self._due_notices = None, LIST, set()
 
     def _serve_sidecar(self, sidecar: socket.socket) -> None:
         try:
@@ -179,11 +191,11 @@ class TrackingServer:
             return
         if command == LIST:
             # Both fdatasync and a freeze would wait for a parked request.
-            self._is_throttling = False
+            self._last_command = LIST
             only_writing, mappable = self._files.open_counts[os.O_WRONLY], self._files.open_counts[os.O_RDWR]
             self._send(([*only_writing, *mappable], list(mappable)))
         elif command != RELEASE:
-            self._files.room, self._is_throttling = room, command != TAKE
+            self._files.room, self._last_command = room, command
             changes = self._files.take_changes()
             self._due_notices = {FULL} if changes.paths or changes.deltas else {FULL, CHANGED}
             self._send(tuple(changes))
