@@ -83,6 +83,8 @@ WARM_MARKER, STAT_CACHE = LOCAL_PREFIX + b"warm", LOCAL_PREFIX + b"stat-cache"
 APP, HOME = "app", "home"
 SIZE_LIMIT_FILE: Final = "size-limit"
 """A file beside the volume's root, out of the workload's reach, with the current `SizeLimit` in decimal."""
+CAPTURE_MEMORY_FILE: Final = "capture-memory"
+"""Another such file, with the bytes of memory that capture needs for the volume's paths and hashes."""
 
 
 class MalformedMessageError(ValueError):
