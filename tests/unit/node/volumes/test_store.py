@@ -161,6 +161,20 @@ def test_invalid_replication_piece_is_rejected(store: VolumeStore, plan: object,
         )
 
 
+def test_sparse_file_counts_by_its_data_in_either_form(store: VolumeStore) -> None:
+    def write(*changes: FileChange) -> int:
+        store.write(changes, CAPACITY_BYTES)
+        return store.commit(NO_POSITION).totals.size_bytes - protocol.DENSE_BYTES
+
+    far = 1 << 20
+    assert write(FileEntry(b"a", FILE, size=16 << 30)) == 0
+    assert write(PageWrite(b"a", 0, BLOCKS[2]), PageWrite(b"a", far, BLOCKS[3])) == 3 * 4096
+    assert write(PageWrite(b"a", far + 9, BLOCKS[2][:4096])) == 4 * 4096
+    assert len(list(diff_inventories(VolumeInventory(), read_inventory(store, store.metadata.head)))) == 3
+    assert write(FileEntry(b"a", FILE, size=far * 4096 + 10)) == 10
+    assert write(PathDeletion(b"a")) == -protocol.DENSE_BYTES
+
+
 def test_missing_row_is_detected_as_corruption(store: VolumeStore) -> None:
     store.write([*file(b"f", b"x" * 9000), PageWrite(b"f", 0, b"y" * 4096)], CAPACITY_BYTES)
     version = store.commit(NO_POSITION)

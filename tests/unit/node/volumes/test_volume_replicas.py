@@ -320,6 +320,20 @@ async def test_volume_warns_at_80_percent_and_enforces_size_limit(group: Group) 
         await program.commit(FileEntry(b"hole", FILE, size=500_000))
 
 
+async def test_sidecar_that_keeps_dying_is_reported_until_it_works(tmp_path: Path) -> None:
+    async with three_hosts(tmp_path) as (a, b, _):
+        await a.become_primary(b)
+        sidecar = await a.launch()
+        for _ in range(ingest.LOSSES_MAX):
+            assert a.data.capture_status(SERVICE) is None
+            await sidecar.reconnect()
+        assert (
+            "keeps failing" in a.data.capture_status(SERVICE).error and "volume_capture_failed" in a.notices
+        )
+        await sidecar.send(protocol.CaptureStatus("tracking"))
+        await eventually(lambda: not a.data.capture_status(SERVICE).error)
+
+
 async def test_partial_batch_is_discarded_and_flush_barrier_resent(group: Group) -> None:
     a, b, _, program = group
     held = asyncio.ensure_future(a.data.wait_replicated(SERVICE, program.replica))
