@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import encodings
 import errno
 import hashlib
@@ -15,9 +16,10 @@ import psutil
 import pytest
 from capture_methods import CAN_MOUNT
 from captured_program import CapturedProgram
+from waiting import eventually
 
 from colla.capture import tracking_server
-from colla.capture.protocol import DENSE_BYTES, PageWrite
+from colla.capture.protocol import CAPTURE_MEMORY_FILE, DENSE_BYTES, PageWrite
 from colla.capture.tracker import LENGTH_BYTES_MAX
 from colla.capture.tracking_fs import DIRECTORIES_MAX
 from colla.environments.process import SCRATCH_BYTES_MAX, ProcessDriver
@@ -260,6 +262,22 @@ def test_sparse_file_counts_by_its_data(program):
     assert sum(len(one.data) for one in sent if isinstance(one, PageWrite)) < 100_000
     program.do(f"for at in range(0, {DENSE_BYTES} + 1, 1 << 16): os.pwrite(file, b'a', (1 << 30) + 2 * at)")
     assert "exceeds its limit" in program.node.flush()
+
+
+def test_memory_limit_follows_what_the_node_publishes(program):
+    if not program.replica._group.has_memory_limit():
+        pytest.skip("no cgroup limits memory here")
+    program.stop()
+    program.start(memory_bytes=32 << 20)
+    program.volume_root.with_name(CAPTURE_MEMORY_FILE).write_text(str(200 << 20))
+
+    async def watch_briefly() -> None:
+        watching = asyncio.create_task(program.replica.wait_for_exit())
+        await eventually(lambda: program.replica._memory_bytes_max > 200 << 20)
+        watching.cancel()
+
+    asyncio.run(watch_briefly())
+    program.confirm('kept = b"a" * (200 << 20)')
 
 
 # -- hostile programs ---------------------------------------------------------------------------------------
