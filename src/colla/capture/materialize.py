@@ -53,6 +53,7 @@ from .protocol import (
     FILE,
     HASH_BYTES,
     METADATA_DIR,
+    OVERFULL_MARKER,
     PAGE_BYTES,
     STAT_CACHE,
     SYMLINK,
@@ -121,6 +122,7 @@ class VolumeMaterializer:
         """
         cache, blocks = StatCache.load(self._tree, self._boot), itertools.count(1)
         self._is_warm = self._changed = self._tree.stat(WARM_MARKER) is not None
+        self._changed |= self._tree.stat(OVERFULL_MARKER) is not None
         self._has_unread_files = self._is_warm or cache.is_loaded
         self._remove(WARM_MARKER)
         if not cache.is_loaded:

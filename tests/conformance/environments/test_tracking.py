@@ -330,6 +330,17 @@ def test_crashing_server_runs_no_code_from_the_volume(program):
     assert not (program.volume_root / "escaped").exists()
 
 
+def test_excluded_files_that_exceed_the_disk_quota_are_gone_after_the_kill(program):
+    program.stop()
+    program.start(max_size_bytes=1 << 20, exclude=("cache",))
+    program.confirm('(data / "file").write_text("kept")')
+    size_bytes = SCRATCH_BYTES_MAX + 10**7
+    program.do(f'os.posix_fallocate(os.open(data / "cache", os.O_RDWR | os.O_CREAT), 0, {size_bytes})')
+    assert "bytes to its volume directories" in program.wait_for_exit().message
+    program.start(max_size_bytes=1 << 20, exclude=("cache",))
+    assert program.do("answer = os.listdir(data)") == ["file"]
+
+
 def test_deleted_open_files_count_toward_the_disk_quota(program):
     program.stop()
     program.start(max_size_bytes=1 << 20)

@@ -962,6 +962,8 @@ class ShimVolumeWorkload:
         The byte limit is the volume's maximum size plus the quota for temporary files. This blocks until a
         limit is exceeded, and runs in its own thread, because a scan could stall the event loop.
         """
+        from colla.capture.protocol import OVERFULL_MARKER
+
         sidecar_config = self.shim.config["kept"]
         bytes_max = sidecar_config["bytes_max"] + self.shim.scratch_quota.bytes_max
         monitor = DiskQuotaMonitor(
@@ -980,6 +982,8 @@ class ShimVolumeWorkload:
         except Exception as error:
             self.abort(f"the size of its volume could not be monitored ({type(error).__name__})")
         else:
+            with contextlib.suppress(OSError):  # The program may have prevented this, to its own harm.
+                os.mkdir(f"{sidecar_config['root']}/{OVERFULL_MARKER.decode()}")  # noqa: PTH102
             self.abort(f"it wrote {found[1]} to its volume directories")
 
     def list_pids(self) -> list[int]:
