@@ -482,9 +482,10 @@ class ContainerDriver:
             EnvironmentCallError: `no_engine` with the reason if no container ran.
         """
         problem = self._find_missing_mount_support()
+        self.info = msgspec.structs.replace(self.info, tracking_problem=problem)  # `launch` reads this.
         if not problem and (reason := await self._probe_once(with_volume=True)):
             problem = f"A test container with a mounted volume has failed. {reason.rstrip('.')}."
-        self.info = msgspec.structs.replace(self.info, tracking_problem=problem)
+            self.info = msgspec.structs.replace(self.info, tracking_problem=problem)
         if problem and (reason := await self._probe_once(with_volume=False)):
             await self.close()
             name = self.info.engine_name
