@@ -19,7 +19,8 @@ import time
 from collections.abc import Callable, Collection, Iterator
 from typing import Final, Protocol
 
-from .file_tree import WRITTEN, CaptureLedger, FileTree, VolumeScope, ignore_missing, make_stamp
+from .file_tree import CaptureLedger, FileTree, VolumeScope, ignore_missing, make_stamp
+from .inotify import WRITTEN
 from .protocol import BLOCK_BYTES, ENTRIES_MAX, HASH_BYTES, CaptureMessage, PrecopyData, hash_block
 
 QUIET_S: Final = 0.5
@@ -37,7 +38,7 @@ class BackgroundHost(Protocol):
     """What `BackgroundFiles` needs from the capture engine."""
 
     def list_open_inodes(self) -> Collection[int]:
-        """Return the files that are open for writing, and then process all changes so far."""
+        """Return the files that are open for writing, and then process all pending inotify events."""
 
     def capture_background_path(self, path: bytes, suspicion: int) -> bool:
         """Send the changes of one path. Return False if it does not fit into the volume."""

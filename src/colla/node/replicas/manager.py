@@ -850,8 +850,7 @@ class ReplicaManager:
         unbounded = tuple(
             kind for kind in self.attached_kinds() if self._clients[kind].info.lacks_resource_limits
         )
-        untracked = tuple(kind for kind in self.attached_kinds() if self._clients[kind].info.tracking_problem)
-        self._post(EnvironmentsChanged(self.attached_kinds(), isolation, unbounded, untracked))
+        self._post(EnvironmentsChanged(self.attached_kinds(), isolation, unbounded))
 
     # -- files ----------------------------------------------------------------------------------------------
 
