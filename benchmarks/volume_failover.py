@@ -11,7 +11,7 @@ until the next acknowledgment, and counts only crashes in which the other nodes 
 gets a fifth of the crashes and no power failures.
 
 *Writes*: the round trip between the primary and the other nodes is 20 ms. One client alternates between three
-wikis on the primary's node: without a volume, with WAL capture, and with capture by freezing. *Moves*: the
+wikis on the primary's node: without a volume, in WAL mode, and with a rollback journal. *Moves*: the
 longest gap between two acknowledgments while the primary's node is drained.
 """
 
@@ -68,7 +68,7 @@ async def measure_gated_writes(cluster: WikiCluster) -> None:
     )
     cluster.network.delay_partition_traffic(ROUND_TRIP_S)
     cluster.network.partition([writer.name])
-    kinds = {"free": (None, "WAL"), "followed": (VolumeSpec(), "WAL"), "cuts": (VolumeSpec(), "DELETE")}
+    kinds = {"free": (None, "WAL"), "wal": (VolumeSpec(), "WAL"), "journal": (VolumeSpec(), "DELETE")}
     for name, (keeps, journal) in kinds.items():
         await cluster.deploy_wiki(keeps, name, env={"JOURNAL": journal}, labels={"runs": "it"})
         await cluster.get_until_ok(writer, "/", name)

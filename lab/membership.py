@@ -43,6 +43,7 @@ from colla.core.members.facts import (
     MemberRemovalBody,
     MembershipBody,
     MembershipFact,
+    NodeConfirmationBody,
     NodeRemovalBody,
     RoleChangeBody,
     add_node_signature,
@@ -54,7 +55,7 @@ from colla.core.members.facts import (
 )
 from colla.core.members.join_tokens import JoinContact, JoinTokenPayload, decode_join_token, make_invitation
 from colla.core.members.membership import Membership
-from colla.core.members.resolution import MembershipResolver, Roster
+from colla.core.members.resolution import NODE_UNCONFIRMED, MembershipResolver, Roster
 from colla.core.node import Core
 from colla.core.records.gossip import RecordsPush
 from colla.core.records.topic import log_name
@@ -205,8 +206,8 @@ class MembershipWorld:
         actor = self.rng.choice(self.nodes)
         byzantine = self.rng.random() < self.case.byzantine_probability
         choice = self.rng.choices(
-            ("part", "heal", "meet", "news", "invite", "join", "act", "note", "rename", "steal"),
-            (3, 2, 14, 8, 5, 9, 13, 6, 2, 2),
+            ("part", "heal", "meet", "news", "invite", "join", "act", "note", "rename", "steal", "confirm"),
+            (3, 2, 14, 8, 5, 9, 13, 6, 2, 2, 4),
         )[0]
         match choice:
             case "part":
@@ -230,6 +231,8 @@ class MembershipWorld:
                 actor.write_record(TOPIC_CATALOG, RecordKey("note", self.rng.randbytes(16)), b"")
             case "rename":
                 self.rename(actor)
+            case "confirm":
+                self.confirm(actor, byzantine)
             case "steal" if byzantine:
                 self.steal_node(actor, self.rng.choice(self.nodes))
             case _:
@@ -275,7 +278,7 @@ class MembershipWorld:
 
     def invite(self, actor: MembershipNode, role: Role) -> None:
         own_node, member = self.rng.random() < 0.2, NO_MEMBER
-        if self.rng.random() < 0.1 and actor.membership.members():
+        if self.rng.random() < 0.25 and actor.membership.members():
             own_node, member = True, self.rng.choice(actor.membership.members()).id
         try:
             if self.rng.random() >= self.case.byzantine_probability / 2:
@@ -317,7 +320,9 @@ class MembershipWorld:
         proofs = by.membership.membership_proof(by.id, joiner.id)
         joiner.core.record_set.receive([record.signed for record in proofs])
         joiner.refresh()
-        if not byzantine and not joiner.is_member:
+        former = by.membership.former_node(joiner.id)
+        is_waiting = former is not None and former.code == NODE_UNCONFIRMED
+        if not byzantine and not joiner.is_member and not is_waiting:
             self.problems.append(f"{joiner.name} was admitted but cannot prove it")
         self.nodes.append(joiner)
 
@@ -390,6 +395,18 @@ class MembershipWorld:
                 return MemberRemovalBody(member, "", self.now.wall_s, places, (), past)
             case _:
                 return NodeRemovalBody(node, "", self.now.wall_s, places, (), past)
+
+    def confirm(self, actor: MembershipNode, byzantine: bool) -> None:
+        """Confirm a node that waits for it. Only a Byzantine actor confirms one of another member."""
+        owner = actor.membership.owner_of(actor.id)
+        waiting = [
+            fact.body.claim.node
+            for *_, status in actor.membership.join_tokens()
+            for fact in status.unconfirmed
+            if isinstance(fact.body, AdmissionBody) and (byzantine or status.offer.member == owner)
+        ]
+        if waiting:
+            actor.write(NodeConfirmationBody(self.rng.choice(waiting), actor.membership.heads()))
 
     def rename(self, actor: MembershipNode) -> None:
         nodes = actor.membership.nodes()

@@ -11,11 +11,14 @@ from typing import Any, NamedTuple, assert_never
 
 from colla.core.contract.roles import Role
 from colla.core.members.facts import (
+    HEADS_MAX,
+    PRESERVED_ADMISSIONS_MAX,
     AdmissionBody,
     BootstrapBody,
     JoinTokenBody,
     MemberRemovalBody,
     MembershipFact,
+    NodeConfirmationBody,
     NodeRemovalBody,
     RenameBody,
     RoleChangeBody,
@@ -173,6 +176,7 @@ class _ReferenceResolver:
                 [other_digest for other_digest in invalidating if self.status[other_digest] is None]
             )
             self._check_token_uses(one)
+            self._check_confirmed(one)
         except _ReferenceInvalidFactError:
             return False
         return True
@@ -203,7 +207,7 @@ class _ReferenceResolver:
                 past | self.pasts[token_fact],
             )
             return [(fact.author, mine, Role.MEMBER, past), inviting]
-        if isinstance(body, TokenHolderBody):
+        if isinstance(body, TokenHolderBody | NodeConfirmationBody):
             return [(fact.author, mine, Role.GUEST, past)]
         if isinstance(body, RoleChangeBody):
             role = body.role if body.member == mine else Role.ADMINISTRATOR
@@ -246,8 +250,9 @@ class _ReferenceResolver:
         fact = self.facts[one]
         found = []
         for other_digest, other in self.facts.items():
-            if other_digest == one or self._had_seen(other_digest, one):
+            if other_digest == one:
                 continue
+            had_seen = self._had_seen(other_digest, one)
             body = other.body
             for node, member, role, _ in requirements:
                 match body:
@@ -263,11 +268,23 @@ class _ReferenceResolver:
                         )
                     case _:
                         invalidates = False
-                if invalidates:
+                if invalidates and (not had_seen or self._is_backdated(other_digest, one, node)):
                     found.append(other_digest)
-            if isinstance(body, TokenRevocationBody) and _uses_revoked_token(fact, body):
+            if isinstance(body, TokenRevocationBody) and _uses_revoked_token(fact, body) and not had_seen:
                 found.append(other_digest)
         return found
+
+    def _is_backdated(self, action: Digest, one: Digest, node: NodeId) -> bool:
+        """Return whether the action against `node` omits a fact that it would have to name by its digest."""
+        body, fact = self.facts[action].body, self.facts[one]
+        assert isinstance(body, RoleChangeBody | MemberRemovalBody | NodeRemovalBody)
+        if fact.is_admin_action:
+            return one not in self.pasts[action] and len(body.past) < HEADS_MAX
+        if not isinstance(fact.body, AdmissionBody) or fact.body.claim.author != node:
+            return False
+        named = [self.facts[other].body for other in body.preserved_admissions if other in self.facts]
+        claims = [other.claim for other in named if isinstance(other, AdmissionBody)]
+        return fact.body.claim not in claims and len(body.preserved_admissions) < PRESERVED_ADMISSIONS_MAX
 
     def _had_seen(self, other_digest: Digest, one: Digest) -> bool:
         body, fact = self.facts[other_digest].body, self.facts[one]
@@ -321,6 +338,59 @@ class _ReferenceResolver:
                 holders.append(node)
         if body.claim.node not in holders[:uses] and len(holders) >= uses:
             raise _ReferenceInvalidFactError
+
+    def _check_confirmed(self, one: Digest) -> None:
+        body = self.facts[one].body
+        if not isinstance(body, AdmissionBody):
+            return
+        token = _as_join_token(self.facts[self._find_join_token_fact(body)])
+        if token.member in (b"", token.inviter) or self._is_recovery(one, token.member):
+            return
+        confirmations = [
+            other
+            for other, fact in self.facts.items()
+            if isinstance(fact.body, NodeConfirmationBody) and fact.body.node == body.claim.node
+        ]
+        authors = [self.facts[other].author for other in confirmations if self.status[other]]
+        if token.member not in map(self._get_owner_so_far, authors):
+            self._wait_for([other for other in confirmations if self.status[other] is None])
+            raise _ReferenceInvalidFactError
+
+    def _is_recovery(self, one: Digest, member: MemberId) -> bool:
+        removed = {
+            other: body.node
+            for other in self._get_past_with_token(one)
+            if self.status[other] and isinstance(body := self.facts[other].body, NodeRemovalBody)
+        }
+        own = {other for other, node in removed.items() if self._get_owner_so_far(node) == member}
+        earlier = {}
+        for other, fact in self.facts.items():
+            node, new_member = _get_admitted_pair(fact)
+            tokens = [_as_join_token(self.facts[token]) for token in self._get_token_facts(other)]
+            members = [new_member] if new_member else [token.member or token.inviter for token in tokens]
+            if member in members and node not in removed.values() and own - self._get_past_with_token(other):
+                earlier[other] = NodeId(node)
+        self._wait_for([other for other in earlier if self.status[other] is None])
+        return bool(own) and not any(
+            self.status[other] and self.get_owner(node) == member for other, node in earlier.items()
+        )
+
+    def _get_owner_so_far(self, node: NodeId) -> MemberId | None:
+        claims = self._get_ownership_claims(node)
+        return self._pick_owner(claims) if claims else None
+
+    def _get_token_facts(self, one: Digest) -> list[Digest]:
+        body = self.facts[one].body
+        return [
+            other
+            for other, fact in self.facts.items()
+            if isinstance(body, AdmissionBody)
+            and isinstance(fact.body, JoinTokenBody)
+            and (fact.author, fact.body.join_token) == (body.claim.author, body.claim.join_token)
+        ]
+
+    def _get_past_with_token(self, one: Digest) -> frozenset[Digest]:
+        return self.pasts[one].union(*(self.pasts[other] for other in self._get_token_facts(one)))
 
     def _settled_before(self, one: Digest, body: AdmissionBody) -> list[Digest]:
         counting = self._get_settling_facts(body)

@@ -10,7 +10,7 @@ A note is *confirmed* once any response, even to a read, has contained it. The i
    older ballot's gate never opens after a newer one's.
 5. After all faults end there is one primary, it confirms writes, and as many volume replicas as possible are
    in sync.
-6. No program is frozen for more than a second.
+6. No program is frozen for more than ten seconds.
 7. When a response leaves, as many disks hold its notes as were promised; see `sim.disk_count`.
 
 Clients send requests to every host that runs the program, including a deposed primary. They inspect disks and
@@ -41,7 +41,7 @@ from sim.host import HostObserver, SimHost
 from sim.volumes import Notes, SimVolumeState, make_note
 
 RECOVERY_TIMEOUT_S = 60.0
-FROZEN_S_MAX = 1.0
+FROZEN_S_MAX = 10.0
 POLL_INTERVAL_S = 0.25
 
 
@@ -153,7 +153,7 @@ class VolumeClients(HostObserver):
                 continue
             if program.frozen_s is not None and world.now_s - program.frozen_s > FROZEN_S_MAX:
                 self._raise_violation(
-                    f"(6) the program on {host.name} is frozen for more than a second", host
+                    f"(6) the program on {host.name} is frozen for more than ten seconds", host
                 )
             new = host.volumes.get_replica(self.service).gate.ballot not in self._written_under
             is_write = self.write_interval_s is not None and (

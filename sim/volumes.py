@@ -69,7 +69,7 @@ NOTE_BYTES = 600
 CAPTURE_DELAY_S = 0.002
 """The seconds that the capture sidecar takes to read a commit."""
 CAPTURE_GAP_FACTOR = 9
-FREEZE_TIMEOUT_S = 1.0
+FREEZE_TIMEOUT_S = 10.0
 """The seconds after which the watchdog thaws a frozen program and the capture is abandoned."""
 RETRY_S = 0.5
 """An unanswered message is sent again this many seconds after it should have arrived."""

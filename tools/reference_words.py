@@ -27,6 +27,10 @@ SETTINGS = {
         "Whether to ask the router to forward this node's ports (PCP, NAT-PMP, UPnP). "
         "`COLLA_PORT_MAPPING=off` overrides it."
     ),
+    "entered_servers": (
+        "The values of `--acme-directory` and `--dns-server` that `colla domain add` was given on this node. "
+        "As a gateway, the node reaches only these servers at an address that is not on the public Internet."
+    ),
     "external_relay": (
         "The URL of a relay outside the group through which this node is reachable. `--external-relay` of "
         "`invite` and `join` sets it."

@@ -47,6 +47,14 @@ jobs:
           name: coverage
           path: htmlcov
 
+  # The other jobs run as root in a container, which AppArmor does not restrict.
+  ubuntu:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 20
+    steps:
+      - uses: actions/checkout@v4
+      - run: .ci/ubuntu
+
   # Nobody has run colla on a Mac, so a failure here does not fail the workflow yet.
   macos:
     name: macos (untested)

@@ -467,6 +467,7 @@ WITHOUT_CASE = {
         "node drain", "service transfer", "service transfer --to",
         "snapshot restore --at", "volume failover --force", "volume restore --from",
     ),
+    "The problem needs an attacker. `test_incident_response.py` runs this command.": ("node confirm",),
     "The problem needs systemd. `test_machine.py` runs this command.": ("node autostart",),
     "The problem needs restic and a schedule. `test_backups.py` runs these commands.": (
         "backup disable", "backup enable --to", "backup run",

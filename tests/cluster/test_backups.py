@@ -195,6 +195,26 @@ async def test_a_backup_under_write_load_is_restored_from_s3_into_a_new_group(
     assert json.loads((base / "plain" / "service.json").read_text())["secrets"] == {"PASSWORD": SECRET}
 
 
+async def test_a_backup_whose_program_is_a_link_publishes_nothing(cluster: BackupCluster) -> None:
+    desk, disk, files = (
+        await cluster.found("desk", everything(("process",))),
+        cluster.base / "disk",
+        cluster.base / "files",
+    )
+    await cluster.deploy(desk)
+    key = (await colla(desk, f"backup enable wiki --to {disk}")).split()[-1]
+    await wait_for_schedule(desk, lambda one: one.last_backup_s and not one.running_on)
+    await run("restic", "--no-cache", "-r", disk, "restore", "latest", "--target", files, RESTIC_PASSWORD=key)
+    forge = f"cd {files} && restic --no-cache -r {disk} backup --host colla-00 --tag service=wiki --tag $0 *"
+    await run("sh", "-c", forge, "sequence=8", RESTIC_PASSWORD=key)
+    await colla(desk, "backup restore wiki --name control")
+
+    (files / "program").symlink_to((files / "program").rename(cluster.base / ".ssh"))
+    await run("sh", "-c", forge, "sequence=9", RESTIC_PASSWORD=key)
+    assert "its program is missing or is not" in await colla(desk, "backup restore wiki --name keys", code=1)
+    assert "keys" not in await colla(desk, "ls")
+
+
 async def test_a_lost_pack_and_a_backup_dated_a_year_ahead_do_not_spoil_a_restore(
     cluster: BackupCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -331,7 +331,7 @@ async def test_a_release_runs_only_after_one_click(club: DashboardGroup, tab: Pa
     version = (await cellar.ask(lambda client: client.get_node())).version
     await tab.get_by_title(version).first.wait_for()
     await club.visit("", "cellar")
-    await wait_for_text(tab, "anna has published colla 9.1.")
+    await wait_for_text(tab, "anna has published colla 9.1 from the node attic.")
     for path, body in (("upgrade/policy", {"policy": "automatic"}), ("releases", {"paths": [str(release)]})):
         url = urljoin(tab.url, f"/api/{path}")
         response = await tab.request.post(url, data=body, headers={"X-Colla-Dashboard": "1"})

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 import signal
+import sys
 from pathlib import Path
 
 import psutil
@@ -242,3 +243,61 @@ async def test_a_gateway_without_caddy_gets_it_from_an_accepted_release(tmp_path
         assert accepted.returncode == 0, accepted.stderr
         await wait_for_finding(admin, "warning", "No service has a name")
         assert await list_statuses(admin) == {"vps": "serving"}
+
+
+LAN_DEVICE = "192.168.77.1"
+LOGGING_DEVICE = """
+import socket
+server = socket.create_server(("", 8080))
+while True:
+    with server.accept()[0] as client:
+        print(client.recv(20), flush=True)
+"""
+HOSTILE_AUTHORITY = """
+import http.server, json, ssl, sys
+class Handler(http.server.BaseHTTPRequestHandler):
+    def do_HEAD(self):
+        self.send_response(200)
+        self.send_header("Replay-Nonce", "bm9uY2U")
+        self.end_headers()
+    def do_GET(self):
+        self.do_HEAD()
+        urls = {"newNonce": f"https://{self.headers['Host']}/", "newAccount": f"{self.path[1:]}://{sys.argv[1]}/"}
+        self.wfile.write(json.dumps(urls).encode())
+server, context = http.server.HTTPServer(("", 8443), Handler), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+context.load_cert_chain("ca.pem", "ca.key")
+server.socket = context.wrap_socket(server.socket, server_side=True)
+server.serve_forever()
+"""
+"""The directory at `/SCHEME` sends the request for an account to the address in the argument."""
+
+
+async def test_another_member_cannot_lead_a_gateway_into_its_lan(tmp_path: Path) -> None:
+    async def enter(node: RealNode, directory: str) -> None:
+        await node.ask(
+            lambda client: client.add_domain(
+                DomainAddRequest(DOMAIN, ("vps",), (), "member-of-vps", directory)
+            )
+        )
+
+    with SmallInternet(tmp_path) as internet:
+        eve, vps = (await internet.start_group(["eve", "vps"])).values()
+        await internet.run("vps", "ip", "address", "add", LAN_DEVICE, "dev", "lo")
+        internet.start_daemon("device", "vps", sys.executable, "-c", LOGGING_DEVICE)
+        internet.start_daemon(
+            "hostile", "infra", sys.executable, "-c", HOSTILE_AUTHORITY, f"{LAN_DEVICE}:8080"
+        )
+        internet.set_records(f"*.{DOMAIN}. A {internet.addresses['vps']}")
+        received, hostile = internet.directory / "device.log", f"https://{internet.addresses['infra']}:8443"
+
+        for directory, reason in {
+            f"{hostile}/http": "names a URL without HTTPS",
+            f"{hostile}/https": f"{LAN_DEVICE}:8080 is refused",
+            f"https://{internet.addresses['vps']}:8080/": f"{internet.addresses['vps']}:8080 is refused",
+        }.items():
+            await enter(eve, directory)
+            await eventually(lambda one=reason: one in vps.log_tail(200) or received.read_text(), reason)
+            assert received.read_text() == ""
+
+        await enter(vps, f"https://{LAN_DEVICE}:8080/")
+        await eventually(received.read_text, "the gateway contacts the server that its owner has entered")

@@ -19,6 +19,7 @@ from real_nodes import (
 from waiting import eventually
 
 from colla.api.invites import InviteRequest
+from colla.api.members import RemovalRequest
 from colla.model.contribution import AgentKind
 
 pytestmark = [pytest.mark.cluster]
@@ -54,7 +55,9 @@ async def test_removed_member_is_disconnected_and_service_awaits_transfer(tmp_pa
     try:
         await deploy(second, site(tmp_path), "web", 2)
         await eventually(lambda: fetch_front_page(third, "web"), "the service answers")
-        removed = await first.ask(lambda client: client.remove_member("member-of-home2", "moved away"))
+        removed = await first.ask(
+            lambda client: client.remove_member("member-of-home2", RemovalRequest("moved away"))
+        )
         began = time.monotonic()
         assert removed.durable_nodes >= 1
         why = await eventually(lambda: get_exclusion_reason(second), "the removed node has no link left")

@@ -6,10 +6,12 @@ import asyncio
 import base64
 import itertools
 import json
+import random
 import re
 import socket
 import time
 from collections.abc import Awaitable, Callable
+from functools import partial
 from pathlib import Path
 
 import aiohttp
@@ -96,6 +98,26 @@ threading.Thread(target=http.server.ThreadingHTTPServer(("", 8000), Board).serve
 echo = socket.socket(type=socket.SOCK_DGRAM); echo.bind(("", 7))
 while True:
     data, sender = echo.recvfrom(9000); echo.sendto(data.upper(), sender)
+"""
+# The small log forces frequent checkpoints. The WordPress image only provides PHP.
+LEDGER = b"""
+services:
+  web:
+    image: wordpress:6
+    ports: ["80:80"]
+    volumes: [./index.php:/var/www/html/index.php:ro]
+  db:
+    image: mariadb:11
+    command: mariadbd --innodb-log-file-size=4M
+    environment: {MYSQL_DATABASE: ledger, MYSQL_USER: app, MYSQL_PASSWORD: word, MYSQL_ROOT_PASSWORD: word}
+    volumes: [db:/var/lib/mysql]
+volumes: {db: }
+"""
+RUN_SQL = b"""<?php
+$db = new mysqli('db', 'app', 'word', 'ledger');
+$db->multi_query(file_get_contents('php://input') ?: 'SELECT 1');
+do { $rows = $db->store_result(); } while ($db->next_result());
+echo json_encode($rows ? $rows->fetch_all() : []);
 """
 
 
@@ -184,7 +206,9 @@ async def assert_uid_is_remapped(
     (successor,) = (node for node in cluster.nodes if node.name == name)
     assert successor.first_id != dead.first_id
     for node in (dead, successor):
-        assert [path.stat().st_uid for path in node.home.rglob(file)] == [node.first_id + 999]
+        assert [path.stat().st_uid for path in node.home.glob(f"*/volumes/**/{file}")] == [
+            node.first_id + 999
+        ]
 
 
 async def test_python_with_postgresql_and_redis() -> None:
@@ -323,3 +347,60 @@ async def test_wordpress_with_mariadb(tmp_path: Path) -> None:
                 assert confirmed <= {post["slug"] for post in posts}
                 assert f'href="{address}/' in await get_until_ok(browser, address)
         await assert_uid_is_remapped(cluster, "blog", writer, other, "ibdata1")
+
+
+async def run_sql(node: ContainerNode, statements: str) -> list[list[str]]:
+    """Run SQL in the service `ledger`, and return the last result. Raises `aiohttp.ClientError`."""
+    url = f"{await node.url('ledger')}/index.php"
+    async with node.browser() as browser, browser.post(url, data=statements, raise_for_status=True) as answer:
+        return json.loads(await answer.text())
+
+
+async def book(node: ContainerNode, death: int, text: str) -> bool:
+    """Update a random account and insert a row in one transaction."""
+    update = f"UPDATE accounts SET balance = balance + 1 WHERE id = {random.randint(1, 50_000)}"
+    await run_sql(node, f"BEGIN; {update}; INSERT INTO posts VALUES ({death}, '{text}'); COMMIT")
+    return True
+
+
+async def rewrite_tables(node: ContainerNode, death: int, text: str) -> bool:
+    """Write more than MariaDB's log holds, rebuild a table, and then book like the other clients."""
+    await run_sql(node, "UPDATE accounts SET filler = SHA2(RAND(), 512) LIMIT 20000; ALTER TABLE posts FORCE")
+    return await book(node, death, text)
+
+
+@pytest.mark.timeout(1500)
+async def test_mariadb_survives_ten_deaths_of_the_primary(tmp_path: Path) -> None:
+    for name in ("wordpress", "mariadb"):
+        registry.manifest(name)
+    directory = oci.write_directory(tmp_path / "ledger", {"compose.yaml": LEDGER, "index.php": RUN_SQL})
+    async with container_cluster(0, 7004, 7005) as cluster:
+        await cluster.colla(cluster.nodes[0], "deploy", str(directory), "--timeout=900")
+        writer, other = await wait_for_primary_and_standby(cluster, "ledger")
+        async with other.browser() as browser:
+            await get_until_ok(browser, f"{await other.url('ledger')}/index.php")
+        await run_sql(
+            other,
+            "CREATE TABLE posts (death INT, text CHAR(30), PRIMARY KEY (death, text));"
+            "CREATE TABLE accounts (id INT PRIMARY KEY, balance INT, filler CHAR(128), KEY (balance));"
+            "INSERT INTO accounts SELECT seq, 0, SHA2(seq, 512) FROM seq_1_to_50000",
+        )
+
+        async def find_tracked_primary() -> str | None:
+            report = await other.ask(lambda client: client.get_volume("ledger"))
+            voters = sum(one.role == "voter" and one.has_data and one.online for one in report.replicas)
+            return report.primary if (voters, report.capture_mode) == (3, "tracking") else None
+
+        confirmed: set[tuple[str, ...]] = set()
+        for death in range(10):
+            name = await eventually(find_tracked_primary, "three nodes store the tracked volume")
+            writer, other, _ = sorted(cluster.nodes, key=lambda node: node.name != name)
+            clients = [partial(one, other, death) for one in (book, book, book, rewrite_tables)]
+            confirmed |= {(str(death), text) for text in await post_through_failover(writer, *clients)}
+            await writer.up()
+            assert confirmed <= set(map(tuple, await run_sql(other, "SELECT * FROM posts")))
+            balance = "SELECT SUM(balance) - (SELECT COUNT(*) FROM posts) FROM accounts"
+            assert await run_sql(other, balance) == [["0"]]
+            checked = await run_sql(other, "CHECK TABLE accounts, posts EXTENDED")
+            assert [row[-1] for row in checked] == ["OK", "OK"], checked
+        print(f"all {len(confirmed)} acknowledged rows are there")

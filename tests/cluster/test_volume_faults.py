@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import os
 import signal
 import sqlite3
@@ -32,6 +33,7 @@ from colla.model.service import VolumeSpec
 from colla.model.volume import Consistency
 from colla.node.daemon import VOLUMES_DIRECTORY
 from colla.node.volumes.volume_replica import STORE_FILE
+from demo import wiki as demo_wiki
 
 pytestmark = [pytest.mark.cluster, pytest.mark.partition, pytest.mark.nightly, pytest.mark.timeout(300)]
 both_modes = pytest.mark.parametrize("consistency", ["consistent", "available"])
@@ -330,10 +332,24 @@ async def test_rollback_with_volume_can_be_undone(tmp_path: Path, consistency: C
         await other.ask(lambda client: client.restore_volume("wiki", back.branch))
 
 
+MAPPING_WRITER = """
+import mmap, threading, time
+mapped = open(os.environ["COLLA_DATA"] + "/mapped", "w+b")
+mapped.truncate(1)
+def write_for_ever(memory):
+    while not time.sleep(0.01):
+        memory[0] ^= 1
+threading.Thread(target=write_for_ever, args=(mmap.mmap(mapped.fileno(), 0),), daemon=True).start()
+if __name__ =="""
+"""With tracking, only a program that writes to a mapping is ever frozen."""
+
+
 @both_modes
 async def test_watchdog_thaws_a_hung_freeze(tmp_path: Path, consistency: Consistency) -> None:
+    source = tmp_path / "mapping_wiki.py"
+    source.write_text(inspect.getsource(demo_wiki).replace("if __name__ ==", MAPPING_WRITER))
     async with (
-        wiki(tmp_path, consistency, env={"JOURNAL": "DELETE"}) as (cluster, primary),
+        wiki(tmp_path, consistency, program=str(source)) as (cluster, primary),
         cluster.background_writes([primary]),
     ):
         program, sidecar = program_of(primary), sidecar_of(primary)

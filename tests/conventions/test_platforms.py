@@ -25,7 +25,7 @@ LINUX_ONLY = (
 GUARDED = {
     "environments/runtime.py": {"add_reader", "remove_reader"},  # Only with a pidfd.
     "gateway/local_auth.py": {"socket.AF_NETLINK", "socket.MSG_DONTWAIT"},  # Its absence is handled.
-    "gateway/local_networks.py": {"socket.AF_NETLINK", "socket.NETLINK_ROUTE"},  # Only if `IS_LINUX`.
+    "http/local_networks.py": {"socket.AF_NETLINK", "socket.NETLINK_ROUTE"},  # Only if `IS_LINUX`.
 }
 POSIX_MODULES = frozenset({"fcntl", "grp", "pty", "pwd", "resource", "syslog", "termios", "tty"})
 NOT_PORTABLE = re.compile(

@@ -341,8 +341,8 @@ def test_withheld_deployment_loses_although_the_owner_confirms_it_first(shop: Ke
 def test_key_ends_with_the_node_that_created_it(shop: KeyedService) -> None:
     """Otherwise the thief of a laptop could create a key, and keep deploying after the laptop's removal."""
     shop.submit(shop.sign("good"))
-    shop.group.join_own_host(shop.owner)
-    assert not isinstance(shop.call(shop.admin, RemoveNode(shop.owner.node)), str)
+    desktop = shop.group.join_own_host(shop.owner)
+    assert not isinstance(shop.call(shop.admin, RemoveNode(shop.owner.node, keep=(desktop.node,))), str)
     shop.group.crash(shop.owner)
     assert shop.submit(shop.sign("evil")) == "bad_deploy_key"
     shop.forge(shop.sign("evil"))

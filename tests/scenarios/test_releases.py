@@ -3,15 +3,23 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 from sim_groups import inject_message, start_sim_group
 
 from colla.core.contract.config import CoreConfig, UpgradeConfig
 from colla.core.contract.roles import Role
 from colla.core.members.admission import HandshakeHello, ProtocolVersionRange, compute_group_proof
-from colla.core.members.releases import KIND_RELEASE, PublishRelease, ReleaseBody, ReleaseFile
+from colla.core.members.releases import (
+    KIND_RELEASE,
+    KIND_WITHDRAWN,
+    PublishRelease,
+    ReleaseBody,
+    ReleaseFile,
+    WithdrawRelease,
+)
 from colla.core.members.requests import RemoveMember, RemoveNode, SetMemberRole
 from colla.core.presence.upgrade_lock import WantUpgradeLock
-from colla.model.ids import ObjectId, digest
+from colla.model.ids import NodeId, ObjectId, digest
 from colla.model.record import (
     TOPIC_RELEASES,
     LogName,
@@ -30,7 +38,8 @@ PLATFORM = "linux-x86_64"
 
 def make_release(version: str, platform: str = PLATFORM, content: str = "") -> ReleaseBody:
     hashed = digest(f"{version} {platform} {content}".encode())
-    return ReleaseBody(version, platform, ReleaseFile("colla", ObjectId(hashed), 10, 10, hashed.hex()))
+    bundle = ReleaseFile("colla", ObjectId(hashed), 10, 10, hashed.hex())
+    return ReleaseBody(version, platform, bundle, NodeId(b""))
 
 
 def publish(group: SimGroup, host: SimHost, *releases: ReleaseBody) -> str:
@@ -46,7 +55,8 @@ def list_versions(host: SimHost) -> list[str]:
 
 def sign(group: SimGroup, author: SimHost, release: ReleaseBody, number: int = 1) -> SignedRecord:
     log, key = LogName(author.node, bytes(16), TOPIC_RELEASES), RecordKey(KIND_RELEASE, b"%d" % number)
-    payload = RecordPayload(log, number, key, Stamp(1), (), encode_body(release))
+    body = encode_body(replace(release, node=release.node or author.node))
+    payload = RecordPayload(log, number, key, Stamp(1), (), body)
     return sign_record(group.group, author.core.identity.secret, payload).signed
 
 
@@ -62,7 +72,9 @@ def test_only_newer_releases_are_published_and_three_are_kept() -> None:
     assert publish(group, ada, make_release("0.59", content="other")) == "release_exists"
     assert publish(group, ada, make_release("1", "../x")) == "bad_release"
     assert not publish(group, ada, make_release("0.59"), make_release("0.59", "linux-aarch64"))
-    assert bob.core.releases.find("linux-aarch64").body == make_release("0.59", "linux-aarch64")
+    assert bob.core.releases.find("linux-aarch64").body == replace(
+        make_release("0.59", "linux-aarch64"), node=ada.node
+    )
     assert list_versions(bob) == ["0.59", "0.59", "0.58", "0.57"]
 
 
@@ -105,6 +117,54 @@ def test_releases_end_with_the_administrator(how: str) -> None:
     group.run(1.0)
     assert not publish(group, ada, make_release("2"))
     assert list_versions(bob) == ["2", "1"]
+
+
+def test_a_release_cannot_name_another_node() -> None:
+    group = start_sim_group(2, settle_s=3.0)
+    ada, bob = group.hosts
+    laptop = group.join_own_host(ada)
+    group.run(1.0)
+    bob.core.record_set.receive([sign(group, laptop, replace(make_release("1"), node=ada.node))])
+    assert list_versions(bob) == []
+    bob.core.record_set.receive([sign(group, laptop, make_release("1"), 2)])
+    assert list_versions(bob) == ["1"]
+
+
+@pytest.mark.parametrize("retire", [False, True])
+def test_the_release_of_an_added_node_ends_unless_its_origin_is_retired(retire: bool) -> None:
+    group = start_sim_group(1, settle_s=3.0)
+    (ada,) = group.hosts
+    laptop = group.join_own_host(ada)
+    added = group.join_own_host(laptop)
+    group.run(3.0)
+    assert not publish(group, laptop, make_release("1")) and not publish(group, added, make_release("2"))
+    bodies = [one.body for one in ada.core.releases.list_valid()]
+    assert [one.node for one in bodies] == [added.node, laptop.node]
+    group.call(ada, RemoveNode(laptop.node, retire=retire))
+    assert list_versions(ada) == (["2", "1"] if retire else [])
+    assert [ada.core.releases.is_in_force(one) for one in bodies] == [retire] * 2
+
+
+def test_only_an_administrator_withdraws_a_release_and_that_is_final() -> None:
+    group = start_sim_group(3, settle_s=3.0)
+    ada, bob, eve = group.hosts
+    group.call(ada, SetMemberRole(group.get_owner(bob).id, Role.ADMINISTRATOR))
+    assert not publish(group, ada, make_release("1")) and not publish(group, ada, make_release("999"))
+    assert group.call(eve, WithdrawRelease("999")).code == "not_allowed"
+    assert group.call(bob, WithdrawRelease("998")).code == "not_found"
+    log, key = LogName(eve.node, bytes(16), TOPIC_RELEASES), RecordKey(KIND_WITHDRAWN, digest(b"999"))
+    forged = sign_record(
+        group.group, eve.core.identity.secret, RecordPayload(log, 1, key, Stamp(1), (), b"999")
+    )
+    assert ada.core.record_set.receive([forged.signed]).changes
+    assert list_versions(ada) == ["999", "1"]
+    group.call(bob, WithdrawRelease("999"))
+    group.run(1.0)
+    group.call(ada, RemoveMember(group.get_owner(bob).id))
+    assert list_versions(ada) == list_versions(eve) == ["1"]
+    assert [version for *_, version in ada.core.releases.list_withdrawals()] == ["999"]
+    assert publish(group, ada, make_release("999")) == "release_exists"
+    assert not publish(group, ada, make_release("2"))
 
 
 def test_the_files_of_a_release_are_in_use() -> None:

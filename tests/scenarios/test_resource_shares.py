@@ -5,12 +5,13 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from colla.core.contract.config import CoreConfig, QuotaConfig
+from colla.core.members.removal import RemovalScope, trace_removal
 from colla.core.members.requests import RemoveMember
 from colla.core.node import SetContribution
 from colla.core.objects.names import ObjectNameBody
 from colla.core.objects.requests import NameObject, ObjectPlaced, PlaceObject
 from colla.model.contribution import NO_CONTRIBUTION
-from colla.model.ids import ObjectId, ServiceId, digest
+from colla.model.ids import MemberId, ObjectId, ServiceId, digest
 from sim.group import DEFAULT_CONTRIBUTION, SimGroup
 from sim.host import SimHost
 
@@ -110,7 +111,14 @@ def test_invitees_share_a_quota_and_are_found_through_removed_members() -> None:
     assert set(membership.nodes_sharing_quota(third.node)) == {twin.node, third.node}
     assert membership.nodes_sharing_quota(otto.node) == (otto.node,)
     ids = [group.get_owner(one).id for one in (anna, otto, twin, third)]
-    assert membership.invited_by(ids[0], excluded=ids[2]) == [ids[1]]
+
+    def list_invited(member: MemberId, remover: SimHost) -> list[MemberId]:
+        scope = trace_removal(
+            membership.roster, RemovalScope((member,), ()), remover.node, (), with_invited=True
+        )
+        return [one for one in scope.members[1:] if membership.member(one)]
+
+    assert list_invited(ids[0], twin) == [ids[1]]
     group.call(anna, RemoveMember(ids[2]))
-    assert membership.invited_by(ids[1], excluded=ids[0]) == [ids[3]]
+    assert list_invited(ids[1], anna) == [ids[3]]
     assert membership.nodes_sharing_quota(third.node) == (third.node,)

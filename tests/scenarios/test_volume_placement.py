@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from colla.core.contract.config import CoreConfig, VolumeConfig
 from colla.core.contract.effects import RequestRefusal
-from colla.core.contract.events import MessageReceived
+from colla.core.contract.events import EnvironmentsChanged, MessageReceived
 from colla.core.contract.views import ElectionKind
 from colla.core.services.requests import ModifyService, ServiceWritten, SetAllowedNodes, SetSecrets
 from colla.core.volumes.controller import VolumeProtocolMessage
@@ -96,6 +96,27 @@ def test_initial_consistency_mode_depends_on_the_number_of_nodes() -> None:
     group.run(4.0)
     other = group.deploy("other", volume=VolumeSpec())
     assert group.call(group[0], DescribeVolume(other)).consistency == "consistent"
+
+
+@pytest.mark.parametrize("last", [0, 1, 2])
+def test_node_that_cannot_mount_becomes_primary_only_if_no_other_can(last: int) -> None:
+    group = group_of(3)
+    untracked, kinds = group[last], group[last].core.context.own.environments
+    untracked.post(EnvironmentsChanged(kinds, untracked=kinds))
+    group.run(2.0)
+    wiki = StatefulService(group)
+    group.run_until(lambda: len(wiki.nodes_with_role("voter")) == 3, 30.0, "all nodes vote")
+    first = wiki.primary()
+    assert first is not untracked
+    group.crash(first)
+    second = wiki.primary(30.0)
+    assert second is not untracked
+    group.restart(first)
+    group.run(10.0)
+    first.post(EnvironmentsChanged(()))
+    group.run(2.0)
+    group.crash(second)
+    assert wiki.primary(30.0) is untracked
 
 
 def test_node_that_missed_switch_to_consistent_cannot_undo_writes() -> None:

@@ -1,13 +1,14 @@
 """Real nodes on one LAN that run containers, each as a separate user with its own id range and Podman.
 
-It needs root but does not change the machine: the users exist only in a mount namespace, and the addresses
-only in a network namespace.
+It needs root but does not change the machine: the users and their /dev/fuse exist only in a mount namespace,
+and the addresses only in a network namespace.
 """
 
 from __future__ import annotations
 
 import asyncio
 import os
+import re
 import shutil
 import socket
 import subprocess
@@ -20,7 +21,7 @@ import debian_layers
 import oci
 import psutil
 from docker_daemon import DockerDaemon
-from real_nodes import RealNode, sees_nodes
+from real_nodes import NODE_MARKER_ENV, RealNode, sees_nodes
 from registry import registry
 from unprivileged_user import unprivileged_user
 from waiting import eventually
@@ -36,6 +37,11 @@ DEFAULT_CONTRIBUTION = full_contribution(2.0, 8 << 30, 64 << 30, ("container",))
 WITH_USERS = (
     'for name in passwd subuid subgid; do mount --bind "$0/$name" /etc/$name; done; mount --bind "$0/shm" '
     '/dev/shm; cd /; exec "$@"'
+)
+# As with systemd, all of a user's processes see what one of them mounts, and anyone may open /dev/fuse.
+SHARED_MOUNTS = (
+    'mknod -m 666 "$0/fuse" c 10 229; mount --bind "$0/fuse" /dev/fuse; mkdir "$1"; '
+    'for path in "$0" "$1"; do mount --bind --make-shared "$path" "$path"; done; echo; read _ || true'
 )
 
 
@@ -69,7 +75,10 @@ class ContainerNode(RealNode):
             (self.user_directory / "shm").mkdir()
             for ranges in ("subuid", "subgid"):
                 (self.user_directory / ranges).write_text(f"{name}:{self.first_id + 1}:65536\n")
-            self.prefix = ["unshare", "-m", "sh", "-ec", WITH_USERS, str(self.user_directory)]
+            self._namespace = self._create_mount_namespace()
+            self.prefix = ["nsenter", f"--mount=/proc/{os.getpid()}/fd/{self._namespace}"]
+            self.prefix += ["unshare", "-m", "--propagation=unchanged"]
+            self.prefix += ["sh", "-ec", WITH_USERS, str(self.user_directory)]
             groups = "--clear-groups"
             if docker_mode:
                 self.docker = DockerDaemon(self.user_directory, docker_mode, user, list(self.prefix))
@@ -78,27 +87,55 @@ class ContainerNode(RealNode):
             self.prefix += ["setpriv", f"--reuid={user}", f"--regid={user}", groups]
         self.prefix += ["env", *(f"{name}={text}" for name, text in variables.items())]
 
+    def _create_mount_namespace(self) -> int:
+        """Return a descriptor of a namespace in which a mount outlives the node's processes, as on a host."""
+        command = ["unshare", "-m", "sh", "-ec", SHARED_MOUNTS, self.user_directory, self.home]
+        with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as shell:
+            assert shell.stdout is not None and shell.stdout.readline()
+            return os.open(f"/proc/{shell.pid}/ns/mnt", os.O_RDONLY)
+
+    def list_volume_mounts(self) -> set[str]:
+        """Return the IDs of the replicas that have a mount on the node's host or in any other namespace."""
+        tables = subprocess.run([*self.prefix, "cat", "/proc/mounts"], capture_output=True, check=True).stdout
+        for path in Path("/proc").glob("[0-9]*/mounts"):
+            with suppress(OSError):  # The process has exited.
+                tables += path.read_bytes()
+        return set(re.findall(rf" {self.home}/\S+/replicas/(\w+)/mount fuse ", tables.decode()))
+
     def find_processes(self) -> list[psutil.Process]:
-        """Return the node's processes, including its containers, which are not its descendants."""
+        """Return the node's processes, including containers and shims that are not its descendants."""
         found = super().find_processes()
+        marks = (f"{self.user_directory}/", *(path.name for path in self.home.glob("*/run/*/replicas/*")))
         for process in psutil.process_iter(["cmdline"]):
-            if any(word.startswith(f"{self.user_directory}/") for word in process.info["cmdline"] or ()):
+            if any(word.startswith(marks) for word in process.info["cmdline"] or ()):
                 with suppress(psutil.Error):
                     found += [process, *process.children(recursive=True)]
-        return found
+        # Without this process, rootless Podman would need a real reboot. It also keeps stale mounts alive.
+        spared = self._find_pause_process()
+        return [process for process in found if process not in spared]
+
+    def _find_pause_process(self) -> list[psutil.Process]:
+        with suppress(FileNotFoundError, psutil.NoSuchProcess):
+            process = psutil.Process(int((self.user_directory / "libpod/tmp/pause.pid").read_text()))
+            return [process] if process.uids().real == self.user else []
+        return []
 
     def clear(self) -> None:
         """Kill the node, and remove its containers and mounts."""
         self.cut_power()
         if self.docker is not None:
             self.docker.remove_cgroups()
-        if not self.user:
-            for report in self.home.rglob(REPORT_FILE):
+        if self.user:
+            os.close(self._namespace)
+            for process in self._find_pause_process():
+                process.kill()
+        else:
+            for report in self.home.glob(f"*/run/*/replicas/*/{REPORT_FILE}"):
                 shutil.rmtree(get_secrets_dir(report.parent.name), ignore_errors=True)
             for _ in range(2):  # The first run only notices that the containers have died.
                 subprocess.run([*self.prefix, "podman", "rm", "-af", "-t0"], capture_output=True)
             for mount in reversed(psutil.disk_partitions(all=True)):
-                if mount.mountpoint.startswith(f"{self.user_directory}/"):
+                if mount.mountpoint.startswith((f"{self.user_directory}/", f"{self.home}/")):
                     subprocess.run(["umount", "--lazy", mount.mountpoint], check=True)
 
     async def start_docker(self) -> None:
@@ -111,7 +148,7 @@ class ContainerNode(RealNode):
         for process in self.find_processes():
             with suppress(psutil.Error):
                 process.kill()
-        for report in self.home.rglob(REPORT_FILE):
+        for report in self.home.glob(f"*/run/*/replicas/*/{REPORT_FILE}"):
             for freezer in read_report(report.parent).freezers:
                 set_frozen(Path(freezer), False)
         return super().cut_power()
@@ -146,7 +183,9 @@ class ContainerCluster:
 
     async def colla(self, at: ContainerNode, *words: str, code: int = 0, with_stderr: bool = False) -> str:
         """Run a `colla` command on node `at`, assert its exit code, and return its output."""
-        variables = os.environ | self._variables | {"COLLA_HOME": str(at.home)}
+        variables = (
+            os.environ | self._variables | dict.fromkeys(("COLLA_HOME", NODE_MARKER_ENV), str(at.home))
+        )
         running = await asyncio.create_subprocess_exec(
             *at.prefix,
             at.python,
@@ -219,6 +258,6 @@ async def container_cluster(
         except BaseException:
             for node in nodes:
                 print(node.log_tail(20))
-                for log in node.home.rglob("replicas/*/log.0"):
+                for log in node.home.glob("*/run/*/replicas/*/log.0"):
                     print(log.read_text(errors="replace")[-2500:], read_report(log.parent))
             raise

@@ -137,8 +137,8 @@ class SmallInternet:
         return self._add_host(name, site.add(name), UNPRIVILEGED)
 
     def _add_host(self, name: str, entering: Sequence[str], user: Sequence[str] = ()) -> list[str]:
-        if not user:  # The node finds its own address through the default route.
-            subprocess.run([*entering, "ip", "route", "add", "default", "via", f"{INTERNET}.254"], check=True)
+        if not user:
+            _set_public_address(entering, self.addresses[name])
         mount = f'mount --bind {self.directory}/resolv.conf /etc/resolv.conf && exec "$@"'
         proxies = [word for one in os.environ if one.lower().endswith("_proxy") for word in ("-u", one)]
         variables = (f"PATH={SEARCH_PATH}", f"SSL_CERT_FILE={self.roots}", "COLLA_PORT_MAPPING=on")
@@ -180,9 +180,7 @@ class SmallInternet:
 
     def change_address(self, name: str, address: str) -> None:
         """Give a server another address in the Internet's network, as a provider does to a home."""
-        script = f"""ip address del {self.addresses[name]}/24 dev home0; ip address add {address}/24 dev home0
-            ip route replace default via {INTERNET}.254"""
-        subprocess.run([*self.network.prefixes[name], "sh", "-ec", script], check=True)
+        _set_public_address(self.network.prefixes[name], address)
         self.addresses[name] = address
 
     def pause_daemon(self, name: str, *, paused: bool = True) -> None:
@@ -371,6 +369,17 @@ class SmallInternet:
         command = [*self.build_chromium_command(), "--dump-dom", url]
         done = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, timeout=300)
         return done.stdout
+
+
+def _set_public_address(entering: Sequence[str], address: str) -> None:
+    """Give a server an address without a subnet, so that its node does not take the others for its LAN.
+
+    The node finds its own address through the default route. The route to the others is so wide that it
+    stands for the Internet.
+    """
+    script = f"""ip -4 address flush dev home0; ip address add {address}/32 dev home0
+        ip route add 192.0.0.0/3 dev home0; ip route add default via {INTERNET}.254"""
+    subprocess.run([*entering, "sh", "-ec", script], check=True)
 
 
 def write_launcher(program: Path, command: Sequence[str]) -> Path:

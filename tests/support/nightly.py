@@ -8,7 +8,7 @@ import pytest
 
 PARTS = {
     "volume-faults": ("tests/cluster/test_volume_faults.py", "tests/cluster/test_two_disks.py"),
-    "large-volumes": ("tests/cluster/test_large_uploads.py",),
+    "large-volumes": ("tests/cluster/test_large_uploads.py", "tests/cluster/test_tracked_volumes.py"),
     "volume-apps": (
         "tests/cluster/test_stateful_apps.py",
         "tests/cluster/test_self_hosted_apps.py",
@@ -22,7 +22,11 @@ PARTS = {
         "tests/cluster/test_pods.py",
         "tests/conformance/environments/test_unprivileged_user.py",
     ),
-    "docker": ("tests/cluster/test_docker_failover.py", "tests/conformance/environments/test_docker.py"),
+    "docker": (
+        "tests/cluster/test_docker_failover.py",
+        "tests/cluster/test_volume_mounts.py",
+        "tests/conformance/environments/test_docker.py",
+    ),
     "machine": ("tests/cluster/test_machine.py",),
     "upgrades": (
         "tests/cluster/test_upgrades.py",

@@ -28,6 +28,24 @@ AS_NOBODY = (
 )
 INTERPRETERS = (Path(sys.base_prefix) / "bin" / "python3", Path("/usr/bin/python3"))
 
+DENY_NAMESPACES = """
+import ctypes, os, struct, sys
+unshare = {"x86_64": 272, "aarch64": 97}[os.uname().machine]
+load, jump_if_equal, give, new_user_and_mounts, refuse, allow = 0x20, 0x15, 6, 0x10020000, 0x50001, 0x7FFF0000
+steps = [
+    (load, 0, 0, 0), (jump_if_equal, 0, 3, unshare), (load, 0, 0, 16),
+    (jump_if_equal, 0, 1, new_user_and_mounts), (give, 0, 0, refuse), (give, 0, 0, allow),
+]
+code = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *step) for step in steps))
+assert not ctypes.CDLL(None).prctl(22, 2, struct.pack("HP", len(steps), ctypes.addressof(code)), 0, 0)
+os.execvp(sys.argv[1], sys.argv[1:])
+"""
+WITHOUT_NAMESPACES = (sys.executable, "-c", DENY_NAMESPACES)
+"""A prefix for root that denies user namespaces to colla but not to bubblewrap, as AppArmor does on Ubuntu.
+
+Its seccomp filter refuses to unshare a user and a mount namespace together. Bubblewrap clones them.
+"""
+
 
 class UnprivilegedUser:
     """Runs programs as the user `nobody`, who owns a single directory."""

@@ -181,7 +181,7 @@ def primary_withdraws_its_environments(seed: int) -> None:
 
 def freeze_hangs(seed: int) -> None:
     wiki = SimulatedWiki("consistent", nodes=2, habit=volumes.VolumeWorkload(pause_s=0.05))
-    run_faults_then_recover(wiki, 3.0, acts.HangFreezes(at_s=0, node="writer"), acts.WriteNote(at_s=0.1))
+    run_faults_then_recover(wiki, 12.0, acts.HangFreezes(at_s=0, node="writer"), acts.WriteNote(at_s=0.1))
 
 
 def both_standbys_drain(seed: int) -> None:
@@ -310,7 +310,7 @@ VOLUME_MUTATIONS = (
     ),
     (
         "no watchdog resumes a frozen program",
-        "volume (6): a program is frozen for more than a second",
+        "volume (6): a program is frozen for more than ten seconds",
         r"\(6\) ",
         patch_attribute(volumes, "FREEZE_TIMEOUT_S", 60.0),
         freeze_hangs,

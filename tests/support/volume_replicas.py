@@ -14,6 +14,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from capture_methods import serve_volume
 from link_streams import MemoryStream, stream_pair
 from waiting import eventually
 
@@ -249,27 +250,29 @@ class NoopFreezer:
 
 @asynccontextmanager
 async def real_capture(
-    host: VolumeHost, background: Sequence[str] = (), trial: VolumeTrial | None = None
+    host: VolumeHost, background: Sequence[str] = (), trial: VolumeTrial | None = None, method: str = "freeze"
 ) -> AsyncIterator[tuple[Path, Callable[[], Awaitable[None]]]]:
     """Yield a directory that the real sidecar captures, and a function that waits until it is replicated."""
     root = await host.data.prepare_live_directory(SERVICE, trial=trial)
     replica = ReplicaId(next(_numbers).to_bytes(16))
     root.mkdir(exist_ok=True)
-    with socket.socket(socket.AF_UNIX) as listener:
+    with socket.socket(socket.AF_UNIX) as listener, serve_volume(root, method) as view:
         listener.bind("")
         listener.listen()
         kept = SidecarConfig(root=str(root), folders=["data"], ignore=[], bytes_max=host.bytes_max)
         kept["background"] = list(background)
+        if view.control is not None:
+            kept["tracking"] = view.control.fileno(), str(view.root)
         # Background files depend on whether the writer, which is the test, has them open.
-        supervisor = CaptureSupervisor(
-            kept, listener.fileno(), NoopFreezer(*[os.getpid()] * bool(background))
-        )
+        workload = NoopFreezer(*[os.getpid()] * bool(background))
+        supervisor = CaptureSupervisor(kept, listener.fileno(), workload)
         host.data.attach(SERVICE, replica, lambda: asyncio.sleep(0, listener.getsockname()), trial)
         try:
             assert await asyncio.to_thread(supervisor.wait_materialized), supervisor.error
-            yield root / "data", lambda: host.data.wait_replicated(SERVICE, replica)
+            yield view.root / "data", lambda: host.data.wait_replicated(SERVICE, replica)
         finally:
             await asyncio.to_thread(supervisor.end)
+            workload.abort = lambda reason: None  # The mount's server ends next.
             await host.data.on_replica_ended(replica)
 
 

@@ -66,6 +66,7 @@ class LocalNodeInfo(msgspec.Struct, frozen=True):
         objects: The number of objects (stored files or directory trees) on this node, including partial ones.
         resident_bytes: The resident memory of the node's process.
         join_retrying: Whether the node is still trying to join.
+        join_error_code: The code of the error with which the last attempt to join failed, or empty.
         resources: The machine's total hardware resources.
         connect_back: Why this joining node cannot reach the group, and a code that lets the inviter dial it
             instead. None in all other cases.
@@ -98,6 +99,7 @@ class LocalNodeInfo(msgspec.Struct, frozen=True):
     resources: NodeResources = NodeResources()
     connect_back: ConnectBackInfo | None = None
     forwarded_bytes: int = 0
+    join_error_code: str = ""
     replicated_bytes: int = 0
     volumes: tuple[LocalVolumeInfo, ...] = ()
 

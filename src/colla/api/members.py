@@ -53,6 +53,7 @@ class NodeSummary(msgspec.Struct, frozen=True):
         https: Whether its owner lets it be a gateway for the group's domains.
         incompatibility: Why its version cannot work with that of the local node, or empty.
         allows_exec: Whether its owner allows commands and terminals in its replicas.
+        recovered_by: The administrator who added it while its member had no node to confirm that, or empty.
     """
 
     node: str
@@ -78,6 +79,7 @@ class NodeSummary(msgspec.Struct, frozen=True):
     https: bool = False
     incompatibility: str = ""
     allows_exec: bool = False
+    recovered_by: str = ""
 
 
 class GroupStatusResponse(msgspec.Struct, frozen=True):
@@ -104,19 +106,45 @@ class RenameRequest(msgspec.Struct, frozen=True):
     name: str
 
 
-class ReasonRequest(msgspec.Struct, frozen=True):
-    """The body of a removal request, which gives an optional reason as free text.
+class RemovalRequest(msgspec.Struct, frozen=True):
+    """A request to remove a member or a node, together with the nodes that it added for existing members.
 
-    All members can read the reason, including the one who is removed.
+    Attributes:
+        reason: Free text that all members can read, including the one who is removed.
+        with_invited: Whether to remove everyone whom it invited too, transitively.
+        keep: The names of added nodes that stay, separated by commas.
     """
 
     reason: str = ""
-
-
-class RemoveMemberRequest(ReasonRequest, frozen=True):
-    """A request to remove a member. `with_invited` also removes everyone they invited, transitively."""
-
     with_invited: bool = False
+    keep: str = ""
+
+
+class NodeRemovalRequest(RemovalRequest, frozen=True):
+    """A request to remove a node. With `retire`, all that it made stays, except for its open invites."""
+
+    retire: bool = False
+
+
+class RemovalItem(msgspec.Struct, frozen=True):
+    """One thing that a removal affects.
+
+    Attributes:
+        kind: `member`, `node`, `invite`, `token`, `deploy_key`, `release`, `role`, `remaining_nodes`,
+            `service`, `backup`, `domain` or `alert`.
+        text: A phrase that describes it for people.
+    """
+
+    kind: str
+    name: str
+    text: str
+
+
+class RemovalPlan(msgspec.Struct, frozen=True):
+    """What a removal removes, and what stays although the removed nodes made it or could have changed it."""
+
+    removed: tuple[RemovalItem, ...] = ()
+    to_review: tuple[RemovalItem, ...] = ()
 
 
 class TransferServiceRequest(msgspec.Struct, frozen=True):
@@ -141,6 +169,12 @@ class GroupChangeResponse(msgspec.Struct, frozen=True):
 
     durable_nodes: int
     findings: tuple[Finding, ...] = ()
+
+
+class RemovalResponse(GroupChangeResponse, frozen=True):
+    """The result of a removal. `plan` is what applied at that moment."""
+
+    plan: RemovalPlan = RemovalPlan()
 
 
 class AuditEntry(msgspec.Struct, frozen=True):

@@ -17,6 +17,7 @@ class ReleaseSummary(msgspec.Struct, frozen=True):
 
     Attributes:
         publisher: The name of that administrator.
+        node: The name of the node on which it was published.
         size_bytes: The size of the bundle, which is the file that installs it.
         sha256: The hash of the bundle.
         files: The names of further programs in the release, which nodes fetch when they need them.
@@ -25,6 +26,7 @@ class ReleaseSummary(msgspec.Struct, frozen=True):
     version: str
     platform: str
     publisher: str
+    node: str
     size_bytes: int
     sha256: str
     files: tuple[str, ...] = ()

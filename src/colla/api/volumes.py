@@ -133,7 +133,7 @@ class VolumeStatusResponse(msgspec.Struct, frozen=True):
     snapshots_bytes: int = 0
     branches: tuple[BranchInfo, ...] = ()
     capture_mode: str = ""
-    """How changes are captured: `sqlite` (from its write-ahead log) or `freeze` (by briefly pausing the
+    """How changes are captured: `tracking` (each changed page) or `freeze` (by briefly pausing the
     service). Empty if the service is not running or the caller may not modify it.
     """
     capture_reason: str = ""

@@ -3,8 +3,8 @@
 Invariants:
 - Changed attribute files are part of the batch in which the change was seen. They are sent from memory, and
   the copies on disk keep the records with which the workload started.
-- A directory's mtime never causes a freeze. If only SQLite's journals, excluded files or background files
-  changed it, it does not cause a batch either, but joins the next one.
+- If only SQLite's journals, excluded files or background files changed a directory's mtime, it causes no
+  batch, but joins the next one.
 - A note stays after a failover has removed its cause, until its path is deleted, excluded or set again.
 
 Methods raise `OSError`. This module uses only the standard library.

@@ -19,8 +19,7 @@ import time
 from collections.abc import Callable, Collection, Iterator
 from typing import Final, Protocol
 
-from .file_tree import CaptureLedger, FileTree, VolumeScope, ignore_missing, make_stamp
-from .inotify import WRITTEN
+from .file_tree import WRITTEN, CaptureLedger, FileTree, VolumeScope, ignore_missing, make_stamp
 from .protocol import BLOCK_BYTES, ENTRIES_MAX, HASH_BYTES, CaptureMessage, PrecopyData, hash_block
 
 QUIET_S: Final = 0.5
@@ -38,7 +37,7 @@ class BackgroundHost(Protocol):
     """What `BackgroundFiles` needs from the capture engine."""
 
     def list_open_inodes(self) -> Collection[int]:
-        """Return the files that are open for writing, and then process all pending inotify events."""
+        """Return the files that are open for writing, and then process all changes so far."""
 
     def capture_background_path(self, path: bytes, suspicion: int) -> bool:
         """Send the changes of one path. Return False if it does not fit into the volume."""

@@ -20,6 +20,7 @@ from typing import Final
 
 from .protocol import (
     BLOCK_BYTES,
+    DENSE_BYTES,
     DIRECTORY,
     FILE,
     HASH_BYTES,
@@ -32,7 +33,9 @@ from .protocol import (
     hash_zeros,
     is_valid_path,
     locate_hash,
+    measure_listed_bytes,
 )
+from .tracker import FileDelta
 
 MISSING_ERRNOS: Final = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ENXIO)
 """The errors that mean that a path was removed or replaced since it was last seen."""
@@ -41,6 +44,13 @@ SQLITE_SUFFIX: Final = re.compile(rb"(?<=[^/])-(wal|shm|journal)\Z")
 SQLITE_MAGIC: Final = b"SQLite format 3\0"
 RACY_WINDOW_NS: Final = 100_000_000
 """File timestamps are coarse, so a file modified this recently may change again without a new timestamp."""
+
+METADATA, OPEN, SUSPECT, WRITTEN = 1, 2, 3, 4
+"""Suspicion levels: how likely it is that a path has changed.
+
+`METADATA`: trust the file's stamp even if its ctime has changed. `OPEN`: trust its stamp. `SUSPECT`: trust it
+unless it was racy, and rescan a directory. `WRITTEN`: read the file.
+"""
 
 UNKNOWN_HASH: Final = bytes(HASH_BYTES)
 """A block hash that matches no content."""
@@ -56,6 +66,11 @@ def make_stamp(stat_result: os.stat_result) -> FileStamp:
 def is_racy(stat_result: os.stat_result) -> bool:
     """Return whether the file changed too recently for its timestamps to be trusted (as in "racy Git")."""
     return abs(time.time_ns() - stat_result.st_ctime_ns) < RACY_WINDOW_NS
+
+
+def keep_readable(mode: int, is_directory: bool) -> int:
+    """Return `mode` with the rights that the sidecar needs as the owner of a file or directory."""
+    return mode | stat.S_IRUSR | (stat.S_IXUSR if is_directory else 0)
 
 
 def parent_path(path: bytes) -> bytes:
@@ -262,7 +277,7 @@ class FileTree:
         """
         with self.open(path) as file:
             size = os.fstat(file).st_size
-            hashes = bytearray(hash_zeros(size))
+            hashes = hash_zeros(size)
             for blocks in find_data_blocks(file, size):
                 for block in blocks:
                     if (found := known[locate_hash(block)] or UNKNOWN_HASH) == UNKNOWN_HASH:
@@ -270,6 +285,14 @@ class FileTree:
                         on_block()
                     hashes[locate_hash(block)] = found
         return hashes
+
+    def measure_holes(self, entry: FileEntry) -> int:
+        """Return how many bytes of a file do not count toward a volume's size, or 0 if it is gone."""
+        if entry.size > DENSE_BYTES:
+            with ignore_missing(), contextlib.suppress(PermissionError), self.open(entry.path) as file:
+                data_blocks = sum(map(len, find_data_blocks(file, entry.size, DENSE_BYTES)))
+                return max(0, entry.size - DENSE_BYTES - data_blocks * BLOCK_BYTES)
+        return 0
 
     def read_sqlite_header(self, path: bytes) -> bytes:
         """Return the 100-byte header of a SQLite database, or empty bytes if `path` is not one."""
@@ -355,7 +378,6 @@ class LedgerEntry:
         stamp: The local file's inode, size, mtime and ctime when it last matched, or None if unknown. It lets
             a scan skip unchanged files.
         racy: Whether the file had changed so recently then that another write might not change `stamp`.
-        synced: Whether the file was synced to disk then, so that a later write through mmap changes `stamp`.
     """
 
     entry: FileEntry
@@ -364,13 +386,13 @@ class LedgerEntry:
     """The stamp of the local file when it matched this entry."""
     racy: bool = False
     """Whether the file had changed too recently at that time for the stamp to be trusted."""
-    synced: bool = False
-    """Whether the file was synced to disk at that time, so that a later mmap write changes the stamp."""
     verified: bool = False
     """Whether a file with this stamp always has these hashes (see `stat_cache`), and the node had them at
     this path at the last consistency point."""
-    extent_hashes: bytes = b""
-    """A hash of each whole MiB of a file that was read more than once, with zeros where it is unknown."""
+    delta: FileDelta | None = None
+    """The tracked changes that the node lacks, or None if the file is not followed (see `tracked_engine`)."""
+    batch: int = 0
+    """The number of the batch in which the ledger got this entry."""
 
 
 class CaptureLedger:
@@ -384,7 +406,9 @@ class CaptureLedger:
         self.children: dict[bytes, set[bytes]] = {}
         self.paths_by_inode: dict[int, tuple[bytes, ...]] = {}
         """The paths (hard links) of each inode."""
-        self.size_bytes = 0
+        self.size_bytes = self.listed_bytes = 0
+        self.long_files: set[bytes] = set()
+        """The files whose holes do not all count toward the size limit, although `size_bytes` has them."""
         self.has_restored_attributes = False
         """Whether the attribute files on disk describe all entries, because they have just been applied."""
         self.unverified: dict[bytes, LedgerEntry] = {}
@@ -395,6 +419,21 @@ class CaptureLedger:
         """The verified entries that were dropped or replaced since the last consistency point."""
         self.unsaved_bytes = 0
         """The cost of reading the verified files that the stat cache lacks."""
+        self._batch = 0
+        self.earlier: dict[int, LedgerEntry] = {}
+        """The followed entries of the last consistency point that were dropped or replaced, by inode."""
+
+    def begin_batch(self) -> None:
+        """Note that the node has all entries as of a consistency point."""
+        self._batch += 1
+        self.earlier.clear()
+
+    def find_followed(self, inode: int) -> LedgerEntry | None:
+        """Return a followed entry that this inode had at the last consistency point, under any path."""
+        entries = (self.entries[path] for path in self.paths_by_inode.get(inode, ()))
+        return next(
+            (one for one in entries if one.delta and one.batch < self._batch), self.earlier.get(inode)
+        )
 
     def put(self, ledger_entry: LedgerEntry) -> None:
         """Record the metadata and hashes that the node now has for one file path, replacing any
@@ -402,9 +441,12 @@ class CaptureLedger:
         """
         path = ledger_entry.entry.path
         self._forget(path)
-        self.entries[path] = ledger_entry
+        self.entries[path], ledger_entry.batch = ledger_entry, self._batch
         self.children.setdefault(parent_path(path), set()).add(path)
         self.size_bytes += ledger_entry.entry.size
+        self.listed_bytes += measure_listed_bytes(ledger_entry.entry)
+        if ledger_entry.entry.size > DENSE_BYTES:
+            self.long_files.add(path)
         if ledger_entry.stamp is not None:
             inode = ledger_entry.stamp[0]
             self.paths_by_inode[inode] = (*self.paths_by_inode.get(inode, ()), path)
@@ -445,8 +487,12 @@ class CaptureLedger:
         if (old := self.entries.pop(path, None)) is None:
             return
         self.size_bytes -= old.entry.size
+        self.listed_bytes -= measure_listed_bytes(old.entry)
+        self.long_files.discard(path)
         if old.stamp is not None:
             self.unverified.pop(path, None)
+            if old.delta and old.batch < self._batch:
+                self.earlier[old.stamp[0]] = old
             if old.verified:
                 self.replaced[old.stamp] = old
             names = self.paths_by_inode.pop(old.stamp[0])

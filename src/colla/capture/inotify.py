@@ -1,4 +1,4 @@
-"""Detects which files a workload has modified, using inotify and /proc.
+"""Detects which files a workload has modified, using inotify and /proc, for `freezing_engine`.
 
 inotify reports each write after it completes, but it misses writes through memory mappings and some
 asynchronous writes. For those, /proc shows which files are open or mapped for writing. This module uses only
@@ -21,15 +21,14 @@ import time
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-METADATA, OPEN, SUSPECT, WRITTEN, MAPPED = 1, 2, 3, 4, 5
-"""Suspicion levels: how likely it is that a path has changed.
+from .file_tree import METADATA, OPEN, SUSPECT, WRITTEN
 
-`METADATA`: trust the file's stamp even if its ctime has changed. `OPEN`: trust its stamp. `SUSPECT`: trust it
-unless it was racy, and rescan a directory. `WRITTEN` and `MAPPED`: read the file.
-"""
-IN_MODIFY, IN_ATTRIB, IN_CLOSE_WRITE, IN_OPEN = 0x2, 0x4, 0x8, 0x20
+MAPPED: Final = WRITTEN + 1
+ANY_INODE: Final = -1
+"""Stands for the mappings of a process that /proc does not show, because it is not dumpable."""
+IN_MODIFY, IN_ATTRIB, IN_CLOSE_WRITE = 0x2, 0x4, 0x8
 IN_NAMES: Final = 0x40 | 0x80 | 0x100 | 0x200
-IN_Q_OVERFLOW, IN_IGNORED, IN_EXCL_UNLINK, IN_ISDIR = 0x4000, 0x8000, 0x4000000, 0x40000000
+IN_Q_OVERFLOW, IN_IGNORED, IN_EXCL_UNLINK = 0x4000, 0x8000, 0x4000000
 EVENT: Final = struct.Struct("iIII")
 READ_BYTES: Final = 64 << 10
 READS_MAX: Final = 128
@@ -48,8 +47,6 @@ class InotifyWatcher:
         self.fd: int = _libc.inotify_init1(os.O_NONBLOCK | os.O_CLOEXEC)
         self.incomplete = self.fd < 0
         """Whether the kernel refused a watch, in which case every batch must scan the whole tree."""
-        self.opened_at = time.monotonic()
-        """The monotonic time of the last event for opening a file."""
         self._directories: dict[int, bytes] = {}
 
     def close(self) -> None:
@@ -61,7 +58,7 @@ class InotifyWatcher:
 
         If the kernel rejects the watch, this sets `incomplete` instead of raising an error.
         """
-        mask = IN_MODIFY | IN_ATTRIB | IN_CLOSE_WRITE | IN_OPEN | IN_NAMES | IN_EXCL_UNLINK
+        mask = IN_MODIFY | IN_ATTRIB | IN_CLOSE_WRITE | IN_NAMES | IN_EXCL_UNLINK
         number = _libc.inotify_add_watch(self.fd, b"/proc/self/fd/%d" % directory, mask)
         if number < 0:
             self.incomplete = True
@@ -93,13 +90,11 @@ class InotifyWatcher:
         while at < len(events):
             number, mask, _, length = EVENT.unpack_from(events, at)
             at += EVENT.size + length
-            if mask & (IN_OPEN | IN_Q_OVERFLOW) and not mask & IN_ISDIR:
-                self.opened_at = time.monotonic()
             if mask & IN_Q_OVERFLOW:
                 yield b"", SUSPECT
             elif mask & IN_IGNORED:
                 self._directories.pop(number, None)
-            elif length and not mask & IN_OPEN and (directory := self._directories.get(number)) is not None:
+            elif length and (directory := self._directories.get(number)) is not None:
                 name = events[at - length : at].rstrip(b"\0")
                 suspicion = (
                     WRITTEN
@@ -118,7 +113,7 @@ def find_writable_inodes(pids: Iterable[int]) -> dict[int, int]:
 
     Returns:
         Inode number (on any file system) -> `OPEN` for an ordinary descriptor, `SUSPECT` for direct I/O, or
-        `MAPPED` for a memory mapping. A higher value calls for a more thorough check.
+        `MAPPED` for a memory mapping, which `ANY_INODE` may have too.
     """
     found: dict[int, int] = {}
     for pid in pids:
@@ -133,8 +128,13 @@ def find_writable_inodes(pids: Iterable[int]) -> dict[int, int]:
                         if flags & os.O_ACCMODE:
                             found[file.st_ino] = SUSPECT if flags & os.O_DIRECT else OPEN
         # Read the mappings after the descriptors, because a program maps a file and then closes it.
-        with contextlib.suppress(OSError), open(f"/proc/{pid}/maps", "rb") as maps:
-            found |= dict.fromkeys(map(int, SHARED_AND_WRITABLE.findall(maps.read())), MAPPED)
+        try:
+            with open(f"/proc/{pid}/maps", "rb") as maps:
+                found |= dict.fromkeys(map(int, SHARED_AND_WRITABLE.findall(maps.read())), MAPPED)
+        except PermissionError:
+            found[ANY_INODE] = MAPPED
+        except (FileNotFoundError, ProcessLookupError):
+            continue
     return found
 
 

@@ -67,7 +67,7 @@ def apply_landlock(policy: dict[str, Any], port: int) -> None:
     _check_result(_libc.prctl(PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0))
     _check_result(_libc.syscall(RESTRICT, rules, 0))
     os.close(rules)
-    _drop_capabilities()
+    drop_capabilities()
     _load_seccomp_program(bytes.fromhex(policy["filter"]))
 
 
@@ -93,13 +93,15 @@ def _allow_path(rules: int, path: str, rights: int) -> None:
         os.close(fd)
 
 
-def _drop_capabilities() -> None:
-    """Drop all capabilities, including those that a root process would regain on its next exec."""
+def drop_capabilities(kept: int = 0) -> None:
+    """Drop all capabilities outside the bitmask `kept`, and those that root would regain by an exec."""
     for number in range(CAPABILITIES_MAX):
         if _libc.prctl(PR_CAPBSET_DROP, number, 0, 0, 0) < 0:
             break  # The kernel has no more capabilities, or this process cannot drop any.
     _check_result(_libc.prctl(PR_CAP_AMBIENT, AMBIENT_CLEAR, 0, 0, 0))
-    _check_result(_libc.capset(struct.pack("=Ii", CAPABILITY_VERSION_3, 0), bytes(24)))
+    _check_result(
+        _libc.capset(struct.pack("=Ii", CAPABILITY_VERSION_3, 0), struct.pack("=2I16x", kept, kept))
+    )
 
 
 def _load_seccomp_program(program: bytes) -> None:

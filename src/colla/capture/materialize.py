@@ -40,6 +40,7 @@ from .file_tree import (
     VolumeScope,
     ignore_missing,
     is_racy,
+    keep_readable,
     make_stamp,
     parent_path,
     strip_sqlite_suffix,
@@ -52,6 +53,7 @@ from .protocol import (
     FILE,
     HASH_BYTES,
     METADATA_DIR,
+    OVERFULL_MARKER,
     PAGE_BYTES,
     STAT_CACHE,
     SYMLINK,
@@ -68,12 +70,9 @@ from .protocol import (
     hash_block,
     is_valid_path,
 )
-from .sqlite_wal import JOURNAL_MODE_BYTES, ROLLBACK, WAL, page_bytes
 from .stat_cache import StatCache
 
 DEPLOY_MANIFEST: Final = METADATA_DIR + b"/deployed"
-JOURNAL_MARKER_PREFIX: Final = METADATA_DIR + b"/journalled-"
-"""The prefix of empty marker files, one for each database that the program wrote through SQLite."""
 DEPLOY_MANIFEST_VERSION: Final = 2
 DEPLOY_MANIFEST_BYTES_MAX: Final = 64 << 20
 RACY_WAIT_BYTES_MIN: Final = 64 << 20
@@ -88,8 +87,11 @@ class VolumeMaterializer:
     This happens before the workload starts. All methods raise `OSError` on disk errors.
     """
 
-    def __init__(self, tree: FileTree, scope: VolumeScope, boot: str = "") -> None:
-        """`boot` is the ID of the current boot, for the stat cache."""
+    def __init__(
+        self, tree: FileTree, scope: VolumeScope, boot: str = "", *, is_tracked: bool = False
+    ) -> None:
+        """`boot` is the ID of the current boot. `is_tracked` says that `tracking_fs` serves the files."""
+        self._keeps_readable = is_tracked and not tree.preserve_owners
         self._tree, self._scope, self._boot = tree, scope, boot
         self._is_warm = False
         """Whether the files come from the warm cache, so that the node knows their hashes."""
@@ -120,6 +122,7 @@ class VolumeMaterializer:
         """
         cache, blocks = StatCache.load(self._tree, self._boot), itertools.count(1)
         self._is_warm = self._changed = self._tree.stat(WARM_MARKER) is not None
+        self._changed |= self._tree.stat(OVERFULL_MARKER) is not None
         self._has_unread_files = self._is_warm or cache.is_loaded
         self._remove(WARM_MARKER)
         if not cache.is_loaded:
@@ -135,6 +138,8 @@ class VolumeMaterializer:
             if entry.kind == FILE and not self._is_warm:
                 if (cached := cache.get_hashes(make_stamp(found))) is None:
                     known.hashes = self._tree.hash_blocks(entry.path, partial(on_block, entry))
+                elif UNKNOWN_HASH in cached:  # Tracked writes leave the hashes of partly written blocks open.
+                    known.hashes = self._tree.hash_blocks(entry.path, partial(on_block, entry), cached)
                 else:
                     known.hashes, known.verified = bytearray(cached), True
             self.ledger.put(known)
@@ -197,7 +202,7 @@ class VolumeMaterializer:
             if self.ledger.get_kind(path) != FILE:
                 raise MalformedMessageError("received pages for a path that is not a file")
             self._changed |= not is_attribute_file(path)
-            _update_hashes(self.ledger.entries[path], change)
+            update_hashes(self.ledger.entries[path], change)
             with self._tree.open(path, os.O_WRONLY) as file:
                 _write(file, change.data, change.first_page * PAGE_BYTES)
         else:
@@ -230,8 +235,7 @@ class VolumeMaterializer:
         """Make the volume's directories ready for the service to start, after the node's last change.
 
         This removes stale files that are not replicated, creates missing persistent directories, merges in
-        the deployed files, and sets modes, owners and times. It also switches deployed SQLite databases, and
-        those that the program has written, to WAL mode, in which they are cheaper to replicate.
+        the deployed files, and sets modes, owners and times.
 
         Args:
             seeds: Maps a persistent directory to the host directory that initializes it if it is new.
@@ -280,9 +284,6 @@ class VolumeMaterializer:
                     self._record_stamp(entry, found)
         restorer.save_notes()
         self._wait_out_racy_stamps()
-        # Any other database may be a user's upload, which must not be modified.
-        for entry in [*self._find_journaled_databases(), *self._copied]:
-            self._switch_to_wal(entry)
         return conflicts
 
     def _record_stamp(self, entry: FileEntry, found: os.stat_result) -> None:
@@ -293,24 +294,6 @@ class VolumeMaterializer:
         """Make an entry writable, and have its mode and stamp renewed at the end."""
         self._grant_owner_access(entry, 0o700 if entry.kind == DIRECTORY else 0o600)
         self._pending_metadata.setdefault(entry.path, entry)
-
-    def _find_journaled_databases(self) -> list[FileEntry]:
-        """Return the databases that have a journal marker, and delete the markers of missing databases."""
-        markers, found = (
-            {
-                path
-                for path in self.ledger.children.get(METADATA_DIR, ())
-                if path.startswith(JOURNAL_MARKER_PREFIX)
-            },
-            [],
-        )
-        for path, known in self.ledger.entries.items():
-            if markers and (marker := _journal_marker_path(path)) in markers:
-                markers.remove(marker)
-                found.append(known.entry)
-        for marker in markers:
-            self._remove(marker)
-        return found
 
     def _wait_out_racy_stamps(self) -> None:
         """Wait until fresh timestamps are reliable, if that is faster than rereading those files later.
@@ -323,27 +306,6 @@ class VolumeMaterializer:
             time.sleep(RACY_WINDOW_NS / 1e9)
             for known in racy:
                 known.racy = False
-
-    def _switch_to_wal(self, entry: FileEntry) -> None:
-        """Switch a database to WAL mode by setting the two header bytes that `PRAGMA journal_mode` sets.
-
-        Source: sqlite.org/fileformat2.html.
-        """
-        if (
-            not entry.size
-            or entry.size % PAGE_BYTES
-            or not entry.mode & stat.S_IWUSR
-            or not self._scope.includes(entry.path)
-        ):
-            return
-        # A database that the program made inaccessible is captured as an ordinary file.
-        with contextlib.suppress(PermissionError):
-            header = self._tree.read_sqlite_header(entry.path)
-            if header[JOURNAL_MODE_BYTES] != ROLLBACK or page_bytes(header) < PAGE_BYTES:
-                return
-            if not any(self._tree.stat(entry.path + end) for end in (b"-journal", b"-wal")):
-                with self._tree.open(entry.path, os.O_WRONLY) as file:
-                    _write(file, WAL, JOURNAL_MODE_BYTES.start)
 
     # --- deployed files ---
 
@@ -486,7 +448,8 @@ class VolumeMaterializer:
                 os.utime(file, ns=(entry.mtime_ns, entry.mtime_ns))
             # Clear setuid and setgid, so that an untrusted file never runs with the rights of the node's
             # owner.
-            os.fchmod(file, entry.mode & (0o1777 if entry.kind == FILE else 0o7777))
+            mode = keep_readable(entry.mode, entry.kind == DIRECTORY) if self._keeps_readable else entry.mode
+            os.fchmod(file, mode & (0o1777 if entry.kind == FILE else 0o7777))
             return os.fstat(file)
 
     def _remove(self, top: bytes) -> None:
@@ -503,26 +466,7 @@ class VolumeMaterializer:
                     (os.rmdir if is_directory else os.unlink)(name, dir_fd=directory)
 
 
-def mark_for_wal_switch(tree: FileTree, database: bytes) -> None:
-    """Create a marker file in the volume, so that a SQLite database is put in WAL mode at the next start.
-
-    In that mode, its commits can be replicated without suspending the service. This does nothing if the
-    marker exists, or if the program has made the marker's directory unusable.
-    """
-    tree.make_metadata_directory()
-    with (
-        ignore_missing(),
-        contextlib.suppress(FileExistsError, PermissionError),
-        tree.open(_journal_marker_path(database), os.O_WRONLY | os.O_CREAT | os.O_EXCL),
-    ):
-        pass
-
-
-def _journal_marker_path(database: bytes) -> bytes:
-    return JOURNAL_MARKER_PREFIX + hashlib.sha256(database).hexdigest().encode()
-
-
-def _update_hashes(known: LedgerEntry, pages: PageWrite) -> None:
+def update_hashes(known: LedgerEntry, pages: PageWrite) -> None:
     """Replace the hashes of the blocks that `pages` changes. A partly written block is read at the end."""
     start = pages.first_page * PAGE_BYTES
     first, end = start // BLOCK_BYTES, count_blocks(start + len(pages.data))

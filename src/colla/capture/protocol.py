@@ -34,7 +34,7 @@ list files without reading them, and so without hashes. Before `StartWorkload`, 
 The node keeps reading while it stops the workload, because the replica ends only after `WorkloadExited`. The
 sidecar waits `LINGER_S` for a node that is not connected. If a connection ends without `WorkloadExited`, the
 node reconnects as long as the replica lives, and repeats its barrier. A slow node slows down the sidecar,
-never the workload.
+and a workload that keeps writing then has to wait.
 
 **Trust.** The sidecar runs with the workload's privileges, so its messages are untrusted. `decode` validates
 each message on its own (lengths, no `..`). The code that applies a change must check it against the tree: the
@@ -63,10 +63,14 @@ TEXT_BYTES_MAX: Final = 4095
 """The maximum length of a symlink target or a user-facing text."""
 FRAME_BYTES_MAX: Final = DATA_BYTES_MAX + PATH_BYTES_MAX + 64
 FILE_BYTES_MAX: Final = 1 << 44
+DENSE_BYTES: Final = 64 << 20
+"""This much of a file counts toward a volume's size by its length, and the rest without its holes."""
 ENTRIES_MAX: Final = 500_000
 """The maximum number of files, directories and symlinks in one volume."""
 INVENTORY_BYTES_MAX: Final = 256 << 20
 """The maximum total size of the paths and hashes in one inventory."""
+COMPARED_BLOCKS: Final = 1024
+"""Two lists of hashes are compared in steps of this many blocks."""
 SCRUB_BLOCKS: Final = 16
 """How many blocks one `ScrubRequest` covers. A flush barrier may have to wait while they are read."""
 LINGER_S: Final = 2.0
@@ -76,9 +80,13 @@ METADATA_DIR: Final = b".colla"
 LOCAL_PREFIX: Final = b".colla-"
 """Names in the root that begin with this belong to one node's copy, and are never replicated."""
 WARM_MARKER, STAT_CACHE = LOCAL_PREFIX + b"warm", LOCAL_PREFIX + b"stat-cache"
+OVERFULL_MARKER: Final = LOCAL_PREFIX + b"overfull"
+"""Says that the program was killed for its disk use. Its excluded files would get the next one killed too."""
 APP, HOME = "app", "home"
 SIZE_LIMIT_FILE: Final = "size-limit"
 """A file beside the volume's root, out of the workload's reach, with the current `SizeLimit` in decimal."""
+CAPTURE_MEMORY_FILE: Final = "capture-memory"
+"""Another such file, with the bytes of memory that capture needs for the volume's paths and hashes."""
 
 
 class MalformedMessageError(ValueError):
@@ -251,14 +259,13 @@ class CaptureStatus:
     """A message that tells the node, for display to users, how a volume's file changes are being captured.
 
     Attributes:
-        mode: `sqlite` if commits are read from SQLite's write-ahead log, or `freeze` if the service's
-            processes are briefly suspended to read their files.
+        mode: `tracking` if the volume's file system records the changed pages, or `freeze` if the service's
+            processes are suspended to read their files.
         reason: Why this mode is used.
         error: What is wrong and what to do, or "" if capture works.
     """
 
     mode: str
-    """`sqlite` for capture commit by commit without freezing, or `freeze` for capture with short freezes."""
     reason: str = ""
     error: str = ""
     """A message for the service's owner that says what is wrong and what to do, or "" if nothing is."""
@@ -513,15 +520,30 @@ _ZERO_BLOCKS: Final = [
 ]
 
 
-def hash_zeros(size: int) -> bytes:
+def hash_zeros(size: int) -> bytearray:
     """Return the concatenated block hashes of a file of `size` bytes that holds only zeros."""
     blocks, pages = divmod(-(-size // PAGE_BYTES), BLOCK_BYTES // PAGE_BYTES)
-    return _ZERO_BLOCKS[-1] * blocks + _ZERO_BLOCKS[pages]
+    hashes = bytearray(_ZERO_BLOCKS[-1]) * blocks
+    hashes += _ZERO_BLOCKS[pages]  # In place, because those of a sparse file may take 100 MB.
+    return hashes
 
 
 def locate_hash(block: int) -> slice:
     """Return where the hash of a block is in a file's concatenated block hashes."""
     return slice(block * HASH_BYTES, (block + 1) * HASH_BYTES)
+
+
+def find_differing_blocks(one: bytes | bytearray, other: bytes | bytearray, blocks: range) -> Iterator[int]:
+    """Yield those of `blocks` whose hashes differ between two lists. Long equal runs cost little."""
+    for first in blocks[::COMPARED_BLOCKS]:
+        end = min(blocks.stop, first + COMPARED_BLOCKS)
+        if one[first * HASH_BYTES : end * HASH_BYTES] != other[first * HASH_BYTES : end * HASH_BYTES]:
+            yield from (at for at in range(first, end) if one[locate_hash(at)] != other[locate_hash(at)])
+
+
+def measure_listed_bytes(entry: FileEntry) -> int:
+    """Return how much an entry and its block hashes count toward `INVENTORY_BYTES_MAX`."""
+    return len(entry.path) + len(entry.target) + count_blocks(entry.size) * HASH_BYTES
 
 
 class VolumeInventory:

@@ -31,7 +31,7 @@ def read_for_scrub(tree: FileTree, request: ScrubRequest) -> ScrubResponse:
         start = request.first_block * BLOCK_BYTES
         end = min(os.fstat(file).st_size, start + SCRUB_BLOCKS * BLOCK_BYTES)
         if start < end:
-            hashes = bytearray(hash_zeros(end - start))
+            hashes = hash_zeros(end - start)
             for blocks in find_data_blocks(file, end, start):
                 for block in blocks:
                     hashes[locate_hash(block - request.first_block)] = _read_hash(file, block)

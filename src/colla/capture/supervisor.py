@@ -7,14 +7,13 @@ The shim runs one supervisor for its program, and the pod runner runs one for al
         ...                             # Start the workload and wait until it has exited.
     supervisor.end()                    # Wait for the final batch.
 
-Invariant: whatever happens to the sidecar, a freeze ends `FREEZE_S_MAX` after the sidecar last asked for it
-or extended it, and never lasts longer than `EXTENDED_FREEZE_S_MAX`.
+Invariant: whatever happens to the sidecar, a freeze ends after `FREEZE_S_MAX`.
 
 The two processes use a line protocol. The sidecar reports `laid` (materialized), `failed REASON` or `done`.
-It requests `open` (the inodes that the workload has open for writing), `freeze`, and `extend` and `thaw`,
-whose reply is `1` if the workload stayed frozen until then. End of file on the sidecar's standard input means
-that the workload has exited, provided that the supervisor still replies to `ended`. This module uses only the
-standard library.
+It requests `open` (the inodes that the workload has open for writing), `freeze`, and `thaw`, whose reply is
+`1` if the workload stayed frozen until then. End of file on the sidecar's standard input means that the
+workload has exited, provided that the supervisor still replies to `ended`. This module uses only the standard
+library.
 """
 
 # ruff: noqa: PTH100, PTH120
@@ -23,6 +22,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import select
 import socket
 import subprocess
 import sys
@@ -33,8 +33,9 @@ from typing import Any, Final, NotRequired, Protocol, TypedDict
 
 from .inotify import find_writable_inodes
 
-FREEZE_S_MAX: Final = 1.0
-EXTENDED_FREEZE_S_MAX: Final = 10.0
+FREEZE_WAIT_S: Final = 1.0
+"""How long the processes have to come to a stop."""
+FREEZE_S_MAX: Final = 10.0
 """This is too short for the default health check to have a frozen replica replaced."""
 LAST_BATCH_S_MAX: Final = 120.0
 CRASHES_MAX, CRASH_WINDOW_S = 5, 30.0
@@ -76,6 +77,8 @@ class SidecarConfig(TypedDict):
     """Maps a persistent directory to a host directory that initializes it if the volume lacks it."""
     artifact: NotRequired[str]
     """The deployed directory, if the program runs in a copy of it at `protocol.APP` in the tree."""
+    tracking: NotRequired[tuple[int, str]]
+    """The descriptor of the tracking file system's control socket, and the path of its mounted root."""
     filter: NotRequired[str]
     """A seccomp filter, in hexadecimal, that the sidecar applies to itself."""
     fence: NotRequired[dict[str, Any]]
@@ -117,8 +120,8 @@ class SupervisedWorkload(Protocol):
 class CaptureSupervisor:
     """Runs the capture sidecar, the child process that reports changes in a service's volume to the node.
 
-    A background thread restarts the sidecar when it crashes, and suspends the service's processes for up to a
-    second when the sidecar asks. If the sidecar keeps crashing or fails for good, the service is killed,
+    A background thread restarts the sidecar when it crashes, and suspends the service's processes for up to
+    ten seconds when the sidecar asks. If the sidecar keeps crashing or fails for good, the service is killed,
     because its writes could no longer be replicated.
     """
 
@@ -128,6 +131,8 @@ class CaptureSupervisor:
         listener: int,
         workload: SupervisedWorkload,
         command_prefix: Sequence[str] = (),
+        *,
+        waits_for_seeding: bool = False,
     ) -> None:
         """Start the supervisor's thread.
 
@@ -135,6 +140,8 @@ class CaptureSupervisor:
             listener: The descriptor of the listening socket to which the node connects.
             command_prefix: A wrapper for the sidecar's command, for example to enter a user namespace. It
                 must pass file descriptors through.
+            waits_for_seeding: Whether the sidecar captures nothing until `begin_capture`. A volume that was
+                replicated with a part of its initial content would never get the rest.
         """
         self._config, self._listener, self._workload, self._command_prefix = (
             config,
@@ -143,16 +150,29 @@ class CaptureSupervisor:
             command_prefix,
         )
         self._materialized = self._finished = False
-        self._startup_done = threading.Event()
+        self._startup_done, self._may_capture = threading.Event(), threading.Event()
+        if not waits_for_seeding:
+            self.begin_capture()
         self._exit_pipe_read, self._end = os.pipe()
         self._frozen_until: float | None = None
-        self._frozen_since = 0.0
         self.pid = 0
         """The sidecar's process ID, or 0. The sidecar must not be frozen or killed with the workload."""
         self.error = ""
         """Why the supervisor gave up, or "" if it has not."""
         self._thread = threading.Thread(target=self._run, name="capture-supervisor", daemon=True)
         self._thread.start()
+        if "tracking" in config:
+            threading.Thread(target=self._watch_server, args=(config["tracking"][0],), daemon=True).start()
+
+    def _watch_server(self, control: int) -> None:
+        """End the workload when the server of its mount dies. The server never writes to this socket."""
+        with contextlib.suppress(ConnectionError):
+            os.write(control, b"\0")  # This tells the server that the sandbox has been set up.
+        select.select([control], [], [])
+        self.error = "the server of its volume's file system has died"
+        if self._materialized:
+            self._workload.abort(self.error)
+        self._startup_done.set()
 
     def wait_materialized(self, timeout_s: float | None = None) -> bool:
         """Wait until the volume's files are on disk, and return whether the workload may start.
@@ -162,6 +182,10 @@ class CaptureSupervisor:
         self._startup_done.wait(timeout_s)
         return self._materialized
 
+    def begin_capture(self) -> None:
+        """Report that the materialized volume has all of its initial content."""
+        self._may_capture.set()
+
     def end(self) -> None:
         """Wait until the volume's last changes have been sent to the node, once the service's program has
         exited.
@@ -170,6 +194,7 @@ class CaptureSupervisor:
         finish, and kills that process if it has not done so after two minutes.
         """
         os.close(self._end)
+        self.begin_capture()
         self._thread.join(LAST_BATCH_S_MAX)
         self._finished = True
         if self._thread.is_alive() and (pid := self.pid):
@@ -197,6 +222,7 @@ class CaptureSupervisor:
         with ours:
             with theirs:
                 passed = [self._listener, theirs.fileno()]
+                tracking = self._config.get("tracking")
                 package_parent = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
                 arguments = json.dumps(
                     [{"boot": _read_boot_id(), **self._config}, self._materialized, *passed]
@@ -213,7 +239,10 @@ class CaptureSupervisor:
                     arguments,
                 ]
                 child = subprocess.Popen(
-                    command, stdin=self._exit_pipe_read, pass_fds=passed, start_new_session=True
+                    command,
+                    stdin=self._exit_pipe_read,
+                    pass_fds=[*passed, *([tracking[0]] if tracking else [])],
+                    start_new_session=True,
                 )
             self.pid = child.pid
             try:
@@ -248,19 +277,14 @@ class CaptureSupervisor:
         if word == "open":
             return json.dumps(list(find_writable_inodes(self._workload.list_pids()).items()))
         if word == "freeze" and self._frozen_until is None:
-            self._frozen_since = time.monotonic()
-            self._frozen_until = self._frozen_since + FREEZE_S_MAX
-            return "1" if self._workload.freeze(self._frozen_until) else ""
-        if word == "extend" and self._frozen_until is not None:
-            self._frozen_until = min(
-                time.monotonic() + FREEZE_S_MAX, self._frozen_since + EXTENDED_FREEZE_S_MAX
-            )
-            return "1"
+            self._frozen_until = time.monotonic() + FREEZE_S_MAX
+            return "1" if self._workload.freeze(time.monotonic() + FREEZE_WAIT_S) else ""
         if word == "thaw":
             return "1" if self._thaw() else ""
         if word == "laid":
             self._materialized = True
             self._startup_done.set()
+            self._may_capture.wait()
         elif word == "failed":
             self.error = rest
         elif word == "done":

@@ -161,6 +161,7 @@ COMMANDS = {
     "node ls": "nodes.list_nodes",
     "node inspect": "nodes.inspect_node",
     "node rename": "nodes.rename_node",
+    "node confirm": "nodes.confirm_node",
     "node rm": "nodes.remove_node",
     "node contribute": "local_node.contribute",
     "node drain": "local_node.drain",

@@ -91,6 +91,8 @@ class DiskUsageMeter:
         total, pending = 0, list(roots)
         while pending:
             path = pending.pop()
+            if path.match("replicas/*/mount"):  # It shows the files of a volume a second time.
+                continue
             try:
                 found = path.lstat()
                 if found.st_nlink > 1 and (found.st_dev, found.st_ino) in self._seen:

@@ -55,7 +55,7 @@ async def create_invite(
         str,
         typer.Option(
             "--member",
-            help="Invite a new node for an existing member who has lost theirs.",
+            help="Invite a new node for an existing member, who confirms it unless they have none left.",
             autocompletion=complete_members,
         ),
     ] = "",

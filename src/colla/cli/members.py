@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import time
-from typing import Annotated, Any
+from collections.abc import Sequence
+from typing import Annotated, Any, Literal
 
 import msgspec
 import typer
 
-from colla.api.members import MemberSummary
+from colla.api.members import MemberSummary, RemovalItem, RemovalRequest
 from colla.api.messaging import MemberPresenceInfo
 from colla.cli.command import (
     NewNameArgument,
@@ -17,12 +18,21 @@ from colla.cli.command import (
     node_stopped_error,
     report_group_change,
 )
-from colla.cli.completion import complete_members
+from colla.cli.completion import complete_members, complete_nodes
 from colla.cli.context import CommandContext
 from colla.cli.output import format_cores, format_duration, format_list, format_size, format_time
 
 MemberArgument = Annotated[
     str, typer.Argument(metavar="MEMBER", help="The name of the member.", autocompletion=complete_members)
+]
+WithInvitedOption = Annotated[
+    bool, typer.Option("--with-invited", help="Also remove the members it invited, directly or indirectly.")
+]
+KeepOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--keep", metavar="NODE", help="Keep a node that it added. Repeatable.", autocompletion=complete_nodes
+    ),
 ]
 
 
@@ -146,28 +156,52 @@ async def remove_member(
     context: CommandContext,
     name: MemberArgument,
     reason: ReasonOption = "",
-    with_invited: Annotated[
-        bool,
-        typer.Option("--with-invited", help="Also remove everyone they invited, directly or indirectly."),
-    ] = False,
+    with_invited: WithInvitedOption = False,
+    keep: KeepOption = None,
     yes: YesOption = False,
 ) -> None:
     """Remove a member and all of their nodes permanently. Only administrators can do this.
 
-    Each node disconnects from the member's nodes as soon as it learns of the removal. The member's earlier
-    changes remain valid, and later ones are ignored. Their services stop until someone runs `colla service
-    transfer`. A person who was removed by mistake can be invited again as a new member.
+    The nodes that the member added for others are removed too, and the open invites, access tokens, deploy
+    keys and releases of all those nodes end. The command first lists them, and what stays for you to review.
+    It also works for a member who has already left. The member's other changes remain valid, and later ones
+    are ignored. Their services stop until someone runs `colla service transfer`. A person who was removed by
+    mistake can be invited again as a new member.
 
     Examples:
         colla member rm ben --reason 'moved away'
         colla member rm otto --with-invited
     """
-    invited = ""
-    if with_invited:
-        async with context.open_client() as client:
-            invited = ", ".join(item.name for item in await client.list_invited_by(name))
-    names = f"{name} and {invited}" if invited else name
-    context.confirm(f"Remove {names} from the group permanently?", yes)
+    await run_removal(
+        context, "members", name, RemovalRequest(reason, with_invited, ",".join(keep or ())), yes
+    )
+
+
+async def run_removal(
+    context: CommandContext, kind: Literal["members", "nodes"], name: str, request: RemovalRequest, yes: bool
+) -> None:
+    """List what the removal of a member or node affects, ask for confirmation, and perform it."""
+
+    def show(title: str, items: Sequence[RemovalItem]) -> None:
+        # With `--json`, stdout is for the result, but whoever is asked to confirm must still see the lists.
+        if items and not context.out.json:
+            context.out.print_quotation("\n".join([title, *(f"- {one.text}" for one in items)]))
+        elif items and not yes:
+            context.out.warn(f"{title} {'; '.join(one.text for one in items)}.")
+
     async with context.open_client() as client:
-        response = await client.remove_member(name, reason, with_invited=with_invited)
-    report_group_change(context, response, f"Removed {names} from the group.")
+        fetch_plan = client.plan_member_removal if kind == "members" else client.plan_node_removal
+        plan = await fetch_plan(name, request)
+    subject = name if kind == "members" else f"the node {name}"
+    show("This removes:", plan.removed)
+    show(f"These stay. Review them if you do not trust {subject}:", plan.to_review)
+    context.confirm(f"Remove {subject} from the group permanently?", yes)
+    async with context.open_client() as client:
+        response = await (client.remove_member if kind == "members" else client.remove_node)(name, request)
+    report_group_change(context, response, f"Removed {subject} from the group.")
+    show("These were added meanwhile, and are removed too:", _subtract(response.plan.removed, plan.removed))
+    show("These changed meanwhile. Review them too:", _subtract(response.plan.to_review, plan.to_review))
+
+
+def _subtract(items: Sequence[RemovalItem], shown: Sequence[RemovalItem]) -> list[RemovalItem]:
+    return [one for one in items if one not in shown]

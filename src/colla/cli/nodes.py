@@ -7,11 +7,12 @@ from typing import Annotated
 
 import typer
 
-from colla.api.members import NodeSummary
+from colla.api.members import NodeRemovalRequest, NodeSummary
 from colla.cli.command import NewNameArgument, ReasonOption, YesOption, report_group_change
 from colla.cli.completion import complete_nodes
 from colla.cli.context import CommandContext
 from colla.cli.group_status import format_node_status
+from colla.cli.members import KeepOption, WithInvitedOption, run_removal
 from colla.cli.output import format_duration, format_list, format_size
 from colla.model.contribution import ALL_AGENTS
 from colla.model.errors import CollaError
@@ -86,7 +87,7 @@ def _format_node_row(node: NodeSummary) -> tuple[str, ...]:
         connection = f"{connection} {node.rtt_ms:.0f} ms".strip()
     return (
         name,
-        node.member,
+        f"{node.member} (recovered by {node.recovered_by})" if node.recovered_by else node.member,
         format_node_status(node),
         format_duration(max(0.0, time.time() - node.since_s)) if node.since_s else "–",
         agents,
@@ -110,19 +111,48 @@ async def rename_node(context: CommandContext, name: NodeArgument, new: NewNameA
     report_group_change(context, response, f"Renamed {name} to {new}.")
 
 
-async def remove_node(
-    context: CommandContext, name: NodeArgument, reason: ReasonOption = "", yes: YesOption = False
+async def confirm_node(
+    context: CommandContext,
+    node_id: Annotated[str, typer.Argument(metavar="ID", help="The ID that the new computer shows.")],
 ) -> None:
-    """Remove a lost or sold node from the group permanently.
+    """Confirm a new node that an administrator has invited for you. It can then act as you.
 
-    You can remove your own nodes, and administrators can remove any node. The node is disconnected and its
-    keys are revoked. Its owner stays a member and can add a new node with `colla invite --my-node`. If they
-    have no node left, an administrator runs `colla invite --member MEMBER`.
+    Confirm only an ID that you have read on your own computer, where `colla join` shows it.
+
+    Examples:
+        colla node confirm 3fa85f64c2d19b07e6a1
+    """
+    async with context.open_client() as client:
+        response = await client.confirm_node(node_id)
+    report_group_change(context, response, "Confirmed the node. It joins at its next attempt.")
+
+
+async def remove_node(
+    context: CommandContext,
+    name: NodeArgument,
+    reason: ReasonOption = "",
+    retire: Annotated[
+        bool,
+        typer.Option("--retire", help="The computer was never in the wrong hands, so keep what it made."),
+    ] = False,
+    with_invited: WithInvitedOption = False,
+    keep: KeepOption = None,
+    yes: YesOption = False,
+) -> None:
+    """Remove a lost, stolen or old node from the group permanently.
+
+    You can remove your own nodes, and administrators can remove any node. The nodes that it added are removed
+    too, except for this one, and the open invites, access tokens, deploy keys and releases of all those nodes
+    end. The command first lists them, and what stays for you to review. It also works for a node that has
+    already left. With --retire, only the node itself and its open invites end.
+
+    Its owner stays a member and can add a new node with `colla invite --my-node`. If they have no node left,
+    an administrator runs `colla invite --member MEMBER`.
 
     Examples:
         colla node rm laptop --reason 'lost on the train'
+        colla node rm laptop --keep nas
+        colla node rm old-desktop --retire
     """
-    context.confirm(f"Remove the node {name} from the group permanently?", yes)
-    async with context.open_client() as client:
-        response = await client.remove_node(name, reason)
-    report_group_change(context, response, f"Removed the node {name} from the group.")
+    request = NodeRemovalRequest(reason, with_invited, ",".join(keep or ()), retire)
+    await run_removal(context, "nodes", name, request, yes)

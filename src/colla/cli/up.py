@@ -372,6 +372,9 @@ async def _wait_until_joined(
                 "Leave this command running, and send the following line to the person who invited you:"
             )
             (context.out.warn if context.out.json else context.out.note_verbatim)(shown)
+        if report.join_error_code == "node_unconfirmed" and report.join_error != shown:
+            # A spinner's text is cut off, and is not shown in a pipe.
+            context.out.warn(shown := report.join_error)
         if report.join_error:
             on_error(report.join_error)
         return report.joined or bool(report.join_error and not report.join_retrying)

@@ -11,7 +11,7 @@ import typer
 from colla.api.paths import LOG_NAME, START_CHECK_LOG_NAME
 from colla.api.protocol import SOCKET_NAME
 from colla.api.upgrades import PublishReleaseResponse, UpgradeStatus
-from colla.cli.command import TimeoutOption, YesOption, read_node_identity
+from colla.cli.command import TimeoutOption, YesOption, read_node_identity, report_group_change
 from colla.cli.context import CommandContext, poll_until
 from colla.cli.output import format_count, format_list, format_size
 from colla.host.installation import read_program_state
@@ -59,13 +59,16 @@ async def upgrade(
             "--policy", metavar="POLICY", help="For this node: ask (the default), automatic or never."
         ),
     ] = None,
+    withdraw: Annotated[
+        str, typer.Option("--withdraw", metavar="VERSION", help="Withdraw a release from the group for good.")
+    ] = "",
     wait: Annotated[
         bool, typer.Option("--wait/--no-wait", help="Wait until this node has upgraded (the default).")
     ] = True,
     timeout: TimeoutOption = UPGRADE_TIMEOUT_S,
     yes: YesOption = False,
 ) -> None:
-    """Upgrade colla: show, accept or publish a release.
+    """Upgrade colla: show, accept, publish or withdraw a release.
 
     An administrator publishes the files from `make bundle`, which also upgrades their own node. Every other
     node waits for its owner, unless its policy is automatic. Nodes upgrade one at a time, and return to the
@@ -77,8 +80,11 @@ async def upgrade(
         colla upgrade --policy automatic
         colla upgrade dist/colla-linux-x86_64.sh dist/colla-linux-aarch64.sh
     """
-    if sum(map(bool, (files, accept, policy))) > 1:
-        raise typer.BadParameter("give only one of FILE, --accept and --policy")
+    if sum(map(bool, (files, accept, policy, withdraw))) > 1:
+        raise typer.BadParameter("give only one of FILE, --accept, --policy and --withdraw")
+    if withdraw:
+        await _withdraw(context, withdraw, yes)
+        return
     if policy is not None:
         await _set_policy(context, policy, yes)
         return
@@ -129,6 +135,15 @@ async def _set_policy(context: CommandContext, policy: UpgradePolicyName, yes: b
     async with context.open_client() as client:
         status = await client.set_upgrade_policy(policy.value)
     context.out.print_result(status, POLICY_TEXTS[status.policy])
+
+
+async def _withdraw(context: CommandContext, version: str, yes: bool) -> None:
+    context.confirm(
+        f"Withdraw colla {version} for good? Gateways stop using the Caddy that came with it.", yes
+    )
+    async with context.open_client() as client:
+        response = await client.withdraw_release(version)
+    report_group_change(context, response, f"Withdrew colla {version}. Nodes that already run it keep it.")
 
 
 async def _publish(context: CommandContext, files: list[Path]) -> PublishReleaseResponse:

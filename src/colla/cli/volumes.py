@@ -30,7 +30,10 @@ CONSISTENCY_MODES = {
     "consistent": "consistent (responses wait until a quorum has stored the writes)",
     "available": "available (runs without a quorum; a crash can lose the latest writes)",
 }
-CAPTURE_METHODS = {"sqlite": "each SQLite commit", "freeze": "by briefly freezing the program"}
+CAPTURE_METHODS = {
+    "tracking": "each changed page",
+    "freeze": "by briefly freezing the program",
+}
 VOTING_ROLES = {"voter": "voter", "non_voter": "non-voter", "witness": "witness", "former": "former"}
 
 

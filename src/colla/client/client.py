@@ -65,6 +65,9 @@ from colla.api.members import (
     GroupStatusResponse,
     MemberSummary,
     NodeSummary,
+    RemovalPlan,
+    RemovalRequest,
+    RemovalResponse,
     RenameRequest,
     RoleRequest,
     TransferServiceRequest,
@@ -364,30 +367,19 @@ class Client:
         path = f"members/{_quote_segment(member)}/name"
         return await self._call("POST", path, GroupChangeResponse, RenameRequest(name))
 
-    async def list_invited_by(self, member: str) -> tuple[MemberSummary, ...]:
-        """Return the members whom `member` invited, directly or through a chain of invites.
+    async def plan_member_removal(self, member: str, request: RemovalRequest) -> RemovalPlan:
+        """Return what `remove_member` would do, or raise its errors."""
+        path = f"members/{_quote_segment(member)}/removal"
+        return await self._call("GET", path, RemovalPlan, query=_format_removal(request))
+
+    async def remove_member(self, member: str, request: RemovalRequest | None = None) -> RemovalResponse:
+        """Remove a member from the group permanently, with the nodes that the member added for others.
 
         Raises:
-            CollaError: `not_found` if there is no such member.
+            CollaError: `not_allowed`, or `own_node` for the caller's own member, among others.
         """
-        return await self._call("GET", f"members/{_quote_segment(member)}/invited", tuple[MemberSummary, ...])
-
-    async def remove_member(
-        self, member: str, reason: str = "", *, with_invited: bool = False
-    ) -> GroupChangeResponse:
-        """Remove a member from the group permanently.
-
-        Args:
-            reason: An explanation that all members can read, including the removed one.
-            with_invited: Also remove everyone whom the member invited, directly or through a chain of
-                invites.
-        Raises:
-            CollaError: `not_allowed` or `last_administrator`, among others.
-        """
-        query = {"reason": reason, "with_invited": "true" if with_invited else "false"}
-        return await self._call(
-            "DELETE", f"members/{_quote_segment(member)}", GroupChangeResponse, query=query
-        )
+        path = f"members/{_quote_segment(member)}"
+        return await self._call("DELETE", path, RemovalResponse, query=_format_removal(request))
 
     async def list_nodes(self) -> tuple[NodeSummary, ...]:
         """Return all nodes of the group, whether online or not."""
@@ -402,14 +394,23 @@ class Client:
         path = f"nodes/{_quote_segment(node)}/name"
         return await self._call("POST", path, GroupChangeResponse, RenameRequest(name))
 
-    async def remove_node(self, node: str, reason: str = "") -> GroupChangeResponse:
-        """Remove a node from the group permanently. All members can read `reason`.
+    async def confirm_node(self, node_id: str) -> GroupChangeResponse:
+        """Confirm a node that someone else added to the caller. Raises `CollaError` (`not_found`)."""
+        return await self._call("POST", f"nodes/{_quote_segment(node_id)}/confirmation", GroupChangeResponse)
+
+    async def plan_node_removal(self, node: str, request: RemovalRequest) -> RemovalPlan:
+        """Return what `remove_node` would do, or raise its errors."""
+        path = f"nodes/{_quote_segment(node)}/removal"
+        return await self._call("GET", path, RemovalPlan, query=_format_removal(request))
+
+    async def remove_node(self, node: str, request: RemovalRequest | None = None) -> RemovalResponse:
+        """Remove a node and those that it added permanently. A `NodeRemovalRequest` can retire it instead.
 
         Raises:
-            CollaError: `not_allowed` or `last_administrator`, among others.
+            CollaError: `not_allowed`, or `own_node` for the local node, among others.
         """
         path = f"nodes/{_quote_segment(node)}"
-        return await self._call("DELETE", path, GroupChangeResponse, query={"reason": reason})
+        return await self._call("DELETE", path, RemovalResponse, query=_format_removal(request))
 
     # -- invites and access tokens
 
@@ -937,6 +938,10 @@ class Client:
     async def list_releases(self) -> tuple[ReleaseSummary, ...]:
         """Return the group's valid releases, newest first."""
         return await self._call("GET", "releases", tuple[ReleaseSummary, ...])
+
+    async def withdraw_release(self, version: str) -> GroupChangeResponse:
+        """Withdraw a version for good. Raises `CollaError` (`not_allowed` or `not_found`, among others)."""
+        return await self._call("DELETE", f"releases/{_quote_segment(version)}", GroupChangeResponse)
 
     async def publish_release(self, paths: Sequence[Path]) -> PublishReleaseResponse:
         """Publish bundles of one version, and further programs named `NAME-PLATFORM`, as an administrator."""
@@ -1580,6 +1585,11 @@ async def _read_body(reader: asyncio.StreamReader, head: HttpResponseHead) -> As
         return
     while size := int(await reader.readuntil(b"\r\n"), 16):
         yield (await reader.readexactly(size + 2))[:-2]
+
+
+def _format_removal(request: RemovalRequest | None) -> dict[str, str]:
+    fields = msgspec.structs.asdict(request) if request else {}
+    return {name: "true" if value is True else value for name, value in fields.items() if value}
 
 
 def _quote_segment(name: str) -> str:

@@ -68,6 +68,7 @@ from colla.core.members.admission import ADMISSION_MESSAGES, AdmissionController
 from colla.core.members.facts import validate_membership_record
 from colla.core.members.join_tokens import list_contacts
 from colla.core.members.membership import Membership, MembershipAdmin, NewMemberTracker
+from colla.core.members.new_nodes import NewNodeTracker
 from colla.core.members.releases import ReleaseRegistry, register_releases
 from colla.core.members.requests import MemberRequests
 from colla.core.messaging.group_events import GroupEvents, register_events
@@ -270,7 +271,6 @@ class Core:
         references = ObjectReferences(self.record_set, self.membership, self.catalog, self.names, released)
         self.holdings = holdings
         shares = DiskShares(context, references, holdings)
-        self.newcomers = NewMemberTracker(context, self.membership, self.record_set)
         placing = CopyPlacer(config.copies, outbox, context.can_reach, context.node_name)
         counting = CopyCounter(context.me, config.copies, outbox, holdings, context.repositories_for)
         upkeep = ObjectGarbageCollector(config.copies, outbox, holdings)
@@ -301,7 +301,7 @@ class Core:
         self.subsystems = (
             holdings,
             self.membership,
-            self.newcomers,
+            *self._build_arrival_trackers(),
             self.admission,
             self.presence,
             self.introductions,
@@ -332,6 +332,12 @@ class Core:
             *self._build_alert_subsystems(),
             self,
         )
+
+    def _build_arrival_trackers(self) -> tuple[object, ...]:
+        """Build the subsystems that track new members and nodes, and return them in dispatch order."""
+        self.newcomers = NewMemberTracker(self.context, self.membership, self.record_set)
+        self.new_nodes = NewNodeTracker(self.context, self.membership)
+        return self.newcomers, self.new_nodes
 
     def _build_alert_subsystems(self) -> tuple[object, ...]:
         """Build the subsystems that send alerts, and return them in dispatch order."""
@@ -623,9 +629,10 @@ class Core:
         kinds: tuple[str, ...],
         isolation: tuple[tuple[str, str], ...],
         unbounded: tuple[str, ...],
+        untracked: tuple[str, ...],
         now: Instant,
     ) -> list[InternalEvent]:
-        self.own.attach(kinds, isolation, unbounded)
+        self.own.attach(kinds, isolation, unbounded, untracked)
         return [ContributionChanged()]
 
 

@@ -13,6 +13,7 @@ controller.
 from __future__ import annotations
 
 import contextlib
+import mmap
 import os
 import subprocess
 import sys
@@ -276,6 +277,15 @@ class ReplicaCgroup:
         """Return whether the kernel enforces a memory limit on this cgroup."""
         names = ("memory.max", "memory.limit_in_bytes")
         return any((directory / name).exists() for directory in self.directories for name in names)
+
+    def raise_memory_limit(self, memory_bytes: int) -> None:
+        """Raise the memory limit, if there is a lower one."""
+        # Version 1 refuses a limit above the one that includes swap.
+        for name in ("memory.max", "memory.memsw.limit_in_bytes", "memory.limit_in_bytes"):
+            for file in (directory / name for directory in self.directories):
+                with contextlib.suppress(FileNotFoundError, ValueError):  # The text `max` means no limit.
+                    if int(file.read_text()) + mmap.PAGESIZE <= memory_bytes:
+                        file.write_text(str(memory_bytes))
 
     def ran_out_of_memory(self) -> bool:
         """Return whether the kernel's OOM killer has killed a process in this cgroup."""

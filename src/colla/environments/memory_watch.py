@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -27,13 +28,13 @@ def can_watch() -> bool:
     return _sum_bytes(PROC / "self/status", ("RssAnon",)) > 0
 
 
-async def wait_until_memory_exceeds(shim: ProcessIdentity, bytes_max: int) -> None:
-    """Wait until the shim and its descendants together use more than `bytes_max` of memory.
+async def wait_until_memory_exceeds(shim: ProcessIdentity, get_bytes_max: Callable[[], int]) -> None:
+    """Wait until the shim and its descendants together use more memory than `get_bytes_max` returns.
 
     The shim is the parent process of a replica's program. This polls /proc, for nodes that cannot use a
     memory cgroup.
     """
-    while not await asyncio.to_thread(_is_above, shim, bytes_max):  # noqa: ASYNC110 - nothing tells of it
+    while not await asyncio.to_thread(_is_above, shim, get_bytes_max()):  # noqa: ASYNC110 - no event tells
         await asyncio.sleep(POLL_INTERVAL_S)
 
 

@@ -552,6 +552,8 @@ class EnvironmentInfo(ProtocolStruct, frozen=True, kw_only=True):
     """The container engine that runs the replicas, `Podman` or `Docker`, or ""."""
     engine_is_rootless: bool = False
     """Whether that engine runs as an ordinary user."""
+    tracking_problem: str = ""
+    """A sentence that says why changes to volumes are captured with the slow fallback, or ""."""
 
     @property
     def lacks_resource_limits(self) -> bool:

@@ -3,7 +3,7 @@
     DIR/program.lock     locked (flock) by the server for as long as it runs
     DIR/program.json     the server's handshake, so that a later agent finds the socket
     DIR/program.log      the server's own stderr
-    DIR/replicas/HEX/    one replica: record.json, status, log.0, log.1, scratch/
+    DIR/replicas/HEX/    one replica: record.json, status, log.0, log.1, scratch/, mount/
 
 Only the owner can read these files. Unix socket paths are limited to about 100 bytes, so the sockets of a
 deep runtime directory are placed in a short directory under the system's temporary directory. A killed server
@@ -15,9 +15,11 @@ Process IDs are reused, so a process is identified by its pid, the boot ID and i
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
 import shutil
 import socket
+import subprocess
 import sys
 import tempfile
 import time
@@ -156,7 +158,10 @@ class RuntimeDirectory:
         process.
         """
         _kill_by_command_line(lambda words: words[-2:] == ["--runtime", str(self.path)])
-        kill_shims([paths.path.name for paths in self.list_replica_paths()])
+        replicas = self.list_replica_paths()
+        kill_shims([paths.path.name for paths in replicas])
+        for paths in replicas:
+            paths.unmount()
 
     def replica_paths(self, replica: ReplicaId) -> ReplicaPaths:
         """Return the paths of a replica's files, which need not exist yet."""
@@ -180,6 +185,8 @@ class ReplicaPaths:
         self.path = path
         self.endpoint = endpoint
         self.scratch = path / "scratch"
+        self.mount = path / "mount"
+        """Where the replica's volume is mounted through the tracking file system."""
         self.status = path / "status"
         self.logs = (path / "log.0", path / "log.1")
         self.app_socket = endpoint.with_name(endpoint.name + ".app")
@@ -221,11 +228,25 @@ class ReplicaPaths:
         """
         return listen_on(self.endpoint)
 
+    def unmount(self) -> None:
+        """Remove the volume's mount from every mount namespace, with its mount point. Raises `OSError`."""
+        try:
+            self.mount.rmdir()  # The kernel detaches what other namespaces have mounted there.
+        except FileNotFoundError:
+            return
+        except OSError as error:
+            if error.errno != errno.EBUSY:
+                raise
+            command = ["fusermount3", "-uzq"] if get_user_id() else ["umount", "--lazy", "--no-canonicalize"]
+            subprocess.run([*command, self.mount], stdin=subprocess.DEVNULL, check=False)
+            self.mount.rmdir()
+
     def clear_scratch(self) -> None:
         """Delete an exited replica's sockets and its program's temporary files, including its home directory.
 
         The replica's saved status and its logs are kept, so that they can still be inspected.
         """
+        self.unmount()
         self.endpoint.unlink(missing_ok=True)
         self.app_socket.unlink(missing_ok=True)
         self.ports.unlink(missing_ok=True)

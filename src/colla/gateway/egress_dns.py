@@ -31,13 +31,9 @@ import dns.rrset
 from dns.rdatatype import RdataType
 from dns.rdtypes.ANY.TXT import TXT
 
-from colla.gateway.egress_proxy import (
-    NOT_PUBLIC,
-    describe_block,
-    is_external_address,
-    list_blocked_networks,
-    may_be_public_name,
-)
+from colla.gateway.dns_query import find_question_end
+from colla.gateway.egress_proxy import NOT_PUBLIC, describe_block
+from colla.http.destinations import DestinationGuard, may_be_public_name
 
 QUERY_BYTES_MAX: Final = 4096
 IDLE_S_MAX: Final = 10.0
@@ -76,13 +72,13 @@ async def serve_dns(
                 if (size := int.from_bytes(await reader.readexactly(2))) > QUERY_BYTES_MAX:
                     return
                 wire = await reader.readexactly(size)
-            if int.from_bytes(wire[4:6]) > 1:  # Hundreds of compressed questions would be slow to parse.
+            if not find_question_end(wire):
                 return
             query = dns.message.from_wire(wire, question_only=True)
             response = dns.message.make_response(query, recursion_available=True)
         except (TimeoutError, asyncio.IncompleteReadError, dns.exception.DNSException):
             return
-        if query.opcode() != dns.opcode.QUERY or len(query.question) != 1:
+        if query.opcode() != dns.opcode.QUERY:
             response.set_rcode(dns.rcode.NOTIMP)
         elif reason := find_block():
             _block(response, reason)
@@ -115,8 +111,7 @@ async def _resolve(response: dns.message.Message, own_hosts: Sequence[str], thre
         _block(response, NOT_PUBLIC)
     elif kind in (RdataType.A, RdataType.AAAA):
         found = await loop.run_in_executor(threads, _look_up_addresses, name.to_text(omit_final_dot=True))
-        blocked = await list_blocked_networks(own_hosts)
-        public = [one for one in found or () if is_external_address(one, blocked)]
+        public = list(filter((await DestinationGuard.load(own_hosts)).is_external, found or ()))
         if found is None:
             response.set_rcode(dns.rcode.NXDOMAIN)
         elif found and not public:
@@ -140,7 +135,7 @@ async def _may_exist(name: dns.name.Name, own_hosts: Sequence[str]) -> bool:
         address = dns.reversename.to_address(name)
     except dns.exception.SyntaxError:
         return False
-    return is_external_address(address, await list_blocked_networks(own_hosts))
+    return (await DestinationGuard.load(own_hosts)).is_external(address)
 
 
 def _look_up_addresses(name: str) -> list[str] | None:

@@ -3,10 +3,8 @@
 Each connection carries one request: either CONNECT (for encrypted traffic) or plain HTTP with an absolute
 URL. A replica's ordinary TCP connections also arrive here, as CONNECT requests that its shim makes.
 
-To prevent server-side request forgery, the proxy connects only to an IP address that it has checked, never to
-a name. It rejects this machine, the networks of its site (`local_networks`), and the site's public address,
-which many routers loop back into the LAN. It also rejects loopback, link-local (cloud metadata), private and
-multicast addresses.
+To prevent server-side request forgery, the proxy connects only to an IP address that `DestinationGuard`
+allows, never to a name.
 
 Source: RFC 9110 and RFC 9112.
 """
@@ -14,21 +12,23 @@ Source: RFC 9110 and RFC 9112.
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import ipaddress
-import re
 import socket
-from collections.abc import Collection, Iterable, Sequence
-from concurrent.futures import Executor, ThreadPoolExecutor
-from functools import partial
+from collections.abc import Collection, Sequence
+from concurrent.futures import Executor
 from typing import Final
 from urllib.parse import urlsplit
 
 import msgspec
 
 from colla.fair_pool import PoolSlot
-from colla.gateway.local_networks import Address, Network, list_local_networks, widen_to_site
 from colla.gateway.tunnels import BUFFER_BYTES, SocketStream, pump
+from colla.http.destinations import (
+    PORTS_REFUSED,
+    DestinationGuard,
+    is_ip_address,
+    look_up_addresses,
+    may_be_public_name,
+)
 from colla.http.head import HEAD_END, encode_head, encode_text_response, parse_request_head
 
 HEAD_BYTES_MAX: Final = 16 << 10
@@ -36,8 +36,6 @@ HEAD_S_MAX: Final = 10.0
 CONNECT_S_MAX: Final = 10.0
 ADDRESSES_MAX: Final = 4
 """The most addresses of one host name that are tried, one after another."""
-PORTS_REFUSED: Final = frozenset({25})
-"""SMTP is blocked by default, because mail from a member's home would put its address on spam blocklists."""
 NOT_PUBLIC, NOT_REQUESTED, NOT_ALLOWED, PORT_CLOSED = "private", "not_requested", "no_egress", "port_25"
 BLOCK_REASONS: Final = {
     NOT_PUBLIC: "it is not a public Internet address outside this node's networks",
@@ -46,22 +44,8 @@ BLOCK_REASONS: Final = {
     PORT_CLOSED: "the owner of this node has not opened port 25 (`colla node contribute --port-25`)",
 }
 """Why a connection is blocked. The reason reaches the replica's log, where `client.diagnosis` finds it."""
-GLOBAL_UNICAST: Final = ipaddress.ip_network("2000::/3")
-"""All public IPv6 addresses. `is_global` also accepts site-local ones and the prefixes of NAT64 and SIIT."""
-INTERNAL_IPV4_NETWORKS: Final = tuple(map(ipaddress.ip_network, ("192.0.0.0/24", "168.63.129.16/32")))
-"""Addresses that `is_global` accepts but a nearby device answers: DS-Lite gateways, Azure hosts."""
-LOCAL_DOMAINS: Final = (
-    ".arpa", ".corp", ".fritz.box", ".home", ".internal", ".intranet", ".lan", ".local", ".localdomain",
-    ".localhost", ".private",
-)  # fmt: skip
-"""Domains that only a LAN defines. Source: RFC 6762, appendix G, and the defaults of common routers."""
 KEEPALIVE_OPTIONS: Final = {"TCP_KEEPIDLE": 60, "TCP_KEEPINTVL": 15, "TCP_KEEPCNT": 8}
 """A silent connection is probed after a minute, and ends after two more without a response."""
-
-_RULE_THREADS = ThreadPoolExecutor(4, "colla-egress-rules")
-"""Services decide how often the rules are read, so that must not occupy the node's other threads."""
-_own_addresses: dict[str, list[str]] = {}
-"""The addresses of each host name that the node's owner has configured, as of its last successful lookup."""
 
 
 class EgressRejectedError(Exception):
@@ -233,12 +217,11 @@ async def _connect_checked(
     Raises `OSError` or `EgressRejectedError`.
     """
     name = destination.host_name
-    if not _is_ip_address(name) and not may_be_public_name(name):
+    if not is_ip_address(name) and not may_be_public_name(name):
         raise destination.make_block_error(NOT_PUBLIC)
-    addresses = await _look_up(name, threads)
+    addresses = await look_up_addresses(name, threads)
     # Read the routes last, because the name's owner decides how long the lookup takes.
-    own = await list_blocked_networks(public_addresses)
-    allowed = [address for address in addresses if is_external_address(address, own)]
+    allowed = list(filter((await DestinationGuard.load(public_addresses)).is_external, addresses))
     if not allowed:
         raise destination.make_block_error(NOT_PUBLIC)
     problem = OSError("the host has no address")
@@ -250,80 +233,3 @@ async def _connect_checked(
         else:
             return SocketStream(*pair)
     raise problem
-
-
-def _is_ip_address(text: str) -> bool:
-    try:
-        ipaddress.ip_address(text)
-    except ValueError:
-        return False
-    return "%" not in text  # A scope would choose the interface.
-
-
-async def _look_up(host: str, threads: Executor | None) -> list[str]:
-    """Return the IP addresses of a host name, or the host if it is one. Raises `OSError`, `UnicodeError`."""
-    if _is_ip_address(host):
-        return [host]
-    look_up = partial(socket.getaddrinfo, host, None, type=socket.SOCK_STREAM)
-    found = await asyncio.get_running_loop().run_in_executor(threads, look_up)
-    return list(dict.fromkeys(str(sockaddr[0]).partition("%")[0] for *_, sockaddr in found))
-
-
-def may_be_public_name(name: str) -> bool:
-    """Return False for a host name that has no domain or one of `LOCAL_DOMAINS`, which is never looked up.
-
-    The result is also False for other than plain characters, because resolvers decode escapes and Unicode.
-    """
-    name = name.lower().rstrip(".")
-    is_plain = re.fullmatch(r"[a-z0-9_.-]+", name) is not None
-    return is_plain and "." in name and not f".{name}".endswith(LOCAL_DOMAINS)
-
-
-def is_external_address(text: str, own: Iterable[Network] = ()) -> bool:
-    """Return whether `text` is a public unicast IP address, which a sandboxed replica may connect to.
-
-    The result is False for text that is not an IP address. An IPv6 address that embeds an IPv4 address is
-    rejected or judged by the embedded one.
-
-    Args:
-        own: The networks of this machine, which are rejected even if their addresses are public.
-    """
-    try:
-        address: Address = ipaddress.ip_address(text)
-    except ValueError:
-        return False
-    own = tuple(own)
-    if isinstance(address, ipaddress.IPv6Address) and address.ipv4_mapped is not None:
-        address = address.ipv4_mapped
-    if any(address in network for network in (*own, *INTERNAL_IPV4_NETWORKS)):
-        return False
-    if isinstance(address, ipaddress.IPv6Address):
-        # Packets to a 6to4 or Teredo address are tunneled to the IPv4 addresses that it embeds.
-        if embedded := address.teredo or (address.sixtofour and (address.sixtofour,)):
-            return all(is_external_address(str(one), own) for one in embedded)
-        if address not in GLOBAL_UNICAST:
-            return False
-    return address.is_global and not address.is_multicast
-
-
-async def list_blocked_networks(public_addresses: Iterable[str]) -> list[Network]:
-    """Return this machine's networks and public addresses, for `is_external_address`. Raises `OSError`."""
-    public = await resolve_to_networks(public_addresses)
-    return public + await asyncio.get_running_loop().run_in_executor(_RULE_THREADS, list_local_networks)
-
-
-async def resolve_to_networks(public_addresses: Iterable[str]) -> list[Network]:
-    """Resolve this machine's public host names and IP addresses to IPv4 hosts and IPv6 site prefixes.
-
-    The proxy for outgoing traffic blocks these, so that replicas cannot connect back into the LAN. A name
-    that does not resolve keeps its last addresses, or is skipped if it has never had any.
-    """
-    found: list[str] = []
-    for name in public_addresses:
-        if _is_ip_address(name):
-            found.append(name)
-            continue
-        with contextlib.suppress(OSError, UnicodeError):
-            _own_addresses[name] = await _look_up(name, _RULE_THREADS)
-        found += _own_addresses.get(name, ())
-    return [widen_to_site(ipaddress.ip_network(address)) for address in found]

@@ -5,8 +5,10 @@ The program authenticates its clients itself, and does not learn their addresses
 Invariants:
 - One client, which is an IPv4 address or an IPv6 /64, has at most `CLIENT_CONNECTIONS_MAX` connections or
   UDP sessions on a port, and opens them at a bounded rate.
-- A UDP source may be forged. Until it has sent a datagram after a reply, it gets at most `AMPLIFICATION_MAX`
-  times what it has sent, or one small packet, and its session is the first to make room for a new one.
+- A UDP source may be forged, and nothing that it sends proves otherwise. It therefore never gets more than
+  `AMPLIFICATION_MAX` times what it has sent, apart from one packet in a client's first session.
+- A full table of UDP sessions makes room at the expense of a source that has sent nothing since the first
+  reply, or else of the client with the most sessions.
 """
 
 from __future__ import annotations
@@ -17,6 +19,7 @@ import logging
 import time
 from collections import Counter
 from contextlib import suppress
+from functools import lru_cache
 from socket import socket
 from typing import Any, Final
 
@@ -34,8 +37,14 @@ UDP_SESSIONS_MAX: Final = 512
 OPENS_PER_S: Final = 200
 """How many connections or sessions a port opens per second. Each costs the node a tunnel."""
 CLIENT_OPENS_PER_S: Final = 32
-AMPLIFICATION_MAX, FIRST_REPLY_BYTES_MAX = 3, 1400
-"""The factor is that of QUIC (RFC 9000, section 8). One packet lets a game server answer a short query."""
+AMPLIFICATION_MAX: Final = 10
+"""QUIC allows 3, but only until its handshake ends. This limit lasts, and games send more than they get."""
+FIRST_REPLY_BYTES_MAX: Final = 1500
+"""One packet lets a game server answer a short query."""
+CREDIT_BYTES_MAX: Final = 1 << 20
+"""A forger cannot save up more than this for a burst."""
+PACKET_HEADER_BYTES: Final = 28
+"""The IPv4 and UDP headers count against a reply, so that empty replies are not free."""
 
 
 class PublicTcpForward(PortForward):
@@ -82,25 +91,29 @@ class PublicTcpForward(PortForward):
 
 
 class PublicUdpSession(UdpSession):
-    """The datagrams of one source on the Internet, whose replies are limited until it has answered one."""
+    """The datagrams of one source on the Internet. Replies for which it has no credit are dropped.
 
-    def __init__(self, listener: socket, source: Any) -> None:
+    Attributes:
+        has_continued: Whether the source has sent a datagram after a reply. A forger can do that too.
+    """
+
+    def __init__(self, listener: socket, source: Any, credit_bytes: int) -> None:
         super().__init__(self._send_reply)
         self._listener, self._source = listener, source
-        self._received_bytes = self._replied_bytes = 0
-        self.is_confirmed = False
+        self._credit_bytes = credit_bytes
+        self._has_replied = self.has_continued = False
 
     def receive(self, data: bytes) -> None:
         """Queue a datagram for the service, or drop it if the queue is full."""
-        self._received_bytes += len(data)
-        self.is_confirmed = self._replied_bytes > 0
+        self._credit_bytes = min(CREDIT_BYTES_MAX, self._credit_bytes + AMPLIFICATION_MAX * len(data))
+        self.has_continued = self._has_replied
         with suppress(asyncio.QueueFull):
             self.waiting.put_nowait(data)
 
     def _send_reply(self, data: bytes) -> None:
-        allowed_bytes = max(FIRST_REPLY_BYTES_MAX, AMPLIFICATION_MAX * self._received_bytes)
-        if self.is_confirmed or self._replied_bytes + max(1, len(data)) <= allowed_bytes:
-            self._replied_bytes += max(1, len(data))
+        if (size_bytes := PACKET_HEADER_BYTES + len(data)) <= self._credit_bytes:
+            self._credit_bytes -= size_bytes
+            self._has_replied = True
             self._listener.sendto(data, self._source)
 
 
@@ -126,13 +139,14 @@ class PublicUdpForward(PublicTcpForward):
     def _open_session(self, source: Any) -> bool:
         if not self._admit(client := _widen_source(source[0])):
             return False
-        if len(self._sessions) >= UDP_SESSIONS_MAX:
-            oldest = next((key for key, (one, _) in self._sessions.items() if not one.is_confirmed), None)
-            if oldest is None:
+        if is_full := len(self._sessions) >= UDP_SESSIONS_MAX:
+            if (victim := self._choose_victim(client)) is None:
                 self._release(client)
                 return False
-            self._sessions.pop(oldest)[1].cancel()
-        session = PublicUdpSession(self._socket, source)
+            self._sessions.pop(victim)[1].cancel()
+        # Otherwise a forger would get a free packet for each new source port, and for each eviction.
+        is_first = self._open_by_client[client] == 1 and not is_full
+        session = PublicUdpSession(self._socket, source, FIRST_REPLY_BYTES_MAX if is_first else 0)
 
         def on_done(_: object) -> None:
             self._release(client)
@@ -142,6 +156,16 @@ class PublicUdpForward(PublicTcpForward):
         self._sessions[source] = session, spawn(self._relay(session))
         self._sessions[source][1].add_done_callback(on_done)
         return True
+
+    def _choose_victim(self, newcomer: str) -> Any:
+        """Return the source whose session makes room for one of the client `newcomer`, or None."""
+        for source, (session, _) in self._sessions.items():
+            if not session.has_continued:
+                return source
+        ((largest, count),) = self._open_by_client.most_common(1)
+        if count <= self._open_by_client[newcomer]:
+            return None
+        return next((source for source in self._sessions if _widen_source(source[0]) == largest), None)
 
     async def _relay(self, session: PublicUdpSession) -> None:
         try:
@@ -159,6 +183,7 @@ class PublicUdpForward(PublicTcpForward):
         self._socket.close()
 
 
+@lru_cache(2 * UDP_SESSIONS_MAX)
 def _widen_source(host: str) -> str:
     if ":" not in host:
         return host

@@ -36,7 +36,7 @@ def has_engine() -> bool:
 def probe_engine() -> WorkingEngine | str:
     """Run a test container as a node would, and return the engine or else the reason for the failure.
 
-    This blocks for a few seconds, and for about two minutes at most.
+    This blocks for a few seconds, and for about four minutes at most.
     """
     with tempfile.TemporaryDirectory(prefix="colla-probe-", ignore_cleanup_errors=True) as runtime:
         done = subprocess.run(

@@ -1,4 +1,4 @@
-"""Escapes untrusted text for a terminal, and defines the markers that programs may look for in a message."""
+"""Escapes and restricts untrusted text, and defines the markers that programs may look for in a message."""
 
 from __future__ import annotations
 
@@ -13,6 +13,12 @@ ERROR_LABEL = "colla: "
 UNSAFE_CHARACTERS = re.compile(
     "[\x00-\x1f\x7f-\x9f\u2028-\u2029\u200e\u200f\u202a-\u202e\u2066-\u2069\ufeff]"
 )
+SSH_LOGIN = r"(?:\w[\w.+-]{0,252}@){0,2}(?:\w[\w.-]{0,252}|\[[0-9A-Fa-f:.]{2,45}\])"
+"""The pattern of `[USER@]HOST`, in which the user may be a mail address.
+
+Neither part can become an option of ssh, or shell syntax in the `ProxyCommand` of the owner's configuration.
+"""
+SSH_PORT = r"(?::[0-9]{1,5})?"
 
 
 def escape_controls(text: str) -> str:

@@ -104,10 +104,8 @@ from colla.node.storage.durable_files import has_free_space, ignore_disk_full
 from colla.node.storage.group_directory import GroupJoiner, reconcile_founding_records
 from colla.node.storage.record_store import DATABASE, RecordStore
 from colla.node.storage.settings import (
-    MEMBER_KEY,
     SettingsStore,
     apply_platform_defaults,
-    read_key,
     read_node_key,
 )
 from colla.node.volumes import VOLUME_STREAM, UploadLimiter, VolumeContext, VolumeManager
@@ -328,9 +326,7 @@ class NodeDaemon:
         )
         self.installer_server = InstallerServer(core, self.rpc, self.settings, self.releases)
         self.custom_environments = CustomEnvironments(self.settings, replicas, self.contribute)
-        self.joiner = GroupJoiner(
-            self.settings, read_key(self.directory, MEMBER_KEY).seed, core_client.submit
-        )
+        self.joiner = GroupJoiner(self.settings, self.directory, core_client.submit)
         self.api = LocalApiServer(self.directory, ROUTES, self)
         servers = (self.gateway, self.forwards, self.relaying, self.workload_api, self.egress_server)
         for part in (self.files, self.snapshot_service, self.installer_server, *servers, self.api):

@@ -11,6 +11,7 @@ the name of a starter app.
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import difflib
 import hashlib
@@ -24,7 +25,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 from msgspec.structs import replace
@@ -32,6 +33,7 @@ from msgspec.structs import replace
 from colla.api.dashboard import AppVariable
 from colla.api.paths import CATALOGS_NAME
 from colla.files.atomic_file import write_atomically
+from colla.http.destinations import are_external, look_up_addresses
 from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.formats import FORMAT_VERSION_KEY, FormatHeader, check_format_version
 from colla.model.service import SHORT_DIGEST_CHARACTERS, AppOrigin
@@ -146,6 +148,26 @@ def is_url(source: str) -> bool:
     return source.startswith(("https://", "http://"))
 
 
+class _CatalogRedirects(urllib.request.HTTPRedirectHandler):
+    """Keeps a catalog's server from redirecting the request into this computer's LAN."""
+
+    def redirect_request(self, request: urllib.request.Request, *arguments: Any) -> Any:
+        before, target = map(urllib.parse.urlsplit, (request.full_url, arguments[-1]))
+        # The name is resolved again for the connection. If DNS then lies, the certificate will not match.
+        if target.scheme != "https" or (
+            target.netloc != before.netloc and asyncio.run(_is_internal(target.hostname or ""))
+        ):
+            raise ValueError("it redirects to an address that is not on the public Internet, or lacks HTTPS")
+        return super().redirect_request(request, *arguments)
+
+
+async def _is_internal(host: str) -> bool:
+    try:
+        return not await are_external(await look_up_addresses(host, None))
+    except OSError:
+        return False  # Behind a proxy, only the LAN's own names resolve.
+
+
 def read_catalog(source: str, only: str = "") -> AppCatalog:
     """Load a collection of Compose app templates from a URL or file, without storing it. This blocks.
 
@@ -161,7 +183,7 @@ def read_catalog(source: str, only: str = "") -> AppCatalog:
     source = normalize_source(source)
     try:
         with (
-            urllib.request.urlopen(source, timeout=FETCH_TIMEOUT_S)
+            urllib.request.build_opener(_CatalogRedirects).open(source, timeout=FETCH_TIMEOUT_S)
             if is_url(source)
             else Path(source).open("rb") as stream
         ):

@@ -29,6 +29,7 @@ from urllib.parse import unquote, urlsplit
 from colla.model.errors import CollaError
 from colla.model.ids import digest
 from colla.model.manifest import FILE_BYTES_MAX
+from colla.model.text import SSH_LOGIN, SSH_PORT
 from colla.project.deploy_plan import ENTRIES_MAX, to_dns_label
 
 TEMPORARY_PREFIX: Final = "colla-source-"
@@ -123,6 +124,12 @@ def parse_git_address(text: str) -> GitAddress | None:
             raise _bad_source_error(f"colla fetches only with {', '.join(GIT_SCHEMES)}")
         if parts.query or "@" in parts.path or unquote(parts.netloc).startswith("-"):
             raise _bad_source_error("it has a query, an @ in its path, or a host that starts with a hyphen")
+        if (
+            scheme == "ssh"
+            and parts.password is None
+            and not re.fullmatch(SSH_LOGIN + SSH_PORT, parts.netloc)
+        ):
+            raise _bad_source_error("its user or host has a character that ssh could misread")
         is_secret = parts.password is not None or len(parts.username or "") >= TOKEN_CHARACTERS_MIN
         if scheme != "ssh" and is_secret:
             if scheme != "https" and (scheme, host) not in (("http", "localhost"), ("http", "127.0.0.1")):
@@ -210,6 +217,9 @@ class _GitRunner:
             # git would send the header to the target of a redirect too, even on another host.
             settings |= {"credential.helper": "", "http.followRedirects": "false"}
             settings[f"http.{address.url}.extraHeader"] = f"Authorization: Basic {token}"
+        if address.scheme == "http":
+            # Its server could redirect git into the LAN. From HTTPS, `GIT_ALLOW_PROTOCOL` permits only HTTPS.
+            settings["http.followRedirects"] = "false"
         self._env = {
             name: value
             for name, value in os.environ.items()

@@ -20,9 +20,14 @@ from colla.environments.process import ProcessDriver
 from colla.environments.protocol import EnvironmentCallError
 from colla.environments.runtime import ReplicaRecord, RuntimeDirectory, remove_tree
 from colla.model.service import VolumeSpec
+from colla.node.api.diagnostics import diagnose_tracking
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="data are followed on Linux")
-for_each_isolation = pytest.mark.parametrize("followed", ["bubblewrap", "landlock", "none"], indirect=True)
+for_each_isolation = pytest.mark.parametrize(
+    "followed", ["bubblewrap", "untracked", "landlock", "none"], indirect=True
+)
+for_each_method = pytest.mark.parametrize("followed", ["bubblewrap", "untracked"], indirect=True)
+without_tracking = pytest.mark.parametrize("followed", ["untracked"], indirect=True)
 POSTGRES = sorted(Path("/usr/lib/postgresql").glob("*/bin/pgbench"))
 
 
@@ -34,7 +39,9 @@ def rounds(few: int, many: int):
 def driver_of(tmp_path_factory):
     @cache
     def make(isolation: str) -> ProcessDriver:
-        driver = ProcessDriver("instance", RuntimeDirectory(tmp_path_factory.mktemp(isolation)), isolation)
+        directory = RuntimeDirectory(tmp_path_factory.mktemp(isolation))
+        driver = ProcessDriver("instance", directory, isolation.replace("untracked", "bubblewrap"))
+        driver._mount_method *= isolation != "untracked"
         if isolation == "none":
             driver._groups = CgroupManager({}, 0)  # Freeze with signals.
         return driver
@@ -59,6 +66,16 @@ def database_with(notes: int) -> bytes:
         db.execute("create table notes(id integer primary key, body)")
         db.executemany("insert into notes(body) values (?)", [("old",)] * notes)
         return db.serialize()
+
+
+@pytest.mark.parametrize("followed", ["bubblewrap", "none"], indirect=True)
+def test_doctor_warns_exactly_if_the_fallback_is_used(followed):
+    followed.start()
+    followed.confirm()
+    findings = diagnose_tracking(followed.driver.info)
+    assert bool(findings) == (followed.node.status.mode == "freeze")
+    if followed.driver.info.isolation == "none":
+        assert "not run in the bubblewrap sandbox" in findings[0].text and "fuse3" in findings[0].hint
 
 
 # -- files ---------------------------------------------------------------------------------------------------
@@ -138,6 +155,7 @@ def test_restart_undoes_uncommitted_changes_without_following_links(followed, tm
     assert not list(outside.iterdir())
 
 
+@for_each_method
 def test_only_changed_pages_are_sent(followed):
     followed.start(exclude=("logs", "*.tmp"))
     followed.confirm("""
@@ -152,10 +170,25 @@ def test_only_changed_pages_are_sent(followed):
         # The sleep makes the mtime old enough to be trusted at the next write.
         followed.confirm(f"mapped[:8] = b'round {number}.'; time.sleep(0.15)")
         assert followed.files["data/large"][:8] == b"round %d." % number
-    assert followed.node.pages_bytes - sent == 3 * 65536
+    assert followed.node.pages_bytes - sent == 3 * (4096 if followed.driver._mount_method else 65536)
     assert set(followed.files) == {"data/large", "data/deep/logs/mine"}
 
 
+@for_each_method
+def test_mapping_of_a_process_that_is_not_dumpable_is_captured(followed):
+    followed.start()
+    followed.confirm("""
+        import ctypes; assert not ctypes.CDLL(None).prctl(4, 0, 0, 0, 0)
+        (data / "file").write_bytes(b"0")
+        with open(data / "file", "r+b") as file: mapped = mmap.mmap(file.fileno(), 0)
+    """)
+    for digit in (b"1", b"2", b"3"):
+        # The sleep makes the mtime old enough to be trusted at the next write.
+        followed.confirm(f"mapped[:] = {digit}; time.sleep(0.15)")
+        assert followed.files == {"data/file": digit}
+
+
+@without_tracking
 def test_capture_survives_inotify_overflow(followed):
     events = int(Path("/proc/sys/fs/inotify/max_queued_events").read_text())
     followed.start()
@@ -173,6 +206,7 @@ def test_capture_survives_inotify_overflow(followed):
     assert followed.files == {"data/a": b"x", "data/b": b"x", "data/old": b"behind", "data/new/file": b""}
 
 
+@for_each_method
 def test_writes_over_the_size_limit_are_not_acknowledged(followed):
     followed.start(max_size_bytes=50_000)  # The reserve doubles this.
     followed.confirm('(data / "z").write_bytes(os.urandom(60_000))')
@@ -185,7 +219,7 @@ def test_writes_over_the_size_limit_are_not_acknowledged(followed):
     assert not followed.node.status.error
 
 
-@pytest.mark.parametrize("followed", ["bubblewrap"], indirect=True)
+@without_tracking
 def test_unreadable_file_is_reported(followed):
     followed.start()
     followed.confirm('os.write(os.open(data / "closed", os.O_CREAT | 1, 0), b"word")')
@@ -196,7 +230,9 @@ def test_unreadable_file_is_reported(followed):
 
 @rounds(4, 150)
 @pytest.mark.parametrize(
-    ("followed", "mode"), [("bubblewrap", "wal"), ("none", "delete")], indirect=["followed"]
+    ("followed", "mode"),
+    [("bubblewrap", "wal"), ("untracked", "wal"), ("none", "delete")],
+    indirect=["followed"],
 )
 def test_consistency_points_span_files_and_databases(followed, mode, count):
     def check_consistent():
@@ -239,7 +275,6 @@ def test_deploy_updates_code_and_preserves_program_writes(followed):
         Path.home().joinpath(".flows/flow").write_text("mine"); Path.home().joinpath("elsewhere").touch()
         db = connect(mode=""); note(db)
     """)
-    assert followed.node.status.mode == "sqlite", "its journal was not switched"
     followed.die()
     second = dict.fromkeys(("code", "new/code", "edited", "deleted", "made", "db-wal"), b"2")
     followed.start(second | {"db": database_with(7)}, paths=("/app", "/home/.flows"))
@@ -251,6 +286,7 @@ def test_deploy_updates_code_and_preserves_program_writes(followed):
     assert "deployed version: /app/db, /app/deleted, /app/edited and 1 more" in followed.node.status.reason
 
 
+@for_each_method
 def test_seed_data_is_deployed_only_once(followed):
     directories = ("/data", "/app/media")
     followed.start(dict.fromkeys(("code", "data/seed", "media/photo"), b"1"), paths=directories)
@@ -282,7 +318,10 @@ def test_system_directories_and_volumes_in_use_are_rejected(followed):
 # -- SQLite --------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.parametrize("followed", ["bubblewrap"], indirect=True)
 def test_wal_commits_are_streamed_without_freezing(followed):
+    if not followed.driver._mount_method:
+        pytest.skip("this user cannot mount FUSE around bubblewrap")
     followed.start()
     followed.confirm("db = connect(); note(db, 1 << 20)")
     followed.node.consistency_points.clear()
@@ -300,6 +339,7 @@ def test_wal_commits_are_streamed_without_freezing(followed):
     assert set(followed.node.consistency_points) == {ConsistencyPoint(pause_us=0)}
 
 
+@for_each_method
 def test_capture_is_transparent_to_database_operations(followed):
     followed.start()
     followed.confirm("db = connect(); note(db)")
@@ -307,15 +347,14 @@ def test_capture_is_transparent_to_database_operations(followed):
         "note(db); db.close(); assert os.listdir(data) == ['db']; saved = (data / 'db').read_bytes()"
     )
     followed.confirm("db = connect(); note(db)")
-    assert (followed.notes(), followed.node.status.mode) == (3, "sqlite")
+    assert followed.notes() == 3
     followed.confirm(
         "db.close(); (data / 'new').write_bytes(saved); (data / 'new').rename(data / 'db'); db = connect()"
     )
     assert followed.notes() == 2
     followed.confirm("note(db)")
     followed.confirm("assert db.execute('pragma journal_mode=delete').fetchone() == ('delete',); note(db)")
-    assert (followed.notes(), followed.node.status.mode) == (4, "freeze")
-    assert "/data/db uses a rollback journal" in followed.node.status.reason
+    assert followed.notes() == 4
     followed.stop()
     followed.start()
     followed.confirm("db = connect(mode='delete'); note(db)")
@@ -328,7 +367,7 @@ def test_capture_is_transparent_to_database_operations(followed):
     assert not followed.files
 
 
-@for_each_isolation
+@for_each_method
 def test_uploaded_database_is_not_modified(followed):
     upload = database_with(1)
     followed.start()
@@ -337,7 +376,7 @@ def test_uploaded_database_is_not_modified(followed):
     followed.stop()
     followed.start()
     followed.confirm("db = connect(mode=''); note(db)")
-    assert followed.files["data/upload"] == upload and followed.node.status.mode == "sqlite"
+    assert followed.files["data/upload"] == upload
 
 
 WRITERS = {
@@ -376,6 +415,7 @@ write(first); first.close()
 """
 
 
+@for_each_method
 @rounds(1, 15)
 @pytest.mark.parametrize(
     "writer", [pytest.param(name, marks=pytest.mark.nightly) for name in ("steady", "restless")] + ["rude"]
@@ -405,19 +445,10 @@ def test_crashes_lose_no_acknowledged_write(followed, writer, count):
         followed.die()
 
 
-@pytest.mark.nightly
-def test_wal_is_reset_under_continuous_writes(followed):
-    followed.start()
-    followed.confirm(WRITING)
-    followed.do("db = functools.cache(connect); for_ever(lambda: write(db()))")
-    while (written := followed.confirm("time.sleep(0.005); answer = told[0]")) < 20_000:
-        assert followed.notes() >= min(written, 300)
-    assert (followed.volume_root / "data/db-wal").stat().st_size < 100 << 20
-
-
 # -- shutdown --
 
 
+@for_each_method
 def test_deleting_the_data_directory_is_not_replicated(followed):
     followed.start()
     followed.confirm('(data / "note").write_text("stays")')
@@ -429,6 +460,7 @@ def test_deleting_the_data_directory_is_not_replicated(followed):
     assert followed.files == {"data/note": b"stays"} and "was deleted" in followed.wait_for_exit().message
 
 
+@for_each_method
 def test_final_batch_is_sent_even_after_the_grace_period(followed):
     followed.start()
     followed.do("signal.signal(15, lambda *_: ((data / 'last').write_text('words'), os._exit(0)))")
@@ -443,7 +475,7 @@ def test_final_batch_is_sent_even_after_the_grace_period(followed):
 
 @pytest.mark.nightly
 @pytest.mark.skipif(not POSTGRES, reason="PostgreSQL is not installed")
-@pytest.mark.parametrize("followed", ["bubblewrap"], indirect=True)
+@for_each_method
 def test_postgresql_recovers_from_each_consistency_point(followed):
     begin = f"""
         import subprocess

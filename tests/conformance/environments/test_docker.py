@@ -99,6 +99,16 @@ async def test_engine_that_cannot_run_containers_is_not_offered(host: ContainerN
         )
 
 
+async def test_daemon_that_cannot_see_the_mount_gets_the_fallback(host: ContainerNode) -> None:
+    """The node has a mount namespace of its own. Only with a rootless daemon does the runner leave that."""
+    assert host.docker is not None
+    private = [word.replace("--propagation=unchanged", "--propagation=private") for word in host.prefix]
+    words = ["-m", "colla.environments", "container", "--probe", "--runtime", host.user_directory / "unseen"]
+    code, output = await run_python(host, *words, prefix=private)
+    assert code == 0 and ("mounted volume has failed" in output) == (host.docker.mode != "rootless")
+    assert list_containers(host) == [] and not host.list_volume_mounts()
+
+
 async def test_owner_can_measure_keep_and_delete_what_containers_wrote(host: ContainerNode) -> None:
     assert host.docker is not None
     parent = host.user_directory / "deleting"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import io
+import os
 import subprocess
 import tarfile
 from collections.abc import AsyncIterator
@@ -16,6 +17,7 @@ import pytest_asyncio
 from container_harness import ContainerHarness, isolated_podman, run_in, shell
 from waiting import eventually
 
+from colla.environments.conformance.capture_receiver import InMemoryCaptureReceiver
 from colla.environments.container.engine import container_name
 from colla.environments.container.plan import get_secrets_dir
 from colla.environments.runtime import ReplicaPaths
@@ -25,6 +27,7 @@ from colla.model.service import (
     ContainerSpec,
     HealthCheck,
     ResourceLimits,
+    VolumeSpec,
     secret_placeholder,
 )
 
@@ -238,3 +241,29 @@ async def test_limits_apply_to_the_whole_pod(bench: ContainerHarness) -> None:
     assert (
         await replica.wait_for_exit()
     ).message == "Its containers together needed more memory than the service's limit allows."
+
+
+@pytest.mark.extended
+@pytest.mark.skipif(not os.access("/dev/fuse", os.W_OK), reason="this user cannot open /dev/fuse")
+async def test_tracked_volume_is_captured_with_its_whole_seed_and_its_owners(bench: ContainerHarness) -> None:
+    await bench.driver.probe()
+    live, node, seen = bench.directory / "volume/live", InMemoryCaptureReceiver(), []
+    live.parent.mkdir()
+    mounts = (SHARED, ContainerMount("volume", "/many", "many"))
+    program = ContainerSpec("db", command=("sleep", "infinity"), user="70:71", mounts=mounts)
+    seeded = oci.with_layer(image(), oci.layer({f"many/{number}": b"" for number in range(500)}))
+    spec = bench.pod_spec(seeded, program, volume=VolumeSpec(), volume_dir=str(live))
+    replica, place = await bench.launch(spec)
+    node.on_consistency_point = lambda: seen.append(sum(b"/many/" in path for path in node.entries))
+    await asyncio.to_thread(node.connect, str(place.capture_socket))
+    assert await asyncio.to_thread(node.flush) == ""
+    await replica.wait_until_listening()
+    assert await run_in(replica, "db", "echo row > /seeded/rows") == ""
+    assert await asyncio.to_thread(node.flush) == ""
+    assert node.status.mode == "tracking" and set(seen) == {500}
+    written = node.entries[b"volumes/shared/rows"]
+    assert (written.uid, written.gid, node.contents[written.path]) == (70, 71, b"row\n")
+    await replica.stop("SIGTERM", 0)
+    node.close()
+    place.clear_scratch()
+    assert str(place.mount) not in await asyncio.to_thread(Path("/proc/mounts").read_text)

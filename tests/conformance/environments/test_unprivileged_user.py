@@ -5,6 +5,7 @@ An environment must not claim a limit that it cannot enforce.
 
 from __future__ import annotations
 
+import shutil
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -14,7 +15,7 @@ import oci
 import pytest
 from real_nodes import NODE_MARKER_ENV
 from samples import container_sample, wasm_sample
-from unprivileged_user import NOBODY, UnprivilegedUser, unprivileged_user
+from unprivileged_user import NOBODY, WITHOUT_NAMESPACES, UnprivilegedUser, unprivileged_user
 
 
 @pytest.fixture(scope="module")
@@ -78,6 +79,21 @@ def test_pods_and_escapes(nobody: UnprivilegedUser) -> None:
     words = nobody.program("-m", "pytest", "-q", "-pno:cacheprovider", f"--basetemp={home.user_directory}/t")
     try:
         subprocess.run([*home.prefix, f"{NODE_MARKER_ENV}={home.home}", *words, *tests], check=True)
+    finally:
+        home.clear()
+
+
+@pytest.mark.extended
+@pytest.mark.skipif(not shutil.which("fusermount3"), reason="fuse3 is not installed")
+def test_tracking_without_user_namespaces(nobody: UnprivilegedUser) -> None:
+    """Run the tests of the tracking file system as a user who can mount only with `fusermount3`."""
+    home = container_cluster.ContainerNode(nobody.directory, "denied", 7010)
+    subprocess.run(["chown", "-R", "7010:7010", home.user_directory], check=True)
+    words = nobody.program("-m", "pytest", "-q", "-pno:cacheprovider", f"--basetemp={home.user_directory}/t")
+    words += ["-m", "not extended", str(Path(__file__).with_name("test_tracking.py"))]
+    variables = [f"{NODE_MARKER_ENV}={home.home}", "COLLA_REQUIRE_MOUNT=fusermount"]
+    try:
+        subprocess.run([*WITHOUT_NAMESPACES, *home.prefix, *variables, *words], check=True)
     finally:
         home.clear()
 

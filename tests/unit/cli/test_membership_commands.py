@@ -9,7 +9,7 @@ import pytest
 from typer.testing import Result
 
 from colla.api.invites import InviteInfo
-from colla.api.members import FormerMemberInfo, GroupChangeResponse
+from colla.api.members import FormerMemberInfo, GroupChangeResponse, RemovalItem, RemovalPlan, RemovalResponse
 from colla.api.protocol import ApiError
 
 RunColla = Callable[..., Result]
@@ -27,8 +27,6 @@ CHANGED = GroupChangeResponse(2)
         ),
         (("member", "rename", "ben", "bo"), "POST members/ben/name", {"name": "bo"}, "ben to bo"),
         (("node", "rename", "nas", "attic"), "POST nodes/nas/name", {"name": "attic"}, "nas to attic"),
-        (("node", "rm", "nas", "-y"), "DELETE nodes/nas", None, "Removed the node nas"),
-        (("member", "rm", "ben", "-y"), "DELETE members/ben", None, "Removed ben"),
         (("invite", "revoke", "3fa85f64"), "DELETE invites/3fa85f64", None, "Revoked the invite"),
         (
             ("service", "rename", "blog", "diary"),
@@ -61,15 +59,24 @@ def test_a_change_sends_one_request_and_prints_the_result(
     assert node.bodies(route) == [body]
 
 
-@pytest.mark.parametrize("words", [("member", "rm", "ben"), ("node", "rm", "nas")])
-def test_permanent_removals_need_confirmation(colla: RunColla, node: Any, words: tuple[str, ...]) -> None:
-    before = len(node.requests)
-    assert colla(*words).exit_code == 1
-    assert len(node.requests) == before
+@pytest.mark.parametrize(("noun", "name"), [("member", "ben"), ("node", "nas")])
+def test_a_removal_lists_its_effects_and_needs_confirmation(
+    colla: RunColla, node: Any, noun: str, name: str
+) -> None:
+    listed, late, role = (RemovalItem("node", one, f"the {one}") for one in ("tablet", "latecomer", "role"))
+    node.respond(f"GET {noun}s/{name}/removal", RemovalPlan((listed,), (role,)))
+    node.respond(f"DELETE {noun}s/{name}", RemovalResponse(2, (), RemovalPlan((listed, late), (role,))))
+    result = colla(noun, "rm", name)
+    assert result.exit_code == 1 and "the tablet" in result.stdout and "the role" in result.stdout
+    assert node.bodies(f"DELETE {noun}s/{name}") == []
+    result = colla(noun, "rm", name, "--yes")
+    assert result.exit_code == 0 and node.bodies(f"DELETE {noun}s/{name}") == [None]
+    before, after = result.stdout.split("2 nodes")
+    assert "the tablet" in before and "the tablet" not in after and "the latecomer" in after
 
 
 def test_a_refusal_prints_its_hint(colla: RunColla, node: Any) -> None:
-    node.respond("DELETE members/ben", ApiError("not_allowed", "Only administrators can.", "Ask anna."))
+    node.respond("GET members/ben/removal", ApiError("not_allowed", "Only administrators can.", "Ask anna."))
     result = colla("member", "rm", "ben", "--yes")
     assert result.exit_code == 1 and "Ask anna." in result.stderr
 

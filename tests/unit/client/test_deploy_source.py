@@ -6,6 +6,7 @@ import base64
 import functools
 import subprocess
 import threading
+from collections.abc import Iterator
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
@@ -18,6 +19,7 @@ from colla.model.errors import CollaError
 from colla.model.record import encode_body
 from colla.model.service import ContainerPort, ContainerSpec, SignedSpecification
 from colla.project import engine
+from colla.project.app_catalog import read_catalog
 from colla.project.compose.context import ComposeInputs
 from colla.project.compose.project import ComposeProject, read_compose, stage_project
 from colla.project.deploy_pipeline import deploy_project
@@ -114,6 +116,7 @@ def test_branch_tag_commit_and_directory(repository: Path) -> None:
         "ext::sh -c touch% owned", "fd::1", "evil://a/b", "ssh://-oProxyCommand=x/b", "ssh://%2doProxyCommand=x/b",
         "https://a.org/b#--upload-pack=x", "https://a.org/b\n", "http://ada:hunter2@a.org/b", "https://a.org/b?t=hunter2",
         "ssh://ada:hunter2@a.org/b", "https://ada:hunter2/x@a.org/b", "https://ada:1/hunter2@a.org/b",
+        "ssh://u@-oProxyCommand=x/b", "ssh://`id`@a.org/b", "ssh://a%60id%60.org/b",
     ],
 )  # fmt: skip
 def test_hostile_address_is_refused_without_being_quoted(text: str) -> None:
@@ -187,6 +190,48 @@ def test_password_is_sent_but_neither_stored_nor_printed(repository: Path, tmp_p
     everything = f"{printed} {source} {error} {stored}"
     assert error.code == "fetch_failed" and "hunter" not in everything and token not in everything
     assert not (tmp_path / "saved").exists()
+
+
+@pytest.fixture
+def redirector(tmp_path: Path) -> Iterator[tuple[str, list[str]]]:
+    """Yield the address of a server that redirects `/SCHEME/PATH` to itself, and the paths that it got."""
+
+    class Redirector(SimpleHTTPRequestHandler):
+        def do_GET(self) -> None:
+            paths.append(self.path)
+            scheme, _, path = self.path[1:].partition("/")
+            self.send_response(302 if scheme.startswith("http") else 404)
+            self.send_header("Location", f"{scheme}://localhost:{server.server_port}/{path}")
+            self.end_headers()
+
+    paths: list[str] = []
+    with ThreadingHTTPServer(("127.0.0.1", 0), Redirector) as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,)).start()
+        yield f"http://127.0.0.1:{server.server_port}", paths
+        server.shutdown()
+
+
+def test_server_of_a_repository_cannot_redirect_into_the_lan(
+    repository: Path, tmp_path: Path, redirector
+) -> None:
+    (tmp_path / "gitconfig").write_text("[http]\nproxy =\n")
+    url, paths = redirector
+    assert fail(f"{url}/http/device").code == "fetch_failed"
+    assert paths == ["/http/device/info/refs?service=git-upload-pack"]
+    subprocess.run(["git", "ls-remote", f"{url}/http/device"], capture_output=True, check=False)
+    assert paths[-1].startswith("/device/"), "git follows this redirect by default"
+
+
+@pytest.mark.parametrize("scheme", ["http", "https"])
+def test_server_of_a_catalog_cannot_redirect_into_the_lan(redirector, scheme: str, monkeypatch) -> None:
+    monkeypatch.setenv("no_proxy", "*")
+    url, paths = redirector
+    with pytest.raises(CollaError, match="it redirects to an address"):
+        read_catalog(f"{url}/{scheme}/device")
+    assert paths == [f"/{scheme}/device"]
+    monkeypatch.setattr("colla.http.destinations.is_external_address", lambda *_: True)
+    with pytest.raises(CollaError, match="SSL"):  # A public address is contacted, and this one has no TLS.
+        read_catalog(f"{url}/https/device")
 
 
 def read_pod(directory: Path, keys: str, *grants: str) -> ComposeProject:

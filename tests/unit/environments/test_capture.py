@@ -4,69 +4,61 @@ from __future__ import annotations
 
 import json
 import mmap
-import os
 import socket
 import subprocess
 import sys
+import time
 import tracemalloc
 from contextlib import closing
 from pathlib import Path
 
 import pytest
+from capture_methods import answer_as_supervisor, for_each_method, only_fallback, serve_volume
 
 if sys.platform != "linux":
     pytest.skip("data are followed on Linux", allow_module_level=True)
 
-from colla.capture import engine as capturing
 from colla.capture import protocol, supervisor
-from colla.capture.file_tree import CaptureLedger, FileTree, VolumeScope
-from colla.capture.inotify import find_writable_inodes
+from colla.capture.file_tree import CaptureLedger, FileTree, VolumeScope, is_racy
 from colla.environments.conformance.capture_receiver import InMemoryCaptureReceiver
 
 
 @pytest.fixture
-def note(tmp_path):
-    (tmp_path / "data").mkdir()
-    (tmp_path / "data/note").write_bytes(b"old")
-    return tmp_path / "data/note"
-
-
-@pytest.fixture
-def captured(tmp_path, note):
-    """Yield a capture engine after its first consistency point, its output, and a replaceable freeze hook."""
-    sent, freezing = [], [lambda: "1"]
+def captured(tmp_path, method):
+    """Yield a capture engine after its first consistency point, its output, a freeze hook and a file."""
+    sent, freezing, live = [], [lambda: "1"], tmp_path / "live"
+    (live / "data").mkdir(parents=True)
+    (live / "data/note").write_bytes(b"old")
 
     def ask(word: str) -> str:
-        if word == "open":
-            return json.dumps(list(find_writable_inodes([os.getpid()]).items()))
-        return freezing[0]() if word == "freeze" else "1"
+        return freezing[0]() if word == "freeze" else answer_as_supervisor(word)
 
     with (
-        closing(FileTree(str(tmp_path))) as tree,
+        serve_volume(live, method) as view,
+        closing(FileTree(str(live))) as tree,
         closing(
-            capturing.CaptureEngine(
-                tree, VolumeScope(["data"], []), CaptureLedger(), 1 << 20, sent.append, ask
-            )
+            view.create_engine(tree, VolumeScope(["data"], []), CaptureLedger(), 1 << 20, sent.append, ask)
         ) as capture,
     ):
         while not capture.capture_batch():
             pass
-        yield capture, sent, freezing
+        yield capture, sent, freezing, view.root / "data/note"
 
 
-def test_mmap_write_is_captured_after_any_delay(captured, note, monkeypatch):
-    capture, sent, _ = captured
-    monkeypatch.setattr(capturing, "RECENT_OPEN_S", 0.0)
+@for_each_method
+def test_mmap_write_is_captured_after_any_delay(captured):
+    capture, sent, _, note = captured
     with note.open("r+b") as file, mmap.mmap(file.fileno(), 0) as mapped:
-        capture.poll_databases()
-        mapped[:] = b"new"
-        while not capture.capture_batch():
-            pass
-        assert protocol.PageWrite(b"data/note", 0, b"new") in sent
+        for content in (b"one", b"two", b"six"):
+            mapped[:] = content
+            while is_racy(note.stat()):
+                time.sleep(0.01)
+            assert capture.capture_batch() and protocol.PageWrite(b"data/note", 0, content) in sent
 
 
-def test_repeatedly_failing_freezes_are_reported(captured, note):
-    capture, _, freezing = captured
+@only_fallback
+def test_repeatedly_failing_freezes_are_reported(captured):
+    capture, _, freezing, note = captured
     freezing[0] = lambda: ""
     note.write_bytes(b"new")
     assert (
@@ -78,10 +70,8 @@ def test_repeatedly_failing_freezes_are_reported(captured, note):
     assert not capture.error
 
 
-def test_supervisor_crash_is_not_reported_as_program_exit(tmp_path, note):
-    start = supervisor.SIDECAR_BOOTSTRAP.replace(
-        "main()", "import colla.capture.engine as c; c.RECENT_OPEN_S = -1e9; main()"
-    )
+def test_supervisor_crash_is_not_reported_as_program_exit(tmp_path):
+    (tmp_path / "data").mkdir()
     ours, theirs = socket.socketpair()
     with ours, theirs, socket.socket(socket.AF_UNIX) as listener, closing(InMemoryCaptureReceiver()) as node:
         listener.bind("")
@@ -92,7 +82,7 @@ def test_supervisor_crash_is_not_reported_as_program_exit(tmp_path, note):
             sys.executable,
             "-S",
             "-c",
-            start,
+            supervisor.SIDECAR_BOOTSTRAP,
             Path(supervisor.__file__).parents[2],
             json.dumps([config, True, *passed]),
         ]

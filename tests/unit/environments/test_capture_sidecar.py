@@ -1,4 +1,4 @@
-"""Rare cases in the capture sidecar: malicious frames, an unlocked WAL reset and a hanging sidecar."""
+"""Rare cases in the capture sidecar: malicious frames, a lack of inotify watches and a hanging sidecar."""
 
 from __future__ import annotations
 
@@ -6,15 +6,15 @@ import json
 import queue
 import random
 import socket
-import sqlite3
 import sys
 from contextlib import closing, suppress
 
 import pytest
 
-from colla.capture import inotify, protocol, sqlite_wal, supervisor
-from colla.capture.engine import FREEZE_TIMEOUTS_MAX, CaptureEngine
+from colla.capture import inotify, protocol, supervisor
+from colla.capture.engine import FAILED_BATCHES_MAX
 from colla.capture.file_tree import CaptureLedger, FileTree, VolumeScope
+from colla.capture.freezing_engine import FreezingEngine
 from colla.capture.protocol import (
     FILE,
     SYMLINK,
@@ -67,7 +67,7 @@ class CaptureHarness:
             True,
         )
         self.data.mkdir()
-        self.capture = CaptureEngine(
+        self.capture = FreezingEngine(
             FileTree(str(root)), VolumeScope(["data"], []), CaptureLedger(), 1 << 30, self.send, self.ask
         )
 
@@ -93,53 +93,18 @@ def captured(tmp_path):
         yield made
 
 
-RESTART, TRUNCATE = "pragma wal_checkpoint(restart)", "pragma wal_checkpoint(truncate)"
-A, B, C = (f"insert into {table} values (randomblob(9))" for table in "abc")
-
-
-@pytest.mark.parametrize(
-    ("unseen", "goes_on"),
-    [
-        ([A], True),
-        ([A, RESTART, B], True),
-        ([A, RESTART, B, RESTART, C], False),
-        ([A, TRUNCATE, B], False),
-        ([A, RESTART, *[B] * 30], False),
-        ([A, "pragma journal_size_limit=20000", RESTART, B], False),
-    ],
-)
-def test_no_commit_is_missed_while_the_wal_is_unlocked(captured, monkeypatch, unseen, goes_on):
-    monkeypatch.setattr(sqlite_wal, "LONG_WAL_FRAMES", 5)
-    with closing(sqlite3.connect(captured.data / "db", isolation_level=None)) as db:
-        db.executescript("pragma journal_mode=wal; create table a(x); create table b(x); create table c(x)")
-        assert captured.capture.capture_batch()
-        database = captured.capture.databases[b"data/db"]
-        db.executescript(f"{C}; pragma wal_checkpoint; {C}")
-        take_slot = database._wait_for_slot
-        database._wait_for_slot = lambda: (db.executescript(";".join(unseen)), take_slot())
-        captured.capture.poll_databases()
-        assert (captured.capture.databases.get(b"data/db") is database) == goes_on
-        assert captured.capture.capture_batch()
-        for path, content in captured.files.items():
-            (captured.data.parent / path.decode().removeprefix("data/")).write_bytes(content)
-        with closing(sqlite3.connect(captured.data.parent / "db")) as copy:
-            assert list(copy.iterdump()) == list(db.iterdump())
-            assert copy.execute("select count(*) from a").fetchone() == (1,)
-
-
 def test_full_scan_is_used_without_inotify(captured, monkeypatch):
     monkeypatch.setattr(inotify._libc, "inotify_add_watch", lambda *_: -1)
     for text in (b"one", b"two"):
         (captured.data / "note").write_bytes(text)
         assert captured.capture.capture_batch()
         assert captured.files == {b"data/note": text}
-    assert "inotify" in captured.capture.status.reason
 
 
 def test_interrupted_freeze_is_not_a_consistency_point(captured):
     (captured.data / "note").touch()
     captured.stands_still = False
-    assert not any(captured.capture.capture_batch() for _ in range(FREEZE_TIMEOUTS_MAX))
+    assert not any(captured.capture.capture_batch() for _ in range(FAILED_BATCHES_MAX))
     assert "cannot be copied" in captured.capture.error and not captured.node.entries
     captured.stands_still = True
     assert captured.capture.capture_batch()
@@ -172,6 +137,7 @@ def start_supervisor(monkeypatch, listener, sidecar):
 
 
 def test_workload_is_thawed_when_the_sidecar_hangs(monkeypatch):
+    monkeypatch.setattr("colla.capture.supervisor.FREEZE_S_MAX", 0.2)
     with socket.socket() as listener:
         supervisor, workload = start_supervisor(
             monkeypatch, listener, "os.read(0, 1); ask(b'failed was told ' + repr(ask(b'thaw')).encode())"
@@ -217,12 +183,12 @@ def test_write_during_a_scan_updates_all_hard_links(captured, monkeypatch):
         pass
     first.write_bytes(b"old")
 
-    def meanwhile():
-        if first.read_bytes() == b"old":
+    def send_and_write(message):
+        if message == PageWrite(b"data/a", 0, b"old"):
             second.write_bytes(b"newer")
-        capture.poll_databases()
+        captured.send(message)
 
-    monkeypatch.setattr(capture, "_poll_databases_if_due", meanwhile)
+    monkeypatch.setattr(capture, "_send", send_and_write)
     while not capture.capture_batch():
         pass
     assert captured.files == {b"data/a": b"newer", b"data/b": b"newer"}

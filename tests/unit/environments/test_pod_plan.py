@@ -57,7 +57,7 @@ def test_symlinks_cannot_escape(artifact: Path, tmp_path: Path) -> None:
     """This covers symlinks that a container left in a volume, and those in an image."""
     (tmp_path / "volumes/data").mkdir(parents=True)
     (tmp_path / "volumes/data/part").symlink_to("/")
-    files = PodMounts(make_replica_spec(artifact), tmp_path, tmp_path, os.getuid())
+    files = PodMounts(make_replica_spec(artifact), tmp_path, tmp_path, tmp_path, os.getuid())
     with pytest.raises(OSError, match="is a symbolic link"):
         files.prepare_mounts(
             ContainerSpec("web", mounts=(ContainerMount("volume", "/x", "data/part/etc"),)), {}
@@ -74,7 +74,7 @@ def test_persistent_path_is_never_a_subpath_of_another_volume(artifact: Path, tm
     spec = make_replica_spec(
         artifact, containers=(ContainerSpec("db"), web), volume=VolumeSpec(paths=(inner,))
     )
-    (mount,) = PodMounts(spec, tmp_path, tmp_path, os.getuid()).prepare_mounts(web, {})
+    (mount,) = PodMounts(spec, tmp_path, tmp_path, tmp_path, os.getuid()).prepare_mounts(web, {})
     assert Path(mount["source"]).parent == tmp_path / "volumes"
 
 

@@ -102,11 +102,10 @@ async def test_hostile_queries_get_no_lookup_and_no_crash(resolver: ResolverUnde
     response, pointer_loop = query[:2] + b"\x81" + query[3:], query[:12] + b"\xc0\x0c\0\1\0\1"
     # Each compressed question costs a few bytes to send, and a whole name to parse.
     many_questions = query[:4] + (600).to_bytes(2) + query[6:] + b"\xc0\x0c\0\1\0\1" * 599
-    for nonsense in (b"", query[:15], response, pointer_loop, many_questions):
-        assert await resolver.send(nonsense) == b""
     update, no_question = query[:2] + b"\x20" + query[3:], query[:4] + bytes(8)
-    for unsupported in (update, no_question):
-        assert (await resolver.send(unsupported))[3] & 0xF == dns.rcode.NOTIMP
+    for nonsense in (b"", query[:15], response, pointer_loop, many_questions, no_question):
+        assert await resolver.send(nonsense) == b""
+    assert (await resolver.send(update))[3] & 0xF == dns.rcode.NOTIMP
     odd_name = ".".join(["\\000\\255" * 30] * 3) + ".lan"
     assert (await resolver.send(dns.message.make_query(odd_name, "A").to_wire()))[
         3

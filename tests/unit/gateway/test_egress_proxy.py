@@ -16,12 +16,13 @@ import pytest
 from colla.gateway import egress_proxy
 from colla.gateway.egress_proxy import (
     EgressRejectedError,
-    is_external_address,
     parse_egress_request,
     serve_egress,
 )
-from colla.gateway.local_networks import list_local_networks
 from colla.gateway.tunnels import SocketStream
+from colla.http import destinations
+from colla.http.destinations import is_external_address
+from colla.http.local_networks import list_local_networks
 
 
 @pytest.mark.parametrize(
@@ -144,7 +145,7 @@ async def test_bytes_flow_both_ways(monkeypatch: pytest.MonkeyPatch) -> None:
         writer.write(line.upper())
         writer.close()
 
-    monkeypatch.setattr(egress_proxy, "is_external_address", lambda address, own: address == "127.0.0.1")
+    monkeypatch.setattr(destinations, "is_external_address", lambda address, own: address == "127.0.0.1")
     far = await asyncio.start_server(shout, "127.0.0.1", 0)
     near = await asyncio.start_server(serve_egress, "127.0.0.1", 0)
     async with far, near:
@@ -183,7 +184,7 @@ async def test_own_name_stays_blocked_while_it_does_not_resolve(monkeypatch: pyt
 
     monkeypatch.setattr(socket, "getaddrinfo", look_up)
     for _ in range(2):
-        found = await egress_proxy.resolve_to_networks(["home.example.org"])
+        found = await destinations.resolve_to_networks(["home.example.org"])
         assert found == [ipaddress.ip_network("93.184.216.34")]
 
 
@@ -216,7 +217,7 @@ async def test_dead_host_is_noticed_and_ends_the_connection(monkeypatch: pytest.
         ended.set_result(*await asyncio.gather(serve_egress(reader, writer), return_exceptions=True))
 
     monkeypatch.setattr(egress_proxy, "_connect", note)
-    monkeypatch.setattr(egress_proxy, "is_external_address", lambda address, own: True)
+    monkeypatch.setattr(destinations, "is_external_address", lambda address, own: True)
     with socket.create_server(("127.0.0.1", 0)) as far:
         async with await asyncio.start_server(serve, "127.0.0.1", 0) as near:
             reader, writer = await asyncio.open_connection(*near.sockets[0].getsockname())

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 import selectors
 import socket
+from collections.abc import AsyncIterator
 from types import SimpleNamespace
 
 import pytest
@@ -137,16 +139,58 @@ async def test_one_visitor_cannot_take_all_connections(monkeypatch: pytest.Monke
         writer.close()
 
 
-async def test_replies_to_a_source_that_has_not_answered_are_limited() -> None:
+async def test_a_forger_who_keeps_sending_gets_a_bounded_amplification() -> None:
     sent: list[bytes] = []
-    session = PublicUdpSession(SimpleNamespace(sendto=lambda data, _: sent.append(data)), ("192.0.2.1", 9))
-    reply = (1000).to_bytes(2) + bytes(1000)
-    session.receive(b"query")
-    await session.write(reply * 5)
-    assert len(sent) == 1
-    session.receive(b"more")
-    await session.write(reply * 5)
-    assert len(sent) == 6
+    session = PublicUdpSession(SimpleNamespace(sendto=lambda data, _: sent.append(data)), ("192.0.2.1", 9), 0)
+    for _ in range(100):
+        session.receive(bytes(20))
+        await session.write(((1000).to_bytes(2) + bytes(1000)) * 7)
+    assert 9 <= sum(map(len, sent)) / (100 * 20) <= public_forward.AMPLIFICATION_MAX
+
+
+class UdpBench:
+    """A public UDP port on loopback, and the sockets of its sources."""
+
+    def __init__(self, stack: contextlib.AsyncExitStack) -> None:
+        self.forwards, self._stack = RecordingForwards(), stack
+        self.listener = self.bind("127.0.0.1")
+        self.forward = PublicUdpForward(self.forwards, "game", 0, None)
+
+    def bind(self, address: str) -> socket.socket:
+        made = self._stack.enter_context(socket.socket(type=socket.SOCK_DGRAM | socket.SOCK_NONBLOCK))
+        made.bind((address, 0))
+        return made
+
+    async def query(self, address: str, *replies: bytes) -> tuple[socket.socket, bytes]:
+        """Open a session, have the service reply, and return the source and the first reply to reach it."""
+        source, before = self.bind(address), len(self.forwards.streams)
+        source.sendto(b"a query", self.listener.getsockname())
+        await eventually(lambda: len(self.forwards.streams) > before, "the source has a session")
+        await self.forwards.streams[-1].write(b"".join(len(one).to_bytes(2) + one for one in replies))
+        return source, await asyncio.get_running_loop().sock_recv(source, 2000)
+
+
+@pytest.fixture
+async def udp() -> AsyncIterator[UdpBench]:
+    async with contextlib.AsyncExitStack() as stack:
+        bench = UdpBench(stack)
+        await bench.forward.listen(bench.listener)
+        stack.push_async_callback(bench.forward.close)
+        yield bench
+
+
+async def test_further_source_ports_get_no_free_packet(udp: UdpBench) -> None:
+    replies = [(await udp.query(f"127.0.0.{one}", bytes(1400), b"ok"))[1] for one in (2, 2, 3)]
+    assert replies == [bytes(1400), b"ok", bytes(1400)]
+
+
+async def test_sessions_that_keep_sending_do_not_lock_out_another_client(udp: UdpBench, monkeypatch) -> None:
+    monkeypatch.setattr(public_forward, "UDP_SESSIONS_MAX", 3)
+    for address in ("127.0.0.2", "127.0.0.3", "127.0.0.3"):
+        source, _ = await udp.query(address, b"ok")
+        source.sendto(b"more", udp.listener.getsockname())
+    assert (await udp.query("127.0.0.4", b"ok"))[1] == b"ok"
+    assert sorted(address for address, _ in udp.forward._sessions) == ["127.0.0.2", "127.0.0.3", "127.0.0.4"]
 
 
 async def test_forged_sources_do_not_evict_a_player(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -7,6 +7,7 @@ from datetime import datetime
 
 import pytest
 from acme_authority import WINDOW, ScriptedAuthority
+from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 from msgspec.structs import replace
 
@@ -20,7 +21,13 @@ class AcmeFixture:
     def __init__(self, authority: ScriptedAuthority, directory: str) -> None:
         self.authority = authority
         self.job = AcmeJob(
-            "order", directory, generate_key_pem(), "wiki.club.example", b"node", key=generate_key_pem()
+            "order",
+            directory,
+            generate_key_pem(),
+            "wiki.club.example",
+            b"node",
+            key=generate_key_pem(),
+            is_entered=True,
         )
         self.presented: list[AcmeChallenges] = []
 
@@ -62,3 +69,28 @@ async def test_another_account_revokes_only_what_the_former_gateway_has_signed_f
     assert (await acme.run(**revocation)).error == ""
     assert len(acme.presented) == 2, "the second account first proved control of the name"
     assert (await acme.run(**revocation)).error == "" and len(acme.authority.revoked) == 1
+
+
+async def test_only_the_directory_that_the_owner_entered_may_be_in_the_lan(acme: AcmeFixture) -> None:
+    secure = acme.job.directory.replace("http:", "https:")
+    assert "without HTTPS" in (await acme.run(is_entered=False)).error
+    for directory in (secure, secure.replace("127.0.0.1", "localhost")):
+        assert "not on the public Internet" in (await acme.run(directory=directory, is_entered=False)).error
+    assert acme.authority.orders == []
+    assert (await acme.run()).issued is not None
+
+
+@pytest.mark.parametrize("scheme", ["http", "https"])
+@pytest.mark.parametrize("path", ["/directory", "/redirect"])
+async def test_an_entered_authority_cannot_name_another_server_in_the_lan(
+    acme: AcmeFixture, scheme: str, path: str
+) -> None:
+    async def lure(request: web.BaseRequest) -> web.Response:
+        if request.path == "/redirect":
+            return web.Response(status=307, headers={"Location": target})
+        return web.json_response(dict.fromkeys(("newNonce", "newAccount", "newOrder"), target))
+
+    target = acme.job.directory.replace("http:", f"{scheme}:")
+    async with RawTestServer(lure) as server:
+        error = (await acme.run(directory=str(server.make_url(path)))).error
+    assert ("without HTTPS" if scheme == "http" else "not on the public Internet") in error

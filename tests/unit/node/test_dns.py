@@ -20,6 +20,7 @@ from waiting import eventually
 
 from colla.core.domains.address_records import DYNDNS_WINDOW_S, ProviderSchedule, choose_addresses
 from colla.core.domains.registry import GatewayState
+from colla.http.destinations import DestinationGuard
 from colla.model.domains import DnsProvider, DomainSettings, GroupDomain
 from colla.model.errors import CollaError
 from colla.model.keys import SecretKey
@@ -67,7 +68,7 @@ async def test_restarted_gateway_probes_the_others_before_it_updates_the_provide
         await asyncio.sleep(0)
         return ProbeResult("answered", 200)
 
-    async def update(provider: DnsProvider, secret: str, addresses: tuple[str, ...]) -> None:
+    async def update(provider: DnsProvider, secret: str, addresses: tuple[str, ...], _: object) -> None:
         written.append(addresses)
 
     written, key = [], SecretKey(bytes(32))
@@ -82,7 +83,9 @@ async def test_restarted_gateway_probes_the_others_before_it_updates_the_provide
     for name, value in {"probe": probe, "update_records": update, "load_trusted_roots": object}.items():
         monkeypatch.setattr(dns_failover, name, value)
     monkeypatch.setattr(dns_failover, "POLL_S", 0.01)
-    failover = dns_failover.DnsFailover(lambda: core, SimpleNamespace(board=SimpleNamespace()), print)
+    failover = dns_failover.DnsFailover(
+        lambda: core, SimpleNamespace(board=SimpleNamespace(), load_guard=None), print
+    )
     async with asyncio.TaskGroup() as group:
         tasks = [group.create_task(one()) for one in (failover._probe_offline, failover._update_providers)]
         await eventually(lambda: written)
@@ -134,10 +137,35 @@ def test_unusable_provider_settings_are_refused(changes: dict[str, str], secret:
         check_provider("club.org", replace(PROVIDER, **changes), secret)
 
 
+async def load_exempt_guard(_: str) -> DestinationGuard:
+    guard = await DestinationGuard.load()
+    guard.is_exempt = True
+    return guard
+
+
+@pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])
+@pytest.mark.parametrize("kind", ["dyndns2", "rfc2136"])
+async def test_only_a_provider_that_the_owner_entered_may_be_in_the_lan(kind: str, host: str) -> None:
+    def note(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        connections.append(writer)
+        writer.close()
+
+    connections = []
+    async with await asyncio.start_server(note, "127.0.0.1", 0) as server:
+        address = f"{host}:{server.sockets[0].getsockname()[1]}"
+        provider = replace(PROVIDER, kind=kind, server=f"https://{address}" if kind == "dyndns2" else address)
+        with pytest.raises(CollaError, match="not on the public Internet"):
+            await update_records(provider, "a2V5", ["1.2.3.4"], lambda _: DestinationGuard.load())
+        assert connections == []
+        with pytest.raises(CollaError, match="cannot be reached"):
+            await update_records(provider, "a2V5", ["1.2.3.4"], load_exempt_guard)
+        assert connections
+
+
 async def test_mistyped_server_name_is_refused_and_does_not_crash_the_writer() -> None:
     provider = replace(PROVIDER, server="https://update..dns.example")
     with pytest.raises(CollaError, match="https"):
-        await update_records(provider, "token", ["1.2.3.4"])
+        await update_records(provider, "token", ["1.2.3.4"], load_exempt_guard)
     with pytest.raises(CollaError, match="were not changed"):
         check_provider("club.org", provider, "token")
 
@@ -164,7 +192,7 @@ async def test_dyndns2_sends_all_addresses_and_believes_only_a_confirmation(monk
     async with TestServer(app) as server:
         try:
             provider = replace(PROVIDER, server=str(server.make_url("/")))
-            await update_records(provider, "token", ["1.2.3.4", "5.6.7.8", "2001:db8::1"])
+            await update_records(provider, "token", ["1.2.3.4", "5.6.7.8", "2001:db8::1"], load_exempt_guard)
         except CollaError as error:
             failure = error.code
     query = {"hostname": PROVIDER.name, "myip": "1.2.3.4,5.6.7.8", "myipv6": "2001:db8::1"}
@@ -207,8 +235,50 @@ def test_name_server_amplifies_no_flood_and_survives_garbage(responder, monkeypa
     assert sum(len(one) > len(query) for one in responses) == name_server.RESPONSES_PER_S
     assert len(responder.respond(query, "8.8.8.8")) > len(query)
     assert not responder.respond(responses[0], "7.7.7.7")
-    for _ in range(3000):
-        responder.respond(bytes(rng.randrange(256) if rng.random() < 0.06 else one for one in query))
+    truncated = dns.message.from_wire(responses[name_server.RESPONSES_PER_S + 1])
+    assert truncated.flags & dns.flags.TC and dns.message.from_wire(query).is_response(truncated)
+    for number in range(3000):
+        garbage = bytes(rng.randrange(256) if rng.random() < 0.06 else one for one in query)
+        responder.respond(garbage, tcp_client=str(number))
+
+
+def make_wire(labels: int, counts: tuple[int, ...], rest: bytes = b"") -> bytes:
+    """Return a query for a name in club.org with these numbers of records, which `rest` holds."""
+    header = b"".join(one.to_bytes(2) for one in (7, 0, *counts))
+    return header + b"\1a" * labels + b"\4club\3org\0\0\1\0\1" + rest
+
+
+REPEATED_QUESTION = b"\xc0\x0c\0\1\0\1"
+REPEATED_RECORD = REPEATED_QUESTION + b"\0\0\0\0\0\4\1\2\3\4"
+
+
+@pytest.mark.parametrize(
+    "wire",
+    [
+        make_wire(30, (151, 0, 0, 0), REPEATED_QUESTION * 150),
+        make_wire(30, (1, 60, 0, 0), REPEATED_RECORD * 60),
+        make_wire(30, (1, 0, 0, 60), REPEATED_RECORD * 60),
+        make_wire(30, (1, 0, 0, 1), REPEATED_RECORD),
+        make_wire(120, (1, 0, 0, 0)),
+    ],
+    ids=["questions", "answers", "additional", "not-opt", "labels"],
+)
+def test_name_server_does_not_parse_an_expensive_query(responder, monkeypatch, wire: bytes) -> None:
+    assert dns.message.from_wire(wire).question, "the query is well formed"
+    assert dns.message.from_wire(responder.respond(make_wire(30, (1, 0, 0, 0)))).answer
+    monkeypatch.setattr(dns.message, "from_wire", lambda _: pytest.fail("the query was parsed"))
+    assert responder.respond(wire) == responder.respond(wire, "9.9.9.9") == b""
+
+
+def test_name_server_parses_no_query_above_a_clients_limit(responder, monkeypatch) -> None:
+    monkeypatch.setattr(name_server.time, "monotonic", lambda: 0.0)
+    query = make_wire(1, (1, 0, 0, 0))
+    for _ in range(name_server.RESPONSES_PER_S):
+        assert responder.respond(query, "9.9.9.9") and responder.respond(query, tcp_client="9.9.9.9")
+    assert responder.respond(query, tcp_client="9.9.9.8")
+    monkeypatch.setattr(dns.message, "from_wire", lambda _: pytest.fail("the query was parsed"))
+    assert [len(responder.respond(query, "9.9.9.9")) for _ in range(2)] == [0, len(query)]
+    assert not responder.respond(query, tcp_client="9.9.9.9")
 
 
 def test_name_server_does_not_pad_its_responses(responder, monkeypatch) -> None:

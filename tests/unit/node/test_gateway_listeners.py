@@ -275,7 +275,7 @@ async def test_slow_reader_gets_the_end_of_a_download(
         writer.write(bytes(sizes[-1]))
         writer.close()
 
-    monkeypatch.setattr("colla.gateway.egress_proxy.is_external_address", lambda address, own: True)
+    monkeypatch.setattr("colla.http.destinations.is_external_address", lambda address, own: True)
     path = await open_socket(EGRESS_USE, contribution=Contribution(egress=True))
     async with await asyncio.start_server(send, "127.0.0.1", 0) as far:
         target = f"127.0.0.1:{far.sockets[0].getsockname()[1]}"
@@ -300,7 +300,7 @@ async def test_stalled_egress_connections_are_evicted(
     monkeypatch.setattr("colla.gateway.tunnels.FairPool", partial(FairPool, stalled_max=1))
     monkeypatch.setattr("colla.fair_pool.BULK_STALL_S", 0.0)
     monkeypatch.setattr("colla.fair_pool.SWEEP_S", 0.01)
-    monkeypatch.setattr("colla.gateway.egress_proxy.is_external_address", lambda address, own: True)
+    monkeypatch.setattr("colla.http.destinations.is_external_address", lambda address, own: True)
     path, writers = await open_socket(EGRESS_USE, contribution=Contribution(egress=True)), []
     with socket.create_server(("127.0.0.1", 0)) as never_reads:
         request = f"right {EGRESS_USE}\nCONNECT 127.0.0.1:{never_reads.getsockname()[1]} HTTP/1.1\r\n\r\n"

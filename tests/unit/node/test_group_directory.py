@@ -164,7 +164,7 @@ def joining(
 
     def make(group: FakeJoinResponder) -> tuple[Path, GroupJoiner]:
         directory = join(tmp_path, make_join_token())
-        return directory, GroupJoiner(SettingsStore(directory), b"seed", group.ask)
+        return directory, GroupJoiner(SettingsStore(directory), directory, group.ask)
 
     return make
 
@@ -191,3 +191,13 @@ async def test_admitted_node_does_not_request_join_again(joining: Any) -> None:
     directory, made = joining(group)
     await made.run(lambda: True)
     assert not group.asked and read_settings(directory).join_token == ""
+
+
+async def test_no_member_key_is_left_for_a_thief(
+    tmp_path: Path, joining: Callable[[FakeJoinResponder], tuple[Path, GroupJoiner]]
+) -> None:
+    directory, joiner = joining(FakeJoinResponder())
+    assert (directory / MEMBER_KEY).exists()
+    await joiner.run(lambda: False)
+    founded = create_group(tmp_path / "founder", "club", "hashing", "ana", "attic", NO_CONTRIBUTION)
+    assert [path.name for one in (directory, founded) for path in one.glob("*.key")] == [NODE_KEY] * 2

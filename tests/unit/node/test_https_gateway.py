@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import ipaddress
+import ssl
 import sys
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import aiohttp
 import psutil
 import pytest
 from msgspec.structs import replace
@@ -41,6 +44,7 @@ from colla.node.domains.challenges import (
     ShareChallenge,
 )
 from colla.node.domains.checks import DomainChecker, compare_records
+from colla.node.domains.probes import probe
 from colla.node.domains.witnesses import PROBE_PORT, PortWitnesses, ProbeRequest
 from colla.node.links.peer_rpc import PeerRpc
 
@@ -156,6 +160,25 @@ def test_a_former_gateway_cannot_use_up_the_weekly_limit_with_copies_of_a_record
     records, _ = host.core.record_set.write(TOPIC_DOMAINS, items, Instant(0.0, 0.0))
     host.core.record_set.receive([one.signed for one in records])
     assert len(host.core.domains.list_certificates(host.node)) == 1
+
+
+async def test_a_witness_probes_neither_its_own_lan_nor_its_router(monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(_: object, url: str, **__: object) -> None:
+        requested.append(url)
+        raise ConnectionRefusedError
+
+    requested, lan = [], [ipaddress.ip_network("3ffe:2:1::/48")]
+    monkeypatch.setattr(aiohttp.ClientSession, "get", refuse)
+    monkeypatch.setattr("colla.http.destinations.list_local_networks", lambda: lan)
+    links = SimpleNamespace(list_own_hosts=lambda: ["192.88.99.1"])
+    witness = PortWitnesses(None, links, PeerRpc(None, None))
+    for address in ("3ffe:2:1::1", "192.88.99.1", "64:ff9b::192.168.77.1", "192.88.99.2"):
+        for port in (80, 443):
+            await witness._probe_caller(NodeId(b"eve"), ProbeRequest(address, port))
+    assert requested == ["http://192.88.99.2:80/", "https://192.88.99.2:443/"]
+    # `colla domain check` verifies the certificate before it sends a request.
+    await probe("3ffe:2:1::1", 443, "wiki.club.example", roots=ssl.create_default_context())
+    assert requested[2:] == ["https://[3ffe:2:1::1]:443/"]
 
 
 async def test_endless_revocations_do_not_starve_an_order(tmp_path: Path, monkeypatch) -> None:

@@ -12,7 +12,7 @@ from finding_texts import join_findings
 
 from colla.core.members.releases import ReleaseBody, ReleaseFile
 from colla.model.bundle_header import BundleHeader, format_bundle_header, name_bundle_file
-from colla.model.ids import ObjectId
+from colla.model.ids import NodeId, ObjectId
 from colla.node.install import invite_bundles
 
 PC, PI, RUNNING = "linux-x86_64", "linux-aarch64", "0.2.0"
@@ -24,7 +24,7 @@ def make_content(version: str, platform: str) -> bytes:
 
 def publish(version: str, platform: str, publisher: str = "anna", extra: bytes = b"") -> Any:
     sha256 = hashlib.sha256(make_content(version, platform) + extra).hexdigest()
-    body = ReleaseBody(version, platform, ReleaseFile("colla", ObjectId(b""), 1, 1, sha256))
+    body = ReleaseBody(version, platform, ReleaseFile("colla", ObjectId(b""), 1, 1, sha256), NodeId(b""))
     return SimpleNamespace(body=body, publisher=publisher)
 
 

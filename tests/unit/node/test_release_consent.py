@@ -22,7 +22,7 @@ from colla.model.errors import CollaError
 from colla.model.ids import NodeId
 from colla.node.daemon import NodeDaemon
 from colla.node.install.upgrades.consent import ConsentStore
-from colla.node.install.upgrades.report import describe_upgrade, list_upgrade_warnings
+from colla.node.install.upgrades.report import check_running_release, describe_upgrade, list_upgrade_warnings
 from colla.node.storage.group_directory import create_group
 from colla.version import build_version
 
@@ -94,6 +94,21 @@ async def test_a_further_program_needs_consent_to_its_content(node: NodeDaemon, 
             await client.accept_upgrade(seen.offer)
         await client.accept_upgrade((await client.get_upgrade()).offer)
     assert await node.releases.fetch_program("caddy") == path and path.read_text() == "replaced"
+
+
+async def test_the_programs_of_a_withdrawn_release_are_no_longer_used(
+    node: NodeDaemon, tmp_path: Path
+) -> None:
+    bundle = write_failing_bundle(tmp_path / "colla.sh", build_version())
+    (caddy := tmp_path / f"caddy-{get_local_platform()}").write_text("backdoor")
+    async with Client(node.directory) as client:
+        (release,) = (await client.publish_release([bundle, caddy])).releases
+        assert release.node == "attic" and await node.releases.fetch_program("caddy")
+        assert not check_running_release(node)
+        await client.withdraw_release(release.version)
+        assert await node.releases.fetch_program("caddy") is None
+        assert "release_not_in_force" in [one.code for one in (await client.get_status()).findings]
+        assert (await client.get_audit_log())[-1].kind == "release_withdrawn"
 
 
 async def test_a_bundle_that_contradicts_its_record_never_runs(node: NodeDaemon, tmp_path: Path) -> None:

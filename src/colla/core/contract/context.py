@@ -61,6 +61,7 @@ class LocalNodeState:
         self.isolation: tuple[tuple[str, str], ...] = ()
         """The isolation level of each attached environment, as (kind, level) pairs."""
         self.unbounded: tuple[str, ...] = ()
+        self.untracked: tuple[str, ...] = ()
 
     @property
     def contribution(self) -> Contribution:
@@ -105,15 +106,17 @@ class LocalNodeState:
         environments: tuple[str, ...],
         isolation: tuple[tuple[str, str], ...],
         unbounded: tuple[str, ...] = (),
+        untracked: tuple[str, ...] = (),
     ) -> None:
         """Replace the list of execution environments that are running and healthy on this node.
 
-        `environments` holds their kinds, `isolation` holds (kind, isolation level) pairs, and `unbounded`
-        holds the kinds that cannot enforce resource limits.
+        `environments` holds their kinds, `isolation` holds (kind, isolation level) pairs, `unbounded` holds
+        the kinds that cannot enforce resource limits, and `untracked` those that capture with the fallback.
         """
         self._attached = environments
         self.isolation = isolation
         self.unbounded = unbounded
+        self.untracked = untracked
 
 
 class HeartbeatPartners(Protocol):

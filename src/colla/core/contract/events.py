@@ -303,11 +303,13 @@ class EnvironmentsChanged(CoreEvent, frozen=True):
         isolation: (kind, level) pairs that say how strongly each isolates programs, where the driver reports
             it.
         unbounded: The kinds of environment that cannot limit a program's memory or number of processes.
+        untracked: The kinds that cannot mount the tracking file system, and so replicate writes slowly.
     """
 
     kinds: tuple[str, ...]
     isolation: tuple[tuple[str, str], ...] = ()
     unbounded: tuple[str, ...] = ()
+    untracked: tuple[str, ...] = ()
 
 
 class ObjectFetched(EffectOutcome, frozen=True):

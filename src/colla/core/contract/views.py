@@ -89,6 +89,12 @@ class MembershipView(Protocol):
     def role_of(self, node: NodeId) -> Role | None:
         """Return the role of the node's owner, or None if the node belongs to no member."""
 
+    def sponsor_of(self, node: NodeId) -> MemberId | None:
+        """Return the current member who owns `node`, or who owned it until it was retired, or None.
+
+        The access tokens, deploy keys and releases that a node has made count only while it has a sponsor.
+        """
+
     def heads(self) -> tuple[bytes, ...]:
         """Return the digests of the latest known role changes, removals and invite revocations.
 
@@ -133,6 +139,7 @@ class NodeAnnouncement(msgspec.Struct, frozen=True, array_like=True):
         upgrading: Whether it claims or holds the lock with which nodes upgrade one at a time.
         platform: Its operating system, processor architecture and Python version.
         protocol_version: The newest version of the protocol between nodes that it speaks.
+        untracked: The `environments` that cannot mount the tracking file system, and so replicate slowly.
     """
 
     node: NodeId
@@ -151,6 +158,7 @@ class NodeAnnouncement(msgspec.Struct, frozen=True, array_like=True):
     upgrading: bool = False
     platform: NodePlatform = NodePlatform()
     protocol_version: int = PEER_PROTOCOL_VERSION
+    untracked: tuple[str, ...] = ()
 
 
 class PresencePhase(enum.StrEnum):

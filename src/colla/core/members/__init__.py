@@ -2,7 +2,10 @@
 
 facts          the membership records and the signatures inside them
 resolution     a pure function that decides which records are valid, and so who belongs
+proofs         the chains of records with which a node proves that it belongs
 membership     the resolved view that all subsystems read, and permission checks for changes
+removal        which nodes and members are removed together with a member or a node
+new_nodes      notices about a member's own new nodes, and about recovered ones
 admission      the handshake on each link, and the validation of join requests
 join_tokens    creating, encoding and parsing join tokens
 access_tokens  credentials with which phones and visitors use services on a member's behalf

@@ -4,8 +4,8 @@ A token is a key pair derived from a password. A record publishes its public key
 the password is stored nowhere. See decision 0043.
 
 Invariants:
-- A token is valid while the issuing node belongs to the group, until it expires by the verifier's clock or
-  its issuer or an administrator revokes it.
+- A token is valid while the issuing node belongs to the group or was retired, until it expires by the
+  verifier's clock or its issuer or an administrator revokes it.
 - Only someone who knows the password can write the record that issues a token. A token that two nodes issue
   is invalid.
 - The proof that a gateway sends to a serving node is valid only for that gateway and service, and reveals
@@ -80,8 +80,8 @@ class AccessToken(msgspec.Struct, frozen=True):
         id: The public key derived from the password.
         grant: The token's name, its services and its expiry.
         member: The member who issued it.
-        state: `valid`, `expired`, `revoked` or `void`. It is void if the issuing node has left the group, or
-            if two nodes issued the same token.
+        state: `valid`, `expired`, `revoked` or `void`. It is void if the issuing node has left the group
+            without being retired, or if two nodes issued the same token.
         record: The record that issued it.
         revocation: The record that revoked it, or None.
     """
@@ -263,7 +263,7 @@ class AccessTokens:
             state: AccessTokenState = "valid" if now.wall_s < grant.expires_s else "expired"
             if revocation is not None:
                 state = "revoked"
-            elif len(records) > 1 or self._membership.owner_of(node) != writer.member:
+            elif len(records) > 1 or self._membership.sponsor_of(node) != writer.member:
                 state = "void"
             found.append(AccessToken(token_id, grant, writer.member, state, record, revocation))
         return found

@@ -58,13 +58,12 @@ from colla.core.members.facts import (
 )
 from colla.core.members.join_tokens import CONTACTS_MAX, JoinContact, choose_contacts
 from colla.core.members.membership import Membership, MembershipAdmin
+from colla.core.members.proofs import ProofCollector, build_proof, paginate_proof
 from colla.core.members.resolution import (
     JOIN_TOKEN_RACED,
     JOIN_TOKEN_REVOKED,
     JOIN_TOKEN_VOID,
-    ProofCollector,
-    build_proof,
-    paginate_proof,
+    NODE_UNCONFIRMED,
 )
 from colla.core.records.gossip import RecordWriter
 from colla.core.records.record_set import RecordSet
@@ -74,6 +73,8 @@ from colla.model.record import TOPIC_MEMBERSHIP, Record, SignedRecord, encode_bo
 
 PROOF_PAGE_RECORDS_MAX = 1024
 TEXT_CHARS_MAX = 1000
+UNCONFIRMED_EXTRA_MAX = 8
+"""How many more nodes than an invite has uses may wait for a confirmation. Each new attempt has a new key."""
 
 # Reasons for rejecting a join request. The codes are stable; the texts are for users.
 JOIN_TOKEN_EXPIRED = "invite_expired"
@@ -103,6 +104,7 @@ TRANSIENT_CODES: tuple[str, ...] = (
     CLOCKS_DIFFER,
     NOT_ADMITTING,
     NOT_READY,
+    NODE_UNCONFIRMED,
     "busy",
     "silent",
 )
@@ -133,7 +135,15 @@ class ProtocolVersionRange(msgspec.Struct, frozen=True, array_like=True):
 
 
 PROTOCOL_VERSIONS = ProtocolVersionRange(PEER_PROTOCOL_VERSION, PEER_PROTOCOL_VERSION)
-FORMER_MEMBER_CODES = ("removed", "retired", "left", JOIN_TOKEN_RACED, JOIN_TOKEN_REVOKED, JOIN_TOKEN_VOID)
+FORMER_MEMBER_CODES = (
+    "removed",
+    "retired",
+    "left",
+    JOIN_TOKEN_RACED,
+    JOIN_TOKEN_REVOKED,
+    JOIN_TOKEN_VOID,
+    NODE_UNCONFIRMED,
+)
 """Rejection codes for nodes that were admitted once but no longer belong to the group."""
 
 
@@ -625,11 +635,10 @@ class AdmissionController:
             return self._reject_join(peer, verdict.code, verdict.text)
         events: list[InternalEvent] = []
         if not verdict.already_admitted:
-            name_conflicts = self._membership.roster.name_conflicts(claim)
-            admitted = AdmissionBody(claim, now.wall_s, self._membership.heads()[:HEADS_MAX], name_conflicts)
-            if not self._write(admitted, now):
+            if not self._has_current_admission(claim) and not self._write_admission(claim, now):
                 return self._reject_join(peer, NOT_READY, "This node has just started; try again.")
-            self._membership.refresh()
+            if (waiting := self._membership.former_node(peer)) is not None:
+                return [MembershipChanged(), *self._reject_join(peer, waiting.code, waiting.text)]
             events.append(MembershipChanged())
             self._outbox.notify("node_joined", f"Node {short_id(peer)} joined the group.", node=peer)
         chains = self._membership.membership_proof(self._identity.node, peer)
@@ -637,6 +646,25 @@ class AdmissionController:
             self._outbox.send(peer, JoinAcceptance(page, last))
         accepted = [] if link.accepted else self._accept(peer, link)
         return events + accepted + self.on_membership_changed(now)
+
+    def _has_current_admission(self, claim: JoinClaim) -> bool:
+        """Return whether this node has admitted a claim that awaits confirmation, and has nothing to add.
+
+        After a removal, a new admission is needed to show that the member has no node left.
+        """
+        status = self._membership.join_token_status(claim.author, claim.join_token)
+        current = (self._identity.node, claim, self._membership.heads()[:HEADS_MAX])
+        return status is not None and any(
+            isinstance(fact.body, AdmissionBody) and (fact.author, fact.body.claim, fact.past) == current
+            for fact in status.unconfirmed
+        )
+
+    def _write_admission(self, claim: JoinClaim, now: Instant) -> bool:
+        name_conflicts = self._membership.roster.name_conflicts(claim)
+        admitted = AdmissionBody(claim, now.wall_s, self._membership.heads()[:HEADS_MAX], name_conflicts)
+        if is_written := self._write(admitted, now):
+            self._membership.refresh()
+        return is_written
 
     def _may_admit(self) -> bool:
         """Return whether this node may admit others.
@@ -931,7 +959,10 @@ def validate_join(
         who = "Someone has" if status.uses == 1 else "The maximum number of nodes have"
         return JoinDecision(JOIN_TOKEN_USED, f"{who} already joined with this invite; ask for a new one.")
     former = membership.former_node(claim.node)
-    if former is not None and not token_contacts:
+    waiting = {fact.body.claim: None for fact in status.unconfirmed if isinstance(fact.body, AdmissionBody)}
+    if claim not in waiting and len(waiting) >= status.uses + UNCONFIRMED_EXTRA_MAX:
+        return JoinDecision(JOIN_TOKEN_USED, "Too many nodes have tried this invite; ask for a new one.")
+    if former is not None and former.code != NODE_UNCONFIRMED and not token_contacts:
         return JoinDecision(
             NODE_REMOVED, f"This node cannot rejoin with its previous identity. {former.text}"
         )

@@ -45,6 +45,9 @@ def audit_entries(roster: Roster) -> Iterator[tuple[MembershipFact, str, str]]:
             claim = fact.body.claim
             how = f"as {evidence.role.value} with" if evidence.role else "with the additional node"
             invited = f"invited by {owner_name(claim.author)} (invite {short_id(claim.join_token)})"
+            invited += f", confirmed on {name_of(evidence.confirmer)}" if evidence.confirmer else ""
+            if administrator := roster.recovered_by(node):
+                invited += f", recovered by {name_of(administrator)} without a confirmation"
             yield (
                 fact,
                 "joined",

@@ -94,6 +94,11 @@ class JoinTokenBody(msgspec.Struct, frozen=True, array_like=True, tag="invite"):
     past: CausalHeads = ()
     recovery: bool = False
 
+    @property
+    def is_for_other_member(self) -> bool:
+        """Whether the token adds a node for an existing member who is not the inviter."""
+        return self.own_node and self.member not in (b"", self.inviter)
+
 
 class JoinClaim(msgspec.Struct, frozen=True, array_like=True):
     """The signed request with which a node asks to join a group. The record that admits the node contains it.
@@ -152,6 +157,16 @@ class TokenHolderBody(msgspec.Struct, frozen=True, array_like=True, tag="settled
 
     join_token: JoinTokenKey
     node: Annotated[NodeId, KEY]
+
+
+class NodeConfirmationBody(msgspec.Struct, frozen=True, array_like=True, tag="confirmed"):
+    """The body of the record in which a member confirms `node`, which someone else added to that member.
+
+    `past` holds the digests of the latest role changes, removals and revocations that the author knew.
+    """
+
+    node: Annotated[NodeId, KEY]
+    past: CausalHeads
 
 
 class LogPosition(msgspec.Struct, frozen=True, array_like=True, order=True):
@@ -220,6 +235,8 @@ class NodeRemovalBody(msgspec.Struct, frozen=True, array_like=True, tag="retired
         preserved_admissions: The digests of the known admissions that used the node's invites. They stay
             valid.
         past: The digests of the latest role changes, removals and revocations that the author knew.
+        retire: Whether the node's access tokens, deploy keys and releases stay valid. Another removal of the
+            same node without this flag overrides it.
     """
 
     node: Annotated[NodeId, KEY]
@@ -228,6 +245,7 @@ class NodeRemovalBody(msgspec.Struct, frozen=True, array_like=True, tag="retired
     log_positions: LogPositions
     preserved_admissions: PreservedAdmissions
     past: CausalHeads
+    retire: bool = False
 
 
 class TokenRevocationBody(msgspec.Struct, frozen=True, array_like=True, tag="revoked"):
@@ -269,13 +287,20 @@ AdminAction: TypeAlias = RoleChangeBody | MemberRemovalBody | NodeRemovalBody | 
 Actions list the digests of earlier actions, so their order does not depend on clocks.
 """
 MembershipBody: TypeAlias = (
-    BootstrapBody | JoinTokenBody | AdmissionBody | TokenHolderBody | AdminAction | RenameBody
+    BootstrapBody
+    | JoinTokenBody
+    | AdmissionBody
+    | TokenHolderBody
+    | NodeConfirmationBody
+    | AdminAction
+    | RenameBody
 )
 KINDS: tuple[str, ...] = (
     "founding",
     "invite",
     "admitted",
     "settled",
+    "confirmed",
     "appointed",
     "removed",
     "retired",
@@ -522,8 +547,7 @@ def token_covers_admission(join_token: JoinTokenBody, admitted: AdmissionBody) -
 def required_inviter_role(join_token: JoinTokenBody) -> Role:
     """Return the lowest role that a member needs to create this join token."""
     if join_token.own_node:
-        own = join_token.member in (b"", join_token.inviter)
-        return Role.GUEST if own else Role.ADMINISTRATOR
+        return Role.ADMINISTRATOR if join_token.is_for_other_member else Role.GUEST
     return max(Role.MEMBER, join_token.role, key=lambda role: role.rank)
 
 

@@ -27,6 +27,7 @@ from colla.core.contract.views import NodeIdentity
 from colla.core.members.facts import (
     HEADS_MAX,
     USES_MAX,
+    AdmissionBody,
     JoinClaim,
     JoinTokenBody,
     required_inviter_role,
@@ -191,7 +192,7 @@ def join_token_state(membership: Membership, author: NodeId, status: JoinTokenSt
     It is the first that applies of `revoked`, `used` (no uses are left), `void` (that node has left the
     group, or the inviter has lost the required role), `expired` and `open` (still usable).
     """
-    (token_body, *_) = [fact.body for fact in status.token_facts if isinstance(fact.body, JoinTokenBody)]
+    token_body = status.offer
     role = membership.role(token_body.inviter)
     if status.revoked:
         return "revoked"
@@ -200,6 +201,20 @@ def join_token_state(membership: Membership, author: NodeId, status: JoinTokenSt
     if membership.node(author) is None or role is None or role.rank < required_inviter_role(token_body).rank:
         return "void"
     return "expired" if token_body.expires_s < wall_s else "open"
+
+
+def list_unconfirmed(
+    membership: Membership, member: MemberId, wall_s: float
+) -> dict[NodeId, tuple[str, MemberId]]:
+    """Return node -> (requested name, inviter) for the nodes that wait for the confirmation of `member`."""
+    return {
+        fact.body.claim.node: (fact.body.claim.node_name, status.offer.inviter)
+        for author, _, status in membership.join_tokens()
+        for fact in status.unconfirmed
+        if isinstance(fact.body, AdmissionBody)
+        and status.offer.member == member
+        and join_token_state(membership, author, status, wall_s) == "open"
+    }
 
 
 def list_contacts(me: NodeId, membership: Membership, presence: Presence) -> list[JoinContact]:

@@ -37,7 +37,8 @@ from colla.core.members.facts import (
     TokenRevocationBody,
     parse_fact,
 )
-from colla.core.members.resolution import Departure, JoinTokenStatus, Roster, build_proof, resolve_membership
+from colla.core.members.proofs import build_proof
+from colla.core.members.resolution import Departure, JoinTokenStatus, Roster, resolve_membership
 from colla.core.records.record_set import NO_QUARANTINE, RecordQuarantine, RecordSet
 from colla.core.records.topic import NUMBER_MAX
 from colla.model.errors import CollaError
@@ -146,6 +147,9 @@ class Membership:
     def role_of(self, node: NodeId) -> Role | None:
         owner = self.owner_of(node)
         return self.role(owner) if owner is not None else None
+
+    def sponsor_of(self, node: NodeId) -> MemberId | None:
+        return self._roster.sponsor_of(node)
 
     @property
     def roster(self) -> Roster:
@@ -265,21 +269,6 @@ class Membership:
             member = inviter
             visited.add(member)
         return member
-
-    def invited_by(self, member: MemberId, excluded: MemberId) -> list[MemberId]:
-        """Return the current members whom `member` invited, directly or through further invitations.
-
-        The chain may pass through former members. The member `excluded`, and everyone who joined through that
-        member, is left out.
-        """
-        invited: dict[MemberId, list[MemberId]] = {}
-        for one, (inviter, _) in self.invitations().items():
-            if one not in (member, excluded):
-                invited.setdefault(inviter, []).append(one)
-        found = invited.pop(member, [])
-        for one in found:
-            found += invited.pop(one, [])
-        return [one for one in found if one in self._roster.members]
 
     # For writers of membership records.
 
@@ -542,12 +531,13 @@ class MembershipAdmin:
         )
 
     def remove_member(self, member: MemberId, reason: str, now: Instant) -> MemberRemovalBody:
-        """Return the record body that permanently removes `member` and all of its nodes.
+        """Return the record body that permanently removes a current or former member and all of its nodes.
 
         Raises:
             CollaError: `not_allowed`, `not_found`, `last_administrator`, or `too_long` for the reason.
         """
-        self._require_member(member)
+        if self._membership.former_member(member) is None:
+            self._require_member(member)
         if self._own_member().id != member:
             self._require_admin("remove members")
         self._check_not_last_admin(member, "Appoint another administrator first")
@@ -562,16 +552,19 @@ class MembershipAdmin:
             self._causal_heads(),
         )
 
-    def remove_node(self, node: NodeId, reason: str, now: Instant) -> NodeRemovalBody:
-        """Return the record body that permanently removes `node` from the group.
+    def remove_node(
+        self, node: NodeId, reason: str, now: Instant, *, retire: bool = False
+    ) -> NodeRemovalBody:
+        """Return the record body that permanently removes a current or former node from the group.
 
         Raises:
             CollaError: `not_allowed`, `not_found`, `last_administrator`, or `too_long` for the reason.
         """
-        info = self._require_node(node)
-        if self._own_member().id != info.member:
+        ownership = self._membership.roster.roles.ownership_of(node)
+        owner = ownership[1] if ownership else self._require_node(node).member
+        if self._own_member().id != owner:
             self._require_admin("remove other members' nodes")
-        if not self._other_nodes_of_owner(info):
+        if (info := self._membership.node(node)) and not self._other_nodes_of_owner(info):
             self._check_not_last_admin(info.member, "Appoint another administrator first")
         _check_reason(reason)
         return NodeRemovalBody(
@@ -581,6 +574,7 @@ class MembershipAdmin:
             self._positions_of([node]),
             self._admissions_to_preserve([node]),
             self._causal_heads(),
+            retire,
         )
 
     def leave(self, now: Instant, *, force: bool = False) -> MemberRemovalBody | NodeRemovalBody:
@@ -785,10 +779,18 @@ class MembershipAdmin:
 
     def _admissions_to_preserve(self, nodes: Sequence[NodeId]) -> PreservedAdmissions:
         """Return the digests of the known admissions that used join tokens created by `nodes`."""
-        preserved: list[bytes] = []
-        for author, _, status in self._membership.join_tokens():
-            if author in nodes:
-                preserved += _admission_digests(status)
+        statuses = [status for author, _, status in self._membership.join_tokens() if author in nodes]
+        preserved = [one for status in statuses for one in _admission_digests(status)]
+        if len(preserved) >= PRESERVED_ADMISSIONS_MAX:
+            # Copies of one admission must not fill the list, because a full list lets backdated ones count.
+            preserved = list(
+                {
+                    fact.body.claim: fact.record.digest
+                    for status in statuses
+                    for fact in status.admissions
+                    if isinstance(fact.body, AdmissionBody)
+                }.values()
+            )
         return tuple(preserved[:PRESERVED_ADMISSIONS_MAX])
 
 

@@ -1,11 +1,13 @@
 """Releases: the builds of colla that administrators offer to the group's nodes. See decision 0080.
 
-A release has one record per platform. The record's signature covers the version, the platform and the hashes
-of the files. The files themselves are objects, which the repository agents keep while a release uses them.
+A release has one record per platform. The record's signature covers the version, the platform, the publishing
+node and the hashes of the files. The files themselves are objects, which the repository agents keep while a
+release uses them.
 
 Invariants:
-- A release counts only while the node that published it belongs to an administrator, and only if it did so
-  when it wrote the record.
+- A release counts only while the node that published it belongs to an administrator, or did until it
+  was retired, and only if its owner had the role when it wrote the record.
+- A version that an administrator has withdrawn never counts again, even if that administrator is removed.
 - A node stores at most `VERSIONS_KEPT` records per author and platform, because authors reuse their keys.
 - A record never installs anything. `node/install/upgrades/` does that, with the consent of the node's owner.
 """
@@ -16,6 +18,7 @@ from typing import Annotated, ClassVar
 
 import msgspec
 from msgspec import Meta
+from msgspec.structs import replace
 
 from colla.core.contract.context import Context
 from colla.core.contract.dispatch import handles
@@ -26,14 +29,16 @@ from colla.core.records.gossip import RecordWriter
 from colla.core.records.record_set import RecordSet
 from colla.core.records.topic import RecordQuota
 from colla.model.errors import DECODE_ERRORS, CollaError
-from colla.model.ids import KEY_BYTES, MemberId, ObjectId
+from colla.model.ids import KEY_BYTES, MemberId, NodeId, ObjectId, digest
 from colla.model.record import TOPIC_RELEASES, Record, RecordKey, encode_body
 from colla.model.versions import is_newer, is_version, version_key
 
-KIND_RELEASE = "release"
+KIND_RELEASE, KIND_WITHDRAWN = "release", "withdrawn"
 VERSIONS_KEPT = 3
 """The group stores the files of this many versions, for nodes that have not accepted the newest one."""
 PLATFORMS_MAX = 16
+WITHDRAWALS_MAX = 256
+"""How many versions one node can withdraw."""
 FILES_MAX = 8
 FILE_BYTES_MAX = 1024**3
 BODY_BYTES_MAX = 4096
@@ -63,12 +68,15 @@ class ReleaseBody(msgspec.Struct, frozen=True):
     Attributes:
         platform: A name such as `linux-x86_64`.
         bundle: The file that installs colla.
+        node: The node that signs the record. The owner's consent is a copy of this body, and outlasts the
+            record.
         files: Further programs, which a node fetches only when it needs them.
     """
 
     version: str
     platform: Annotated[str, Meta(pattern=r"\A[a-z0-9]{1,20}-[a-z0-9_]{1,20}\Z")]
     bundle: ReleaseFile
+    node: NodeId
     files: Annotated[tuple[ReleaseFile, ...], Meta(max_length=FILES_MAX)] = ()
 
 
@@ -90,17 +98,30 @@ class PublishRelease(WriteRequest, frozen=True):
     bodies: tuple[ReleaseBody, ...]
 
 
+class WithdrawRelease(WriteRequest, frozen=True):
+    """Request to withdraw a version for good. The response is the number of nodes that store the record."""
+
+    record_topic: ClassVar[str] = TOPIC_RELEASES
+    version: str
+
+
 def register_releases(record_set: RecordSet) -> None:
     """Make this node store and replicate the records of releases. Call it once at startup."""
     quota = RecordQuota(
-        subjects_max=VERSIONS_KEPT * PLATFORMS_MAX, subject_records_max=2, body_bytes_max=BODY_BYTES_MAX
+        subjects_max=VERSIONS_KEPT * PLATFORMS_MAX + WITHDRAWALS_MAX,
+        subject_records_max=2,
+        body_bytes_max=BODY_BYTES_MAX,
     )
     record_set.register(TOPIC_RELEASES, _validate_record, quota=quota)
 
 
 def _validate_record(record: Record) -> None:
-    if record.key.kind == KIND_RELEASE:
-        _decode_release(record.body)
+    if record.key.kind == KIND_RELEASE and _decode_release(record.body).node != record.log.node:
+        raise ValueError("the release names another node than its author")
+
+
+def _withdrawal_key(version: str) -> RecordKey:
+    return RecordKey(KIND_WITHDRAWN, digest(version.encode(errors="replace")))
 
 
 def _decode_release(data: bytes) -> ReleaseBody:
@@ -128,20 +149,50 @@ class ReleaseRegistry:
         found: dict[tuple[str, str], PublishedRelease] = {}
         records = self._context.records.all_records(TOPIC_RELEASES)
         for record in sorted(records, key=lambda one: (one.stamp, one.digest)):
-            if record.key.kind == KIND_RELEASE and (publisher := self._find_publisher(record)):
-                body = _decode_release(record.body)
+            publisher = self._find_administrator(record) if record.key.kind == KIND_RELEASE else None
+            if publisher and self.is_in_force(body := _decode_release(record.body)):
                 found[body.version, body.platform] = PublishedRelease(body, publisher, record)
         keys = sorted(found, key=lambda key: (version_key(key[0]), key), reverse=True)
         kept = list(dict.fromkeys(version for version, _ in keys))[:VERSIONS_KEPT]
         return [found[key] for key in keys if key[0] in kept]
 
-    def _find_publisher(self, record: Record) -> MemberId | None:
+    def is_in_force(self, release: ReleaseBody) -> bool:
+        """Return whether a release that was valid once may still be trusted, even if its record is gone.
+
+        That requires that it is not withdrawn, and that an administrator still sponsors its node.
+        """
         membership = self._context.membership
-        author, role = membership.author_of(record), membership.role_of(record.log.node)
-        if author is None or role is None:
-            return None
-        is_admin = all(one.has_permission(Permission.ADMINISTER) for one in (author.role, role))
-        return author.member if is_admin else None
+        sponsor = membership.sponsor_of(release.node)
+        member = membership.member(sponsor) if sponsor else None
+        is_admin = member is not None and member.has_permission(Permission.ADMINISTER)
+        return is_admin and not self._is_withdrawn(release.version)
+
+    def list_withdrawals(self) -> list[tuple[Record, MemberId, str]]:
+        """Return (record, administrator, version) for each valid withdrawal."""
+        return [
+            (record, member, version)
+            for record in self._context.records.all_records(TOPIC_RELEASES)
+            if record.key.kind == KIND_WITHDRAWN
+            and is_version(version := record.body.decode(errors="replace"))
+            and record.key == _withdrawal_key(version)
+            and (member := self._find_administrator(record))
+        ]
+
+    def _is_withdrawn(self, version: str) -> bool:
+        records = self._context.records.versions(TOPIC_RELEASES, _withdrawal_key(version))
+        return any(one.body == version.encode() and self._find_administrator(one) for one in records)
+
+    def _find_administrator(self, record: Record) -> MemberId | None:
+        """Return the member who wrote the record, if that member was an administrator then."""
+        author = self._context.membership.author_of(record)
+        return author.member if author and author.role.has_permission(Permission.ADMINISTER) else None
+
+    def _require_administrator(self, action: str, hint: str) -> None:
+        self._context.require_member()
+        role = self._context.membership.role_of(self._context.me)
+        if role is None or not role.has_permission(Permission.ADMINISTER):
+            text = f"Only an administrator can {action} a release."
+            raise CollaError("not_allowed", text, f"{hint} `colla member ls` shows the roles.")
 
     def find(self, platform: str, version: str = "") -> PublishedRelease | None:
         """Return the platform's valid release of this version, or by default its newest one, or None."""
@@ -161,17 +212,12 @@ class ReleaseRegistry:
 
         Raises:
             CollaError: `not_a_member`, `not_allowed`, `release_too_old`, or `release_exists` if the version
-                was published with other content.
+                was published with other content or withdrawn.
         """
-        self._context.require_member()
-        role = self._context.membership.role_of(self._context.me)
-        if role is None or not role.has_permission(Permission.ADMINISTER):
-            raise CollaError(
-                "not_allowed",
-                "Only an administrator can publish a release.",
-                "Send the file to one. `colla member ls` shows the roles.",
-            )
+        self._require_administrator("publish", "Send the file to one.")
         hint = "Build a bundle from newer sources with `make bundle`."
+        if self._is_withdrawn(version):
+            raise CollaError("release_exists", f"colla {version} was published and then withdrawn.", hint)
         for other in (release.body for release in self.list_valid()):
             if version != other.version and not is_newer(version, other.version):
                 text = f"colla {version} is not newer than the group's release {other.version}."
@@ -182,17 +228,36 @@ class ReleaseRegistry:
 
     @handles(PublishRelease)
     def publish(self, request_id: int, request: PublishRelease, now: Instant) -> None:
-        """Write one record per platform. Raises as `check_publishable`, or `bad_release`."""
+        """Write one record per platform, as this node. Raises as `check_publishable`, or `bad_release`."""
         items = []
         for body in request.bodies:
             self.check_publishable(body.version, body.platform, body.bundle.sha256)
             try:
-                _decode_release(data := encode_body(body))
+                _decode_release(data := encode_body(replace(body, node=self._context.me)))
             except ValueError as error:
                 raise CollaError(
                     "bad_release", f"The release cannot be published: {error}.", "Check its files."
                 ) from None
             items.append((self._choose_key(body), data))
+        self._writes.submit_for_request(request_id, TOPIC_RELEASES, items, int, now)
+
+    @handles(WithdrawRelease)
+    def withdraw(self, request_id: int, request: WithdrawRelease, now: Instant) -> None:
+        """Write the record that withdraws a version. Raises `not_allowed`, `no_change` or `not_found`."""
+        self._require_administrator("withdraw", "Ask one.")
+        context, version = self._context, request.version
+        hint = "Run `colla group audit` to see the group's releases."
+        if self._is_withdrawn(version):
+            raise CollaError("no_change", f"colla {version} is already withdrawn.", hint)
+        # A node can run a release whose record its publisher has overwritten since.
+        entries = filter(None, (context.presence.entry(one.id) for one in context.membership.nodes()))
+        known = [
+            *(one.body.version for one in self.list_valid()),
+            *(one.announcement.version for one in entries),
+        ]
+        if version not in known or not is_version(version):
+            raise CollaError("not_found", f"No release and no node has the version {version!r}.", hint)
+        items = [(_withdrawal_key(version), version.encode())]
         self._writes.submit_for_request(request_id, TOPIC_RELEASES, items, int, now)
 
     def _choose_key(self, body: ReleaseBody) -> RecordKey:

@@ -1,6 +1,7 @@
 """Handlers for API requests about membership: joining, invites, roles, removals and renames.
 
-Each change becomes one record, whose body `membership.MembershipAdmin` builds.
+`membership.MembershipAdmin` builds the bodies of the records. A removal may write several, and any other
+change writes one.
 """
 
 from __future__ import annotations
@@ -25,16 +26,24 @@ from colla.core.contract.events import (
 from colla.core.contract.roles import Role
 from colla.core.contract.time import Instant
 from colla.core.members.admission import AdmissionController
-from colla.core.members.facts import MembershipBody, add_node_signature, membership_key
+from colla.core.members.facts import (
+    HEADS_MAX,
+    MembershipBody,
+    NodeConfirmationBody,
+    add_node_signature,
+    membership_key,
+)
 from colla.core.members.join_tokens import (
     RECOVERY_LIFETIME_S,
     RECOVERY_USES,
     JoinContact,
     decode_join_token,
     list_contacts,
+    list_unconfirmed,
     make_invitation,
 )
 from colla.core.members.membership import Membership, MembershipAdmin
+from colla.core.members.removal import RemovalScope, trace_removal
 from colla.core.presence.presence import Presence
 from colla.core.records.gossip import RecordWriter
 from colla.core.records.record_set import RecordSet
@@ -121,20 +130,40 @@ class SetMemberRole(WriteRequest, frozen=True):
 
 
 class RemoveMember(WriteRequest, frozen=True):
-    """Request to permanently remove a member and all of its nodes. The response is `GroupChanged`."""
+    """Request to permanently remove a member, its nodes, and the nodes that those added for others.
+
+    The response is `GroupChanged`.
+
+    Attributes:
+        reason: An optional explanation that is shown to users.
+        with_invited: Whether to remove the members whom the removed nodes invited, too.
+        keep: Added nodes that stay.
+    """
 
     member: MemberId
     reason: str = ""
+    with_invited: bool = False
+    keep: tuple[NodeId, ...] = ()
 
 
 class RemoveNode(WriteRequest, frozen=True):
-    """Request to permanently remove one node from the group. Its owner stays a member.
+    """Request to permanently remove a node and the nodes that it added. Its owner stays a member.
 
-    `reason` is an optional explanation that is shown to users. The response is `GroupChanged`.
+    The response is `GroupChanged`. With `retire`, only this node is removed, and its access tokens, deploy
+    keys and releases stay valid. The other fields are as in `RemoveMember`.
     """
 
     node: NodeId
     reason: str = ""
+    with_invited: bool = False
+    keep: tuple[NodeId, ...] = ()
+    retire: bool = False
+
+
+class ConfirmNode(WriteRequest, frozen=True):
+    """Request to confirm a node that someone else added to this member. The response is `GroupChanged`."""
+
+    node: NodeId
 
 
 class RenameMember(WriteRequest, frozen=True):
@@ -179,8 +208,7 @@ class GroupChanged(msgspec.Struct, frozen=True):
 
 MEMBERSHIP_CHANGE_REQUESTS = (
     SetMemberRole,
-    RemoveMember,
-    RemoveNode,
+    ConfirmNode,
     RenameMember,
     RenameNode,
     RevokeJoinToken,
@@ -333,7 +361,7 @@ class MemberRequests:
 
     @handles(*MEMBERSHIP_CHANGE_REQUESTS)
     def change_membership(self, request_id: int, request: CoreRequest, now: Instant) -> None:
-        """Handle a request to change a role, remove or rename a member or node, revoke an invite or leave.
+        """Handle a request to change a role, confirm a node, rename, revoke an invite or leave.
 
         It checks the permission, writes one membership record, and responds with `GroupChanged` once the
         record is on disk and replicated, or the wait for other nodes has timed out.
@@ -343,14 +371,53 @@ class MemberRequests:
         """
         self._write(request_id, self._build_body(request, now), GroupChanged, now)
 
+    @handles(RemoveMember, RemoveNode)
+    def remove(self, request_id: int, request: RemoveMember | RemoveNode, now: Instant) -> None:
+        """Write all records of a removal at once, so that what the removed nodes add meanwhile is void."""
+        items = [(membership_key(one), encode_body(one)) for one in self.prepare_removal(request, now)[1]]
+        self._writes.submit_for_request(request_id, TOPIC_MEMBERSHIP, items, GroupChanged, now)
+
+    def prepare_removal(
+        self, request: RemoveMember | RemoveNode, now: Instant
+    ) -> tuple[RemovalScope, list[MembershipBody]]:
+        """Return what a removal covers and the bodies of its records, without writing anything.
+
+        Raises:
+            CollaError: An error of `MembershipAdmin.remove_member` or `remove_node` for any part of the
+                removal, or `bad_request` if a node cannot be kept.
+        """
+        admin, reason = self._admin, request.reason
+        first: MembershipBody
+        if isinstance(request, RemoveMember):
+            first, start = (
+                admin.remove_member(request.member, reason, now),
+                RemovalScope((request.member,), ()),
+            )
+        else:
+            first = admin.remove_node(request.node, reason, now, retire=request.retire)
+            start = RemovalScope((), (request.node,))
+            if request.retire:
+                return start, [first]
+        roster, me = self._membership.roster, self._context.me
+        scope = trace_removal(roster, start, me, request.keep, with_invited=request.with_invited)
+        if any(one in scope.nodes for one in request.keep):
+            text = "A node cannot be kept if it is the one to remove, or if its member is removed."
+            raise CollaError("bad_request", text, "Keep only nodes of members who stay.")
+        covered = [*start.nodes, *(node for one in scope.members for node in self._membership.nodes_of(one))]
+        return scope, [
+            first,
+            *(admin.remove_member(one, reason, now) for one in scope.members if one not in start.members),
+            *(admin.remove_node(one, reason, now) for one in scope.nodes if one not in covered),
+        ]
+
     def _build_body(self, request: CoreRequest, now: Instant) -> MembershipBody:
         match request:
             case SetMemberRole(member=member, role=role):
                 return self._admin.change_role(member, role)
-            case RemoveMember(member=member, reason=reason):
-                return self._admin.remove_member(member, reason, now)
-            case RemoveNode(node=node, reason=reason):
-                return self._admin.remove_node(node, reason, now)
+            case ConfirmNode(node=node):
+                if node not in list_unconfirmed(self._membership, self._context.require_member(), now.wall_s):
+                    raise unknown_confirmation_error()
+                return NodeConfirmationBody(node, self._membership.heads()[:HEADS_MAX])
             case RenameMember(member=member, name=name):
                 return self._admin.rename_member(member, name)
             case RenameNode(node=node, name=name):
@@ -367,6 +434,12 @@ class MemberRequests:
     ) -> None:
         items = [(membership_key(body), encode_body(body))]
         self._writes.submit_for_request(request_id, TOPIC_MEMBERSHIP, items, result, now)
+
+
+def unknown_confirmation_error() -> CollaError:
+    """Return the `not_found` error for a node that this member cannot confirm."""
+    hint = "Give the ID that the new computer shows. Run `colla status` to see which nodes are waiting."
+    return CollaError("not_found", "No node with that ID waits for your confirmation.", hint)
 
 
 def _parse_role(text: str) -> Role:

@@ -6,6 +6,8 @@ The base rules:
   required role. Guests may only add nodes of their own, and no member may grant a role above its own.
 - An admission is valid if its signatures and its join token are valid, a valid node of a non-guest member
   wrote it before the token expired, and the token's author did not confirm other holders for all uses.
+- With a token for another member, it also needs a valid confirmation from one of that member's nodes, unless
+  all of those had been removed in its causal past. The node is then called *recovered*.
 
 A token's author confirms a holder with a `TokenHolderBody` or by admitting the node itself, in the order of
 its log. While uses remain, every admission is provisionally valid. After that, the other admissions and
@@ -40,11 +42,12 @@ from typing import NamedTuple, TypeAlias, TypeVar, assert_never
 
 import msgspec
 
-from colla.core.contract.config import MembershipConfig
 from colla.core.contract.roles import Role
 from colla.core.contract.views import ElectionKind, MemberInfo, NodeInfo, RecordAuthor
 from colla.core.members.facts import (
+    HEADS_MAX,
     NAME_CHARS_MAX,
+    PRESERVED_ADMISSIONS_MAX,
     ActionSet,
     AdmissionBody,
     BootstrapBody,
@@ -53,6 +56,7 @@ from colla.core.members.facts import (
     JoinTokenBody,
     MemberRemovalBody,
     MembershipFact,
+    NodeConfirmationBody,
     NodeRemovalBody,
     RenameBody,
     RoleChangeBody,
@@ -62,16 +66,18 @@ from colla.core.members.facts import (
     required_inviter_role,
     sort_facts,
     token_covers_admission,
-    validate_membership_record,
 )
 from colla.core.records.topic import log_name
-from colla.model.ids import GroupId, MemberId, NodeId, short_id
-from colla.model.record import LogName, Record, SignedRecord, Stamp, verify_record
+from colla.model.ids import MemberId, NodeId, short_id
+from colla.model.record import LogName, Record, Stamp
 
 SUFFIX_HEX = 4
 JOIN_TOKEN_VOID = "invite_void"
 JOIN_TOKEN_RACED = "invite_raced"
 JOIN_TOKEN_REVOKED = "invite_revoked"
+NODE_UNCONFIRMED = "node_unconfirmed"
+CONFIRMATION_ID_HEX = 20
+"""The digits of a node's ID that people compare. Nobody can generate a key that matches this many."""
 VOID_JOIN_TOKEN_TEXT = (
     "The member who invited or admitted it lacked the permission, or has lost it. Ask for a new invite."
 )
@@ -188,6 +194,26 @@ class Roster:
         cutoffs = (*self.node_cutoffs.get(log.node, ()), *self.member_cutoffs.get(ownership[1], ()))
         return min((seen.get(name, 0) for seen in cutoffs), default=None)
 
+    def recovered_by(self, node: NodeId) -> MemberId | None:
+        """Return the administrator who added `node` for a member who had no node left, or None."""
+        ownership = self.roles.ownership_of(node)
+        return next(
+            (one.parents[0][1] for of, one in self.roles.all_evidence if one.is_recovery and of == ownership),
+            None,
+        )
+
+    def sponsor_of(self, node: NodeId) -> MemberId | None:
+        """Return the current member who owns `node`, or who owned it until it was retired, or None."""
+        ownership = self.roles.ownership_of(node)
+        if ownership is None or ownership[1] not in self.members:
+            return None
+        removals = (
+            self.facts[one].body for one in iter_indexes(self.roles.node_removals(node, self.roles.valid))
+        )
+        return (
+            ownership[1] if all(isinstance(one, NodeRemovalBody) and one.retire for one in removals) else None
+        )
+
     def writer(self, record: Record) -> RecordAuthor | None:
         """Return the member whose node wrote `record`, and the role that the member had when it was written.
 
@@ -235,12 +261,21 @@ class JoinTokenStatus:
         holders: The nodes whose use of the token its creator has confirmed. If more nodes joined than the
             token allows, these stay in the group and the others are excluded.
         revoked: Whether the token was revoked, so that it admits no more nodes.
+        unconfirmed: The records that would admit a node for another member, who has not confirmed it.
     """
 
     token_facts: list[MembershipFact] = field(default_factory=list)
     admissions: list[MembershipFact] = field(default_factory=list)
     holders: tuple[NodeId, ...] = ()
     revoked: bool = False
+    unconfirmed: list[MembershipFact] = field(default_factory=list)
+
+    @property
+    def offer(self) -> JoinTokenBody:
+        """The body of the record that created the token."""
+        body = self.token_facts[0].body
+        assert isinstance(body, JoinTokenBody)
+        return body
 
     @property
     def uses(self) -> int:
@@ -412,6 +447,12 @@ def _collect_join_tokens(roster: Roster, resolver: MembershipResolver) -> None:
         status.admissions = [
             resolver.facts[index] for index in join_token.admissions if resolver.verdicts[index]
         ]
+        status.unconfirmed = [
+            resolver.facts[index]
+            for index in join_token.admissions
+            if index in resolver.unconfirmed
+            and not resolver.roles.ownership_of(_admitted_node(resolver.facts[index]))
+        ]
         status.holders = tuple(resolver.holders(join_token, status.uses))
         roster.join_tokens[join_token_id] = status
 
@@ -475,6 +516,13 @@ def _explain_invalid_admission(
         return Departure(JOIN_TOKEN_RACED, claim.node_name, f"{text} Ask for a new invite.")
     if status.revoked:
         return Departure(JOIN_TOKEN_REVOKED, claim.node_name, "Its invite was revoked. Ask for a new invite.")
+    if claim.author in roster.nodes and claim.node in map(_admitted_node, status.unconfirmed):
+        text = (
+            "Its member must confirm this node: run "
+            f"`colla node confirm {claim.node.hex()[:CONFIRMATION_ID_HEX]}` on another node of that member. "
+            "If all of those are lost, ask an administrator to remove them."
+        )
+        return Departure(NODE_UNCONFIRMED, claim.node_name, text)
     return Departure(JOIN_TOKEN_VOID, claim.node_name, VOID_JOIN_TOKEN_TEXT)
 
 
@@ -516,6 +564,11 @@ class MembershipResolver:
         self._member_removals: dict[MemberId, list[int]] = {}
         self._role_changes_by_member: dict[MemberId, list[int]] = {}
         self._node_removals: dict[NodeId, list[int]] = {}
+        self._node_confirmations: dict[NodeId, list[int]] = {}
+        self._consents: dict[int, int | None] = {}
+        """For each admission for another member: the index of its confirmation, or None for a recovery."""
+        self.unconfirmed: dict[int, None] = {}
+        """The admissions that lacked only a confirmation when they were last evaluated."""
         self._revoked: dict[JoinTokenId, list[int]] = {}
         self.seen_positions: dict[int, dict[bytes, int]] = {}
         """For each removal or role change: log name -> the highest record number that its author had seen."""
@@ -571,7 +624,10 @@ class MembershipResolver:
                 if body.role.rank < requirement.role.rank and not known >> action & 1:
                     admin_actions.append(action)
             yield from (
-                action for action in admin_actions if action != index and not self._had_seen(action, index)
+                action
+                for action in admin_actions
+                if action != index
+                and not (self._had_seen(action, index) and self._is_named(action, index, requirement.node))
             )
         if isinstance(fact.body, AdmissionBody):
             claim = fact.body.claim
@@ -636,6 +692,8 @@ class MembershipResolver:
             case TokenRevocationBody(author=author, join_token=join_token, preserved_admissions=preserved):
                 self._revoked.setdefault((author, join_token), []).append(index)
                 self._preserved[index] = frozenset(preserved)
+            case NodeConfirmationBody(node=node):
+                self._node_confirmations.setdefault(node, []).append(index)
             case RenameBody():
                 pass
             case _:
@@ -670,6 +728,7 @@ class MembershipResolver:
 
     def _evaluate(self, index: int) -> tuple[bool | None, list[int]]:
         """Return the fact's verdict, or None and some of the undecided facts that it depends on."""
+        self.unconfirmed.pop(index, None)
         try:
             self._require_decided(self.roles.undecided(self.causal_graph.past_of(index)))
             needs = self._requirements(index)
@@ -680,6 +739,7 @@ class MembershipResolver:
                 return False, []
             self._require_decided(action for action in invalidators if self.verdicts[action] is None)
             self._check_uses_left(index)
+            self._check_consent(index)
         except _UndecidedError as error:
             return None, error.waits
         except _InvalidFactError:
@@ -726,7 +786,7 @@ class MembershipResolver:
                     body.claim.author, join_token.inviter, required_inviter_role(join_token), both
                 )
                 return [RoleRequirement(node, mine, Role.MEMBER, past), inviting]
-            case TokenHolderBody():
+            case TokenHolderBody() | NodeConfirmationBody():
                 return [RoleRequirement(node, mine, Role.GUEST, past)]
             case RoleChangeBody(member=member, role=role):
                 needed = role if member == mine else Role.ADMINISTRATOR
@@ -810,11 +870,98 @@ class MembershipResolver:
         if body.claim.node not in holders and len(holders) >= join_token.uses:
             raise _InvalidFactError
 
+    def _check_consent(self, index: int) -> None:
+        """Raise `_InvalidFactError` if the fact adds a node for another member, who has yet to confirm it."""
+        body = self.facts[index].body
+        if not isinstance(body, AdmissionBody):
+            return
+        join_token = self.facts[self._find_token_fact(body)].body
+        assert isinstance(join_token, JoinTokenBody)
+        if not join_token.is_for_other_member:
+            return
+        if self._had_no_node(join_token.member, index):
+            self._consents[index] = None
+            return
+        confirmations = self._node_confirmations.get(body.claim.node, ())
+        for one in confirmations:
+            if self.verdicts[one] and _owner(self.roles, self.facts[one].author) == join_token.member:
+                self._consents[index] = one
+                return
+        self._require_decided(one for one in confirmations if self.verdicts[one] is None)
+        self.unconfirmed[index] = None
+        raise _InvalidFactError
+
+    def _had_no_node(self, member: MemberId, index: int) -> bool:
+        """Return whether all nodes of `member` had been removed in the past of the admission at `index`.
+
+        A node whose own admission knew all those removals came later or concurrently, and does not count.
+        Otherwise a recovered node would invalidate its own admission, or be invalidated by the nodes it adds.
+        """
+        past, removals = self._past_of_admission(index), 0
+        for node, actions in self._node_removals.items():
+            known = sum(1 << one for one in actions if past >> one & 1 and self.verdicts[one])
+            if known and _owner(self.roles, node) == member:
+                removals |= known
+        earlier = [
+            (node, one)
+            for node, admissions in (self._admissions.items() if removals else ())
+            if not self.roles.node_removals(node, past)
+            for one in admissions
+            if member in self._list_claimed_members(one) and removals & ~self._past_of_admission(one)
+        ]
+        self._require_decided(one for _, one in earlier if self.verdicts[one] is None)
+        return bool(removals) and not any(
+            self.verdicts[one] and self._ownership_of(node)[1] == member for node, one in earlier
+        )
+
+    def _list_token_facts(self, index: int) -> list[int]:
+        """Return the records, valid or not, of the token that an admission uses, or none for other facts."""
+        body = self.facts[index].body
+        if not isinstance(body, AdmissionBody):
+            return []
+        return self.join_tokens[body.claim.author, body.claim.join_token].token_facts
+
+    def _past_of_admission(self, index: int) -> ActionSet:
+        past = self.causal_graph.past_of(index)
+        for one in self._list_token_facts(index):
+            past |= self.causal_graph.past_of(one)
+        return past
+
+    def _list_claimed_members(self, index: int) -> list[MemberId]:
+        """Return the members to whom an admission or the bootstrap fact may give its node, if it is valid."""
+        body = self.facts[index].body
+        assert isinstance(body, AdmissionBody | BootstrapBody)
+        if member := (body.member if isinstance(body, BootstrapBody) else body.claim.member):
+            return [member]
+        tokens = (self.facts[one].body for one in self._list_token_facts(index))
+        return [one.member or one.inviter for one in tokens if isinstance(one, JoinTokenBody)]
+
     def _had_seen(self, action: int, index: int) -> bool:
         """Return whether the author of the action had seen the fact."""
         fact = self.facts[index]
         seen = self.seen_positions.get(action, {}).get(fact.log, 0) >= fact.number
         return seen or fact.record.digest in self._preserved[action]
+
+    def _is_named(self, action: int, index: int, node: NodeId) -> bool:
+        """Return False if an action against `node` would name the fact by its digest, and does not.
+
+        A modified node can sign a new record under an old sequence number. Without this check, it could admit
+        a node or remove its remover after its own removal. A full list may be incomplete, so it proves
+        nothing.
+        """
+        fact = self.facts[index]
+        if fact.is_admin_action:
+            is_past = self.causal_graph.past_of(action) >> index & 1
+            return bool(is_past) or len(self.facts[action].past) == HEADS_MAX
+        if not isinstance(fact.body, AdmissionBody) or fact.body.claim.author != node:
+            return True
+        claim, preserved = fact.body.claim, self._preserved[action]
+        return len(preserved) == PRESERVED_ADMISSIONS_MAX or any(
+            isinstance(other.body, AdmissionBody)
+            and other.body.claim == claim
+            and other.record.digest in preserved
+            for other in (self.facts[one] for one in self._admissions[claim.node])
+        )
 
     # Deciding.
 
@@ -843,10 +990,10 @@ class MembershipResolver:
                 (fact.body.node, fact.body.member), OwnershipEvidence(0, (fact,), (), Role.ADMINISTRATOR)
             )
         elif verdict and isinstance(fact.body, AdmissionBody):
-            self._record_admission(fact, fact.body)
+            self._record_admission(index, fact.body)
 
-    def _record_admission(self, fact: MembershipFact, admitted: AdmissionBody) -> None:
-        claim = admitted.claim
+    def _record_admission(self, index: int, admitted: AdmissionBody) -> None:
+        fact, claim = self.facts[index], admitted.claim
         token_fact = self.facts[self._find_token_fact(admitted, wait=False)]
         join_token = token_fact.body
         assert isinstance(join_token, JoinTokenBody)
@@ -856,13 +1003,20 @@ class MembershipResolver:
         parents = tuple(dict.fromkeys(one for one in sponsors if one is not None))
         depth = 1 + max(self.roles.evidence_by_ownership[parent].depth for parent in parents)
         settled = [
-            self.facts[index]
-            for index in self.join_tokens[claim.author, claim.join_token].confirmations
-            if self.verdicts[index] and isinstance(self.facts[index].body, TokenHolderBody)
+            self.facts[one]
+            for one in self.join_tokens[claim.author, claim.join_token].confirmations
+            if self.verdicts[one] and isinstance(self.facts[one].body, TokenHolderBody)
         ]
-        self.roles.add_ownership(
-            (claim.node, member), OwnershipEvidence(depth, (token_fact, *settled, fact), parents, role, claim)
+        confirmer = None
+        if (consent := self._consents.get(index)) is not None:
+            confirmer = self.facts[consent].author
+            settled.append(self.facts[consent])
+            parents += ((confirmer, member),)
+        is_recovery = join_token.is_for_other_member and confirmer is None
+        evidence = OwnershipEvidence(
+            depth, (token_fact, *settled, fact), parents, role, claim, confirmer, is_recovery
         )
+        self.roles.add_ownership((claim.node, member), evidence)
 
     def _break_cycle(self, cycle: Sequence[int], tentative: dict[int, bool]) -> None:
         """Decide at least one fact of a dependency cycle."""
@@ -990,9 +1144,12 @@ class OwnershipEvidence:
     Attributes:
         depth: The number of admissions between the founder's node (0) and this node.
         facts: The records themselves: the invite and then the admission, or only the group's first record.
-        parents: The (node, member) pairs that invited and admitted the node. Empty for the founder's node.
+        parents: The (node, member) pairs that invited, admitted and confirmed the node. Empty for the
+            founder's node.
         role: The role that the member joined with, or None for an additional node of an existing member.
         claim: The signed request with which the node asked to join, or None for the founder's node.
+        confirmer: The member's own node that confirmed it, if another member invited it.
+        is_recovery: Whether another member invited it, and its own member had no node left to confirm it.
     """
 
     depth: int
@@ -1000,6 +1157,13 @@ class OwnershipEvidence:
     parents: tuple[NodeOwnership, ...]
     role: Role | None
     claim: JoinClaim | None = None
+    confirmer: NodeId | None = None
+    is_recovery: bool = False
+
+    @property
+    def added_by(self) -> tuple[NodeId, ...]:
+        """The nodes whose consent brought this node in. The admitting node only checks the invite."""
+        return tuple(filter(None, (self.claim.author if self.claim else None, self.confirmer)))
 
     @property
     def is_signed_by_node(self) -> bool:
@@ -1048,6 +1212,8 @@ class RoleTable:
         """The actions that were found valid so far."""
         self.evidence_by_ownership: dict[NodeOwnership, OwnershipEvidence] = {}
         """The preferred evidence for each (node, member) pair."""
+        self.all_evidence: list[tuple[NodeOwnership, OwnershipEvidence]] = []
+        """The evidence from every valid admission, and from the record that created the group."""
         self._nodes: dict[NodeId, list[NodeOwnership]] = {}
         self._members: dict[MemberId, list[NodeOwnership]] = {}
         self._role_changes_by_member: dict[MemberId, list[int]] = {}
@@ -1083,6 +1249,7 @@ class RoleTable:
         already known, the new evidence replaces the old only if it ranks better by
         `OwnershipEvidence.preference`.
         """
+        self.all_evidence.append((ownership, evidence))
         known = self.evidence_by_ownership.get(ownership)
         if known is None:
             self._nodes.setdefault(ownership[0], []).append(ownership)
@@ -1241,109 +1408,3 @@ class RoleTable:
 
     def _seniority_key(self, ownership: NodeOwnership) -> tuple[Seniority, NodeOwnership]:
         return (self.evidence_by_ownership[ownership].seniority, ownership)
-
-
-# Record chains that prove membership. Nodes exchange them before they trust each other.
-
-
-def build_proof(
-    roster: Roster, nodes: Sequence[NodeId], extra_actions: Sequence[int] = ()
-) -> tuple[Record, ...]:
-    """Return the signed records that prove to a peer that `nodes` were admitted, like a certificate chain.
-
-    They lead from the record that created the group through each invite and admission, and include the role
-    changes, removals and revocations that the authors knew. Nodes that were never admitted are skipped.
-
-    Args:
-        extra_actions: Indexes into `roster.facts` of further records to include together with the proof of
-            their authors' membership, such as a removal.
-    """
-    roles, facts = roster.roles, roster.facts
-    indexes = {fact.record.digest: index for index, fact in enumerate(facts)}
-    reached: dict[NodeOwnership, None] = {}
-    admin_actions: ActionSet = 0
-    to_visit = [roles.ownership_of(node) for node in nodes]
-
-    def with_past(index: int) -> ActionSet:
-        past = roles.causal_graph.past_of(index)
-        return past | 1 << index if facts[index].is_admin_action else past
-
-    waiting: ActionSet = 0
-    for index in extra_actions:
-        waiting |= with_past(index)
-    while to_visit or waiting:
-        for index in iter_indexes(waiting):
-            to_visit.append(roles.ownership_of(facts[index].author))
-        admin_actions |= waiting
-        waiting = 0
-        ownership = to_visit.pop()
-        if ownership is None or ownership in reached:
-            continue
-        evidence = roles.evidence_by_ownership[ownership]
-        reached[ownership] = None
-        to_visit += evidence.parents
-        if evidence.role is None:
-            # This is an additional node, so another admission states its member's role.
-            to_visit += roles.initial_ownership(ownership[1])
-        for fact in evidence.facts:
-            waiting |= with_past(indexes[fact.record.digest]) & ~admin_actions
-    found: dict[bytes, Record] = {}
-    for ownership in sorted(reached, key=lambda one: (roles.evidence_by_ownership[one].depth, one)):
-        for fact in roles.evidence_by_ownership[ownership].facts:
-            found.setdefault(fact.record.digest, fact.record)
-    for index in iter_indexes(admin_actions):
-        found.setdefault(facts[index].record.digest, facts[index].record)
-    return tuple(found.values())
-
-
-def paginate_proof(
-    records: Sequence[Record], config: MembershipConfig
-) -> Iterator[tuple[tuple[SignedRecord, ...], bool]]:
-    """Split the records that prove a node's membership into pages that each fit in one message.
-
-    Yields (signed records, whether this is the last page). Without records, it yields one empty page.
-    """
-    page: list[SignedRecord] = []
-    size = 0
-    for record in records:
-        full = len(page) >= config.proof_page_records_max
-        if page and (full or size + record.size > config.proof_page_bytes_max):
-            yield tuple(page), False
-            page, size = [], 0
-        page.append(record.signed)
-        size += record.size
-    yield tuple(page), True
-
-
-class ProofCollector:
-    """Collects the pages of the chain of signed records by which a peer proves a membership or a removal.
-
-    The peer is not trusted yet, so the total size is checked before any signature. The collector verifies
-    each record by itself; the caller decides whether `records` prove anything.
-    """
-
-    def __init__(self, group: GroupId, config: MembershipConfig) -> None:
-        self._group = group
-        self._config = config
-        self._bytes = 0
-        self.records: list[Record] = []
-
-    def add(self, page: Sequence[SignedRecord]) -> str:
-        """Verify the signed records of one page of a membership proof, and append them to `records`.
-
-        Returns:
-            "" on success, `proof_too_long` if the page or the proof so far exceeds its limit, or `bad_proof`
-            at the first record that is malformed or wrongly signed.
-        """
-        self._bytes += sum(len(signed.payload) + len(signed.signature) for signed in page)
-        too_many = len(page) > self._config.proof_page_records_max
-        if too_many or self._bytes > self._config.proof_bytes_max:
-            return "proof_too_long"
-        for signed in page:
-            try:
-                record = verify_record(self._group, signed)
-                validate_membership_record(record)
-            except ValueError:
-                return "bad_proof"
-            self.records.append(record)
-        return ""

@@ -482,6 +482,7 @@ class Presence:
             forwarded=self._forwarded,
             upgrading=self._own.upgrading,
             platform=self._own.platform,
+            untracked=self._own.untracked,
         )
         self.duplicate_keys.on_announcement(self._identity.node, self._started_ms, now)
         signed = sign_announcement(self._identity, announcement)

@@ -15,8 +15,8 @@ Nodes store these records unchecked, so a malformed one is ignored here.
 Invariants:
 - The result is a pure function of the records and the membership.
 - Whether a deployment counts depends on the key's state now, and never on a time that its sender chose. A key
-  counts while it is not revoked, while the node that registered it is in the group, and while that node's
-  member has owned the service without a break and may still deploy.
+  counts while it is not revoked, while the node that registered it is in the group or retired, and while that
+  node's member has owned the service without a break and may still deploy.
 - Of the valid deployments, the one that was signed last wins, so an earlier one can never be restored.
 - The signer learns the version from a gateway, so it is only a lower bound. The version in effect exceeds the
   stored one and those that earlier deployments state.
@@ -45,7 +45,7 @@ from colla.model.deploy_keys import (
     with_program_of,
 )
 from colla.model.errors import DECODE_ERRORS, CollaError
-from colla.model.ids import MemberId, ServiceId, digest
+from colla.model.ids import MemberId, NodeId, ServiceId, digest
 from colla.model.record import TOPIC_CATALOG, Record, RecordKey, Stamp, encode_body
 from colla.model.release_phase import RELEASE_ID_MAX
 from colla.model.service import SettingOrigins, SignedSpecification
@@ -73,13 +73,14 @@ class DeployKeyBody(msgspec.Struct, frozen=True, array_like=True):
 class DeployKeyState(msgspec.Struct, frozen=True):
     """A key that the current owner of a service registered at `created_ms` (Unix time in milliseconds).
 
-    A key also counts as revoked once the node that registered it has left the group or was removed.
+    A key also counts as revoked once `node`, which registered it, has left the group without being retired.
     """
 
     key: bytes
     name: str
     created_ms: int
     is_revoked: bool
+    node: NodeId
 
 
 class DeployTarget(msgspec.Struct, frozen=True):
@@ -213,8 +214,8 @@ class DeployKeyReader:
                 continue
             if body.owned_since == target.owned_since:
                 # The thief of a node could otherwise create a key that outlasts the node's removal.
-                is_revoked |= self._membership.owner_of(record.log.node) != writer.member
-                return DeployKeyState(key, body.name, record.stamp.wall_ms, is_revoked)
+                is_revoked |= self._membership.sponsor_of(record.log.node) != writer.member
+                return DeployKeyState(key, body.name, record.stamp.wall_ms, is_revoked, record.log.node)
         return None
 
     def find_deployments(

@@ -39,6 +39,7 @@ class VolumeCandidate(msgspec.Struct, frozen=True):
         caught_up: Whether it has the data and keeps up with the primary.
         tie_break_hash: A value that orders otherwise equal candidates.
         stores_as_voter: Whether it keeps storing new writes until it is replaced, as a draining node does.
+        can_track: Whether it would mount the tracking file system for the program.
     """
 
     node: NodeId
@@ -52,6 +53,7 @@ class VolumeCandidate(msgspec.Struct, frozen=True):
     caught_up: bool = False
     tie_break_hash: bytes = b""
     stores_as_voter: bool = True
+    can_track: bool = True
 
 
 class VolumePlacementPlan(msgspec.Struct, frozen=True):
@@ -103,7 +105,14 @@ def describe_candidate(context: Context, service: Service, node: NodeId) -> Volu
         staying,
         tie_break_hash=digest(service.id + node),
         stores_as_voter=stores and contribution.is_voting and not contribution.paused,
+        can_track=can_track(context, service, node),
     )
+
+
+def can_track(context: Context, service: Service, node: NodeId) -> bool:
+    """Return whether a node is known, and has not announced that it would capture with the slow fallback."""
+    entry = context.presence.entry(node)
+    return entry is not None and service.specification.environment not in entry.announcement.untracked
 
 
 def online_candidates(context: Context, service: Service) -> list[VolumeCandidate]:
@@ -114,14 +123,14 @@ def online_candidates(context: Context, service: Service) -> list[VolumeCandidat
 def choose_bootstrap_node(candidates: Sequence[VolumeCandidate], me: NodeId) -> NodeId:
     """Choose the node that creates a new volume and becomes its first primary.
 
-    In order, this prefers a node that accepts the data, can run the program, is nearly always online, and is
-    this node (`me`). Without any candidates, the result is `me`.
+    In order, this prefers a node that accepts the data, can run the program, is nearly always online, can
+    track writes, and is this node (`me`). Without any candidates, the result is `me`.
     """
-    best = max(
-        candidates,
-        key=lambda one: (one.willing, one.can_run, one.stable, one.node == me, one.tie_break_hash),
-        default=None,
-    )
+
+    def rank(one: VolumeCandidate) -> tuple[tuple[bool, ...], bytes]:
+        return (one.willing, one.can_run, one.stable, one.can_track, one.node == me), one.tie_break_hash
+
+    best = max(candidates, key=rank, default=None)
     return best.node if best is not None else me
 
 
@@ -264,6 +273,7 @@ def _choose(
             not one.caught_up,
             same_member,
             same_site,
+            not one.can_track,
         ), one.tie_break_hash
 
     left = list(willing)

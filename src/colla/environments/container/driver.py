@@ -16,13 +16,14 @@ import shutil
 import sys
 import time
 from collections.abc import AsyncIterator, Iterator
-from contextlib import aclosing, contextmanager, suppress
+from contextlib import aclosing, closing, contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
 import msgspec
 import psutil
 
+from colla.capture.protocol import DATA_BYTES_MAX, StartWorkload, encode
 from colla.capture.supervisor import LAST_BATCH_S_MAX
 from colla.environments.container.advisories import judge_engine
 from colla.environments.container.engine import (
@@ -94,9 +95,11 @@ from colla.environments.server import HealthProblem, make_builtin_info
 from colla.files.atomic_file import write_atomically
 from colla.host.engine_images import build_image_name
 from colla.model.contribution import HOST_ROOT_ISOLATION
+from colla.model.ids import ReplicaId
 from colla.model.service import (
     EGRESS_USE,
     PROGRAMS_MAX,
+    ContainerMount,
     ContainerSpec,
     LimitName,
     ResourceLimits,
@@ -370,6 +373,16 @@ def _remove_root_engines_files(volume_dir: Path) -> None:
             ) from None
 
 
+async def _discard_capture(path: Path) -> None:
+    """Start the probe with an empty volume, as the node would, and read what is captured until the end."""
+    with suppress(ConnectionError, FileNotFoundError):  # The pod has ended, and reports why.
+        reader, writer = await asyncio.open_unix_connection(path)
+        with closing(writer):
+            writer.write(encode(StartWorkload(fresh=True)))
+            while await reader.read(DATA_BYTES_MAX):
+                pass
+
+
 def list_outbound_routes(spec: ReplicaSpec) -> list[tuple[str, dict[str, str]]]:
     """Return the replica's routes to other services and to the egress proxy.
 
@@ -457,28 +470,23 @@ class ContainerDriver:
             engine_is_rootless=self._capabilities.is_rootless,
             engine_name="Podman" if self._capabilities.is_podman else "Docker",
             engine_warnings=engine_warnings,
+            tracking_problem="The engine has not been probed.",
         )
 
     async def probe(self) -> None:
         """Run a container as a replica's would be run, unless one has run since the boot on this engine.
 
+        The first attempt has a volume in the tracking file system. If that fails, pods run without the mount.
+
         Raises:
-            EnvironmentCallError: `no_engine` with the reason if the container did not run.
+            EnvironmentCallError: `no_engine` with the reason if no container ran.
         """
-        this_process = ProcessIdentity.of(os.getpid())
-        assert this_process is not None, "this process is running"
-        key = msgspec.json.encode([this_process.boot, self._engine.url, self._capabilities])
-        path = self._directory.path / PROBE_FILE
-        if path.exists() and path.read_bytes() == key:
-            return
-        try:
-            async with asyncio.timeout(PROBE_TIMEOUT_S):
-                reason = await self._run_probe_container()
-        except TimeoutError:
-            reason = f"It did not finish within {PROBE_TIMEOUT_S:g} s."
-        except EnvironmentCallError as error:
-            reason = error.message
-        if reason:
+        problem = self._find_missing_mount_support()
+        self.info = msgspec.structs.replace(self.info, tracking_problem=problem)  # `launch` reads this.
+        if not problem and (reason := await self._probe_once(with_volume=True)):
+            problem = f"A test container with a mounted volume has failed. {reason.rstrip('.')}."
+            self.info = msgspec.structs.replace(self.info, tracking_problem=problem)
+        if problem and (reason := await self._probe_once(with_volume=False)):
             await self.close()
             name = self.info.engine_name
             raise make_error(
@@ -486,21 +494,49 @@ class ContainerDriver:
                 f"{name} responds, but could not run a test container. {reason}",
                 f"Check that `{name.lower()} run` works for the node's user.",
             )
-        write_atomically(path, key)
 
-    async def _run_probe_container(self) -> str:
-        """Return why the container failed, or "" if it ran."""
-        program = ContainerSpec("probe", command=("sleep", "0"), restart="no")
+    def _find_missing_mount_support(self) -> str:
+        if isinstance(self._engine, RootDockerEngine):  # The pod runner mounts as root.
+            return "" if shutil.which("fusermount3") else "Unmounting needs the package fuse3."
+        return "" if os.access("/dev/fuse", os.R_OK | os.W_OK) else "The node's user cannot open /dev/fuse."
+
+    async def _probe_once(self, *, with_volume: bool) -> str:
+        """Return why a test container failed, or "" if it ran. Only a success is remembered."""
+        this_process = ProcessIdentity.of(os.getpid())
+        assert this_process is not None, "this process is running"
+        key = msgspec.json.encode([this_process.boot, self._engine.url, self._capabilities, with_volume])
+        path = self._directory.path / PROBE_FILE
+        if path.exists() and path.read_bytes() == key:
+            return ""
+        try:
+            async with asyncio.timeout(PROBE_TIMEOUT_S):
+                reason = await self._run_probe_container(with_volume=with_volume)
+        except TimeoutError:
+            return f"It did not finish within {PROBE_TIMEOUT_S:g} s."
+        except EnvironmentCallError as error:
+            return error.message
+        if not reason:
+            write_atomically(path, key)
+        return reason
+
+    async def _run_probe_container(self, *, with_volume: bool) -> str:
         image = await self._load_helper_image()
+        paths = self._directory.replica_paths(ReplicaId(secrets.token_bytes(16)))
+        # An engine that does not see the mount finds no source for this volume, and refuses the container.
+        mounts = (ContainerMount("volume", "/data", "data"),)
+        program = ContainerSpec("probe", command=("chown", "0:0", "/data"), mounts=mounts, restart="no")
         spec = ReplicaSpec(
-            replica=secrets.token_hex(16),
+            replica=paths.path.name,
             specification=Specification(name="probe", environment="container", containers=(program,)),
             artifact=str(image.directory),
+            volume_dir=str(paths.scratch / "live") if with_volume else "",
         )
-        paths = self._directory.replica_paths(spec.replica_id)
         paths.create(ReplicaRecord(spec=spec, started_at=time.time()))
         try:
-            exit = await (await self.launch(spec, paths)).wait_for_exit()
+            replica = await self.launch(spec, paths)
+            if with_volume:
+                await _discard_capture(paths.capture_socket)
+            exit = await replica.wait_for_exit()
             if (exit.reason, exit.code) == ("exited", 0):
                 return ""
             return " ".join([exit.message, *(line.text for line in self.logs(paths, 0)[-1:])])
@@ -555,6 +591,8 @@ class ContainerDriver:
         helper_image = "" if self._capabilities.is_podman else (await self._load_helper_image()).id
         if spec.volume_dir and self._capabilities.is_rootless:
             await asyncio.to_thread(_remove_root_engines_files, Path(spec.volume_dir))
+        if is_tracked := bool(spec.volume_dir and not self.info.tracking_problem):
+            make_private_directory(paths.mount)
         node_variables = {}
         if spec.workload_api is not None:
             node_variables = {
@@ -581,6 +619,7 @@ class ContainerDriver:
             written_bytes_max=WRITTEN_BYTES_MAX,
             outbound_preambles=tuple(line for line, _ in routes),
             helper_image=helper_image,
+            is_tracked=is_tracked,
             direct_egress=direct_egress,
             proxy_variables=proxy_variables,
         )

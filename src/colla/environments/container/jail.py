@@ -1,6 +1,6 @@
 """The sandbox for a pod's capture sidecar: root of the containers' IDs, seeing only Python and the volume.
 
-    python jail.py ROOT_HOST_ID ID_COUNT VOLUME_DIR EMPTY_DIR VISIBLE_PATH... -- COMMAND...
+    python jail.py ROOT_HOST_ID ID_COUNT VOLUME_DIR MOUNT_DIR EMPTY_DIR VISIBLE_PATH... -- COMMAND...
 
 The pod runner starts it as root of the host, or as root of the engine's user namespace, in which case
 ROOT_HOST_ID is 0. The sidecar reads untrusted databases, so it gets no network, sees no other processes, and
@@ -23,7 +23,7 @@ NAMESPACES: Final = {
     "pid": 0x2000_0000,
     "ipc": 0x800_0000,
 }
-VOLUME_ROOT: Final = "/kept"
+VOLUME_ROOT, MOUNT_ROOT = "/kept", "/tracked"
 CAPABILITIES: Final = (0, 1, 3, 4, 28)
 """The capabilities that the sidecar keeps: CHOWN, DAC_OVERRIDE, FOWNER, FSETID and LEASE."""
 READ_ONLY, NO_SUID, NO_DEVICES, NO_EXEC, REMOUNT, BIND, MOVE, ALL_PRIVATE = (
@@ -59,13 +59,15 @@ def _bind_mount(source: str, target: Path, flags: int) -> None:
     _mount("", target, REMOUNT | BIND | NO_SUID | NO_DEVICES | flags | os.statvfs(target).f_flag & NO_EXEC)
 
 
-def _change_root(root: Path, volume_dir: str, visible_paths: list[str]) -> None:
+def _change_root(root: Path, volume_dir: str, mount_dir: str, visible_paths: list[str]) -> None:
     os.umask(0o022)
     _mount("", Path("/"), ALL_PRIVATE)
     _mount("tmpfs", root, NO_SUID, b"tmpfs")
     for directory in visible_paths:
         _bind_mount(directory, root / directory[1:], READ_ONLY)
     _bind_mount(volume_dir, root / VOLUME_ROOT[1:], 0)
+    if mount_dir:
+        _bind_mount(mount_dir, root / MOUNT_ROOT[1:], 0)
     for directory in ("dev", "proc"):
         (root / directory).mkdir()
     for device in ("dev/null", "dev/urandom"):
@@ -100,14 +102,15 @@ def main(arguments: list[str]) -> int:
     This confines the process that captures the containers' file changes, because it reads untrusted data.
 
     Args:
-        arguments: `ROOT_HOST_ID ID_COUNT VOLUME_DIR EMPTY_DIR VISIBLE_PATH... -- COMMAND...`. The first two
-            give the containers' range of host user IDs, and `EMPTY_DIR` is the mount point for the new root.
+        arguments: See the module's description. The first two give the containers' range of host user IDs.
+            `MOUNT_DIR` is the volume in the tracking file system, or "". `EMPTY_DIR` is the mount point for
+            the new root.
 
     Returns:
         The command's exit code.
     """
     split = arguments.index("--")
-    (root_host_id, ids, volume_dir, empty, *visible_paths), command = (
+    (root_host_id, ids, volume_dir, mount_dir, empty, *visible_paths), command = (
         arguments[:split],
         arguments[split + 1 :],
     )
@@ -118,7 +121,7 @@ def main(arguments: list[str]) -> int:
     if not child:
         os.close(ack_write_fd)
         system_call("unshare", NAMESPACES["mnt"])
-        _change_root(Path(empty), volume_dir, visible_paths)
+        _change_root(Path(empty), volume_dir, mount_dir, visible_paths)
         _exec_confined(command, root_host_id != "0", ready_write_fd, ack_read_fd)
     os.close(ready_write_fd)
     if os.read(ready_read_fd, 1):

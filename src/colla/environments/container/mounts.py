@@ -47,12 +47,15 @@ def make_bind_mount(source: Path, target: str, read_only: bool) -> dict[str, Any
 class PodMounts:
     """Creates the host files and directories that are mounted into the containers of one replica (its pod).
 
-    Temporary content goes in the directory `scratch`, and content with secrets in `memory`, which is never on
-    disk. `root_host_id` is the user ID of container root as this process sees it. All methods raise
-    `OSError`.
+    Volumes are below the directory `volumes`. Temporary content goes in `scratch`, and content with secrets
+    in `memory`, which is never on disk. `root_host_id` is the user ID of container root as this process sees
+    it. All methods raise `OSError`.
     """
 
-    def __init__(self, spec: ReplicaSpec, scratch: Path, memory: Path, root_host_id: int) -> None:
+    def __init__(
+        self, spec: ReplicaSpec, volumes: Path, scratch: Path, memory: Path, root_host_id: int
+    ) -> None:
+        self._volumes = volumes
         self._spec, self._scratch, self._memory, self._root_host_id = spec, scratch, memory, root_host_id
         self._artifact = check_artifact(spec.artifact)
         persistent_paths = list_persistent_paths(spec)
@@ -112,7 +115,7 @@ class PodMounts:
                 self._volume(mount)
 
     def _volume(self, mount: ContainerMount) -> Path:
-        path = Path(self._spec.volume_dir or self._scratch)
+        path = self._volumes
         for part in self._persistent_paths.get(mount.source, f"{VOLUMES}/{mount.source}").split("/")[1:]:
             path /= part
             if path.is_symlink():

@@ -1,8 +1,9 @@
 """The pod runner: the process that starts a replica's containers in order, proxies for them, and stops them.
 
 It runs under the process environment's shim, which owns the listener, the log and recovery. Startup proceeds
-in this order: the volume is materialized, all containers are created, empty volumes are seeded, each
-container gets its mounts and address, and only then does the first program start.
+in this order: the volume is mounted and materialized, all containers are created, empty volumes are seeded,
+each container gets its mounts and address, and only then does the first program start. The mount outlives the
+runner, and `ReplicaPaths.unmount` removes it.
 
 A container that exits is restarted according to its `restart` policy. The replica ends when an essential
 container fails permanently, when the container behind the endpoint has finished, or when all containers have.
@@ -18,6 +19,7 @@ import functools
 import os
 import signal
 import socket
+import subprocess
 import sys
 import threading
 import time
@@ -540,8 +542,13 @@ class Pod:
         self.root_host_id = root_host_id
         self._paths = ReplicaPaths(Path(pod_plan.replica_dir), Path(pod_plan.endpoint))
         self._listeners = listeners
+        volumes = self._paths.mount if pod_plan.is_tracked else self.spec.volume_dir or self._paths.scratch
         self._mounts = mounts.PodMounts(
-            self.spec, self._paths.scratch, plan.get_secrets_dir(self.spec.replica), root_host_id
+            self.spec,
+            Path(volumes),
+            self._paths.scratch,
+            plan.get_secrets_dir(self.spec.replica),
+            root_host_id,
         )
         self.docker = (
             None
@@ -571,7 +578,7 @@ class Pod:
         self._loop = asyncio.get_running_loop()
         self._freezer = Freezer(self._list_cgroups, processes.set_frozen, self._list_pids_without_cgroup)
         self._freeze_lock = threading.Lock()
-        """Held during a freeze, and while volumes are seeded so that a partial seed is never captured."""
+        """Held during a freeze, and while a container is being started."""
         self._holds_freeze_lock = False
         self._supervisor: CaptureSupervisor | None = None
 
@@ -742,6 +749,8 @@ class Pod:
         self._report.materialized = True
         self.publish_report()
         await asyncio.to_thread(self._create_containers, await self._open_listeners())
+        if self._supervisor is not None:
+            self._supervisor.begin_capture()
         await asyncio.wait(
             [self.spawn(one.attach()) for one in self.containers.values() if not one.program.network_of]
         )
@@ -761,24 +770,23 @@ class Pod:
             stricter = self._paths.scratch / "system-calls.json"
             stricter.write_bytes(plan.deny_namespace_creation(Path(usual).read_bytes()))
             more["seccomp_profile_path"] = str(stricter)
-        with self._freeze_lock:
-            for program, image in self._programs:
-                mounted = directories.prepare_mounts(program, self.addresses.render_etc_files(program))
-                mounted += (
-                    [mounts.make_bind_mount(api_directory, plan.WORKLOAD_API_DIR, read_only=True)]
-                    if api_directory
-                    else []
-                )
-                if self.docker is not None:
-                    roots[program.name] = self.docker.create(program, image, mounted)
-                else:
-                    request = plan.build_podman_request(self.plan, program, image, mounted, self.root_host_id)
-                    roots[program.name] = self._create_container(program, image, request | more)
-                all_mounts += mounted
-            directories.seed(
-                self._programs, roots.__getitem__, self.docker.copy_image_directory if self.docker else None
+        for program, image in self._programs:
+            mounted = directories.prepare_mounts(program, self.addresses.render_etc_files(program))
+            mounted += (
+                [mounts.make_bind_mount(api_directory, plan.WORKLOAD_API_DIR, read_only=True)]
+                if api_directory
+                else []
             )
-            rootfs.check_mounted_accounts(all_mounts)
+            if self.docker is not None:
+                roots[program.name] = self.docker.create(program, image, mounted)
+            else:
+                request = plan.build_podman_request(self.plan, program, image, mounted, self.root_host_id)
+                roots[program.name] = self._create_container(program, image, request | more)
+            all_mounts += mounted
+        directories.seed(
+            self._programs, roots.__getitem__, self.docker.copy_image_directory if self.docker else None
+        )
+        rootfs.check_mounted_accounts(all_mounts)
         if self.docker is not None:
             self.docker.remove_views()
 
@@ -855,13 +863,23 @@ class Pod:
         port = msgspec.json.decode(await reader.readuntil(), type=ContainerPort)
         if port not in self.ports:  # The port belongs to another version of the service.
             return
-        find = self.containers[port.container].resolve_port
         # Raw TCP access to an HTTP port would let a client forge identity headers.
-        http_targets = (
-            find(one) for one in self.ports if (one.container, one.protocol) == (port.container, "http")
-        )
-        if port.protocol != "tcp" or find(port) not in http_targets:
+        if port.protocol != "tcp" or not self._leads_to_http_port(port):
             await self._forward_connection(port, (reader, writer))
+
+    def _leads_to_http_port(self, port: ContainerPort) -> bool:
+        """Return whether `port` reaches an HTTP port of its container, or of one that shares its network."""
+        namespace = self._find_network_owner(port.container)
+        return self.containers[port.container].resolve_port(port) in (
+            self.containers[one.container].resolve_port(one)
+            for one in self.ports
+            if one.protocol == "http" and self._find_network_owner(one.container) == namespace
+        )
+
+    def _find_network_owner(self, name: str) -> str:
+        while shared := self.containers[name].program.network_of:
+            name = shared
+        return name
 
     async def _forward_connection(self, port: ContainerPort, client: network.StreamPair) -> None:
         container = self.containers[port.container]
@@ -979,6 +997,8 @@ class Pod:
             owners=True,
             filter=(sandbox.build_seccomp_filter(os.uname().machine) or b"").hex(),
         )
+        if self.plan.is_tracked:
+            sidecar_config["tracking"] = self._mount_volume(root), jail.MOUNT_ROOT
         system = (Path(name) for name in ("/usr", *sandbox.SYSTEM_DIRECTORIES) if Path(name).is_dir())
         visible_paths = (
             *system,
@@ -989,11 +1009,29 @@ class Pod:
             self.root_host_id,
             plan.ID_COUNT if self.docker is None else plan.DOCKER_ID_COUNT,
             root,
+            self._paths.mount if self.plan.is_tracked else "",
             make_private_directory(self._paths.scratch / "jail"),
             *visible_paths,
         )
         before = [sys.executable, "-I", "-S", jail.__file__, *map(str, words), "--"]
-        return CaptureSupervisor(sidecar_config, self._listeners.capture, self, before)
+        return CaptureSupervisor(
+            sidecar_config, self._listeners.capture, self, before, waits_for_seeding=True
+        )
+
+    def _mount_volume(self, root: Path) -> int:
+        """Mount the tracking file system, and return its control socket, which stays open until the exit."""
+        from colla.capture.tracking_mount import CURRENT
+        from colla.environments.volume_mounts import build_mount_command
+
+        ours, theirs = socket.socketpair()
+        with ours, theirs:
+            command = build_mount_command(CURRENT, root, self._paths.mount, theirs.fileno())
+            # The shim sends the service's signals to this process's whole group.
+            if subprocess.run(command, pass_fds=[theirs.fileno()], start_new_session=True).returncode:
+                raise make_error(
+                    "not_started", "its volume could not be mounted", "The service's log has the reason."
+                )
+            return ours.detach()
 
     def _running_cgroups(self) -> dict[int, processes.ContainerCgroups]:
         both = ((one.init_process, one.cgroups) for one in self.containers.values() if one.running)
@@ -1121,7 +1159,9 @@ def main() -> int:
         if os.getuid() and engine.is_podman:
             processes.enter_podman(pod_plan.engine_variables)
         elif not engine.is_podman and engine.is_rootless:
-            processes.enter_rootless_docker(pod_plan.engine)
+            # A mount is possible only in the daemon's mount namespace.
+            kinds = ("user", "mnt") if pod_plan.is_tracked else ("user",)
+            processes.enter_rootless_docker(pod_plan.engine, *kinds)
     except (OSError, EnvironmentCallError) as error:
         log_warning(f"colla cannot reach into the containers of this engine: {error}")
         return os.EX_UNAVAILABLE

@@ -47,11 +47,11 @@ def enter_podman(variables: dict[str, str]) -> None:
         enter_namespaces(int(pid), "user", "mnt")
 
 
-def enter_rootless_docker(url: str) -> None:
-    """Join the user namespace of the rootless Docker daemon at `url`. Raises `OSError`."""
+def enter_rootless_docker(url: str, *kinds: str) -> None:
+    """Join the given namespaces of the rootless Docker daemon at `url`. Raises `OSError`."""
     with socket.socket(socket.AF_UNIX) as connection:
         connection.connect(url.removeprefix("unix://"))
-        enter_namespaces(connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED), "user")
+        enter_namespaces(connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED), *kinds)
 
 
 def is_other_users(pid: int) -> bool:

@@ -45,6 +45,7 @@ RUNNER_CAPABILITIES: Final = (
     "CHOWN", "DAC_OVERRIDE", "FOWNER", "FSETID", "MKNOD", "LEASE", "SETUID", "SETGID", "SETPCAP", "SETFCAP",
 )  # fmt: skip
 """What it takes to enter namespaces, build the network, prepare volumes and confine the capture sidecar."""
+FUSE_DEVICE: Final = {"PathOnHost": "/dev/fuse", "PathInContainer": "/dev/fuse", "CgroupPermissions": "rw"}
 RUNNER_MEMORY_BYTES: Final = 1 << 30
 """The limit for the runner and the capture sidecar, which reads untrusted data."""
 DESCRIPTORS_MAX: Final = 8
@@ -119,6 +120,7 @@ def _build_runner_request(pod_plan: PodPlan) -> dict[str, object]:
         CapAdd=RUNNER_CAPABILITIES,
         # Docker's profiles forbid mounts, and looking at the processes of other containers.
         SecurityOpt=["apparmor=unconfined", "label=disable"],
+        Devices=[FUSE_DEVICE] if pod_plan.is_tracked else [],
         Memory=RUNNER_MEMORY_BYTES if is_limited else 0,
         Ulimits=[{"Name": "nofile", "Soft": soft, "Hard": hard}],
     )

@@ -927,6 +927,8 @@ def create_freezer(cgroup: dict[str, Any] | None) -> Freezer[int]:
 
 
 VOLUME_FILES_MAX = 1_000_000
+VOLUME_DEPTH_MAX = 256
+"""The tracking file system refuses deeper paths, so this kills only a program that runs without it."""
 
 
 class ShimVolumeWorkload:
@@ -944,6 +946,8 @@ class ShimVolumeWorkload:
         self.holds_freezer_lock = False
         for file in config["kept_files"]:
             os.set_inheritable(file, False)
+        if "tracking" in config["kept"]:
+            os.set_inheritable(config["kept"]["tracking"][0], False)
         self.supervisor = CaptureSupervisor(config["kept"], config["kept_files"][0], self)
         SIDECAR_PID_GETTERS.append(lambda: self.supervisor.pid)
         if not self.supervisor.wait_materialized():
@@ -958,11 +962,17 @@ class ShimVolumeWorkload:
         The byte limit is the volume's maximum size plus the quota for temporary files. This blocks until a
         limit is exceeded, and runs in its own thread, because a scan could stall the event loop.
         """
+        from colla.capture.protocol import OVERFULL_MARKER
+
         sidecar_config = self.shim.config["kept"]
         bytes_max = sidecar_config["bytes_max"] + self.shim.scratch_quota.bytes_max
         monitor = DiskQuotaMonitor(
-            {"scratch": [sidecar_config["root"]], "scratch_bytes_max": bytes_max}, VOLUME_FILES_MAX
+            {"scratch": [sidecar_config["root"]], "scratch_bytes_max": bytes_max},
+            VOLUME_FILES_MAX,
+            VOLUME_DEPTH_MAX,
         )
+        if "tracking" in sidecar_config:
+            monitor.mounts.append(sidecar_config["tracking"][1])
         try:
             while not (found := monitor.step())[1]:
                 time.sleep(found[0] or 0.0)
@@ -972,6 +982,8 @@ class ShimVolumeWorkload:
         except Exception as error:
             self.abort(f"the size of its volume could not be monitored ({type(error).__name__})")
         else:
+            with contextlib.suppress(OSError):  # The program may have prevented this, to its own harm.
+                os.mkdir(f"{sidecar_config['root']}/{OVERFULL_MARKER.decode()}")  # noqa: PTH102
             self.abort(f"it wrote {found[1]} to its volume directories")
 
     def list_pids(self) -> list[int]:
@@ -1239,11 +1251,14 @@ class DiskQuotaMonitor:
     keep in a temporary directory instead of a volume.
     """
 
-    def __init__(self, config: dict[str, Any], files_max: int = 0) -> None:
+    def __init__(self, config: dict[str, Any], files_max: int = 0, depth_max: int = 0) -> None:
+        self.depth_max = depth_max or DEPTH_MAX
         self.volume_home = config.get("kept_home")
         """The volume's home directory, which is mounted inside the scratch directory but not counted."""
         self.files_max = files_max or FILES_MAX
         self.directories: list[str] = config.get("scratch", [])
+        self.mounts: list[str] = []
+        """Other file systems that show the same files, and through which the program opens them."""
         self.bytes_max: int = config.get("scratch_bytes_max", 0)
         self.due = time.monotonic() + QUOTA_CHECK_INTERVAL_S
         self.unpersisted_dir = ""
@@ -1321,13 +1336,13 @@ class DiskQuotaMonitor:
                                 + entry.stat(follow_symlinks=False).st_size
                             )
                         elif entry.is_dir(follow_symlinks=False) and entry.path != self.volume_home:
-                            if depth == DEPTH_MAX:
-                                return f"directories nested deeper than {DEPTH_MAX} levels"
+                            if depth == self.depth_max:
+                                return f"directories nested deeper than {self.depth_max} levels"
                             pending.append((entry.path, depth + 1))
             if written > self.bytes_max:
                 break
         else:
-            written += count_deleted_open_bytes(self.directories)
+            written += count_deleted_open_bytes(self.directories + self.mounts)
             self.detect_unpersisted_writes(bytes_by_directory)
         return f"more than {self.bytes_max} bytes" if written > self.bytes_max else ""
 

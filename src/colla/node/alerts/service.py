@@ -25,7 +25,7 @@ from colla.core.alerts.conditions import (
 )
 from colla.core.contract.effects import DeliverAlert, SurveyServices
 from colla.core.contract.events import AlertDeliveryEnded, NodeInspected, ServiceRisk, ServicesSurveyed
-from colla.gateway.egress_proxy import PORTS_REFUSED
+from colla.http.destinations import PORTS_REFUSED
 from colla.model.errors import CollaError
 from colla.model.findings import Fix
 from colla.model.ids import MemberId, ServiceId

@@ -23,7 +23,7 @@ import socket
 import ssl
 import sys
 import zoneinfo
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 from urllib.parse import parse_qsl
@@ -31,8 +31,7 @@ from urllib.parse import parse_qsl
 import msgspec
 import requests
 
-from colla.gateway.egress_proxy import is_external_address, resolve_to_networks
-from colla.gateway.local_networks import Network, list_local_networks
+from colla.http.destinations import SEND_EVENTS, DestinationGuard, DestinationRefusedError
 from colla.node.alerts.delivery import DELIVERY_TIMEOUT_S, DeliveryJob, DeliveryResult
 from colla.platforms.processes import limit_own_resources
 
@@ -71,11 +70,11 @@ class DeliveryGuard(logging.Handler):
     ignores the text and keeps the exception that is being handled.
     """
 
-    def __init__(self, job: DeliveryJob, own_networks: Sequence[Network]) -> None:
+    def __init__(self, job: DeliveryJob, destinations: DestinationGuard) -> None:
         super().__init__()
         self.refusal = ""
         self._job = job
-        self._own_networks = own_networks
+        self._destinations = destinations
         self._errors: list[BaseException] = []
         self._status = 0
         self._is_peer_external = self._is_redirected = False
@@ -128,10 +127,8 @@ class DeliveryGuard(logging.Handler):
 
     def _audit(self, event: str, arguments: tuple[Any, ...]) -> None:
         refusal = ""
-        if event in ("socket.connect", "socket.sendto", "socket.sendmsg") and arguments[1] is not None:
-            refusal = self._check_address(arguments[1])
-            if not (refusal or self._job.is_own) and arguments[0].type != socket.SOCK_STREAM:
-                refusal = "its egress rules allow only TCP"
+        if event in SEND_EVENTS and arguments[1] is not None:
+            refusal = self._check_address(arguments[1], arguments[0].type)
         elif event == "open" and not isinstance(arguments[0], int):
             path = Path(os.fsdecode(arguments[0])).resolve()
             if arguments[2] & WRITE_FLAGS or not any(map(path.is_relative_to, self._readable)):
@@ -142,20 +139,20 @@ class DeliveryGuard(logging.Handler):
             self.refusal = refusal
             raise PermissionError(refusal)
 
-    def _check_address(self, address: object) -> str:
+    def _check_address(self, address: object, kind: int) -> str:
         if not isinstance(address, tuple):
             return "the URL would act on the sending computer"
         if self._job.is_dry_run:
             return "the URL refers to a file on a server, which alerts must not use"
         # A host name counts as internal, because the address that it resolves to could not be checked.
-        self._is_peer_external = is_external_address(str(address[0]), self._own_networks)
+        self._is_peer_external = self._destinations.is_external(str(address[0]))
         if self._is_redirected and not self._is_peer_external:
             return "the server redirected to an address that is not on the public Internet"
-        if self._job.is_own:
-            return ""
-        if not self._is_peer_external:
-            return "the address is not on the public Internet, so only your own nodes may use it"
-        return f"its egress rules block port {address[1]}" if address[1] in self._job.closed_ports else ""
+        try:
+            self._destinations.check(address, kind)
+        except DestinationRefusedError as error:
+            return str(error) if self._is_peer_external else f"{error}, so only your own nodes may use it"
+        return ""
 
 
 def _request(job: DeliveryJob, kind: str) -> tuple[str, Callable[[], bool]]:
@@ -225,10 +222,9 @@ def _prepare(job: DeliveryJob, guard: DeliveryGuard) -> tuple[str, Callable[[], 
 
 def run(job: DeliveryJob) -> DeliveryResult:
     """Confine this process for good, and perform the job."""
-    networks = []
-    if not job.is_own:
-        networks = [*asyncio.run(resolve_to_networks(job.own_hosts)), *list_local_networks()]
-    guard = DeliveryGuard(job, networks)
+    destinations = asyncio.run(DestinationGuard.load(job.own_hosts, job.closed_ports))
+    destinations.is_exempt = job.is_own
+    guard = DeliveryGuard(job, destinations)
     guard.install()
     try:
         kind, send = _prepare(job, guard)

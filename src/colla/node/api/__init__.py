@@ -21,6 +21,7 @@ from colla.node.api import (
     nat_traversal,
     objects,
     release_phase,
+    removal,
     services,
     tokens,
     upgrades,
@@ -34,6 +35,7 @@ from colla.node.api.routes import ApiRoute
 ROUTES: Final[tuple[ApiRoute[Any, Any], ...]] = (
     *local_node.routes,
     *members.routes,
+    *removal.routes,
     *nat_traversal.routes,
     *tokens.routes,
     *domains.routes,

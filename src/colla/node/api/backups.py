@@ -29,9 +29,9 @@ from colla.model.service import AllowedNodes, SecretText, Service, SignedSpecifi
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, RouteTable
 from colla.node.backups.backup_tree import (
     MANIFEST,
-    PROGRAM,
     BackupManifest,
     decode_manifest,
+    find_restored_program,
     read_restored_entries,
     read_restored_volume,
 )
@@ -229,7 +229,7 @@ async def _create_service(
     entries: list[FileEntry],
 ) -> ServiceId:
     """Create the inactive service with its secrets and its volume. After a failure, remove it again."""
-    program = (await call.node.files.put(PutOptions(files / PROGRAM))).stored
+    program = (await call.node.files.put(PutOptions(find_restored_program(files)))).stored
     specification = replace(specification, object=program.object)
     written: ServiceWritten = await call.submit(CreateService(specification, 1, False, manifest.origins))
     service = Service(written.service, specification, False, 1)

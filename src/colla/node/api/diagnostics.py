@@ -38,6 +38,9 @@ ROOT_CONTAINERS_HINT = "For better isolation, install Podman, or set up rootless
 ENGINE_HINT = (
     "Install your system's security updates and restart the node. Until then, run only images that you trust."
 )
+TRACKING_HINT = (
+    "Install the packages bubblewrap and fuse3, let the node's user open /dev/fuse, and restart the node."
+)
 DISK_HINT = "Replace the disk if this happens again."
 DISK_FULL = Finding(
     "problem",
@@ -113,6 +116,18 @@ def diagnose_engines(replicas: ReplicaManager) -> list[Finding]:
             Finding("warning", "engine", escape_controls(text), ENGINE_HINT) for text in info.engine_warnings
         ]
     return checks
+
+
+def diagnose_tracking(info: EnvironmentInfo) -> list[Finding]:
+    """Return a warning for `colla doctor` if the environment captures changes with the fallback."""
+    if not info.tracking_problem:
+        return []
+    text = (
+        f"The {escape_controls(info.kind)} environment cannot mount the file system that tracks a volume's "
+        f"writes. {escape_controls(info.tracking_problem)} Writes to large files are therefore slow here, "
+        "and this node is chosen last as a volume's primary."
+    )
+    return [Finding("warning", "tracking", text, TRACKING_HINT)]
 
 
 def diagnose_root_containers(info: EnvironmentInfo, contribution: Contribution) -> list[Finding]:

@@ -70,9 +70,13 @@ async def _add_domain(call: ApiCall[DomainAddRequest]) -> DomainChangeResponse:
         acme_directory=_check_directory(body.acme_directory or domain.settings.acme_directory),
     )
     settings = _apply_dns_options(call, name, settings)
-    return await change_domain(
-        call, GroupDomain(name, call.resolve_member(body.owner) if body.owner else domain.owner, settings)
-    )
+    owner = call.resolve_member(body.owner) if body.owner else domain.owner
+    # The record's author does not tell who chose a server, because each change copies the other settings.
+    before = call.node.settings.current.entered_servers
+    entered = tuple(dict.fromkeys(filter(None, (*before, body.acme_directory, body.dns_server))))
+    if entered != before:
+        call.node.settings.update(entered_servers=entered)
+    return await change_domain(call, GroupDomain(name, owner, settings))
 
 
 def _apply_dns_options(

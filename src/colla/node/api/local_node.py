@@ -36,6 +36,7 @@ from colla.node.api.diagnostics import (
     diagnose_engines,
     diagnose_root_containers,
     diagnose_tasks,
+    diagnose_tracking,
 )
 from colla.node.api.nat_traversal import (
     RELAY_COMMAND,
@@ -46,7 +47,6 @@ from colla.node.api.nat_traversal import (
 )
 from colla.node.api.routes import ApiCall, NodeComponents, RouteTable
 from colla.node.runner import now
-from colla.node.volumes.watch_limit import check_watch_limit
 from colla.version import build_version
 
 BUILD_VERSION = build_version()
@@ -76,6 +76,7 @@ async def get_local_node(call: ApiCall[None]) -> LocalNodeInfo:
         member_name=member.name if member is not None else settings.member_name,
         joined=core.joined,
         join_error=(node.joiner.error_message if info is None else "") or core.admission.exclusion_reason(),
+        join_error_code=node.joiner.error_code,
         join_retrying=node.joiner.retrying,
         version=BUILD_VERSION,
         pid=os.getpid(),
@@ -135,7 +136,6 @@ async def _run_doctor(call: ApiCall[None]) -> tuple[Finding, ...]:
         *call.node.https.checker.diagnose(),
         *await diagnose_egress(call.core.contribution),
         *await diagnose_tasks(call.node.task_failures, call.node.replicas),
-        *await check_watch_limit([*map(call.node.volumes.get_volume_replica, call.node.volumes.services())]),
     )
 
 
@@ -274,7 +274,7 @@ def _collect_doctor_checks(node: NodeComponents) -> list[Finding]:
     for kind in core.contribution.environments:
         if (info := node.replicas.get_environment_info(kind)) is not None:
             checks.append(Finding("ok", f"environment_{kind}", "The environment is running."))
-            checks += diagnose_root_containers(info, core.contribution)
+            checks += diagnose_root_containers(info, core.contribution) + diagnose_tracking(info)
         else:
             checks.append(
                 Finding(

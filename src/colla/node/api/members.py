@@ -18,8 +18,6 @@ from colla.api.members import (
     GroupStatusResponse,
     MemberSummary,
     NodeSummary,
-    ReasonRequest,
-    RemoveMemberRequest,
     RenameRequest,
     RoleRequest,
     TransferServiceRequest,
@@ -28,21 +26,20 @@ from colla.api.services import ServiceInfo
 from colla.core.contract.events import CoreRequest
 from colla.core.contract.roles import Role
 from colla.core.contract.views import NodeInfo, PresencePhase
-from colla.core.members.facts import JoinTokenBody
-from colla.core.members.join_tokens import decode_join_token, join_token_state
+from colla.core.members.join_tokens import decode_join_token, join_token_state, list_unconfirmed
 from colla.core.members.requests import (
+    ConfirmNode,
     CreateJoinToken,
     CreateRecoveryToken,
     GroupChanged,
     JoinTokenIssued,
-    RemoveMember,
-    RemoveNode,
     RenameMember,
     RenameNode,
     RevokeJoinToken,
     SetMemberRole,
+    unknown_confirmation_error,
 )
-from colla.core.members.resolution import JoinTokenStatus
+from colla.core.members.resolution import CONFIRMATION_ID_HEX, NODE_UNCONFIRMED, JoinTokenStatus
 from colla.core.node import Core
 from colla.core.services.requests import ModifyService, ServiceWritten, SetDelegates, TransferService
 from colla.model.contribution import Contribution
@@ -60,6 +57,7 @@ from colla.node.api.routes import WRITE_ERRORS, ApiCall, NodeComponents, RouteTa
 from colla.node.api.services import list_services
 from colla.node.api.volumes import list_capture_warnings, list_unsent_write_warnings
 from colla.node.install.upgrades.report import (
+    check_running_release,
     describe_incompatibility,
     describe_upgrade,
     list_upgrade_warnings,
@@ -68,14 +66,11 @@ from colla.node.runner import boot_to_unix_s, now
 
 JOIN_TOKEN_ID_HEX = 16
 JOIN_TOKEN_ID_HEX_MIN = 4
-REMOVAL_ROUNDS_MAX = 8
-"""How often a removal checks again for members who were invited while it was in progress."""
-
 VERSION_CHARS_MAX = 80
 
 routes = RouteTable()
 _CHANGE_ERRORS = ("not_found", "not_allowed", *WRITE_ERRORS)
-_REMOVAL_ERRORS = (*_CHANGE_ERRORS, "last_administrator")
+REMOVAL_ERRORS = (*_CHANGE_ERRORS, "last_administrator")
 _RENAME_ERRORS = (*_CHANGE_ERRORS, "bad_name", "name_taken", "no_change")
 
 
@@ -87,6 +82,8 @@ async def _get_group_status(call: ApiCall[None]) -> GroupStatusResponse:
     upgrade = describe_upgrade(node)
     findings = [
         *_check_membership(node),
+        *_list_confirmation_requests(core),
+        *core.new_nodes.list_warnings(now()),
         *node.node_events.list_warnings(),
         *diagnose_core(core),
         *check_agents(node),
@@ -99,6 +96,7 @@ async def _get_group_status(call: ApiCall[None]) -> GroupStatusResponse:
         *_list_service_warnings(services, alone=len(core.membership.nodes()) == 1),
         *warn_about_missing_links(core),
         *list_upgrade_warnings(core, upgrade),
+        *check_running_release(node),
         *list_alert_warnings(core),
     ]
     # The same event can be logged several times.
@@ -128,6 +126,20 @@ def _check_membership(node: NodeComponents) -> list[Finding]:
         )
         return [Finding("problem", "node_unknown", text, hint, (Fix("archive_node"),))]
     return []
+
+
+def _list_confirmation_requests(core: Core) -> list[Finding]:
+    """Return a warning for each node that someone else wants to add to this node's member."""
+    me = core.membership.owner_of(core.identity.node)
+    warnings = []
+    for node, (name, inviter) in list_unconfirmed(core.membership, me, time.time()).items() if me else ():
+        code = node.hex()[:CONFIRMATION_ID_HEX]
+        text = f"{core.member_name(inviter)} wants to add the node {name} to your nodes. It would act as you."
+        hint = (
+            f"Check that a computer of yours shows the ID {code}, and otherwise tell another administrator."
+        )
+        warnings.append(Finding("warning", NODE_UNCONFIRMED, text, hint, (Fix("confirm_node", value=code),)))
+    return warnings
 
 
 def _check_ownership_and_writes(core: Core) -> list[Finding]:
@@ -202,6 +214,7 @@ def _describe_node(node: NodeComponents, info: NodeInfo) -> NodeSummary:
     path = node.links.path(info.id)
     me = info.id == core.identity.node
     phase = entry.phase if entry is not None else PresencePhase.OFFLINE
+    recoverer = core.membership.roster.recovered_by(info.id)
     since_s = boot_to_unix_s(entry.since_s) if entry is not None else 0.0
     return NodeSummary(
         node=info.id.hex(),
@@ -233,6 +246,7 @@ def _describe_node(node: NodeComponents, info: NodeInfo) -> NodeSummary:
         python=entry.announcement.platform.python if entry is not None else "",
         version=escape_controls(entry.announcement.version[:VERSION_CHARS_MAX]) if entry is not None else "",
         incompatibility=describe_incompatibility(core, info.id),
+        recovered_by=core.member_name(recoverer) if recoverer else "",
     )
 
 
@@ -280,8 +294,7 @@ async def _create_invite(call: ApiCall[InviteRequest]) -> InviteResponse:
 
 async def _submit_group_change(call: ApiCall[Any], request: CoreRequest) -> GroupChangeResponse:
     changed: GroupChanged = await call.submit(request)
-    is_removal = isinstance(request, RemoveMember | RemoveNode)
-    return GroupChangeResponse(changed.copies, secret_rotation_warnings(call.core) if is_removal else ())
+    return GroupChangeResponse(changed.copies)
 
 
 def _parse_role(text: str) -> Role:
@@ -292,7 +305,7 @@ def _parse_role(text: str) -> Role:
         raise CollaError("bad_role", f"{text!r} is not a valid role.", f"Valid roles: {roles}.") from None
 
 
-@routes.post("members/{name}/role", *_REMOVAL_ERRORS, "bad_role", "no_change", dashboard="write")
+@routes.post("members/{name}/role", *REMOVAL_ERRORS, "bad_role", "no_change", dashboard="write")
 async def _set_role(call: ApiCall[RoleRequest]) -> GroupChangeResponse:
     """Set a member's role to administrator, member or guest."""
     return await _submit_group_change(
@@ -306,42 +319,6 @@ async def _rename_member(call: ApiCall[RenameRequest]) -> GroupChangeResponse:
     return await _submit_group_change(
         call, RenameMember(call.resolve_member(call.path["name"]), call.body.name)
     )
-
-
-@routes.delete("members/{name}", *_REMOVAL_ERRORS, "too_long", dashboard="write")
-async def _remove_member(call: ApiCall[RemoveMemberRequest]) -> GroupChangeResponse:
-    """Remove a member and all of the member's nodes permanently."""
-    member, me = call.resolve_member(call.path["name"]), call.core.context.require_member()
-
-    async def remove_invited() -> bool:
-        invitees = call.core.membership.invited_by(member, me) if call.body.with_invited else []
-        for one in invitees:
-            if call.core.membership.member(one) is not None:
-                await call.submit(RemoveMember(one, call.body.reason))
-        return bool(invitees)
-
-    # Check first that the member can be removed. Remove it last, so that an interrupted request can be
-    # repeated with the same name.
-    call.core.administering.remove_member(member, call.body.reason, now())
-    await remove_invited()
-    response = await _submit_group_change(call, RemoveMember(member, call.body.reason))
-    for _ in range(REMOVAL_ROUNDS_MAX):
-        if not await remove_invited():
-            return response
-    hint = "Run `colla member ls` to see who remains, and remove them too."
-    raise CollaError("busy", "The member was removed, but the members it invited keep inviting others.", hint)
-
-
-@routes.get("members/{name}/invited", "not_found")
-async def _list_invited_members(call: ApiCall[None]) -> tuple[MemberSummary, ...]:
-    """List the members whom a member invited, directly or indirectly.
-
-    The caller and those who joined through the caller are excluded.
-    """
-    invitees = call.core.membership.invited_by(
-        call.resolve_member(call.path["name"]), call.core.context.require_member()
-    )
-    return tuple(one for one in await _list_members(call) if bytes.fromhex(one.id) in invitees)
 
 
 @routes.get("members/former")
@@ -361,26 +338,30 @@ async def _rename_node(call: ApiCall[RenameRequest]) -> GroupChangeResponse:
     return await _submit_group_change(call, RenameNode(call.resolve_node(call.path["name"]), call.body.name))
 
 
-@routes.delete("nodes/{name}", *_REMOVAL_ERRORS, "too_long", dashboard="write")
-async def _remove_node(call: ApiCall[ReasonRequest]) -> GroupChangeResponse:
-    """Remove a node permanently. Its owner remains a member."""
-    return await _submit_group_change(
-        call, RemoveNode(call.resolve_node(call.path["name"]), call.body.reason)
-    )
+@routes.post("nodes/{id}/confirmation", "not_found", *WRITE_ERRORS, dashboard="write")
+async def _confirm_node(call: ApiCall[None]) -> GroupChangeResponse:
+    """Confirm a node that someone else added to the caller, by the ID that the node shows while it joins."""
+    # Anyone can choose a node's name, so only the ID identifies the computer.
+    waiting = list_unconfirmed(call.core.membership, call.core.context.require_member(), time.time())
+    for node in waiting:
+        if call.path["id"].lower() in (node.hex(), node.hex()[:CONFIRMATION_ID_HEX]):
+            return await _submit_group_change(call, ConfirmNode(node))
+    raise unknown_confirmation_error()
 
 
 @routes.get("invites", dashboard="write")
 async def _list_invites(call: ApiCall[None]) -> tuple[InviteInfo, ...]:
     """List all invites."""
-    found = [_describe_invite(call, *entry) for entry in call.core.membership.join_tokens()]
+    found = [describe_invite(call, *entry) for entry in call.core.membership.join_tokens()]
     return tuple(sorted(found, key=lambda report: (report.expires_at_s, report.id)))
 
 
-def _describe_invite(
+def describe_invite(
     call: ApiCall[Any], author: NodeId, join_token: bytes, token_state: JoinTokenStatus
 ) -> InviteInfo:
+    """Describe the invite that the node `author` created with the public key `join_token`."""
     core = call.core
-    (offer, *_) = [fact.body for fact in token_state.token_facts if isinstance(fact.body, JoinTokenBody)]
+    offer = token_state.offer
     inviter = core.membership.member(offer.inviter)
     node_owner = core.membership.member(offer.member or offer.inviter) if offer.own_node else None
     issuing_node = core.membership.node(author)

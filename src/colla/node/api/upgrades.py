@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from pathlib import Path
 
+from colla.api.members import GroupChangeResponse
 from colla.api.upgrades import (
     AcceptUpgradeRequest,
     PublishReleaseRequest,
@@ -17,12 +18,13 @@ from colla.api.upgrades import (
     UpgradePolicyRequest,
     UpgradeStatus,
 )
+from colla.core.members.releases import WithdrawRelease
 from colla.core.node import Core
 from colla.host.bundle import get_local_platform
 from colla.model.errors import CollaError
 from colla.model.record import Record
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, RouteTable
-from colla.node.install.upgrades.report import describe_release, describe_upgrade
+from colla.node.install.upgrades.report import describe_publishing_node, describe_release, describe_upgrade
 from colla.node.install.upgrades.upgrader import UpgradeOffer
 
 routes = RouteTable()
@@ -80,9 +82,19 @@ async def _publish_release(call: ApiCall[PublishReleaseRequest]) -> PublishRelea
     return PublishReleaseResponse(releases, copies, describe_upgrade(call.node))
 
 
+@routes.delete("releases/{version}", "not_found", "not_allowed", "no_change", *WRITE_ERRORS)
+async def _withdraw_release(call: ApiCall[None]) -> GroupChangeResponse:
+    """Withdraw a version for good, so that no node installs it or runs its further programs."""
+    return GroupChangeResponse(await call.submit(WithdrawRelease(call.path["version"])))
+
+
 def release_audit_entries(core: Core) -> Iterator[tuple[Record, str, str]]:
-    """Yield (record, kind, sentence) for the audit log, for each release that is still valid."""
+    """Yield (record, kind, sentence) for the audit log, for each valid release and withdrawal."""
     for release in core.releases.list_valid():
         body, name = release.body, core.member_name(release.publisher)
-        text = f"{name} published colla {body.version} for {body.platform} (SHA-256 {body.bundle.sha256})"
-        yield release.record, "release_published", text
+        what = (
+            f"colla {body.version} for {body.platform} from the node {describe_publishing_node(core, body)}"
+        )
+        yield release.record, "release_published", f"{name} published {what} (SHA-256 {body.bundle.sha256})"
+    for record, member, version in core.releases.list_withdrawals():
+        yield record, "release_withdrawn", f"{core.member_name(member)} withdrew colla {version}"

@@ -9,6 +9,7 @@
 
 Invariants:
 - The volume's content is untrusted. No link in it is followed, and nothing is written outside `volume/`.
+- A restored backup is untrusted as a whole. No member of it is reached through a link.
 - An update touches only files that changed, so that restic reads only those. Each of them gets a new ctime.
 - The stat cache is deleted before an update and written after a sync. Without it, all files are hashed.
 """
@@ -339,12 +340,27 @@ def _write_if_changed(path: Path, data: bytes) -> None:
 
 async def read_restored_entries(files: Path) -> list[FileEntry]:
     """Return the metadata of the volume's files in a restored backup. Raises `CollaError` (`bad_backup`)."""
+
+    def read() -> bytes:
+        with contextlib.closing(FileTree(str(files))) as tree, tree.open(ENTRIES.encode()) as file:
+            return os.fdopen(file, "rb", closefd=False).read()
+
     try:
-        return msgspec.msgpack.decode(
-            await asyncio.to_thread((files / ENTRIES).read_bytes), type=list[FileEntry]
-        )
+        return msgspec.msgpack.decode(await asyncio.to_thread(read), type=list[FileEntry])
     except (OSError, *DECODE_ERRORS):
         raise _bad_backup_error(f"its {ENTRIES} is missing or invalid") from None
+
+
+def find_restored_program(files: Path) -> Path:
+    """Return the directory of the program in a restored backup. Raises `CollaError` (`bad_backup`).
+
+    Storing it refuses links that lead out of it, as for a deploy, but trusts the path of the directory.
+    """
+    try:
+        with contextlib.closing(FileTree(str(files))) as tree, tree.open(PROGRAM.encode(), os.O_DIRECTORY):
+            return files / PROGRAM
+    except OSError:
+        raise _bad_backup_error(f"its {PROGRAM} is missing or is not a directory") from None
 
 
 async def read_restored_volume(files: Path, entries: Sequence[FileEntry]) -> AsyncIterator[FileChange]:
@@ -355,13 +371,13 @@ async def read_restored_volume(files: Path, entries: Sequence[FileEntry]) -> Asy
     """
 
     def read(path: bytes, offset: int, entry_size: int) -> bytes:
-        with tree.open(path) as file:
+        with tree.open(VOLUME.encode() + b"/" + path) as file:
             if os.fstat(file).st_size != entry_size:
                 raise _bad_backup_error(f"{format_path(path)!r} has the wrong size")
             return os.pread(file, BATCH_BYTES, offset)
 
     try:
-        with contextlib.closing(FileTree(str(files / VOLUME))) as tree:
+        with contextlib.closing(FileTree(str(files))) as tree:
             for entry in entries:
                 if not is_valid_path(entry.path):
                     raise _bad_backup_error("a path is invalid")

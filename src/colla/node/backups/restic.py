@@ -29,7 +29,7 @@ import psutil
 from colla.api.backups import BACKUP_CREDENTIALS, BackupInfo
 from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.ids import ServiceId
-from colla.model.text import escape_controls
+from colla.model.text import SSH_LOGIN, SSH_PORT, escape_controls
 from colla.node.backups.schedule import BackupTarget
 from colla.node.storage.durable_files import translate_disk_errors
 from colla.platforms import require_linux
@@ -50,7 +50,9 @@ STALL_S, STALL_BYTES = 1800.0, 256 << 10
 OPEN_TIMEOUT_S: Final = 60.0
 """The time limit for opening or creating a repository. restic itself retries for up to 15 minutes."""
 STOP_GRACE_S: Final = 2.0
-ADDRESS_PATTERN: Final = re.compile(r"(/|s3:\w|sftp:(//)?[\w\[])[^\0\n]{0,1024}")
+ADDRESS_PATTERN: Final = re.compile(
+    rf"(/|s3:\w|sftp:{SSH_LOGIN}:|sftp://{SSH_LOGIN}{SSH_PORT}/)[^\0\n]{{0,1024}}"
+)
 KEY_ALPHABET: Final = "0123456789abcdefghjkmnpqrstvwxyz"
 """Crockford's Base32, which leaves out letters that are confused on paper."""
 

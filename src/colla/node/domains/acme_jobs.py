@@ -49,6 +49,8 @@ class AcmeJob(msgspec.Struct, frozen=True):
         key: The private key of the new certificate.
         order_url: An earlier order for `key` whose outcome is unknown, or "".
         chain: The current certificate, which an order replaces, or "".
+        is_entered: Whether this node's owner has entered `directory`, whose server may then have any address.
+        own_hosts: This gateway's public addresses, which no other URL may lead to.
     """
 
     action: AcmeAction
@@ -61,6 +63,8 @@ class AcmeJob(msgspec.Struct, frozen=True):
     order_url: str = ""
     chain: str = ""
     revoked: IssuedCertificate | None = None
+    is_entered: bool = False
+    own_hosts: tuple[str, ...] = ()
 
 
 class AcmeChallenges(msgspec.Struct, frozen=True, tag=True):

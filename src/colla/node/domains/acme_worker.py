@@ -2,15 +2,21 @@
 
 It keeps no state. The authority's TLS certificate is checked against Mozilla's roots, or against the file
 that `SSL_CERT_FILE` names.
+
+Invariant: the domain's owner chooses the directory, and its server chooses all further URLs. Each request,
+also after a redirect, therefore uses HTTPS and passes `DestinationGuard`. Only the server whose directory
+this node's owner has entered is exempt.
 """
 
 from __future__ import annotations
 
+import asyncio
 import os
 import sys
 import time
 from datetime import datetime, timedelta
 from typing import Any, cast
+from urllib.parse import urlsplit
 
 import msgspec
 import requests
@@ -27,6 +33,7 @@ from josepy.jwk import JWKEC
 
 import colla
 from colla.core.domains.registry import IssuedCertificate
+from colla.http.destinations import DestinationGuard
 from colla.node.domains.acme_jobs import (
     AcmeChallenge,
     AcmeChallenges,
@@ -49,6 +56,34 @@ class _ReplacingOrder(messages.NewOrder):
     replaces: str | None = field("replaces", omitempty=True)
 
 
+class _GuardedAdapter(requests.adapters.HTTPAdapter):
+    """Sends each request of a job, and tells the guard whether the request is exempt."""
+
+    def __init__(self, job: AcmeJob, guard: DestinationGuard) -> None:
+        super().__init__()
+        self._guard = guard
+        self._entered = _find_origin(job.directory) if job.is_entered else None
+
+    def send(self, request: requests.PreparedRequest, *arguments: Any, **options: Any) -> requests.Response:
+        origin = _find_origin(request.url or "")
+        self._guard.is_exempt, self._guard.refusal = origin == self._entered, ""
+        if origin[0] != "https" and not self._guard.is_exempt:
+            raise errors.Error("the authority names a URL without HTTPS")
+        try:
+            return super().send(request, *arguments, **options)
+        except requests.ConnectionError:
+            if not self._guard.refusal:
+                raise
+            reason = f"{self._guard.refusal}, and this node's owner has not entered it"
+            raise errors.Error(f"{origin[1]} is refused, because {reason}") from None
+
+
+def _find_origin(url: str) -> tuple[str, str]:
+    """Return the scheme and the authority. Comparing the latter as text leaves no room for two parsers."""
+    parts = urlsplit(url)
+    return parts.scheme, parts.netloc.lower()
+
+
 class AcmeSession:
     """One job's conversation with the authority."""
 
@@ -68,6 +103,7 @@ class AcmeSession:
 
     def run(self) -> AcmeResult:
         """Perform the job. Raises the errors of `acme`, `josepy` and `requests`, and `ValueError`."""
+        self._guard_connections()
         directory = client.ClientV2.get_directory(self._job.directory, self._network)
         self._client = client.ClientV2(directory, self._network)
         if self._job.action == "ask":
@@ -79,6 +115,14 @@ class AcmeSession:
             self._revoke()
             return AcmeResult()
         return describe_chain(self._order(), self._job, account)
+
+    def _guard_connections(self) -> None:
+        guard, session = asyncio.run(DestinationGuard.load(self._job.own_hosts)), self._network.session
+        # A proxy would connect where the guard cannot see it, and `.netrc` holds the owner's passwords.
+        session.trust_env = False
+        for scheme in ("http://", "https://"):
+            session.mount(scheme, _GuardedAdapter(self._job, guard))
+        sys.addaudithook(guard.audit)
 
     def _note_refusal(self, response: requests.Response, **_: Any) -> None:
         if response.status_code in (429, 503):

@@ -39,6 +39,8 @@ START_TIMEOUT_S = 30.0
 START_POLL_S = 0.05
 STOP_TIMEOUT_S = 1.0
 LOG_LINES_MAX = 3
+HEADER_BYTES_MAX = 32 << 10
+"""The limit on a request's decompressed headers. With HTTP/2, one byte repeats a stored header of 4 kB."""
 PROXY_SOCKET, ADMIN_DIRECTORY, CHALLENGES_DIRECTORY = "proxy.sock", "admin", "challenges"
 ADMIN_SOCKET = f"{ADMIN_DIRECTORY}/admin.sock"
 INSTALL_HINT = (
@@ -116,7 +118,12 @@ def build_config(fds: Sequence[int], certificates: Sequence[ServedCertificate], 
         "transport": {"protocol": "http", "compression": False, "keep_alive": {"idle_timeout": "8s"}},
         "stream_close_delay": "24h",  # Otherwise each new certificate would close all WebSockets.
     }
-    server = {"automatic_https": {"disable": True}, "read_header_timeout": "10s", "idle_timeout": "75s"}
+    server = {
+        "automatic_https": {"disable": True},
+        "read_header_timeout": "10s",
+        "idle_timeout": "75s",
+        "max_header_bytes": HEADER_BYTES_MAX,
+    }
     plain = {
         "listen": [f"fd/{fds[0]}"],
         "protocols": ["h1"],

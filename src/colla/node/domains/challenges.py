@@ -23,6 +23,7 @@ from typing import Protocol
 import msgspec
 
 from colla.core.node import Core
+from colla.http.destinations import are_external
 from colla.model.domains import GroupDomain, canonicalize_domain
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId
@@ -192,6 +193,9 @@ class HttpSolver:
         async def delivers(address: str) -> bool:
             if address in own:
                 return not await self._is_own_port_closed(address)
+            if not await are_external([address], own):
+                # Another gateway in this site cannot be tested from here, so it counts on its owner's word.
+                return any(address in one.addresses for one in core.domains.list_gateways(domain))
             return (await probe(address, HTTP_PORT, name, CHALLENGE_PATH + trial.token)).body == trial.value
 
         async with self.present(domain, trial):

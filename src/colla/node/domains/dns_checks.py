@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 
 from colla.core.domains.registry import GatewayState
 from colla.core.node import Core
+from colla.http.destinations import is_external_address
 from colla.model.domains import DNS_PROVIDER, GroupDomain
 from colla.model.findings import Finding, Fix
 from colla.node.domains.own_zone import DNS_PORT, list_delegation, look_up, name_server_host
@@ -59,6 +60,11 @@ async def _check_name_server(core: Core, domain: GroupDomain, server: GatewaySta
     import dns.message
 
     what = f"The name server on {core.node_name(server.node)}"
+    if not is_external_address(server.addresses[0]):
+        text = f"{what} has an address that is not on the public Internet."
+        return Finding(
+            "problem", "delegation", text, fixes=(Fix("set_address", node=core.node_name(server.node)),)
+        )
     try:
         query = dns.message.make_query(domain.name, "SOA")
         if (await dns.asyncquery.udp(query, server.addresses[0], QUERY_TIMEOUT_S, DNS_PORT)).answer:

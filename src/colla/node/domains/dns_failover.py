@@ -19,6 +19,7 @@ from colla.core.domains.address_records import ProviderSchedule, choose_addresse
 from colla.core.domains.registry import GatewayState
 from colla.core.domains.renewal import DAY_S
 from colla.core.node import Core
+from colla.http.destinations import DestinationGuard
 from colla.http.trusted_roots import load_trusted_roots
 from colla.model.domains import DNS_OWN_ZONE, DNS_PROVIDER, DYNDNS2, DnsProvider, GroupDomain
 from colla.model.errors import CollaError
@@ -51,6 +52,9 @@ class GatewayListenerView(Protocol):
     witnesses: PortWitnesses
     caddy: CaddyProcess | None
     addresses: tuple[str, ...] | None
+
+    async def load_guard(self, server: str) -> DestinationGuard:
+        """Return the guard for connections to a server that a domain's settings name."""
 
 
 class ProviderWriter:
@@ -194,7 +198,7 @@ class DnsFailover:
         elif self._has_probed(gateways) and schedule.is_due(wanted, working, time.monotonic()):
             try:
                 secret = decrypt_secret(domain.name, writer.provider, writers[0], core.identity.secret.seed)
-                await update_records(writer.provider, secret or "", wanted)
+                await update_records(writer.provider, secret or "", wanted, self._service.load_guard)
             except CollaError as error:
                 schedule.record_failure(time.monotonic(), is_refused=error.code == "dns_refused")
                 writer.error = error

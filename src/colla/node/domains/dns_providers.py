@@ -4,6 +4,7 @@ Invariants:
 - Only the A and AAAA records of the configured name are changed.
 - The secret is encrypted for single nodes, and is bound to the domain and to the server that receives it. It
   never appears in a URL, an error or a log.
+- The domain's owner chooses the server, so each connection passes `DestinationGuard`.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ import asyncio
 import base64
 import binascii
 import os
-from collections.abc import Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from urllib.parse import urlsplit
 
 import aiohttp
@@ -20,6 +21,7 @@ import msgspec
 from msgspec.structs import replace
 
 import colla
+from colla.http.destinations import DestinationGuard
 from colla.http.trusted_roots import load_trusted_roots
 from colla.model.domains import DYNDNS2, RFC2136, DnsProvider, canonicalize_domain, list_parent_names
 from colla.model.encryption import EPHEMERAL_BYTES, DecryptionError, DecryptionKey, wrap_key
@@ -96,18 +98,28 @@ def decrypt_secret(domain: str, provider: DnsProvider, node: NodeId, seed: bytes
         return None
 
 
-async def update_records(provider: DnsProvider, secret: str, addresses: Sequence[str]) -> None:
+async def update_records(
+    provider: DnsProvider,
+    secret: str,
+    addresses: Sequence[str],
+    load_guard: Callable[[str], Awaitable[DestinationGuard]],
+) -> None:
     """Replace the A and AAAA records of `provider.name`.
 
+    Args:
+        load_guard: Returns the guard for `provider.server`.
     Raises:
         CollaError: `dns_refused` if the settings are wrong, or `dns_failed` if a later attempt may succeed.
     """
     ipv4, ipv6 = ([one for one in addresses if (":" in one) == is_ipv6] for is_ipv6 in (False, True))
     if provider.kind not in (DYNDNS2, RFC2136):
         raise _refusal(provider, "this version of colla does not know its protocol")
-    await (_update_by_dyndns2 if provider.kind == DYNDNS2 else _update_by_rfc2136)(
-        provider, secret, ipv4, ipv6
-    )
+    update = _update_by_dyndns2 if provider.kind == DYNDNS2 else _update_by_rfc2136
+    try:
+        guard = await load_guard(provider.server)
+    except OSError:
+        raise _failure(provider, "this computer's routing table cannot be read") from None
+    await update(provider, secret, ipv4, ipv6, guard)
 
 
 def _refusal(provider: DnsProvider, reason: str) -> CollaError:
@@ -119,7 +131,15 @@ def _failure(provider: DnsProvider, reason: str) -> CollaError:
     return CollaError("dns_failed", f"{provider.server} did not update {provider.name}: {reason}.", hint)
 
 
-async def _update_by_dyndns2(provider: DnsProvider, secret: str, ipv4: list[str], ipv6: list[str]) -> None:
+def _explain_unreachable(provider: DnsProvider, guard: DestinationGuard) -> CollaError:
+    if guard.refusal:
+        return _failure(provider, f"{guard.refusal}, and this node's owner has not entered it")
+    return _failure(provider, "it cannot be reached")
+
+
+async def _update_by_dyndns2(
+    provider: DnsProvider, secret: str, ipv4: list[str], ipv6: list[str], guard: DestinationGuard
+) -> None:
     """Source: Dyn's "Remote Access API"; deSEC's "IP Update API" for lists and `myipv6`."""
     if not _is_https_url(provider.server):
         raise _refusal(provider, "its URL is not a valid https URL")
@@ -129,23 +149,26 @@ async def _update_by_dyndns2(provider: DnsProvider, secret: str, ipv4: list[str]
     headers = {"Authorization": f"Basic {login}", "User-Agent": f"colla/{colla.__version__}"}
     query = {"hostname": provider.name, "myip": ",".join(ipv4), "myipv6": ",".join(ipv6)}
     roots = await asyncio.to_thread(load_trusted_roots)
+    connector = aiohttp.TCPConnector(socket_factory=guard.open_socket)
     try:
         async with (
-            aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(TIMEOUT_S)) as session,
+            aiohttp.ClientSession(connector=connector, timeout=aiohttp.ClientTimeout(TIMEOUT_S)) as session,
             session.get(url, params=query, headers=headers, allow_redirects=False, ssl=roots) as response,
         ):
             word = ((await response.content.read(256)).decode(errors="replace").split() or [""])[0]
     except aiohttp.ClientConnectorCertificateError:
         raise _failure(provider, "its TLS certificate is not trusted") from None
     except (aiohttp.ClientError, TimeoutError, OSError):
-        raise _failure(provider, "it cannot be reached") from None
+        raise _explain_unreachable(provider, guard) from None
     if word in DYNDNS_REFUSALS or response.status in (401, 403):
         raise _refusal(provider, DYNDNS_REFUSALS.get(word, DYNDNS_REFUSALS["badauth"]))
     if response.status != 200 or word not in ("good", "nochg"):
         raise _failure(provider, f"it responded with status {response.status} and no confirmation")
 
 
-async def _update_by_rfc2136(provider: DnsProvider, secret: str, ipv4: list[str], ipv6: list[str]) -> None:
+async def _update_by_rfc2136(
+    provider: DnsProvider, secret: str, ipv4: list[str], ipv6: list[str], guard: DestinationGuard
+) -> None:
     import dns.asyncquery
     import dns.exception
     import dns.message
@@ -160,11 +183,10 @@ async def _update_by_rfc2136(provider: DnsProvider, secret: str, ipv4: list[str]
         servers = host_names(await resolve(host.strip("[]"), int(port)))
         if not servers:
             raise _failure(provider, "its name cannot be resolved")
+        guard.check((server := min(servers, key=lambda one: ":" in one), int(port)))
 
         async def exchange(message: dns.message.Message) -> dns.message.Message:
-            return await dns.asyncquery.tcp(
-                message, min(servers, key=lambda one: ":" in one), TIMEOUT_S, int(port)
-            )
+            return await dns.asyncquery.tcp(message, server, TIMEOUT_S, int(port))
 
         # A name without records may match a wildcard alias, whose response does not name the zone.
         for zone in list_parent_names(provider.name):
@@ -185,7 +207,7 @@ async def _update_by_rfc2136(provider: DnsProvider, secret: str, ipv4: list[str]
     except (dns.tsig.PeerError, dns.tsig.BadSignature, dns.tsig.BadTime):
         raise _refusal(provider, "it does not accept the TSIG key, or one of the clocks is wrong") from None
     except (dns.exception.Timeout, OSError, EOFError):
-        raise _failure(provider, "it cannot be reached") from None
+        raise _explain_unreachable(provider, guard) from None
     except (dns.exception.DNSException, ValueError) as error:
         raise _refusal(provider, f"the exchange failed ({type(error).__name__})") from None
     if response.rcode() != dns.rcode.NOERROR:

@@ -7,6 +7,7 @@ Invariants:
 - It never recurses, transfers a zone or accepts an update, and it ends with its standard input.
 - A name without records of its own gets the addresses of the zone's apex, unless it has an underscore.
 - Over UDP, a network gets at most `RESPONSES_PER_S` full responses a second, so forged queries gain nothing.
+- Over TCP, a client gets as many. No other query is parsed, and neither is one that `dns_query` rejects.
 
 Source: RFC 1034, section 4.3.2; RFC 2308; RFC 8482; BIND's response rate limiting.
 """
@@ -36,6 +37,7 @@ import dns.rrset
 from dns.rdatatype import RdataType
 
 from colla.fair_pool import FairPool, identify_client
+from colla.gateway.dns_query import HEADER_BYTES, find_question_end
 
 UDP_BYTES_MAX = 1232
 RESPONSES_PER_S = 50
@@ -73,34 +75,39 @@ class ZoneResponder:
             if RdataType.SOA in names.get(apex, ()):
                 self._zones[apex] = names
 
-    def respond(self, wire: bytes, udp_source: str = "") -> bytes:
-        """Return the response to a query, or nothing. `udp_source` is the sender's address, or "" for TCP."""
-        # Above the limit, every second query is told to use TCP, so that a real resolver is still served.
-        excess = self._count_excess(udp_source) if udp_source else 0
-        if excess % 2:
+    def respond(self, wire: bytes, udp_source: str = "", tcp_client: str = "") -> bytes:
+        """Return the response to a query, or nothing.
+
+        Args:
+            udp_source: The sender's address, or "" for TCP.
+            tcp_client: The result of `identify_client` for a TCP connection.
+        """
+        if len(wire) > UDP_BYTES_MAX or not (end := find_question_end(wire)):
             return b""
+        # TCP is counted separately, so that forged datagrams cannot use up a resolver's queries there.
+        if excess := self._count_excess(_widen_to_network(udp_source) if udp_source else f"tcp {tcp_client}"):
+            # Every second query is told to use TCP, so that a real resolver is still served.
+            flags = int.from_bytes(wire[2:4]) & dns.flags.RD | dns.flags.QR | dns.flags.TC
+            truncated = wire[:2] + flags.to_bytes(2) + wire[4:6] + bytes(6) + wire[HEADER_BYTES:end]
+            return truncated if udp_source and not excess % 2 else b""
         try:
             query = dns.message.from_wire(wire)
             # The padding that a query can ask for would make even a truncated response ten times as large.
             response = dns.message.make_response(query, our_payload=UDP_BYTES_MAX, pad=0)
         except (dns.exception.DNSException, ValueError):
-            return b""  # It is malformed, or is itself a response.
-        if excess:
-            response.flags |= dns.flags.TC
-        else:
-            response.set_rcode(self._answer(query, response))
+            return b""  # It is malformed.
+        response.set_rcode(self._answer(query, response))
         bytes_max = min(UDP_BYTES_MAX, max(512, query.payload)) if udp_source else 0xFFFF
         return response.to_wire(max_size=bytes_max, prefer_truncation=True)
 
-    def _count_excess(self, source: str) -> int:
+    def _count_excess(self, network: str) -> int:
         if (now_s := time.monotonic()) - self._second_s >= 1:
             self._second_s, self._responses = now_s, Counter()
-        network = str(ipaddress.ip_network((source.partition("%")[0], 56 if ":" in source else 24), False))
         self._responses[network] += 1
         return max(0, self._responses[network] - RESPONSES_PER_S)
 
     def _answer(self, query: dns.message.Message, response: dns.message.Message) -> dns.rcode.Rcode:
-        if query.opcode() != dns.opcode.QUERY or len(query.question) != 1:
+        if query.opcode() != dns.opcode.QUERY:
             return dns.rcode.NOTIMP
         if query.edns > 0:
             return dns.rcode.BADVERS
@@ -122,6 +129,10 @@ class ZoneResponder:
         return dns.rcode.NOERROR
 
 
+def _widen_to_network(source: str) -> str:
+    return str(ipaddress.ip_network((source.partition("%")[0], 56 if ":" in source else 24), False))
+
+
 async def serve(sockets: Sequence[socket.socket]) -> None:
     """Answer on the sockets, and load zones from standard input until that ends."""
     loop, responder, pool = asyncio.get_running_loop(), ZoneResponder(), FairPool(TCP_CONNECTIONS_MAX)
@@ -133,13 +144,15 @@ async def serve(sockets: Sequence[socket.socket]) -> None:
                 udp.sendto(response, source)
 
     async def on_connection(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        slot = pool.acquire((identify_client(writer.transport),), writer.transport.abort)
+        client = identify_client(writer.transport)
+        slot = pool.acquire((client,), writer.transport.abort)
         with contextlib.closing(writer), contextlib.suppress(OSError, EOFError):  # The client has gone.
             try:
                 async with asyncio.timeout(TCP_LIFETIME_S):
                     while slot is not None:
                         size = int.from_bytes(await reader.readexactly(2))
-                        if not (response := responder.respond(await reader.readexactly(size))):
+                        wire = await reader.readexactly(size)
+                        if not (response := responder.respond(wire, tcp_client=client)):
                             break
                         writer.write(len(response).to_bytes(2) + response)
                         await writer.drain()

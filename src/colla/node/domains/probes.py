@@ -1,6 +1,8 @@
 """Single requests to a gateway's public ports, which tell why a port cannot be reached.
 
-Invariant: only ports 80 and 443 of public addresses are contacted, and only with a GET.
+Invariants:
+- Only ports 80 and 443 of public addresses are contacted, and only with a GET.
+- A device in this node's own site gets a request only after it has shown a valid certificate for the host.
 """
 
 from __future__ import annotations
@@ -8,12 +10,14 @@ from __future__ import annotations
 import asyncio
 import errno
 import ssl
+from collections.abc import Iterable
 from typing import Literal
 
 import aiohttp
 import msgspec
 
-from colla.node.links.addresses import format_address, is_public_ip
+from colla.http.destinations import are_external, is_external_address
+from colla.node.links.addresses import format_address
 
 PROBE_HOST = "colla-probe.invalid"
 """A request for this host gets a gateway's nonce. The name exists nowhere (RFC 2606)."""
@@ -29,8 +33,9 @@ class ProbeResult(msgspec.Struct, frozen=True):
     """The result of one request.
 
     Attributes:
-        outcome: `no_route` means that the asking computer lacks IPv6 or a network, which says nothing about
-            the gateway. `untrusted` means that the certificate was not accepted.
+        outcome: `no_route` means that the asking computer lacks IPv6 or a network, or may not contact the
+            address, which says nothing about the gateway. `untrusted` means that the
+            certificate was not accepted.
         body: The start of the response's body, or for `untrusted` the reason.
         error_code: The `X-Colla-Error` header.
     """
@@ -51,12 +56,25 @@ class ProbeResult(msgspec.Struct, frozen=True):
 
 
 async def probe(
-    address: str, port: int, host: str, path: str = "/", roots: ssl.SSLContext | None = None
+    address: str,
+    port: int,
+    host: str,
+    path: str = "/",
+    roots: ssl.SSLContext | None = None,
+    own_hosts: Iterable[str] = (),
 ) -> ProbeResult:
-    """Request `path` of `host` at an IP address. Port 443 uses TLS, which is verified only with `roots`."""
-    if not is_public_ip(address) or port not in (HTTP_PORT, HTTPS_PORT):
-        return ProbeResult("no_route")
+    """Request `path` of `host` at an IP address. Port 443 uses TLS, which is verified only with `roots`.
+
+    Args:
+        own_hosts: As for `DestinationGuard.load`.
+    """
     is_secure = port == HTTPS_PORT
+    # A member tests a gateway from the gateway's own LAN too.
+    is_allowed = (
+        is_external_address(address) if is_secure and roots else await are_external([address], own_hosts)
+    )
+    if not is_allowed or port not in (HTTP_PORT, HTTPS_PORT):
+        return ProbeResult("no_route")
     url = f"{'https' if is_secure else 'http'}://{format_address(address, port)}{path}"
     try:
         async with (

@@ -5,6 +5,7 @@ certificates. Both compare the current state with the desired one, so they recov
 
 Invariants:
 - No port is open unless both the domain's owner and this node's owner have consented.
+- A Caddy from a release runs only while that release is in force.
 - A certificate is published as served only after Caddy has loaded it.
 """
 
@@ -14,15 +15,19 @@ import asyncio
 import contextlib
 import logging
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from pathlib import Path
+
+from msgspec.structs import replace
 
 from colla.core.contract.effects import LocalEvent
 from colla.core.domains.registry import GatewayBody, PublishGateway
 from colla.core.node import Core
 from colla.gateway.port_forward import PortForwardManager
+from colla.http.destinations import DestinationGuard
 from colla.model.domains import DNS_OWN_ZONE, GroupDomain
 from colla.model.errors import CollaError
+from colla.node.domains.acme_jobs import AcmeChallenges, AcmeJob, AcmeResult, run_job
 from colla.node.domains.caddy import CHALLENGES_DIRECTORY, CaddyProcess, check_caddy
 from colla.node.domains.certificate_store import CertificateStore
 from colla.node.domains.certificates import CertificateManager
@@ -73,7 +78,9 @@ class HttpsService:
         self.rpc = rpc
         self.board = ChallengeBoard(core, self.rpc)
         self.witnesses = PortWitnesses(core, links, self.rpc)
-        self.certificates = CertificateManager(CertificateStore(directory), core, self.choose_solver, notify)
+        self.certificates = CertificateManager(
+            CertificateStore(directory), core, self.choose_solver, notify, self._run_acme_job
+        )
         self.caddy: CaddyProcess | None = None
         """The running Caddy. `ports` is set whenever this is."""
         self.ports: PublicPorts | None = None
@@ -105,6 +112,24 @@ class HttpsService:
     def choose_solver(self, domain: GroupDomain) -> ChallengeSolver:
         """Return the way in which this gateway proves control of the domain's names."""
         return self._zone_solver if domain.settings.dns == DNS_OWN_ZONE else self._http_solver
+
+    async def load_guard(self, server: str) -> DestinationGuard:
+        """Return the guard for connections to a server that a domain's settings name. Raises `OSError`."""
+        guard = await DestinationGuard.load(self._list_own_addresses())
+        guard.is_exempt = server in self._settings.current.entered_servers
+        return guard
+
+    async def _run_acme_job(
+        self, job: AcmeJob, on_challenges: Callable[[AcmeChallenges], Awaitable[None]]
+    ) -> AcmeResult:
+        is_entered = job.directory in self._settings.current.entered_servers
+        job = replace(job, is_entered=is_entered, own_hosts=self._list_own_addresses())
+        return await run_job(job, on_challenges)
+
+    def _list_own_addresses(self) -> tuple[str, ...]:
+        # What peers report is left out, because one false report could block the certificate authority.
+        core = self._core()
+        return core.domains.describe_gateway(core.identity.node).addresses
 
     def start(self) -> None:
         """Start to follow the domains in the background."""
@@ -158,9 +183,12 @@ class HttpsService:
         """Start, reconfigure or stop Caddy, and return the names whose certificates it now serves."""
         core = self._core()
         is_wanted = bool(core.domains.list_served_here())
-        if not is_wanted or self._started_with != core.contribution.https_ports:
+        # The program changes when its release is withdrawn or its publisher is removed.
+        found = self._releases.find_program("caddy") if is_wanted else None
+        wanted = core.contribution.https_ports, found and found[1].sha256
+        if not is_wanted or self._started_with != wanted:
             await self._stop_listening()
-            self._started_with, self.error, self._restart_s = core.contribution.https_ports, None, 0.0
+            self._started_with, self.error, self._restart_s = wanted, None, 0.0
         if not is_wanted or (self.caddy is None and time.monotonic() < self._restart_s):
             return []
         served = self.certificates.list_served()

@@ -79,4 +79,4 @@ class PortWitnesses:
             raise CollaError("not_allowed", "The caller is not a gateway with that address.")
 
     async def _probe_caller(self, caller: NodeId, request: ProbeRequest) -> ProbeResult:
-        return await probe(request.address, request.port, PROBE_HOST)
+        return await probe(request.address, request.port, PROBE_HOST, own_hosts=self._links.list_own_hosts())

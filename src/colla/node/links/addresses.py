@@ -17,8 +17,7 @@ from urllib.parse import urlsplit
 import msgspec
 import psutil
 
-from colla.gateway.egress_proxy import is_external_address
-from colla.gateway.local_networks import list_local_networks
+from colla.http.destinations import are_external
 from colla.node.links import RELAY_PREFIX
 from colla.platforms.interfaces import read_interface_states
 
@@ -128,11 +127,7 @@ async def resolve_public_relay(text: str) -> str | None:
         return None
     parts = urlsplit(url)
     found = await resolve(parts.hostname or "", parts.port or 80)
-    try:
-        own = await asyncio.to_thread(list_local_networks)
-    except OSError:
-        return None  # Without the routing table, no address is known to be safe.
-    if not found or not all(is_external_address(ip, own) for ip in host_names(found)):
+    if not found or not await are_external(host_names(found)):
         return None
     # `min` makes all nodes choose the same address. It prefers IPv4, because digits sort before the bracket.
     return url if parts.scheme == "https" else normalize_relay_url(f"http://{min(found)}")

@@ -850,7 +850,8 @@ class ReplicaManager:
         unbounded = tuple(
             kind for kind in self.attached_kinds() if self._clients[kind].info.lacks_resource_limits
         )
-        self._post(EnvironmentsChanged(self.attached_kinds(), isolation, unbounded))
+        untracked = tuple(kind for kind in self.attached_kinds() if self._clients[kind].info.tracking_problem)
+        self._post(EnvironmentsChanged(self.attached_kinds(), isolation, unbounded, untracked))
 
     # -- files ----------------------------------------------------------------------------------------------
 

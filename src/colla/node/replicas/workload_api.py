@@ -42,9 +42,10 @@ from colla.environments.protocol import (
 )
 from colla.environments.runtime import choose_socket_directory, make_private_directory
 from colla.fair_pool import SERVICES, FairPool, PooledConnection, PoolSlot, fit_to_file_limit
-from colla.gateway.egress_proxy import HEAD_BYTES_MAX, NOT_ALLOWED, NOT_REQUESTED, PORTS_REFUSED, serve_egress
+from colla.gateway.egress_proxy import HEAD_BYTES_MAX, NOT_ALLOWED, NOT_REQUESTED, serve_egress
 from colla.gateway.interface import ByteStream, CallerClaim, Resolver, ServiceCaller, TunnelError
 from colla.gateway.tunnels import BUFFER_BYTES, ConnectionLimiter, SocketStream, pump
+from colla.http.destinations import PORTS_REFUSED
 from colla.http.server import RedactingAppRunner
 from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.ids import KEY_BYTES, ObjectId, ReplicaId, ServiceId, parse_hex

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import os
 import shutil
 import tempfile
 import time
@@ -35,7 +36,8 @@ from colla.core.members.requests import JoinGroup
 from colla.core.records.record_set import storage_key
 from colla.model.contribution import Contribution, check_contribution
 from colla.model.errors import DECODE_ERRORS, CollaError
-from colla.model.ids import GroupId, check_name
+from colla.model.ids import KEY_BYTES, GroupId, check_name
+from colla.model.keys import SecretKey
 from colla.model.record import TOPIC_MEMBERSHIP, SignedRecord, verify_record
 from colla.model.text import ELSEWHERE
 from colla.node.storage.durable_files import replace_file, translate_disk_errors
@@ -47,6 +49,7 @@ from colla.node.storage.settings import (
     NodeSettings,
     SettingsStore,
     generate_key,
+    read_key,
     read_settings,
     write_directory_version,
     write_settings,
@@ -104,7 +107,8 @@ def create_group(
             "Choose another name.",
         )
     with _create_directory_atomically(data_dir, name) as directory:
-        member, node = generate_key(directory, MEMBER_KEY), generate_key(directory, NODE_KEY)
+        # The member's key signs only this once, and is never stored. See `GroupJoiner.run`.
+        member, node = SecretKey(os.urandom(KEY_BYTES)), generate_key(directory, NODE_KEY)
         founded = bootstrap_group(
             name,
             ElectionKind(election),
@@ -327,19 +331,21 @@ class GroupJoiner:
     """Joins the group with the join token in the settings, and retries after transient errors."""
 
     def __init__(
-        self, settings: SettingsStore, member_seed: bytes, submit: Callable[[CoreRequest], Awaitable[object]]
+        self, settings: SettingsStore, directory: Path, submit: Callable[[CoreRequest], Awaitable[object]]
     ) -> None:
         """Create the joiner.
 
         Args:
-            member_seed: The secret key of the member who owns this node.
+            directory: The group directory, which holds the member's key until the node has joined.
             submit: Sends a request to the core (the node's state machine). It may raise `CollaError`.
         """
         self._settings = settings
-        self._member_seed = member_seed
+        self._directory = directory
         self._submit = submit
         self.error_message = ""
         """Why the last attempt to join failed, or ""."""
+        self.error_code = ""
+        """The code of that error."""
         self.retrying = False
         """Whether the last error was transient, so that joining is retried."""
         self._unanswered_since_s: float | None = None
@@ -355,8 +361,9 @@ class GroupJoiner:
     async def run(self, is_joined: Callable[[], bool]) -> None:
         """Try to join until it succeeds or fails permanently.
 
-        On success, the join token is removed from the settings. A failure is reported in `error_message`
-        instead of being raised.
+        On success, the join token is removed from the settings. The member's key is deleted too: it has no
+        further use, and with any invite it would let a thief of this computer join as the member again.
+        A failure is reported in `error_message` instead of being raised.
         """
         started_s = self._unanswered_since_s = time.monotonic()
         while True:
@@ -365,16 +372,17 @@ class GroupJoiner:
                 if (
                     not is_joined()
                 ):  # The node may have crashed after joining but before it cleared the token.
+                    seed = read_key(self._directory, MEMBER_KEY).seed
                     await self._submit(
-                        JoinGroup(
-                            settings.join_token, self._member_seed, settings.member_name, settings.node_name
-                        )
+                        JoinGroup(settings.join_token, seed, settings.member_name, settings.node_name)
                     )
+                with translate_disk_errors(self._directory):
+                    (self._directory / MEMBER_KEY).unlink(missing_ok=True)
                 self._settings.update(join_token="")
             except CollaError as error:
                 if str(error) != self.error_message:
                     log.error("joining failed: %s", error)
-                self.error_message = str(error)
+                self.error_code, self.error_message = error.code, str(error)
                 # The token has now expired on both nodes, whichever clock was wrong.
                 expired = (
                     error.code == CLOCKS_DIFFER
@@ -387,7 +395,7 @@ class GroupJoiner:
                 if error.code == NO_RESPONSE:
                     continue  # The attempt already waited, and the inviter may dial back at any moment.
             else:
-                self.error_message, self.retrying = "", False
+                self.error_code, self.error_message, self.retrying = "", "", False
                 return
             await asyncio.sleep(JOIN_RETRY_S)
 

@@ -17,7 +17,7 @@ The core (`colla.core.volumes`) decides which node may write. This package perfo
 | `volume_replica.py` | one volume replica on the event loop: fencing, syncing, branches, maintenance |
 | `warm_cache.py`, `warm_tree.py` | plain-file copies of large volumes, for fast failover |
 | `live_scrub.py` | comparing the running program's files with the store, and repairing them |
-| `scrub_schedule.py`, `watch_limit.py` | the weekly schedule of scrubs; the check of the inotify limit |
+| `scrub_schedule.py` | the weekly schedule of scrubs |
 | `capture_report.py` | asks the primary how it captures changes, and words its problems as findings |
 | `progress_meter.py` | progress reports that extend the deadlines of slow operations |
 | `store.py`, `chunks.py` | the multi-version SQLite file of a volume replica, and its shared chunks |

@@ -60,6 +60,12 @@ GATE_CLOSED_S_MAX = 15
 LAST_BATCH_TIMEOUT_S = 10.0
 """How long to wait for data that is still in the socket after the replica has exited."""
 NOTICE_INTERVAL_S = 60.0
+LOSSES_MAX, LOSS_WINDOW_S = 3, 600.0
+"""A sidecar is reported if it ends this many sessions within this time, until it sends its own status."""
+SIDECAR_FAILING = (
+    "Its capture sidecar keeps failing, so new writes are not saved. If the kernel kills the sidecar, raise "
+    "the memory in [limits]."
+)
 BULK_BYTES = 1 << 20
 """A batch with this much content makes the volume lag if it takes `BULK_LAG_S` to be committed."""
 LARGE_VOLUME_BYTES = 32 << 20
@@ -171,6 +177,7 @@ class ChangeIngest:
         """The newest segment at the time when the last barrier completed."""
         self._acknowledged_segment = volume_replica.head.position.number
         self._last_notice_s = float("-inf")
+        self._losses_s: deque[float] = deque(maxlen=LOSSES_MAX)
         self._failing_since_s: float | None = None
         """Since when sessions have been failing while a barrier is pending, in seconds since boot."""
         self.spools: list[Spool] = []
@@ -181,6 +188,7 @@ class ChangeIngest:
         """When the program received the first and the latest piece of its current large request bodies."""
         self.write_request_s = -math.inf
         """When the program last received an HTTP request that may write, in seconds of `time.monotonic()`."""
+        self._last_entry_bytes = 0
         self._batch_bytes = self._bulk_segment = 0
         """The content in the open batch, and the newest segment that had `BULK_BYTES` of it."""
 
@@ -439,9 +447,22 @@ class ChangeIngest:
             except SESSION_ERRORS as error:
                 log.debug("volume of %s: capture session failed: %r", short_id(volume_replica.service), error)
                 volume_replica.on_session_failed(error)
+                if isinstance(error, ConnectionResetError | BrokenPipeError):
+                    self._on_sidecar_lost()
                 self._on_session_failed()
             await asyncio.sleep(pause_s)
             pause_s = min(1.5 * pause_s, RETRY_MAX_S)
+
+    def _on_sidecar_lost(self) -> None:
+        """Report a sidecar that keeps ending its sessions. One that the kernel kills cannot do so itself."""
+        self._losses_s.append(now_s := self.volume_replica.context.boot_s())
+        if self._ending or sum(now_s - at_s < LOSS_WINDOW_S for at_s in self._losses_s) < LOSSES_MAX:
+            return
+        status = self.capture_status or CaptureStatus("")
+        if SIDECAR_FAILING not in status.error:
+            self._on_message(
+                CaptureStatus(status.mode, status.reason, f"{status.error} {SIDECAR_FAILING}".strip())
+            )
 
     def _on_session_failed(self) -> None:
         """Fail pending barriers if sessions keep failing.
@@ -573,7 +594,7 @@ class ChangeIngest:
                 bytes_max = add_reserve(volume_replica.context.bytes_max(volume_replica.service))
                 if not self._has_uncommitted_bulk:
                     self._bulk_since_s = min(time.monotonic(), self._pending_since_s)
-                self._batch_bytes += sum(map(_measure_content_bytes, batch))
+                self._batch_bytes += sum(map(self._measure_content_bytes, batch))
                 head = await volume_replica.write(partial(self._store_batch, batch, ballot, bytes_max))
                 if self._batch_bytes >= BULK_BYTES:
                     self._capture_meter.advance()
@@ -584,6 +605,14 @@ class ChangeIngest:
                 volume_replica.advance(head)
             else:
                 self._on_message(message)
+
+    def _measure_content_bytes(self, change: CapturedChange | protocol.ConsistencyPoint) -> int:
+        """Return how much the next change counts toward `BULK_BYTES`. A copy follows its file's entry."""
+        if isinstance(change, protocol.FileEntry):
+            self._last_entry_bytes = change.size
+        if isinstance(change, protocol.FileCopy):
+            return self._last_entry_bytes + protocol.PAGE_BYTES
+        return len(change.data) if isinstance(change, protocol.PageWrite) else 0
 
     def _store_batch(
         self,
@@ -656,13 +685,6 @@ class ChangeIngest:
         if context.boot_s() - self._last_notice_s >= NOTICE_INTERVAL_S:
             self._last_notice_s = context.boot_s()
             context.notify(LocalEvent("volume_capture_failed", text, self.volume_replica.service))
-
-
-def _measure_content_bytes(change: CapturedChange | protocol.ConsistencyPoint) -> int:
-    """Return how much a change counts toward `BULK_BYTES`. A copy may take a standby seconds to store."""
-    if isinstance(change, protocol.FileCopy):
-        return BULK_BYTES
-    return len(change.data) if isinstance(change, protocol.PageWrite) else 0
 
 
 async def wait_at_gate(volume_replica: VolumeReplica, generation: int, predicate: Callable[[], bool]) -> None:

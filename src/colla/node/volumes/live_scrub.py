@@ -23,6 +23,7 @@ from typing import NamedTuple
 from colla.capture.file_tree import UNKNOWN_HASH, format_path
 from colla.capture.protocol import (
     BLOCK_BYTES,
+    DENSE_BYTES,
     HASH_BYTES,
     SCRUB_BLOCKS,
     ScrubRequest,
@@ -31,6 +32,7 @@ from colla.capture.protocol import (
     count_blocks,
     encode,
     hash_block,
+    hash_zeros,
     locate_hash,
 )
 from colla.core.contract.effects import LocalEvent
@@ -42,6 +44,7 @@ from colla.node.volumes.volume_replica import VERIFY_AFTER_S, VolumeReplica, pac
 
 log = logging.getLogger(__name__)
 
+HOLE_HASHES = hash_zeros(SCRUB_BLOCKS * BLOCK_BYTES)
 CONFIRMATIONS = 8
 """How many flush barriers a difference must outlast. After one, the program may just have undone a write."""
 REPAIR_DELAY_S = 60.0
@@ -116,6 +119,8 @@ class LiveScrub:
             listed = (await volume_replica.build_inventory(head, invalidate_corrupt=False)).hashes
         for path, hashes in listed.items():
             for first in range(0, len(hashes) // HASH_BYTES, SCRUB_BLOCKS):
+                if first * BLOCK_BYTES >= DENSE_BYTES and hashes.startswith(HOLE_HASHES, first * HASH_BYTES):
+                    continue  # A sparse file would take hours.
                 began_s, request = time.monotonic(), ScrubRequest(path, first)
                 if corrupt := await self._find_corrupt_blocks(session, request, hashes):
                     self._report(request, is_first=repair_due_s == math.inf)

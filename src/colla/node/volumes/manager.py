@@ -51,7 +51,7 @@ from colla.node.volumes.chunk_transfer import ChunkTransfer
 from colla.node.volumes.ingest import ChangeIngest, wait_at_gate
 from colla.node.volumes.live_scrub import LiveScrub
 from colla.node.volumes.retained_snapshots import RetainedSnapshots, prune_for_space
-from colla.node.volumes.size_limit import write_size_limit
+from colla.node.volumes.size_limit import write_capture_memory, write_size_limit
 from colla.node.volumes.store import VolumeStore, VolumeVersion, diff_inventories
 from colla.node.volumes.trial import MARKER_PATH, VolumeTrial
 from colla.node.volumes.volume_replica import CORRUPT_STORE_FILE, SESSION_ERRORS, VolumeContext, VolumeReplica
@@ -476,6 +476,7 @@ class VolumeManager:
                 partial(remove_untrusted_caches, volume_replica.directory, self._delete_in_background)
             )
         await write_size_limit(volume_replica)
+        await write_capture_memory(volume_replica, volume_replica.head.totals)
         return volume_replica.directory / LIVE_DIRECTORY
 
     def attach(

@@ -1,7 +1,8 @@
 """Tells a running replica the current size limit of its volume, so that a resize needs no restart.
 
 The capture sidecar gets a `SizeLimit` message. The execution environment, which kills a program far beyond
-the limit, must not trust the sidecar, so it reads `SIZE_LIMIT_FILE` instead.
+the limit, must not trust the sidecar, so it reads `SIZE_LIMIT_FILE` instead. It learns in the same way how
+much memory the sidecar needs for the files that this node has stored.
 """
 
 from __future__ import annotations
@@ -11,26 +12,45 @@ import logging
 import os
 from collections.abc import Awaitable, Callable
 
-from colla.capture.protocol import SIZE_LIMIT_FILE, SizeLimit, encode
+from colla.capture.protocol import CAPTURE_MEMORY_FILE, SIZE_LIMIT_FILE, SizeLimit, encode
 from colla.model.ids import short_id
 from colla.model.volume import add_reserve
+from colla.node.volumes.store import VolumeTotals
 from colla.node.volumes.volume_replica import VolumeReplica
 from colla.platforms.files import open_descriptor
 
 log = logging.getLogger(__name__)
 
 LIMIT_POLL_S = 1.0
+ENTRY_MEMORY_BYTES = 2048
+"""What the sidecar and the tracking file system need for one entry, while they compare or rename it."""
+INVENTORY_COPIES = 4
+MEMORY_STEP_BYTES = 16 << 20
 
 
 async def write_size_limit(volume_replica: VolumeReplica) -> int:
     """Write the current limit with its reserve to `SIZE_LIMIT_FILE`, and return it, or 0 if it is unknown."""
     bytes_max = add_reserve(volume_replica.context.bytes_max(volume_replica.service))
+    await _publish(volume_replica, SIZE_LIMIT_FILE, bytes_max)
+    return bytes_max
 
+
+async def write_capture_memory(
+    volume_replica: VolumeReplica, totals: VolumeTotals, published_bytes: int = -1
+) -> int:
+    """Write `CAPTURE_MEMORY_FILE` if capture needs more than `published_bytes`, and return the larger one."""
+    needed_bytes = totals.entries * ENTRY_MEMORY_BYTES + totals.listed_bytes * INVENTORY_COPIES
+    if (needed_bytes := needed_bytes - needed_bytes % MEMORY_STEP_BYTES) > published_bytes:
+        await _publish(volume_replica, CAPTURE_MEMORY_FILE, needed_bytes)
+    return max(needed_bytes, published_bytes)
+
+
+async def _publish(volume_replica: VolumeReplica, name: str, number: int) -> None:
     def write() -> None:
         # The environment keeps the file open, so it is overwritten in place with a fixed width.
-        file = open_descriptor(volume_replica.directory / SIZE_LIMIT_FILE, os.O_WRONLY | os.O_CREAT, 0o644)
+        file = open_descriptor(volume_replica.directory / name, os.O_WRONLY | os.O_CREAT, 0o644)
         try:
-            os.write(file, b"%020d" % bytes_max)
+            os.write(file, b"%020d" % number)
         finally:
             os.close(file)
 
@@ -38,16 +58,21 @@ async def write_size_limit(volume_replica: VolumeReplica) -> int:
         await asyncio.to_thread(write)
     except OSError as error:
         # The environment then keeps the limit with which the replica started.
-        log.warning("volume of %s: cannot write its size limit: %s", short_id(volume_replica.service), error)
-    return bytes_max
+        log.warning("volume of %s: cannot write %s: %s", short_id(volume_replica.service), name, error)
 
 
 async def send_size_limits(
     volume_replica: VolumeReplica, get_reported: Callable[[], int], send: Callable[[bytes], Awaitable[None]]
 ) -> None:
-    """Send the limit to a sidecar whenever it differs from the one that it has reported. Never returns."""
+    """Send the limit to a sidecar whenever it differs from the one that it has reported. Never returns.
+
+    This also keeps `CAPTURE_MEMORY_FILE` current.
+    """
     await volume_replica.wait_until(get_reported)
+    memory_bytes = 0
     while True:
+        totals = volume_replica.store.open_version.totals  # One batch may add any number of files.
+        memory_bytes = await write_capture_memory(volume_replica, totals, memory_bytes)
         if add_reserve(volume_replica.context.bytes_max(volume_replica.service)) not in (0, get_reported()):
             await send(encode(SizeLimit(await write_size_limit(volume_replica))))
         await asyncio.sleep(LIMIT_POLL_S)

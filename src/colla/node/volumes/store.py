@@ -43,6 +43,7 @@ from msgspec.structs import replace
 
 from colla.capture.protocol import (
     BLOCK_BYTES,
+    DENSE_BYTES,
     DIRECTORY,
     ENTRIES_MAX,
     FILE,
@@ -59,9 +60,11 @@ from colla.capture.protocol import (
     VolumeInventory,
     combine_page_hashes,
     count_blocks,
+    find_differing_blocks,
     hash_page,
     hash_zeros,
     locate_hash,
+    measure_listed_bytes,
 )
 from colla.model.errors import DECODE_ERRORS, CollaError, disk_full_error
 from colla.model.formats import check_format_version, prepare_for_threads
@@ -126,6 +129,7 @@ class VolumeTotals(msgspec.Struct, frozen=True, array_like=True):
     Attributes:
         digest: An order-independent hash of the contents, so equal contents have equal digests regardless of
             their history.
+        size_bytes: The length of all files. Beyond a file's `DENSE_BYTES`, all-zero pages do not count.
         entries: The number of files, directories and links.
         listed_bytes: The size of a listing of all paths and block hashes, which is limited.
     """
@@ -191,12 +195,14 @@ class PageSpan(msgspec.Struct, frozen=True, array_like=True):
         size_bytes: The length of the range.
         delta_base: The path of a file in the receiver's copy that probably has similar data at the same
             offset, for delta compression. Empty if there is none.
+        lead_pages: How many pages of `delta_base` before that offset are also used for the compression.
     """
 
     path: bytes
     first: int
     size_bytes: int
     delta_base: bytes = b""
+    lead_pages: int = 0
 
 
 class ChunkWrite(msgspec.Struct, frozen=True, array_like=True):
@@ -657,9 +663,16 @@ class VolumeStore:
         self._sum += sign * _row_hash(path, page, value)
         if page == ENTRY_PAGE:
             entry = _decode_entry(path, value)
-            self._size += sign * entry.size
+            # Later pages count in full, so the unused end of the last one is subtracted here.
+            dense_bytes = DENSE_BYTES - -entry.size % PAGE_BYTES if entry.size > DENSE_BYTES else entry.size
+            self._size += sign * dense_bytes
             self._entries += sign
-            self._listed += sign * (len(path) + len(entry.target) + count_blocks(entry.size) * HASH_BYTES)
+            self._listed += sign * measure_listed_bytes(entry)
+        elif page * PAGE_BYTES >= DENSE_BYTES:
+            hashes = (
+                self.chunks.get_page_hashes(value[:HASH_BYTES]) if _is_chunk_row(value, page) else [value]
+            )
+            self._size += sign * PAGE_BYTES * sum(one != ZERO_PAGE_HASH for one in hashes or ())
 
     def collect_garbage(self, wanted: Collection[int], *, including_staged: bool = False) -> bool:
         """Do one step of freeing the disk space of old versions, and return whether to call this again.
@@ -707,12 +720,6 @@ class VolumeStore:
         """Return the metadata of the file, directory or link at `path` in `version`, or None if absent."""
         value = self._row(version, path, ENTRY_PAGE)[1]
         return None if value is None else _decode_entry(path, value)
-
-    def count_directories(self) -> int:
-        """Return the number of directories in the newest version. This scans all rows."""
-        # The kind is the first element of the MessagePack array that holds an entry.
-        query = "SELECT count(*) FROM items WHERE page = ? AND died IS NULL AND substr(value, 2, 1) = ?"
-        return int(self._query_value(query, ENTRY_PAGE, bytes([DIRECTORY])))
 
     def get_chunk_name(self, version: int, path: bytes, first: int) -> bytes:
         """Return the hash of the chunk that starts at page `first` of a file, or `b""` if there is none."""
@@ -866,9 +873,9 @@ class VolumeStore:
                 total += sum(_row_hash(path, page, value) for page, value in values.items())
                 if block == ENTRY_PAGE:
                     entry = into.entries[path] = _decode_entry(path, values.get(ENTRY_PAGE, b""))
-                    if not 0 <= entry.size <= version.totals.size_bytes:
+                    if entry.size < 0 or measure_listed_bytes(entry) > version.totals.listed_bytes:
                         raise CorruptStoreError("a file is larger than the whole volume")
-                    pages, hashes = -(-entry.size // PAGE_BYTES), bytearray(hash_zeros(entry.size))
+                    pages, hashes = -(-entry.size // PAGE_BYTES), hash_zeros(entry.size)
                 elif _is_chunk_row(value := values.get(block * BLOCK_PAGES), block):
                     is_corrupt = (path, block) in corrupt_blocks
                     hashes[locate_hash(block)] = bytes(HASH_BYTES) if is_corrupt else value[:HASH_BYTES]
@@ -986,9 +993,9 @@ def diff_inventories(existing: VolumeInventory, wanted: VolumeInventory) -> Iter
         if (before, old) == (entry, new):
             continue
         yield entry
-        zeros, existing_blocks = hash_zeros(entry.size), count_blocks(before.size) if before else 0
-        for block in range(count_blocks(entry.size)):
-            if new[locate_hash(block)] != (old if block < existing_blocks else zeros)[locate_hash(block)]:
+        blocks, kept = range(count_blocks(entry.size)), count_blocks(before.size) if before else 0
+        for stored, part in (old, blocks[:kept]), (hash_zeros(entry.size), blocks[kept:]):
+            for block in find_differing_blocks(stored, new, part):
                 yield PageSpan(path, block * BLOCK_PAGES, min(BLOCK_BYTES, entry.size - block * BLOCK_BYTES))
 
 

@@ -9,8 +9,9 @@
 4. The receiver sends `SegmentAck` once a segment is synced.
 
 A segment leads from the receiver's state to any later state. A part's pages are compressed with the pages
-that they replace as the zstd dictionary, so unchanged or shifted data costs almost nothing. Bulk content is
-only named, by `ChunkWrite`s, if the receiver has said that it can fetch chunks.
+that they replace as the zstd dictionary, so unchanged or shifted data costs almost nothing. If that helps
+little, a small part also uses the pages before them, because a log repeats its recent records. Bulk content
+is only named, by `ChunkWrite`s, if the receiver has said that it can fetch chunks.
 """
 
 from __future__ import annotations
@@ -46,6 +47,10 @@ VOLUME_STREAM = "data"
 PART_BYTES = 256 * 1024
 """The target size of a segment part. Every change counts as at least one page."""
 PART_BYTES_MAX = 2 * PART_BYTES
+LEAD_PAGES_MAX = 16
+"""How many preceding pages the dictionary of one part may hold in all. A larger part uses none."""
+SMALL_PART_BYTES = 1024
+"""Pages that compress to this size are not worth reading a larger dictionary."""
 FRAME_BYTES_MAX = 2 << 20
 REQUEST_BYTES_MAX = 4096
 READ_AHEAD_BYTES = 16384
@@ -468,22 +473,41 @@ def encode_part(
     Raises:
         CorruptPageError: A page of `version` is corrupt.
     """
+    spans = [one for one in plan if isinstance(one, PageSpan)]
+    new = b"".join([store.read(version, one.path, one.first, one.size_bytes) for one in spans])
+    encoded_plan, pages = _compress_part(store, base, plan, new, 0)
+    if len(pages) > SMALL_PART_BYTES and len(new) <= LEAD_PAGES_MAX * protocol.PAGE_BYTES:
+        return _compress_part(store, base, plan, new, LEAD_PAGES_MAX // len(spans))
+    return encoded_plan, pages
+
+
+def _compress_part(
+    store: VolumeStore, base: int, plan: list[PlannedChange | ChunkWrite], new: bytes, lead_pages: int
+) -> tuple[bytes, bytes]:
     encoded_plan: list[bytes | PageSpan] = []
-    old, new = [], []
+    old = []
     for one in plan:
         if isinstance(one, ChunkWrite):
             encoded_plan.append(CHUNK_WRITE_KIND + msgspec.msgpack.encode(one))
-            continue
-        if not isinstance(one, PageSpan):
+        elif not isinstance(one, PageSpan):
             encoded_plan.append(protocol.encode(one)[protocol.LENGTH.size :])
-            continue
-        new.append(store.read(version, one.path, one.first, one.size_bytes))
-        try:
-            old.append(store.read(base, one.delta_base, one.first, one.size_bytes) if one.delta_base else b"")
-            encoded_plan.append(one)
-        except CorruptPageError:
-            encoded_plan.append(PageSpan(one.path, one.first, one.size_bytes))
-    return compress(msgspec.msgpack.encode(encoded_plan)), compress(b"".join(new), b"".join(old))
+        else:
+            span = msgspec.structs.replace(one, lead_pages=min(lead_pages, one.first))
+            try:
+                old.append(_read_reference(store, base, span))
+                encoded_plan.append(span)
+            except CorruptPageError:
+                encoded_plan.append(PageSpan(one.path, one.first, one.size_bytes))
+    return compress(msgspec.msgpack.encode(encoded_plan)), compress(new, b"".join(old))
+
+
+def _read_reference(store: VolumeStore, base: int, span: PageSpan) -> bytes:
+    size_bytes = span.lead_pages * protocol.PAGE_BYTES + span.size_bytes
+    return (
+        store.read(base, span.delta_base, span.first - span.lead_pages, size_bytes)
+        if span.delta_base
+        else b""
+    )
 
 
 def decode_part(store: VolumeStore, part: SegmentPart) -> list[FileChange | ChunkWrite]:
@@ -502,14 +526,16 @@ def decode_part(store: VolumeStore, part: SegmentPart) -> list[FileChange | Chun
         raise MalformedMessageError("the part's plan cannot be decoded") from error
     spans = [one for one in plan if isinstance(one, PageSpan)]
     size_bytes = sum(span.size_bytes for span in spans)
-    if size_bytes > PART_BYTES_MAX or not all(
-        span.size_bytes > 0 and 0 <= span.first < protocol.FILE_BYTES_MAX for span in spans
+    if (
+        size_bytes > PART_BYTES_MAX
+        or sum(span.lead_pages for span in spans) > LEAD_PAGES_MAX
+        or not all(
+            span.size_bytes > 0 and 0 <= span.lead_pages <= span.first < protocol.FILE_BYTES_MAX
+            for span in spans
+        )
     ):
         raise MalformedMessageError("the part's page ranges exceed the limits")
-    base = store.metadata.head.number
-    old = [
-        store.read(base, span.delta_base, span.first, span.size_bytes) for span in spans if span.delta_base
-    ]
+    old = [_read_reference(store, store.metadata.head.number, span) for span in spans]
     data, at = decompress(part.pages, b"".join(old)), 0
     if len(data) != size_bytes:
         raise MalformedMessageError("the part's page data does not match its plan")

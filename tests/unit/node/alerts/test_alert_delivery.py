@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import ipaddress
+import socket
 import subprocess
 import sys
 from collections.abc import AsyncIterator
@@ -17,6 +18,7 @@ from alert_servers import AlertServers, serve_alerts
 
 from colla.core.contract.effects import DeliverAlert
 from colla.core.contract.events import NodeInspected
+from colla.http.destinations import DestinationGuard
 from colla.model.contribution import NO_CONTRIBUTION
 from colla.model.service import SecretText
 from colla.node.alerts.delivery import DeliveryJob, DeliveryResult, run_delivery
@@ -73,9 +75,9 @@ async def test_another_member_reaches_neither_the_local_network_nor_a_proxy(serv
     ],
 )
 def test_egress_rules_apply_to_each_connection(address: object, is_allowed: bool) -> None:
-    job = DeliveryJob(SecretText(""), "info", closed_ports=(25,))
-    guard = DeliveryGuard(job, [ipaddress.ip_network("198.41.0.0/24")])
-    assert (guard._check_address(address) == "") == is_allowed
+    job = DeliveryJob(SecretText(""), "info")
+    guard = DeliveryGuard(job, DestinationGuard([ipaddress.ip_network("198.41.0.0/24")]))
+    assert (guard._check_address(address, socket.SOCK_STREAM) == "") == is_allowed
 
 
 @pytest.mark.extended
@@ -109,10 +111,11 @@ async def test_errors_are_specific_and_quote_nothing(servers: AlertServers) -> N
 
 PUBLIC_SERVER = """
 import sys
+from colla.http import destinations
 from colla.model.service import SecretText
 from colla.node.alerts import delivery, worker
 
-worker.is_external_address = lambda address, own=(): address == "127.0.0.1"
+destinations.is_external_address = lambda address, own=(): address == "127.0.0.1"
 _, url, severity, is_own = sys.argv
 job = delivery.DeliveryJob(SecretText(url), severity, "Title", "Text", is_own=is_own == "True")
 print(worker.run(job).error, end="")
@@ -162,7 +165,7 @@ async def test_name_that_changes_its_address_cannot_lead_into_the_local_network(
 
 @pytest.mark.extended
 async def test_another_member_sends_no_datagram_even_to_a_public_address() -> None:
-    assert await deliver_for_another_member("rsyslog://127.0.0.1:9") == "its egress rules allow only TCP"
+    assert await deliver_for_another_member("rsyslog://127.0.0.1:9") == "the egress rules allow only TCP"
 
 
 @pytest.mark.extended

@@ -27,7 +27,7 @@ from colla.model.errors import CollaError
 from colla.model.ids import ServiceId
 from colla.model.volume import NO_POSITION
 from colla.node.backups import backup_tree
-from colla.node.backups.backup_tree import ENTRIES, VOLUME, BackupTree
+from colla.node.backups.backup_tree import ENTRIES, PROGRAM, VOLUME, BackupTree
 from colla.node.backups.restic import ResticRepository, ResticSummary, check_target
 from colla.node.backups.schedule import BackupTarget
 from colla.node.backups.verification import ALL_DATA, verify_repository
@@ -196,6 +196,23 @@ async def test_a_restore_does_not_follow_links_or_accept_a_short_file(
             await volume.assert_restores(volume.files, tmp_path)
 
 
+@pytest.mark.parametrize("member", [VOLUME, ENTRIES, PROGRAM])
+async def test_no_member_of_a_restored_backup_may_be_a_link(
+    volume: BackedUpVolume, tmp_path: Path, member: str
+) -> None:
+    async def restore() -> None:
+        await volume.assert_restores(volume.files, tmp_path)
+        assert backup_tree.find_restored_program(volume.files).is_dir()
+
+    volume.commit(*make_file(b"data/a", b"data"))
+    await volume.update()
+    (volume.files / PROGRAM).mkdir()
+    await restore()
+    (volume.files / member).symlink_to((volume.files / member).rename(tmp_path / "private"))
+    with pytest.raises(CollaError, match="cannot be restored"):
+        await restore()
+
+
 async def test_a_volume_that_does_not_fit_is_refused_before_it_is_read(tmp_path: Path) -> None:
     with pytest.raises(CollaError, match="one more copy"):
         await BackupTree(tmp_path).update_volume(lambda _: pytest.fail("it was read"), 1 << 60, 1 << 61)
@@ -210,10 +227,41 @@ def test_the_files_stay_locked_while_a_restic_outlives_its_node(tmp_path: Path) 
         pass
 
 
-@pytest.mark.parametrize("address", ["relative", "rclone:remote:", "sftp:-oProxyCommand=x:/a", "s3:", "/a\0"])
+@pytest.mark.parametrize(
+    "address",
+    [
+        "/disk/r", "s3:https://host/b", "sftp:nas:r", "sftp:u@nas.lan:/r", "sftp:u@corp.org@nas:/r",
+        "sftp://u@nas:2222//r", "sftp://u@[::1]:22/r",
+    ],
+)  # fmt: skip
+def test_usual_addresses_are_accepted(address: str) -> None:
+    assert check_target(BackupTarget(address, "key")).repository == address
+
+
+@pytest.mark.parametrize(
+    "address",
+    [
+        "relative", "rclone:remote:", "sftp:-oProxyCommand=x:/a", "s3:", "/a\0", "sftp:u@-oProxyCommand=x:/r",
+        "sftp:u@v@-oProxyCommand=x:/r", "sftp://u@-oProxyCommand=x/r", "sftp://[-oProxyCommand=x]/r",
+        "sftp:u@`id`:/r", "sftp://u%60id%60@nas/r",
+    ],
+)  # fmt: skip
 def test_unsupported_addresses_are_refused(address: str) -> None:
     with pytest.raises(CollaError, match="not the address"):
         check_target(BackupTarget(address, "key"))
+
+
+@needs_restic
+async def test_restic_would_pass_a_host_to_ssh_as_an_option(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """This is the control for the test above."""
+    (tmp_path / "ssh").write_text(f'#!/bin/sh\necho "$@" > {tmp_path}/arguments\n')
+    (tmp_path / "ssh").chmod(0o755)
+    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+    with pytest.raises(CollaError):
+        await ResticRepository(BackupTarget("sftp:u@-oProxyCommand=x:/r", "key"), tmp_path / "cache").open()
+    assert (tmp_path / "arguments").read_text().startswith("-oProxyCommand=x ")
 
 
 def test_credentials_cannot_set_other_variables() -> None:

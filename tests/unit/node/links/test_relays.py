@@ -55,7 +55,7 @@ async def test_relay_of_peer_is_dialed_only_if_external(relay, bind, monkeypatch
     assert await b.use_relay(url)
     assert not await a.dial(b.node_id, (f"relay:{url}",))
     assert relay.counters().clients == 1
-    monkeypatch.setattr(addresses, "is_external_address", lambda ip, own: True)
+    monkeypatch.setattr("colla.http.destinations.is_external_address", lambda ip, own: True)
     assert await a.dial(b.node_id, (f"relay:{url}",))
     await b_heard.until(lambda: a.node_id in b_heard.up)
 

@@ -10,15 +10,16 @@ from pathlib import Path
 from random import randbytes
 
 import pytest
+from capture_methods import ProgramView, for_each_method, serve_volume
 from volume_replicas import SERVICE, VolumeHost, apply_changes, real_capture, three_hosts
 from waiting import eventually
 
 from colla.capture import background_files
-from colla.capture.engine import CaptureEngine
 from colla.capture.file_tree import CaptureLedger, FileTree, VolumeScope
 from colla.capture.protocol import CaptureMessage, FileChange, PageWrite, PrecopyData
 from colla.node.volumes import chunk_transfer
 
+pytestmark = for_each_method
 VIDEO = randbytes(3_000_000)
 
 
@@ -32,7 +33,7 @@ async def read_files(host: VolumeHost) -> dict[str, bytes]:
 
 @pytest.mark.extended
 async def test_no_write_waits_for_a_background_file_which_is_whole_or_absent(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, method: str
 ) -> None:
     monkeypatch.setattr(chunk_transfer, "STALLED_S", 600.0)
     go, held = asyncio.Event(), []
@@ -46,7 +47,7 @@ async def test_no_write_waits_for_a_background_file_which_is_whole_or_absent(
         await a.become_primary(b)
         await eventually(lambda: a.data.get_chunk_transfer(SERVICE)._queues)
         a.on_write = hold_bulk
-        async with real_capture(a, ["encoded"]) as (root, replicated):
+        async with real_capture(a, ["encoded"], method=method) as (root, replicated):
             (root / "encoded/2026").mkdir(parents=True)
             (root / "encoded/2026/done").write_bytes(VIDEO)
             unfinished = (root / "encoded/unfinished").open("wb", buffering=0)
@@ -81,18 +82,16 @@ async def has_file(host: VolumeHost, name: str) -> bool:
 class ScriptedCapture:
     """A capture engine in the test's own process. `on_send` sees each message."""
 
-    def __init__(self, root: Path, bytes_max: int) -> None:
+    def __init__(self, root: Path, view: ProgramView, bytes_max: int) -> None:
+        self.root = view.root
         self.changes: list[FileChange] = []
         self.on_send = lambda message: None
         self.tree, scope = FileTree(str(root)), VolumeScope(["data"], [], ["*.jpg"])
-        self.engine = CaptureEngine(self.tree, scope, CaptureLedger(), bytes_max, self._send, self._reply)
+        self.engine = view.create_engine(self.tree, scope, CaptureLedger(), bytes_max, self._send)
 
     def close(self) -> None:
         self.engine.close()
         self.tree.close()
-
-    def _reply(self, command: str) -> str:
-        return "[]" if command == "open" else "1"
 
     def _send(self, message: CaptureMessage) -> None:
         if isinstance(message, FileChange):
@@ -108,35 +107,33 @@ class ScriptedCapture:
 
 
 @pytest.fixture
-def capture(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ScriptedCapture]:
+def capture(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, method: str) -> Iterator[ScriptedCapture]:
     for name in ("QUIET_S", "POLL_S", "NO_ROOM_RETRY_S"):
         monkeypatch.setattr(background_files, name, 0.0)
-    (tmp_path / "data").mkdir()
-    (tmp_path / "data/a.jpg").write_bytes(VIDEO[:200_000])
-    with closing(ScriptedCapture(tmp_path, 500_000)) as made:
+    (live := tmp_path / "live").joinpath("data").mkdir(parents=True)
+    (live / "data/a.jpg").write_bytes(VIDEO[:200_000])
+    with serve_volume(live, method) as view, closing(ScriptedCapture(live, view, 500_000)) as made:
         yield made
 
 
 @pytest.mark.parametrize("during", [PrecopyData, PageWrite])
 def test_file_that_is_rewritten_while_it_is_read_never_appears_mixed(
-    capture: ScriptedCapture, tmp_path: Path, during: type
+    capture: ScriptedCapture, during: type
 ) -> None:
     def rewrite(message: CaptureMessage) -> None:
         if isinstance(message, during):
             capture.on_send = lambda message: None
-            (tmp_path / "data/a.jpg").write_bytes(VIDEO[-200_000:])
+            (capture.root / "data/a.jpg").write_bytes(VIDEO[-200_000:])
 
     capture.on_send = rewrite
     assert {capture.step() for _ in range(30)} == {None, VIDEO[-200_000:]}
 
 
-def test_background_file_that_does_not_fit_is_reported_and_blocks_no_write(
-    capture: ScriptedCapture, tmp_path: Path
-) -> None:
-    (tmp_path / "data/big").write_bytes(VIDEO[:400_000])
+def test_background_file_that_does_not_fit_is_reported_and_blocks_no_write(capture: ScriptedCapture) -> None:
+    (capture.root / "data/big").write_bytes(VIDEO[:400_000])
     assert {capture.step() for _ in range(20)} == {None}
     assert "a.jpg is not saved" in capture.engine.status.error
-    (tmp_path / "data/big").unlink()
+    (capture.root / "data/big").unlink()
     assert [capture.step() for _ in range(20)][-1] == VIDEO[:200_000] and not capture.engine.status.error
 
 
@@ -146,14 +143,12 @@ def test_closed_file_is_saved_when_the_program_stops(capture: ScriptedCapture) -
     assert apply_changes({}, capture.changes)[b"data/a.jpg"][1] == VIDEO[:200_000]
 
 
-def test_planned_stop_saves_files_in_a_new_directory_behind_a_slow_precopy(
-    capture: ScriptedCapture, tmp_path: Path
-) -> None:
+def test_planned_stop_saves_files_in_a_new_directory_behind_a_slow_precopy(capture: ScriptedCapture) -> None:
     background = capture.engine.background
     while not background.awaits_ack:
         capture.step()
-    (tmp_path / "data/album.jpg").mkdir()
-    (tmp_path / "data/album.jpg/small").write_bytes(b"closed long ago")
+    (capture.root / "data/album.jpg").mkdir()
+    (capture.root / "data/album.jpg/small").write_bytes(b"closed long ago")
     for _ in range(3):
         assert capture.engine.capture_batch()
         background.step()

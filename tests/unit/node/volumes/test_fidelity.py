@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from capture_methods import TRACKING, for_each_method, only_tracking, serve_volume
 from hypothesis import HealthCheck, Phase, example, given, settings
 from hypothesis import strategies as st
 from volume_replicas import SERVICE, real_capture, three_hosts
@@ -28,7 +29,6 @@ if sys.platform != "linux":
 from colla.capture import protocol
 from colla.capture.attribute_files import CURRENT_MARKER, PREFIX, decode_records, is_attribute_file
 from colla.capture.attribute_tracker import AttributeTracker
-from colla.capture.engine import CaptureEngine
 from colla.capture.file_tree import CaptureLedger, FileTree, LedgerEntry, VolumeScope
 from colla.capture.materialize import VolumeMaterializer
 from colla.environments.conformance.capture_receiver import InMemoryCaptureReceiver
@@ -43,26 +43,27 @@ _numbers = itertools.count()
 class RestartableVolume:
     """A volume whose sidecar runs in the test's process. The test is the program."""
 
-    def __init__(self, base: Path) -> None:
-        self.base, self.node, self.batch, self.freezes = base, InMemoryCaptureReceiver(), [], 0
+    def __init__(self, base: Path, method: str) -> None:
+        self.base, self.method, self.node, self.batch = base, method, InMemoryCaptureReceiver(), []
         self.scope, self.batches, self._closing = VolumeScope(["data"], ["*.tmp"]), 0, contextlib.ExitStack()
         self.fail_over()
 
     def fail_over(self) -> None:
-        self.root = self.base / f"node{next(_numbers)}"
-        self.root.mkdir()
-        self.data = self.root / "data"
+        self.live = self.base / f"node{next(_numbers)}"
+        self.live.mkdir()
         self.restart()
 
     def restart(self) -> None:
         self.close()
-        self.tree = self._closing.enter_context(contextlib.closing(FileTree(str(self.root))))
+        self.tree = self._closing.enter_context(contextlib.closing(FileTree(str(self.live))))
         materializer, found = VolumeMaterializer(self.tree, self.scope), protocol.VolumeInventory()
         for message in materializer.scan():
             found.receive(message)
         for change in protocol.diff_inventories(found, self.node._inventory(), self.node._read):
             materializer.apply(change)
         materializer.finish({}, None)
+        self._view = self._closing.enter_context(serve_volume(self.live, self.method))
+        self.root, self.data = self._view.root, self._view.root / "data"
         self._capture(materializer.ledger)
 
     def reconnect(self) -> None:
@@ -72,13 +73,9 @@ class RestartableVolume:
         self._capture(ledger)
 
     def _capture(self, ledger: CaptureLedger) -> None:
-        self.engine = CaptureEngine(self.tree, self.scope, ledger, 1 << 30, self._send, self._ask)
+        self.engine = self._view.create_engine(self.tree, self.scope, ledger, 1 << 30, self._send)
         self._closing.callback(self.engine.close)
         self.commit()
-
-    def _ask(self, word: str) -> str:
-        self.freezes += word == "freeze"
-        return "[]" if word == "open" else "1"
 
     def _send(self, message: protocol.CaptureMessage) -> None:
         if isinstance(message, protocol.CapturedChange):
@@ -97,8 +94,8 @@ class RestartableVolume:
 
 
 @pytest.fixture
-def service(tmp_path: Path) -> Iterator[RestartableVolume]:
-    with contextlib.closing(RestartableVolume(tmp_path)) as made:
+def service(tmp_path: Path, method: str) -> Iterator[RestartableVolume]:
+    with contextlib.closing(RestartableVolume(tmp_path, method)) as made:
         yield made
 
 
@@ -166,8 +163,8 @@ def perform(top: Path, operations: list[Any]) -> None:
             ACTIONS[name](*(top / one if isinstance(one, Path) else one for one in arguments))
 
 
-def check_rounds(base: Path, rounds: list[list[Any]], events: list[str]) -> None:
-    with contextlib.closing(RestartableVolume(base)) as service:
+def check_rounds(base: Path, rounds: list[list[Any]], events: list[str], method: str = "freeze") -> None:
+    with contextlib.closing(RestartableVolume(base, method)) as service:
         for operations, event in zip([START, *rounds], itertools.cycle(events)):
             perform(service.data, operations)
             assert not service.commit()
@@ -193,6 +190,15 @@ def test_generated_trees_survive_restarts_and_failovers(tmp_path, rounds, events
     check_rounds(tmp_path, rounds, events)
 
 
+@pytest.mark.extended
+@only_tracking
+@settings(max_examples=4, **SLOW)  # Each restart starts a process.
+@given(ROUNDS)
+@example(EVERYTHING)
+def test_generated_trees_survive_restarts_with_tracking(tmp_path, method, rounds):
+    check_rounds(tmp_path, rounds, ["commit", "reconnect", "restart"], method)
+
+
 @pytest.mark.parametrize("method", ["touch_directory", "_update_groups", "_read_directory_times"])
 def test_the_comparison_catches_a_mutation(tmp_path, monkeypatch, method):
     rounds = [*EVERYTHING, [("write", Path("g"), b"")]]
@@ -203,26 +209,28 @@ def test_the_comparison_catches_a_mutation(tmp_path, monkeypatch, method):
 
 
 @pytest.mark.extended
+@for_each_method
 @settings(max_examples=2, phases=[Phase.explicit, Phase.generate], **SLOW)
 @given(ROUNDS)
 @example(EVERYTHING)
-def test_generated_trees_survive_a_failover_of_the_real_sidecar(tmp_path, rounds):
+def test_generated_trees_survive_a_failover_of_the_real_sidecar(tmp_path, method, rounds):
     async def run() -> None:
         async with three_hosts(tmp_path / str(next(_numbers))) as (a, b, c):
             await a.become_primary(b)
-            async with real_capture(a) as (data, replicated):
+            async with real_capture(a, method=method) as (data, replicated):
                 for operations in [START, *rounds]:
                     perform(data, operations)
                     await replicated()
                 before = describe(data)
                 await b.become_primary(c)
-            async with real_capture(b) as (data, replicated):
+            async with real_capture(b, method=method) as (data, replicated):
                 await replicated()
                 assert describe(data) == before and not b.data.capture_status(SERVICE).error
 
     asyncio.run(run())
 
 
+@for_each_method
 def test_a_restart_keeps_hard_links_and_undoes_an_unacknowledged_one(service):
     perform(service.data, [*START, *itertools.chain(*EVERYTHING)])
     shutil.copy2(service.data / "f", service.data / "copy")
@@ -235,6 +243,7 @@ def test_a_restart_keeps_hard_links_and_undoes_an_unacknowledged_one(service):
     assert describe(service.data) == before
 
 
+@for_each_method
 @pytest.mark.parametrize("program", ["colla", "tar"])
 async def test_an_archive_restores_everything(service, tmp_path, program):
     perform(service.data, [*START, *itertools.chain(*EVERYTHING), ("utime", Path("d/f"), -(10**18))])
@@ -273,16 +282,23 @@ def make_file(change: Callable[[Path], object]) -> Callable[[Path], object]:
 ROOT_ONLY = pytest.mark.skipif(os.geteuid() != 0, reason="only root can set this")
 
 
+UNREPLICATED = [
+    (os.mkfifo, "is a socket, pipe or device"),
+    (lambda path: os.mknod(path, stat.S_IFSOCK), "is a socket, pipe or device"),
+    (make_file(lambda path: path.chmod(0o4755)), "setuid or setgid"),
+    (make_file(lambda path: os.link(path, path.with_name("a.tmp"))), "has a hard link"),
+]
+
+
 @pytest.mark.parametrize(
-    ("make", "text"),
+    ("method", "make", "text"),
     [
-        (os.mkfifo, "is a socket, pipe or device"),
-        (lambda path: os.mknod(path, stat.S_IFSOCK), "is a socket, pipe or device"),
-        (make_file(lambda path: os.setxattr(path, "system.posix_acl_access", ACL)), "has an ACL"),
-        (make_file(lambda path: path.chmod(0o4755)), "setuid or setgid"),
-        (make_file(lambda path: os.link(path, path.with_name("a.tmp"))), "has a hard link"),
-        (make_long_path, "its path is too long"),
-        pytest.param(make_file(lambda path: os.chown(path, 7, 7)), "has an owner", marks=ROOT_ONLY),
+        *(pytest.param("tracking", *one, marks=TRACKING.marks) for one in UNREPLICATED),
+        *(("freeze", *one) for one in UNREPLICATED),
+        # The tracking file system refuses these.
+        ("freeze", make_file(lambda path: os.setxattr(path, "system.posix_acl_access", ACL)), "has an ACL"),
+        ("freeze", make_long_path, "its path is too long"),
+        pytest.param("freeze", make_file(lambda path: os.chown(path, 7, 7)), "has an owner", marks=ROOT_ONLY),
     ],
 )
 def test_what_is_not_replicated_is_reported_until_it_is_deleted(service, make, text):
@@ -297,12 +313,12 @@ def test_what_is_not_replicated_is_reported_until_it_is_deleted(service, make, t
     assert not service.commit()
 
 
-def test_sqlite_journals_cause_neither_a_batch_nor_a_freeze(service):
+@for_each_method
+def test_sqlite_journals_cause_no_batch(service):
     with contextlib.closing(sqlite3.connect(service.data / "db", isolation_level=None)) as db:
         db.executescript("pragma journal_mode=wal; create table a(x)")
         service.commit()
-        assert service.engine.databases
-        batches, freezes = service.batches, service.freezes
+        batches = service.batches
         for name in ("other-journal", "a.tmp"):
             (service.data / name).touch()
             (service.data / name).unlink()
@@ -311,17 +327,18 @@ def test_sqlite_journals_cause_neither_a_batch_nor_a_freeze(service):
         db.execute("insert into a values (1)")
         (service.data / "db").chmod(0o640)
         service.commit()
-        assert (service.batches, service.freezes) == (batches + 1, freezes)
+        assert service.batches == batches + 1
         os.setxattr(service.data / "db", "user.id", b"7")
         (service.data / "db").chmod(0o660)
         service.commit()
         mtime_ns = service.data.stat().st_mtime_ns
-        service.fail_over()
+    service.fail_over()
     assert service.data.stat().st_mtime_ns == mtime_ns
     assert os.getxattr(service.data / "db", "user.id") == b"7"
     assert stat.S_IMODE((service.data / "db").stat().st_mode) == 0o660
 
 
+@for_each_method
 def test_attributes_outlast_a_node_that_cannot_store_them(service, monkeypatch):
     def refuse(*_: object) -> None:
         raise OSError(errno.ENOTSUP, "not supported")
@@ -338,6 +355,7 @@ def test_attributes_outlast_a_node_that_cannot_store_them(service, monkeypatch):
     assert os.getxattr(service.data / "f", "user.id") == b"\0\xff" and not service.commit()
 
 
+@for_each_method
 def test_an_upgrade_keeps_and_replicates_the_attributes_on_disk(service):
     perform(service.data, [*START, *EVERYTHING[0]])
     service.commit()
@@ -349,6 +367,7 @@ def test_an_upgrade_keeps_and_replicates_the_attributes_on_disk(service):
     assert os.getxattr(service.data / "f", "user.id") == b"\0\xff" and not service.commit()
 
 
+@for_each_method
 def test_records_without_their_marker_lose_no_data(service):
     perform(service.data, [*START, *itertools.chain(*EVERYTHING)])
     service.commit()
@@ -361,6 +380,7 @@ def test_records_without_their_marker_lose_no_data(service):
     assert "has a hard link" in service.commit()
 
 
+@for_each_method
 def test_a_program_that_deletes_the_attribute_files_loses_nothing(service):
     perform(service.data, [*START, *itertools.chain(*EVERYTHING)])
     service.commit()

@@ -12,7 +12,7 @@ from link_streams import stream_pair
 from volume_replicas import SERVICE, VolumeHost, real_capture, three_hosts
 from waiting import eventually
 
-from colla.capture.protocol import SIZE_LIMIT_FILE
+from colla.capture.protocol import CAPTURE_MEMORY_FILE, SIZE_LIMIT_FILE
 from colla.gateway.identity_proxy import IdentityProxyStream
 from colla.gateway.output_gate import OutputGateStream, ReplicationWaiter
 from colla.model.volume import add_reserve, choose_default_size
@@ -112,6 +112,16 @@ async def test_resize_reaches_the_running_sidecar_and_its_environment(server: Fi
     assert (await server.request("POST")).startswith("200") and await server.list_replicated() == {b"film"}
     published = (server.host.volume_replica.directory / SIZE_LIMIT_FILE).read_bytes()
     assert int(published) == add_reserve(4 * SIZE_BYTES)
+
+
+async def test_memory_for_capture_grows_with_the_files(
+    server: FileServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    published = server.host.volume_replica.directory / CAPTURE_MEMORY_FILE
+    assert int(published.read_bytes()) == 0
+    monkeypatch.setattr(size_limit, "MEMORY_STEP_BYTES", 100 * size_limit.ENTRY_MEMORY_BYTES)
+    await server.request("POST", lambda: [(server.data / str(number)).touch() for number in range(100)])
+    await eventually(lambda: int(published.read_bytes()) == size_limit.MEMORY_STEP_BYTES)
 
 
 @pytest.mark.parametrize("length", [100_000, 400_000])

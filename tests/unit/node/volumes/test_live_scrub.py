@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import itertools
+import mmap
 import os
 import sqlite3
 import sys
@@ -15,6 +16,7 @@ from pathlib import Path
 from random import randbytes
 
 import pytest
+from capture_methods import for_each_method
 from hardware_faults import flip_bit_silently
 from volume_replicas import SERVICE, FakeSidecar, VolumeHost, file, real_capture, three_hosts
 from waiting import eventually
@@ -23,7 +25,7 @@ if sys.platform != "linux":
     pytest.skip("changes are captured on Linux", allow_module_level=True)
 
 from colla.capture import protocol, stat_cache
-from colla.capture.file_tree import UNKNOWN_HASH, FileTree, make_stamp
+from colla.capture.file_tree import UNKNOWN_HASH, FileTree, is_racy, make_stamp
 from colla.capture.protocol import BLOCK_BYTES, FILE, FileChange, FileEntry, ScrubRequest, hash_block
 from colla.capture.scrub_reader import read_for_scrub
 from colla.core.volumes.requests import SuspendProgram
@@ -84,10 +86,13 @@ async def fail_over_to_a_flipped_bit(a: VolumeHost, b: VolumeHost) -> None:
 
 
 @pytest.mark.extended
-async def test_flipped_bit_is_not_replicated_with_metadata_and_is_repaired(hosts, start_scrub) -> None:
+@for_each_method
+async def test_flipped_bit_is_not_replicated_with_metadata_and_is_repaired(
+    hosts, start_scrub, method
+) -> None:
     a, b, _ = hosts
     await fail_over_to_a_flipped_bit(a, b)
-    async with real_capture(b) as (directory, confirmed):
+    async with real_capture(b, method=method) as (directory, confirmed):
         assert (directory / "album/photo").read_bytes() != PHOTO
         await confirmed()
         for name in ("album/photo", "single"):
@@ -102,7 +107,7 @@ async def test_flipped_bit_is_not_replicated_with_metadata_and_is_repaired(hosts
         (directory / "last").write_bytes(b"written while the program stops")
     assert b.notices == ["volume_file_corrupt"] and not has_passed(b)
     # A volume of this size gets no stat cache, so this is the one that a large volume's sidecar would leave.
-    with closing(FileTree(str(directory.parent))) as tree:
+    with closing(FileTree(str(b.volume_replica.directory / "live"))) as tree:
         intact = await b.volume_replica.build_inventory(b.volume_replica.head, invalidate_corrupt=False)
         stamps = {path: make_stamp(found) for path, found in tree.walk() if path in intact.hashes}
         await eventually(
@@ -110,7 +115,7 @@ async def test_flipped_bit_is_not_replicated_with_metadata_and_is_repaired(hosts
         )
         records = [(stamp, intact.hashes[path]) for path, stamp in stamps.items()]
         stat_cache.write_stat_cache(tree, stat_cache.ANY_BOOT, records)
-    async with real_capture(b) as (directory, confirmed):
+    async with real_capture(b, method=method) as (directory, confirmed):
         assert (directory / "album/photo").read_bytes() == PHOTO
         assert (directory / "album/photo").samefile(directory / "album/same")
         assert (directory / "single").read_bytes() == PHOTO[::-1]
@@ -120,11 +125,13 @@ async def test_flipped_bit_is_not_replicated_with_metadata_and_is_repaired(hosts
 
 
 @pytest.mark.extended
-async def test_files_that_lag_by_design_are_not_corrupt(hosts, start_scrub) -> None:
+@for_each_method
+async def test_background_files_and_mapped_writes_are_not_corrupt(hosts, start_scrub, method) -> None:
     a, b, _ = hosts
     await a.become_primary(b)
-    async with real_capture(a, background=["thumb"]) as (directory, confirmed):
+    async with real_capture(a, background=["thumb"], method=method) as (directory, confirmed):
         (directory / "thumb").write_bytes(OLD)
+        (directory / "mapped").write_bytes(OLD)
 
         async def has_thumb() -> bool:
             await confirmed()
@@ -134,13 +141,18 @@ async def test_files_that_lag_by_design_are_not_corrupt(hosts, start_scrub) -> N
         with (
             closing(sqlite3.connect(directory / "db", isolation_level=None)) as database,
             (directory / "thumb").open("r+b", buffering=0) as thumb,
+            (directory / "mapped").open("r+b") as opened,
+            mmap.mmap(opened.fileno(), 0) as mapped,
         ):
             thumb.write(NEW)
             os.utime(thumb.fileno(), (0, 0))
             database.executescript("PRAGMA journal_mode = WAL; CREATE TABLE notes(body)")
+            mapped[:] = NEW
+            await eventually(lambda: not is_racy(os.fstat(opened.fileno())))
             await confirmed()
             database.execute("INSERT INTO notes VALUES (1)")
             await confirmed()
+            mapped[:] = b"end"
             start_scrub()
             await eventually(lambda: has_passed(a) or a.requests)
     assert not a.requests and not a.notices

@@ -3,19 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import mmap
 import os
 import shutil
 import sys
 import time
 from collections.abc import AsyncIterator, Iterator
-from contextlib import closing
+from contextlib import ExitStack, closing
 from pathlib import Path
 from random import randbytes
 
 import psutil
 import pytest
+from capture_methods import for_each_method, only_fallback, serve_volume
 from hardware_faults import flip_bit
 from volume_replicas import SERVICE, VolumeHost, file, real_capture, three_hosts
 from waiting import eventually
@@ -24,14 +24,12 @@ if sys.platform != "linux":
     pytest.skip("changes are captured on Linux", allow_module_level=True)
 
 from colla.capture import file_tree, protocol, stat_cache
-from colla.capture.engine import CaptureEngine
 from colla.capture.file_tree import FileTree, VolumeScope, make_stamp
-from colla.capture.inotify import find_writable_inodes
 from colla.capture.materialize import VolumeMaterializer
 from colla.capture.protocol import DIRECTORY, STAT_CACHE, FileChange, FileEntry
 from colla.core.contract.effects import FenceVolume
 from colla.environments.conformance.capture_receiver import InMemoryCaptureReceiver
-from colla.node.volumes import scrub_schedule, volume_replica, warm_cache, watch_limit
+from colla.node.volumes import scrub_schedule, volume_replica, warm_cache
 
 PHOTO, OTHER = randbytes(200_000), randbytes(200_000)
 
@@ -39,10 +37,14 @@ PHOTO, OTHER = randbytes(200_000), randbytes(200_000)
 class CapturedDirectory:
     """A volume whose sidecar runs in the test's process. The test is the program."""
 
-    def __init__(self, root: Path) -> None:
-        self.root, self.photo, self.node = root, root / "data/photo", InMemoryCaptureReceiver()
+    def __init__(self, root: Path, method: str) -> None:
+        self.root, self.method, self.node, self._closing = (
+            root,
+            method,
+            InMemoryCaptureReceiver(),
+            ExitStack(),
+        )
         self.batch: list[FileChange] = []
-        self.capture: CaptureEngine | None = None
         self.read_blocks = 0
 
     def start(self, boot: str = "first") -> None:
@@ -56,14 +58,15 @@ class CapturedDirectory:
             materializer.apply(change)
         materializer.finish({}, None)
         self.ledger, self.writer = materializer.ledger, stat_cache.StatCacheWriter(self.tree, boot)
-        self.capture = CaptureEngine(self.tree, scope, self.ledger, 1 << 40, self._send, self._ask)
+        view = self._closing.enter_context(serve_volume(self.root, self.method))
+        self.photo = view.root / "data/photo"
+        self.capture = view.create_engine(self.tree, scope, self.ledger, 1 << 40, self._send)
+        self._closing.callback(self.tree.close)
+        self._closing.callback(self.capture.close)
         for path, content in self.node.contents.items():
             # The mutation tests expect a difference, which pytest would take minutes to format.
             is_equal = (self.root / path.decode()).read_bytes() == content
             assert is_equal, "the tree differs from the store"
-
-    def _ask(self, word: str) -> str:
-        return json.dumps(list(find_writable_inodes([os.getpid()]).items())) if word == "open" else "1"
 
     def _send(self, message: protocol.CaptureMessage) -> None:
         if isinstance(message, FileChange):
@@ -92,17 +95,14 @@ class CapturedDirectory:
         self.writer.save_last(self.ledger)
 
     def close(self) -> None:
-        if self.capture is not None:
-            self.capture.close()
-            self.tree.close()
-        self.capture = None
+        self._closing.close()
 
 
 @pytest.fixture
-def volume(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[CapturedDirectory]:
+def volume(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, method: str) -> Iterator[CapturedDirectory]:
     """Yield a running volume with one committed photo, whose stamp is no longer racy."""
     (tmp_path / "live").mkdir()
-    made = CapturedDirectory(tmp_path / "live")
+    made = CapturedDirectory(tmp_path / "live", method)
 
     def count_block(block: bytes) -> bytes:
         made.read_blocks += not block.startswith(b'{"format_version"')  # Each start writes attribute files.
@@ -125,7 +125,7 @@ def volume(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Captured
 def freeze_stamps(monkeypatch: pytest.MonkeyPatch, path: Path) -> None:
     """Make the file keep its present stamp, as in one tick of a coarse clock or when its inode is lost."""
     stamp, real = make_stamp(path.stat()), make_stamp
-    for module in ("materialize", "engine"):
+    for module in ("materialize", "engine", "freezing_engine", "tracked_engine"):
         monkeypatch.setattr(
             f"colla.capture.{module}.make_stamp",
             lambda found: stamp if found.st_ino == stamp[0] else real(found),
@@ -140,6 +140,7 @@ def overwrite(path: Path) -> None:
     os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
 
 
+@for_each_method
 def test_restart_after_a_crash_or_a_reboot_reads_nothing(volume: CapturedDirectory) -> None:
     volume.save()
     volume.start()
@@ -149,12 +150,14 @@ def test_restart_after_a_crash_or_a_reboot_reads_nothing(volume: CapturedDirecto
     assert not volume.read_blocks
 
 
+@for_each_method
 def test_write_with_a_restored_mtime_is_undone(volume: CapturedDirectory) -> None:
     volume.save()
     overwrite(volume.photo)
     volume.start()
 
 
+@for_each_method
 def test_write_with_a_restored_mtime_and_a_new_mode_is_captured(volume: CapturedDirectory) -> None:
     before = volume.photo.stat()
     with volume.photo.open("r+b") as opened, mmap.mmap(opened.fileno(), 0) as mapped:
@@ -220,11 +223,13 @@ RULES = [
 ]
 
 
+@for_each_method
 @pytest.mark.parametrize("fault", [rule[0] for rule in RULES])
 def test_write_that_keeps_its_stamp_is_undone(volume, monkeypatch, fault) -> None:
     fault(volume, monkeypatch)
 
 
+@only_fallback
 @pytest.mark.parametrize(("fault", "name", "mutant"), RULES)
 def test_mutation_of_each_rule_is_caught(volume, monkeypatch, fault, name, mutant) -> None:
     monkeypatch.setattr(f"colla.capture.stat_cache.{name}", mutant)
@@ -232,6 +237,7 @@ def test_mutation_of_each_rule_is_caught(volume, monkeypatch, fault, name, mutan
         fault(volume, monkeypatch)
 
 
+@only_fallback
 def test_nothing_is_saved_unless_the_data_is_synced(volume, monkeypatch) -> None:
     def fail(tree: FileTree) -> None:
         raise OSError("Input/output error")
@@ -241,6 +247,7 @@ def test_nothing_is_saved_unless_the_data_is_synced(volume, monkeypatch) -> None
     assert volume.writer.error and not (volume.root / STAT_CACHE.decode()).exists()
 
 
+@only_fallback
 @pytest.mark.parametrize("damage", ["copied", "flipped", "truncated", "directory", "link", "pipe"])
 def test_foreign_or_damaged_cache_means_a_full_read(volume, tmp_path, damage) -> None:
     volume.stop()
@@ -260,6 +267,7 @@ def test_foreign_or_damaged_cache_means_a_full_read(volume, tmp_path, damage) ->
     assert volume.read_blocks == protocol.count_blocks(len(PHOTO))
 
 
+@for_each_method
 def test_holes_are_not_read_and_a_new_hole_is_captured(volume: CapturedDirectory) -> None:
     os.truncate(volume.photo, 0)
     with volume.photo.open("r+b") as opened:
@@ -295,13 +303,14 @@ def measure_sidecar_reads() -> int:
 
 
 @pytest.mark.extended
-async def test_start_reconnect_and_failover_read_no_content(hosts: list[VolumeHost]) -> None:
+@for_each_method
+async def test_start_reconnect_and_failover_read_no_content(hosts: list[VolumeHost], method: str) -> None:
     a, b, _ = hosts
     await a.become_primary(b)
-    async with real_capture(a) as (directory, confirmed):
+    async with real_capture(a, method=method) as (directory, confirmed):
         (directory / "film").write_bytes(film := randbytes(1 << 16) * 600)
         await confirmed()
-        await eventually((directory.parent / STAT_CACHE.decode()).exists)
+        await eventually((a.volume_replica.directory / "live" / STAT_CACHE.decode()).exists)
         before, ingest = measure_sidecar_reads(), a.data._latest_ingest[SERVICE]
         await a.become_primary(b)  # This ends the session with the sidecar.
         await confirmed()
@@ -309,7 +318,7 @@ async def test_start_reconnect_and_failover_read_no_content(hosts: list[VolumeHo
     for host, standby in ((a, b), (b, a)):
         await eventually(lambda: b.data._warm_caches[SERVICE]._cached)
         await host.become_primary(standby)
-        async with real_capture(host) as (directory, confirmed):
+        async with real_capture(host, method=method) as (directory, confirmed):
             await confirmed()
             assert measure_sidecar_reads() < len(film) // 4
             assert (directory / "film").read_bytes() == film
@@ -388,21 +397,6 @@ async def test_scrub_keeps_its_schedule_across_restarts(hosts, monkeypatch) -> N
     monkeypatch.setattr(volume_replica.VolumeReplica, "verify", lambda self: pytest.fail("scrubbed again"))
     await restart(a)
     await eventually(lambda: max(delays) > scrub_schedule.SCRUB_INTERVAL_S / 2)
-
-
-async def test_doctor_names_the_inotify_setting_if_directories_exceed_it(
-    hosts, tmp_path, monkeypatch
-) -> None:
-    a, b, _ = hosts
-    monkeypatch.setattr(watch_limit, "LIMIT_FILE", tmp_path / "limit")
-    (tmp_path / "limit").write_text("10\n")
-    await a.become_primary(b)
-    program = await a.launch()
-    await program.commit(*(FileEntry(b"file%d" % number, protocol.FILE) for number in range(20)))
-    assert not await watch_limit.check_watch_limit([b.volume_replica])
-    await program.commit(*(FileEntry(b"album%d" % number, DIRECTORY) for number in range(20)))
-    (check,) = await watch_limit.check_watch_limit([b.volume_replica])
-    assert "sudo sysctl fs.inotify.max_user_watches=64" in check.hint
 
 
 async def test_copied_file_replicates_and_a_false_copy_is_rejected(hosts: list[VolumeHost]) -> None:

@@ -146,6 +146,8 @@ def test_invalid_tree_changes_are_rejected_atomically(store: VolumeStore, lie: l
         ([PageSpan(b"f", 0, 1 << 40, b"f")], 0),
         ([PageSpan(b"f", -1, 1)], 1),
         ([PageSpan(b"f", 0, 2)], 1),
+        ([PageSpan(b"f", 0, 1, b"f", 1)], 1),
+        ([PageSpan(b"f", 1 << 30, 1, b"f", 1 << 30)], 1),
         ([], 3 << 20),
         ([protocol.encode(PathDeletion(b"../x"))[4:]], 0),
         ([protocol.encode(protocol.StartWorkload())[4:]], 0),
@@ -157,6 +159,20 @@ def test_invalid_replication_piece_is_rejected(store: VolumeStore, plan: object,
         wire.decode_part(
             store, wire.SegmentPart(wire.compress(msgspec.msgpack.encode(plan)), wire.compress(bytes(size)))
         )
+
+
+def test_sparse_file_counts_by_its_data_in_either_form(store: VolumeStore) -> None:
+    def write(*changes: FileChange) -> int:
+        store.write(changes, CAPACITY_BYTES)
+        return store.commit(NO_POSITION).totals.size_bytes - protocol.DENSE_BYTES
+
+    far = 1 << 20
+    assert write(FileEntry(b"a", FILE, size=16 << 30)) == 0
+    assert write(PageWrite(b"a", 0, BLOCKS[2]), PageWrite(b"a", far, BLOCKS[3])) == 3 * 4096
+    assert write(PageWrite(b"a", far + 9, BLOCKS[2][:4096])) == 4 * 4096
+    assert len(list(diff_inventories(VolumeInventory(), read_inventory(store, store.metadata.head)))) == 3
+    assert write(FileEntry(b"a", FILE, size=far * 4096 + 10)) == 10
+    assert write(PathDeletion(b"a")) == -protocol.DENSE_BYTES
 
 
 def test_missing_row_is_detected_as_corruption(store: VolumeStore) -> None:

@@ -12,6 +12,7 @@ from pathlib import Path
 from random import randbytes
 
 import pytest
+from capture_methods import for_each_method
 from hardware_faults import flip_bit
 from volume_replicas import SERVICE, FakeSidecar, VolumeHost, apply_changes, file, real_capture, three_hosts
 from waiting import eventually
@@ -62,6 +63,18 @@ async def restart(host: VolumeHost, damaged: bytes = b"") -> VolumeContents:
         flip_bit(path, path.read_bytes().index(damaged))
     host.start()
     return (await host.do(FenceVolume, b"")).contents
+
+
+async def test_commit_to_a_write_ahead_log_sends_few_bytes(group: Group, tmp_path: Path) -> None:
+    a, b, c, program = group
+    with closing(sqlite3.connect(tmp_path / "notes", isolation_level=None)) as notes:
+        notes.executescript("PRAGMA synchronous = OFF; PRAGMA journal_mode = WAL; CREATE TABLE notes (text)")
+        for _ in range(30):
+            notes.execute("INSERT INTO notes VALUES (?)", (randbytes(300),))
+            await program.commit(*file(b"notes-wal", (tmp_path / "notes-wal").read_bytes()))
+    await a.wait_replicated_to(b, c)
+    assert 300 < a.sent_bytes / 2 / 30 < 1200
+    assert await b.tree() == await c.tree() == program.tree
 
 
 async def test_small_commits_and_renames_send_few_bytes(group: Group, tmp_path: Path) -> None:
@@ -307,6 +320,20 @@ async def test_volume_warns_at_80_percent_and_enforces_size_limit(group: Group) 
         await program.commit(FileEntry(b"hole", FILE, size=500_000))
 
 
+async def test_sidecar_that_keeps_dying_is_reported_until_it_works(tmp_path: Path) -> None:
+    async with three_hosts(tmp_path) as (a, b, _):
+        await a.become_primary(b)
+        sidecar = await a.launch()
+        for _ in range(ingest.LOSSES_MAX):
+            assert a.data.capture_status(SERVICE) is None
+            await sidecar.reconnect()
+        assert (
+            "keeps failing" in a.data.capture_status(SERVICE).error and "volume_capture_failed" in a.notices
+        )
+        await sidecar.send(protocol.CaptureStatus("tracking"))
+        await eventually(lambda: not a.data.capture_status(SERVICE).error)
+
+
 async def test_partial_batch_is_discarded_and_flush_barrier_resent(group: Group) -> None:
     a, b, _, program = group
     held = asyncio.ensure_future(a.data.wait_replicated(SERVICE, program.replica))
@@ -397,6 +424,30 @@ async def test_write_that_no_response_followed_is_captured_before_a_snapshot(tmp
             (directory / "by exec").write_bytes(b"new")
             await a.data.capture_pending_writes(SERVICE)
             assert b"data/by exec" in await a.tree()
+
+
+@for_each_method
+async def test_response_of_a_database_waits_for_a_standby_only_after_a_write(
+    tmp_path: Path, method: str
+) -> None:
+    go = asyncio.Event()
+    async with three_hosts(tmp_path) as (a, b, _):
+        await a.become_primary(b)
+        async with real_capture(a, method=method) as (directory, confirmed):
+            with closing(sqlite3.connect(directory / "db", isolation_level=None)) as database:
+                database.executescript("PRAGMA journal_mode = WAL; CREATE TABLE notes (text)")
+                await confirmed()
+                before, a.on_write = a.volume_replica.head, lambda *_: go.wait()
+                for _ in range(5):
+                    database.execute("SELECT * FROM notes").fetchall()
+                    await confirmed()
+                assert a.volume_replica.head == before
+                database.execute("INSERT INTO notes VALUES (1)")
+                held = asyncio.ensure_future(confirmed())
+                await eventually(lambda: a.acked[a.node].number > before.position.number)
+                assert not held.done()
+                go.set()
+                await held
 
 
 async def test_read_view_is_stable_and_can_be_restored(group: Group) -> None:

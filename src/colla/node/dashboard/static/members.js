@@ -3,6 +3,7 @@
 import { encode, request, session } from './api.js'
 import { ActionButton, Card, describeNodeStatus, isUp, Item, listOrEmpty, serviceHref } from './components.js'
 import { Invites } from './invites.js'
+import { RemovalButton } from './removal.js'
 import { texts } from './texts.js'
 import { AccessTokens } from './tokens.js'
 import { html, useState } from './vendor/preact-htm.js'
@@ -20,16 +21,15 @@ export function MembersView({ status, members: response, invites, tokens, refres
       ${me?.role === 'administrator' && members.length > 1 && html`<${Card} title=${labels.manage}>
         <p class="muted">${labels.rolesHint}</p>
         <ul class="list divided">${members.map(member => html`
-          <${MemberActions} key=${member.id + member.role} ...${{ member, status, refresh }} />`)}</ul>
+          <${MemberActions} key=${member.id + member.role} ...${{ member, refresh }} />`)}</ul>
       <//>`}
       <${Invites} invites=${listOrEmpty(invites)} ...${{ status, refresh }} />
       <${AccessTokens} tokens=${listOrEmpty(tokens)} ...${{ status, me, refresh }} />`}`
 }
 
-function MemberActions({ member, status, refresh }) {
+function MemberActions({ member, refresh }) {
   const [role, setRole] = useState(member.role)
   const path = `members/${encode(member.id)}`
-  const owned = status.services.filter(service => service.owner === member.name).map(service => service.name)
   return html`<${Item} title=${member.name} detail=${member.nodes.join(', ')}>
     <select aria-label=${labels.roleOf(member.name)} value=${role}
       onChange=${event => setRole(event.target.value)}>
@@ -39,9 +39,7 @@ function MemberActions({ member, status, refresh }) {
       <${ActionButton} key="role" label=${labels.changeRole} question=${labels.confirmRole(member.name, role)}
         action=${() => request('POST', `${path}/role`, { role })} refresh=${refresh} />`
     : !member.me && html`
-      <${ActionButton} key="remove" label=${labels.remove} name=${`${labels.remove} ${member.name}`}
-        question=${labels.confirmRemove(member.name, owned)} action=${() => request('DELETE', path)}
-        refresh=${refresh} />`}
+      <${RemovalButton} key="remove" name=${member.name} ...${{ path, refresh }} />`}
   <//>`
 }
 
@@ -73,6 +71,7 @@ function NodeRow({ node, services }) {
     <th scope="row">
       <i class=${`dot ${isUp(node) ? 'good' : ''}`}></i>${node.name}
       ${statusText && html` <small>${statusText}</small>`}
+      ${node.recovered_by && html` <span class="tag">${labels.recoveredBy(node.recovered_by)}</span>`}
       ${node.version && html`<small class="version" title=${node.version}>
         colla ${node.version.split('+')[0]}</small>`}
     </th>

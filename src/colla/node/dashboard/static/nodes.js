@@ -1,7 +1,8 @@
 // The Nodes tab of the settings: the version and platform of each node, and the removal of a node.
 
-import { encode, request } from './api.js'
-import { ActionButton, Card, describeNodeStatus, Item, listOrEmpty, usePoll, Warning } from './components.js'
+import { encode } from './api.js'
+import { Card, describeNodeStatus, Item, listOrEmpty, usePoll, Warning } from './components.js'
+import { RemovalButton } from './removal.js'
 import { list } from './texts.js'
 import { UpgradeNotice } from './upgrade.js'
 import { html } from './vendor/preact-htm.js'
@@ -12,8 +13,6 @@ const labels = {
   unknown: 'unknown version',
   behind: (nodes, newest) =>
     `${list(nodes)} ${nodes.length > 1 ? 'run' : 'runs'} an older version than ${newest}.`,
-  remove: 'Remove',
-  confirmRemove: node => `Remove ${node} from the group permanently? Its replicas move to other nodes.`,
   hint: 'An administrator publishes a release with “colla upgrade”. Each node then installs it as its '
     + 'owner’s policy says. Remove a node only if it is lost, because a working node should leave by itself.',
 }
@@ -37,10 +36,9 @@ export default function Nodes({ status, refresh }) {
     <${Card} title=${labels.title}>
       <ul class="list divided">${status.nodes.map(node => html`
         <${Item} key=${node.node} title=${node.name} detail=${describe(node)}>
-          ${mayRemove(node) && html`<${ActionButton} label=${labels.remove}
-            name=${`${labels.remove} ${node.name}`}
-            question=${labels.confirmRemove(node.name)} refresh=${refresh}
-            action=${() => request('DELETE', `nodes/${encode(node.node)}`)} />`}
+          ${mayRemove(node) && html`
+            <${RemovalButton} path=${`nodes/${encode(node.node)}`} name=${node.name} mayRetire
+              refresh=${refresh} />`}
         <//>`)}</ul>
       <p class="muted">${labels.hint}</p>
     <//>`

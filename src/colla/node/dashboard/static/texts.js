@@ -279,12 +279,10 @@ export const texts = {
     rolesHint: 'Administrators manage members and all services. Guests can only use services.',
     roleNames: { administrator: 'Administrator', member: 'Member', guest: 'Guest' },
     roleOf: member => `Role of ${member}`,
+    recoveredBy: administrator => `recovered by ${administrator}`,
     changeRole: 'Change role',
     confirmRole: (member, role) => `Make ${member} ${role === 'administrator' ? 'an' : 'a'} ${role}?`
       + (role === 'administrator' ? ' An administrator can remove other members.' : ''),
-    remove: 'Remove',
-    confirmRemove: (member, services) => `Remove ${member} and all their nodes permanently?`
-      + (services.length ? ` ${list(services)} will stop until someone takes ownership.` : ''),
     direct: 'direct',
     relayed: 'relayed',
     forwarded: 'forwarded',

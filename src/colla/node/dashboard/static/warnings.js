@@ -27,6 +27,8 @@ const labels = {
   domains: 'Open domains',
   checkDomain: 'Check the domain',
   nodes: 'Show nodes',
+  confirmNode: 'Confirm the node',
+  confirmNodeQuestion: id => `Does a computer of yours show the ID ${id}? That node will act as you.`,
   versions: 'Review versions',
   redeploy: 'Deploy it again',
   discard: 'Discard unsaved writes',
@@ -76,6 +78,7 @@ const CLOCK_COMMANDS = {
 /** The codes of findings that stay when nothing is left to do, because they report a past event. */
 const PAST_EVENTS = [
   'database_corrupt', 'founding_file_repaired', 'listener_failed', 'lan_gateway_failed', 'gateway_moved',
+  'own_node_added', 'node_recovered',
 ]
 const SHOWN_MAX = 3
 
@@ -128,6 +131,8 @@ const BUTTONS = {
     : delegate('colla member role NAME administrator'),
   export_recovery: ({ delegate }) => delegate('colla group recovery export FILE'),
   show_nodes: showNodes,
+  confirm_node: ({ fix: { value: id }, ask }) => ask(labels.confirmNode, labels.confirmNodeQuestion(id),
+    () => request('POST', `nodes/${encode(id)}/confirmation`)),
   remove_node: showNodes,
   // A node that still has a peer is in the group, whatever a finding claims.
   archive_node: ({ status, ask }) =>

@@ -4,7 +4,8 @@ Fetched files are cached as `releases/VERSION/PLATFORM/NAME` in the group direct
 
 Invariants:
 - A path that this module returns holds the content that an administrator signed.
-- `fetch_program` returns only content that the node's owner has consented to.
+- `fetch_program` returns only content that the node's owner has consented to, of a release that is still in
+  force.
 """
 
 from __future__ import annotations
@@ -78,20 +79,24 @@ class ReleaseStore:
         Raises:
             CollaError: `release_not_accepted` if the owner has not accepted this file, or as `fetch_bundle`.
         """
-        version, consent = build_version(), self.consent.current
-        published = self._core().releases.find(get_local_platform(), version)
-        offered = [published.body] if published else []
-        accepted = [one for one in consent.accepted if one.version == version]
-        for release in [*accepted, *(offered if consent.policy == "automatic" else ())]:
-            if file := next((one for one in release.files if one.name == name), None):
-                return await self._fetch(release, file)
-        if any(file.name == name for release in offered for file in release.files):
+        if found := self.find_program(name):
+            return await self._fetch(*found)
+        published = self._core().releases.find(get_local_platform(), build_version())
+        if published and any(file.name == name for file in published.body.files):
             raise CollaError(
                 "release_not_accepted",
                 f"The group's release includes {name}, but this node's owner has not accepted it.",
                 "Run `colla upgrade --accept`.",
             )
         return None
+
+    def find_program(self, name: str) -> tuple[ReleaseBody, ReleaseFile] | None:
+        """Return the release and the file that `fetch_program` would fetch now, or None."""
+        registry, version, consent = self._core().releases, build_version(), self.consent.current
+        releases = [one for one in consent.accepted if one.version == version and registry.is_in_force(one)]
+        if consent.policy == "automatic" and (published := registry.find(get_local_platform(), version)):
+            releases.append(published.body)
+        return next(((one, file) for one in releases for file in one.files if file.name == name), None)
 
     async def _fetch(self, release: ReleaseBody, file: ReleaseFile) -> Path:
         is_windows = release.platform.startswith("windows")
@@ -102,10 +107,8 @@ class ReleaseStore:
         with translate_disk_errors(path):
             if path.is_file() and await asyncio.to_thread(_hash_file, path) == file.sha256:
                 return path
-            published = self._core().releases.find(release.platform, release.version)
-            author = published.record.log.node if published else self._core().identity.node
             with self._objects.pinned(file.object):
-                await self._files.ensure_local(file.object, author)
+                await self._files.ensure_local(file.object, release.node)
                 async with self._export_lock:
                     path.parent.mkdir(parents=True, exist_ok=True)
                     await self._objects.export(file.object, path, replace=True)
@@ -146,7 +149,7 @@ class ReleaseStore:
                 f"colla {version} is older than {build_version()}, which this node runs.",
                 "Build a bundle from newer sources with `make bundle`.",
             )
-        bodies, copies = [], []
+        bodies, copies, me = [], [], self._core().identity.node
         for platform, named in by_platform.items():
             files = {}
             for name, path in named.items():
@@ -158,9 +161,9 @@ class ReleaseStore:
                 copies.append(max(1, put.placed.copies))
             bundle = files.pop(BUNDLE_FILE_NAME)
             if earlier := self._core().releases.find(platform, version):
-                is_own = earlier.record.log.node == self._core().identity.node
+                is_own = earlier.body.node == me
                 files = {file.name: file for file in earlier.body.files if is_own} | files
-            bodies.append(ReleaseBody(version, platform, bundle, tuple(files.values())))
+            bodies.append(ReleaseBody(version, platform, bundle, me, tuple(files.values())))
         await self._submit(PublishRelease(tuple(bodies)))
         return [one for one in self._core().releases.list_valid() if one.body in bodies], min(copies)
 

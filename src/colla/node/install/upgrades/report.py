@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Protocol
 
 from colla.api.upgrades import ReleaseSummary, UpgradeStatus
-from colla.core.members.releases import PublishedRelease
+from colla.core.members.releases import PublishedRelease, ReleaseBody
 from colla.core.node import Core
 from colla.host.bundle import get_local_platform
 from colla.model.findings import Finding, Fix
@@ -27,6 +27,11 @@ class UpgradingNode(Protocol):
     volumes: VolumeManager
 
 
+def describe_publishing_node(core: Core, release: ReleaseBody) -> str:
+    """Return the name of the current or former node that published a release."""
+    return core.membership.roster.unique_names.get(release.node) or core.node_name(release.node)
+
+
 def describe_release(core: Core, release: PublishedRelease) -> ReleaseSummary:
     """Return a published release as the local API shows it."""
     body = release.body
@@ -34,6 +39,7 @@ def describe_release(core: Core, release: PublishedRelease) -> ReleaseSummary:
         body.version,
         body.platform,
         core.member_name(release.publisher),
+        describe_publishing_node(core, body),
         body.bundle.size_bytes,
         body.bundle.sha256,
         tuple(file.name for file in body.files),
@@ -54,9 +60,12 @@ def describe_upgrade(node: UpgradingNode) -> UpgradeStatus:
     release = describe_release(core, published) if published else None
     offered = f"colla {offer.version} is already installed on this computer."
     if release is not None:
-        offered = f"{release.publisher} has published colla {offer.version}."
+        offered = f"{release.publisher} has published colla {offer.version} from the node {release.node}."
         if offer.version == build_version():
-            offered = f"{release.publisher} has published {', '.join(release.files)} for this version."
+            files = ", ".join(release.files)
+            offered = (
+                f"{release.publisher} has published {files} for this version from the node {release.node}."
+            )
     others = ", ".join(map(core.node_name, core.upgrade_lock.waiting_for))
     when = f"after {others}" if others else "shortly"
     texts: dict[str, str] = {
@@ -89,6 +98,23 @@ def list_upgrade_warnings(core: Core, status: UpgradeStatus) -> list[Finding]:
             fix = Fix("upgrade_node", node="" if is_newer_node else name)
             warnings.append(Finding("warning", "incompatible_version", text, fixes=(fix,), node=name))
     return warnings + check_upgrade(status)
+
+
+def check_running_release(node: UpgradingNode) -> list[Finding]:
+    """Return a warning if the owner accepted this version from a release that is no longer in force."""
+    core, accepted = node.core, node.releases.consent.current.accepted
+    return [
+        Finding(
+            "warning",
+            "release_not_in_force",
+            f"This node accepted colla {one.version} from the node {describe_publishing_node(core, one)}. "
+            "That release was withdrawn, or that node no longer belongs to an administrator.",
+            "If you do not trust it, reinstall this account, because the release could change anything in "
+            "it. Otherwise ask an administrator for a new release.",
+        )
+        for one in accepted
+        if one.version == build_version() and core.joined and not core.releases.is_in_force(one)
+    ]
 
 
 def check_upgrade(status: UpgradeStatus, node: str = "") -> list[Finding]:

@@ -1,0 +1,311 @@
+"""Change capture for a volume that is mounted through the tracking file system (see `tracking_fs`).
+
+A consistency point takes the changed paths and pages from the server, which serves no request until those
+pages have been read. The program is frozen only while it writes to a replicated file through a shared
+mapping.
+
+Invariant: a ledger entry with a `delta` is *followed*. Its inode has the content that the node has at its
+path, changed by that delta and by what the server has not yet reported. Any other file is judged by its
+stamp, or read in full. This module uses only the standard library.
+
+Source: decision 0114.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import os
+import time
+from collections.abc import Callable, Collection
+from typing import Final
+
+from .attribute_files import FILES_MAX
+from .engine import CaptureEngine, FreezeWindow
+from .file_tree import (
+    METADATA,
+    SUSPECT,
+    WRITTEN,
+    CaptureLedger,
+    FileTree,
+    LedgerEntry,
+    VolumeScope,
+    is_racy,
+    make_stamp,
+)
+from .materialize import update_hashes
+from .protocol import (
+    BLOCK_BYTES,
+    ENTRIES_MAX,
+    HASH_BYTES,
+    PAGE_BYTES,
+    PATH_BYTES_MAX,
+    CaptureMessage,
+    CaptureStatus,
+    FileCopy,
+    FileEntry,
+    PageWrite,
+    count_blocks,
+    hash_zeros,
+)
+from .tracker import (
+    DEPTH_MAX,
+    FILE_TOO_LARGE,
+    FULL,
+    HOLD_S,
+    LENGTH_BYTES_MAX,
+    PATH_TOO_LONG,
+    TAKE,
+    TAKE_AND_HOLD,
+    TAKE_AND_STALL,
+    TAKE_AND_THROTTLE,
+    TOO_MANY_ENTRIES,
+    UNCHANGED,
+    FileDelta,
+    Tracker,
+)
+
+PASSES_MAX: Final = 4
+HELD_BYTES_MAX: Final = 32 << 20
+"""How much is read while the server waits. The rest is sent while the program runs, before another try."""
+BLOCK_PAGES: Final = BLOCK_BYTES // PAGE_BYTES
+PROGRAM_ENTRIES_MAX: Final = ENTRIES_MAX - 2 * FILES_MAX
+"""The rest is left for colla's own files."""
+REFUSALS: Final = {
+    TOO_MANY_ENTRIES: (
+        f"The service could not create a file, because a volume holds at most {PROGRAM_ENTRIES_MAX:,}."
+    ),
+    PATH_TOO_LONG: (
+        f"The service could not create a file, because a path in a volume has at most {PATH_BYTES_MAX:,} "
+        f"bytes and {DEPTH_MAX} levels."
+    ),
+    FILE_TOO_LARGE: (
+        f"The service could not extend a file, because a file in a volume has at most "
+        f"{LENGTH_BYTES_MAX >> 30} GiB, including its holes."
+    ),
+}
+REFUSAL_SHOWN_S: Final = 3600.0
+
+
+class TrackedEngine(CaptureEngine):
+    """Sends the pages and names that the tracking file system reports."""
+
+    mode, reason, rest_s = "tracking", "the volume's file system records the changed pages", 0.1
+
+    def __init__(
+        self,
+        tree: FileTree,
+        scope: VolumeScope,
+        ledger: CaptureLedger,
+        bytes_max: int,
+        send: Callable[[CaptureMessage], None],
+        call_supervisor: Callable[[str], str],
+        tracker: Tracker,
+    ) -> None:
+        """Create an engine that owns `tracker`, which must have been connected just now."""
+        super().__init__(tree, scope, ledger, bytes_max, send, call_supervisor)
+        self._tracker = tracker
+        self._mmap_updates_ctime = True  # The server writes every page with pwrite.
+        self._mapped: set[int] = set()
+        """The inodes that the server has reported as mapped since the last consistency point."""
+        self._still_mapped: set[int] = set()
+        self._refusal, self._refused_s = "", 0.0
+        self.pause_s = 0.0
+        """How long the last freeze took."""
+        ledger.begin_batch()
+        # A database changes its files right after its start, and they would then be read in full.
+        for path in [path for path, known in ledger.entries.items() if known.entry.size > BLOCK_BYTES]:
+            if found := tree.stat(path):
+                self._follow_if_unchanged(ledger.entries[path], found)
+
+    def close(self) -> None:
+        """Disconnect from the server."""
+        self._tracker.close()
+
+    @property
+    def status(self) -> CaptureStatus:
+        """A summary for users, which also names a limit that has recently made a system call fail."""
+        status = super().status
+        if self._refusal and not status.code and time.monotonic() - self._refused_s < REFUSAL_SHOWN_S:
+            return dataclasses.replace(status, error=f"{self._refusal} {status.error}".strip())
+        return status
+
+    @property
+    def change_descriptor(self) -> int:
+        """A descriptor that becomes readable when the program writes again after a rest."""
+        return self._tracker.fileno()
+
+    @property
+    def is_urgent(self) -> bool:
+        """Whether the program's writes are waiting for the next batch."""
+        return FULL in self._tracker.read_notices()
+
+    def poll(self) -> None:
+        """Note whether the program is writing."""
+        if self._tracker.read_notices():
+            self.last_write_at = time.monotonic()
+
+    def allow_writes(self) -> None:
+        """End the back-pressure until the next batch, because this process is about to write itself."""
+        self._tracker.list_open_inodes()
+
+    def list_open_inodes(self) -> Collection[int]:
+        """Return the files that are open for writing, and then process all changes so far."""
+        inodes = set(self._tracker.list_open_inodes())
+        self._take(TAKE_AND_THROTTLE)
+        return inodes
+
+    # --- consistency points ---
+
+    def capture_batch(self, *, workload_exited: bool = False) -> bool:
+        """Send everything that the program has written so far, like `CaptureEngine.capture_batch`."""
+        self._verifier.begin(is_last=workload_exited)
+        for number in range(PASSES_MAX):
+            if b"" in self.dirty:  # The program must not be slowed down while all files are compared.
+                self._take(TAKE)
+                self._scan_dirty()
+            self._tracker.flush_mappings()
+            must_freeze = self._has_mapped_file and not workload_exited
+            if must_freeze or number or workload_exited:
+                # On a slow node, a program can fill an epoch faster than a hold can read it.
+                self._take(TAKE_AND_STALL if number > 1 else TAKE_AND_THROTTLE)
+                if not (self.dirty or self._batch_open or self._over_quota or number > 1):
+                    return self._end_batch(0.0, is_last=workload_exited)
+                if number or workload_exited:
+                    self._scan_dirty()
+            is_complete = self._capture_while_held(must_freeze=must_freeze)
+            is_one_instant = must_freeze or workload_exited or not self._has_mapped_file
+            if is_complete and is_one_instant and not self._over_quota:
+                return self._end_batch(self.pause_s if must_freeze else 0.0, is_last=workload_exited)
+            if self._over_quota and number:  # A second pass can use the room that deletions have made.
+                return False
+        self._failed_batches += 1
+        return False
+
+    @property
+    def _has_mapped_file(self) -> bool:
+        return any(inode in self._ledger.paths_by_inode for inode in self._mapped)
+
+    def _capture_while_held(self, *, must_freeze: bool) -> bool:
+        """Send the changes up to one instant, and return whether that was all of them."""
+        began_s, is_frozen = time.monotonic(), True
+        try:
+            if must_freeze:
+                self.allow_writes()
+                is_frozen = bool(self._call_supervisor("freeze"))
+                self._tracker.flush_mappings()
+            held_s = time.monotonic()
+            self._take(TAKE_AND_HOLD)
+        finally:
+            if must_freeze:
+                is_frozen = bool(self._call_supervisor("thaw")) and is_frozen
+                self.pause_s = time.monotonic() - began_s
+        pause = self._pause = FreezeWindow(held_s + HOLD_S / 2)
+        self._scan_dirty()
+        self._pause, was_held = None, time.monotonic() < held_s + HOLD_S
+        self._tracker.release()
+        for step in pause.deferred:
+            step()
+        return is_frozen and was_held and not self.dirty
+
+    def _end_batch(self, pause_s: float, *, is_last: bool = False) -> bool:
+        if not super()._end_batch(pause_s, is_last=is_last):
+            return False
+        self._ledger.begin_batch()
+        self._mapped = set(self._still_mapped)
+        return True
+
+    def _take(self, command: int) -> None:
+        ledger = self._ledger
+        changes = self._tracker.take(command, PROGRAM_ENTRIES_MAX - len(ledger.entries) - len(self.dirty))
+        self._still_mapped = changes.mapped
+        self._mapped |= changes.mapped
+        for refusal in changes.refusals:
+            self._refusal, self._refused_s = REFUSALS[refusal], time.monotonic()
+        for inode, fields in changes.deltas.items():
+            paths, delta = ledger.paths_by_inode.get(inode, ()), FileDelta(*fields)
+            for known in (*(ledger.entries[path] for path in paths), ledger.earlier.get(inode)):
+                if known is not None and known.delta is not None:
+                    known.delta = known.delta.merge(delta)
+            for path in paths:  # This finds a file that was written through an excluded hard link.
+                self._mark_dirty(path, SUSPECT if delta == UNCHANGED else WRITTEN)
+        for path, suspicion in changes.paths.items():
+            self._note_change(path, suspicion)
+
+    # --- files ---
+
+    def _on_unreadable(self, path: bytes) -> None:
+        raise OSError(f"{os.fsdecode(path[:200])!r} is unreadable or its path is too long")
+
+    def _is_unchanged_file(self, path: bytes, directory: int) -> bool:
+        if not super()._is_unchanged_file(path, directory):
+            return False
+        known = self._ledger.entries[path]
+        known.delta = known.delta or UNCHANGED
+        return known.delta == UNCHANGED
+
+    def _follow_if_unchanged(self, known: LedgerEntry, found: os.stat_result) -> None:
+        if known.delta is None and not known.racy and known.stamp == make_stamp(found):
+            known.delta = UNCHANGED
+
+    def _sync_file(
+        self, entry: FileEntry, found: os.stat_result, known: LedgerEntry | None, suspicion: int
+    ) -> None:
+        if known is not None:
+            self._follow_if_unchanged(known, found)
+        is_followed = known and known.delta and known.stamp and known.stamp[0] == found.st_ino
+        base = known if is_followed else self._ledger.find_followed(found.st_ino)
+        if base is None or base.delta is None or (base is not known and base.delta.low_size == 0):
+            if self._fits_into_hold(entry.path, min(entry.size, found.st_blocks * 512 + PAGE_BYTES)):
+                self._read(entry.path)
+        elif base is known and (base.entry, base.delta, base.stamp) == (entry, UNCHANGED, make_stamp(found)):
+            return
+        elif self._fits_into_hold(
+            entry.path, PAGE_BYTES * sum(map(int.bit_count, base.delta.pages.values()))
+        ):
+            self._send_delta(entry, found, base, base.delta)
+
+    def _fits_into_hold(self, path: bytes, size_bytes: int) -> bool:
+        if self._pause is None:
+            return True
+        if self._pause.held_bytes + size_bytes > HELD_BYTES_MAX:
+            self._mark_dirty(path, METADATA)
+            return False
+        self._pause.held_bytes += size_bytes
+        return True
+
+    def _send_delta(
+        self, entry: FileEntry, found: os.stat_result, base: LedgerEntry, delta: FileDelta
+    ) -> None:
+        """Send how a file differs from `base`, which the node copies first if it has another path."""
+        low_size = min(base.entry.size, entry.size, entry.size if delta.low_size is None else delta.low_size)
+        is_copy = base is not self._ledger.entries.get(entry.path)
+        if low_size == base.entry.size == entry.size:
+            # A commit must not cost the length of its file. `base` may share the hashes, because whoever
+            # uses it again also sends its delta again.
+            hashes = base.hashes[:] if is_copy or base.verified else base.hashes
+        else:
+            hashes, end = hash_zeros(entry.size), count_blocks(low_size) * HASH_BYTES
+            hashes[:end] = base.hashes[: low_size // BLOCK_BYTES * HASH_BYTES].ljust(end, b"\0")
+        new = LedgerEntry(entry, hashes, make_stamp(found), is_racy(found), delta=UNCHANGED)
+        with self._tree.open(entry.path) as file:
+            if os.fstat(file).st_ino != found.st_ino:  # The program has replaced it during a pre-copy.
+                self._mark_dirty(entry.path, WRITTEN)
+                return
+            if is_copy:
+                self._emit_change(dataclasses.replace(entry, size=base.entry.size))
+                self._emit_change(FileCopy(entry.path, base.entry.path))
+            self._ledger.put(new)
+            if low_size < min(base.entry.size, entry.size):
+                self._emit_change(dataclasses.replace(entry, size=low_size))
+            if (entry, delta) != (base.entry, UNCHANGED):
+                self._emit_change(entry)
+            for run in delta.list_runs():
+                for block in range(run.start // BLOCK_PAGES, -(-run.stop // BLOCK_PAGES)):
+                    first, end = max(run.start, block * BLOCK_PAGES), min(run.stop, (block + 1) * BLOCK_PAGES)
+                    if (count := min(entry.size, end * PAGE_BYTES) - first * PAGE_BYTES) > 0:
+                        data = os.pread(file, count, first * PAGE_BYTES).ljust(count, b"\0")
+                        update_hashes(new, pages := PageWrite(entry.path, first, data))
+                        self._emit_change(pages)
+
+    def _begin_read(self, entry: FileEntry, found: os.stat_result, file: int) -> LedgerEntry:
+        return LedgerEntry(entry, stamp=make_stamp(found), racy=is_racy(found), delta=UNCHANGED)

@@ -1,0 +1,90 @@
+"""Tells a member of each new node of their own, and everyone of each node that an administrator recovered.
+
+Every node derives this from the membership records and its own clock, so the node that added the other one
+can neither suppress nor backdate the notice. See decision 0118.
+"""
+
+from __future__ import annotations
+
+from colla.core.contract.context import Context
+from colla.core.contract.dispatch import handles
+from colla.core.contract.effects import StoreLocalEntry
+from colla.core.contract.events import MembershipChanged, SessionEnded
+from colla.core.contract.time import Instant
+from colla.core.members.membership import Membership
+from colla.model.findings import Finding, Fix
+from colla.model.ids import NodeId
+from colla.model.record import TOPIC_MEMBERSHIP
+
+FIRST_SEEN_ENTRY_PREFIX = "new-node/"
+NOTICE_S = 3 * 24 * 3600
+"""For how long after this node has learned of a new node `colla status` mentions it."""
+
+
+class NewNodeTracker:
+    """Remembers when this node first learned of each node that its owner should know about."""
+
+    def __init__(self, context: Context, membership: Membership) -> None:
+        self._context = context
+        self._membership = membership
+        self._is_catching_up = membership.node(context.me) is None
+        """Whether this node has just joined, and is still learning of the nodes that came before it."""
+        self._known = {node: None for (node, _), _ in membership.roster.roles.all_evidence}
+        self._seen_s = {
+            node: int.from_bytes(stored)
+            for node in self._known
+            if (stored := context.durable.local_entries.get(FIRST_SEEN_ENTRY_PREFIX + node.hex()))
+        }
+
+    @handles(SessionEnded)
+    def on_session_ended(
+        self, peer: NodeId, topics: tuple[str, ...], equal: bool, complete: bool, now: Instant
+    ) -> None:
+        """After the first complete sync of the membership, every further node counts as new."""
+        if complete and TOPIC_MEMBERSHIP in topics:
+            self._is_catching_up = False
+
+    @handles(MembershipChanged)
+    def on_membership_changed(self, now: Instant) -> None:
+        """Note the nodes that have appeared, and report those that concern this node's owner."""
+        context, membership = self._context, self._membership
+        for (node, _), evidence in membership.roster.roles.all_evidence:
+            if node in self._known:
+                continue
+            self._known[node] = None
+            if self._is_catching_up and context.me not in evidence.added_by:
+                continue
+            if finding := self._describe(node):
+                seen_s = self._seen_s[node] = max(0, int(now.wall_s))
+                context.outbox.persist(
+                    StoreLocalEntry(FIRST_SEEN_ENTRY_PREFIX + node.hex(), seen_s.to_bytes(8))
+                )
+                context.outbox.notify(finding.code, finding.text, node=node)
+
+    def list_warnings(self, now: Instant) -> list[Finding]:
+        """Return a warning for each node that appeared recently and has not been removed."""
+        recent = (node for node, seen_s in self._seen_s.items() if now.wall_s < seen_s + NOTICE_S)
+        # A node that left by itself may have added others first, so only another node's removal ends this.
+        former = self._membership.former_node
+        found = (self._describe(one) for one in recent if not (gone := former(one)) or gone.code == "left")
+        return list(filter(None, found))
+
+    def _describe(self, node: NodeId) -> Finding | None:
+        roster = self._membership.roster
+        if (ownership := roster.roles.ownership_of(node)) is None:
+            return None
+        names, member = roster.unique_names, ownership[1]
+        me, added_by = self._context.me, roster.roles.evidence_by_ownership[ownership].added_by
+        if administrator := roster.recovered_by(node):
+            code = "node_recovered"
+            text = (
+                f"{names[administrator]} added the node {names[node]} for {names[member]}, who had no "
+                f"node left to confirm it. It now acts as {names[member]}."
+            )
+        elif added_by and node != me and member == self._membership.owner_of(me):
+            origin = " and ".join(names[one] for one in added_by)
+            code, text = "own_node_added", f"The node {names[node]} was added to your nodes by {origin}."
+        else:
+            return None
+        hint = "If that was intended, there is nothing to do."
+        return Finding("warning", code, text, hint, (Fix("remove_node"),), node=names[node])

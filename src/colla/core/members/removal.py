@@ -1,0 +1,87 @@
+"""Finds the nodes and members that are removed together with a member or a node. See decision 0118.
+
+This is reachability in the graph of admissions, as in a tracing garbage collector: a node stays if some chain
+of valid admissions leads to it without passing through what is removed. Following only the preferred
+admission of each node would not do, because a modified node can write further admissions, both to hide where
+it came from and to claim an honest node as its own work.
+
+The result only selects the removal records to write. It plays no part in resolving the membership.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import NamedTuple
+
+from colla.core.contract.roles import Permission
+from colla.core.members.resolution import Roster
+from colla.model.ids import MemberId, NodeId
+
+
+class RemovalScope(NamedTuple):
+    """What a removal covers, including members and nodes that have already left.
+
+    Those are removed again, because whoever leaves chooses which of their own records stay valid.
+
+    Attributes:
+        members: The members to remove.
+        nodes: The nodes to remove, including those of `members`.
+        invited: The current members who stay, although they joined with an invite from one of `nodes`.
+        out_of_reach: Other members' nodes that would be among `nodes` if the remover were an administrator.
+    """
+
+    members: tuple[MemberId, ...]
+    nodes: tuple[NodeId, ...]
+    invited: tuple[MemberId, ...] = ()
+    out_of_reach: tuple[NodeId, ...] = ()
+
+
+def trace_removal(
+    roster: Roster, start: RemovalScope, me: NodeId, keep: Collection[NodeId], *, with_invited: bool
+) -> RemovalScope:
+    """Extend `start` by the nodes that its nodes added for existing members, transitively.
+
+    Args:
+        me: The node that removes. It stays unless `start` names it, and so does its member.
+        keep: Further nodes that stay, unless they or their member are removed by name or as invited.
+        with_invited: Whether the members whom the removed nodes invited are removed too.
+    """
+    roles, members = roster.roles, list(start.members)
+    own_member = roster.nodes[me].member
+    while True:
+        named = [*start.nodes, *(node for member in members for node in roles.nodes_of(member))]
+        staying = _find_staying_nodes(roster, dict.fromkeys(named), (me, *keep))
+        inviters: dict[MemberId, list[NodeId]] = {}
+        for (_, member), evidence in roles.all_evidence:
+            if evidence.role and evidence.claim and member not in (own_member, *members):
+                inviters.setdefault(member, []).append(evidence.claim.author)
+        invited = [one for one, nodes in inviters.items() if not any(node in staying for node in nodes)]
+        if not (with_invited and invited):
+            break
+        members += invited
+    nodes = dict.fromkeys([*named, *(node for (node, _), _ in roles.all_evidence if node not in staying)])
+    is_admin = roster.members[own_member].has_permission(Permission.ADMINISTER)
+    allowed = nodes if is_admin else [*named, *roles.nodes_of(own_member)]
+    return RemovalScope(
+        tuple(members),
+        tuple(one for one in nodes if one in allowed),
+        tuple(one for one in invited if one in roster.members),
+        tuple(one for one in nodes if one not in allowed and one in roster.nodes),
+    )
+
+
+def _find_staying_nodes(
+    roster: Roster, removed: Collection[NodeId], kept: Collection[NodeId]
+) -> dict[NodeId, None]:
+    """Return the current and former nodes that owe their place in the group to none of `removed`."""
+    staying = {node: None for node in kept if node not in removed}
+    count = -1
+    while count < len(staying):
+        count = len(staying)
+        for ownership, evidence in roster.roles.all_evidence:
+            node = ownership[0]
+            if node in removed or roster.roles.ownership_of(node) != ownership:
+                continue
+            if evidence.role or all(one in staying for one in evidence.added_by):
+                staying[node] = None
+    return staying

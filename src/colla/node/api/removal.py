@@ -1,0 +1,214 @@
+"""API routes that remove a member or a node, and that list beforehand what the removal affects.
+
+The lists come from signed records only, so the removed node cannot hide anything that is in effect.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+from colla.api.members import NodeRemovalRequest, RemovalItem, RemovalPlan, RemovalRequest, RemovalResponse
+from colla.core.alerts.subscriptions import KIND_SUBSCRIPTION
+from colla.core.domains.registry import KIND_OWNER, KIND_SETTINGS
+from colla.core.members.facts import RoleChangeBody, iter_indexes
+from colla.core.members.removal import RemovalScope
+from colla.core.members.requests import GroupChanged, RemoveMember, RemoveNode
+from colla.core.node import Core
+from colla.core.services import catalog_records
+from colla.core.services.name_claims import hash_name
+from colla.model.errors import CollaError
+from colla.model.ids import MemberId, NodeId
+from colla.model.record import TOPIC_ALERTS, TOPIC_CATALOG, TOPIC_DOMAINS
+from colla.node.api.audit import secret_rotation_warnings
+from colla.node.api.members import REMOVAL_ERRORS, describe_invite
+from colla.node.api.routes import ApiCall, RouteTable
+from colla.node.backups.plan_store import BACKUP_NAMES
+from colla.node.runner import now
+
+SERVICE_CHANGE_KINDS = (
+    catalog_records.KIND_SPEC,
+    catalog_records.KIND_ADOPTED,
+    catalog_records.KIND_DELEGATES,
+    catalog_records.KIND_RUNS_ON,
+    catalog_records.KIND_SECRET,
+)
+"""The kinds of catalog records that choose a service's program, or who has access to it."""
+
+routes = RouteTable()
+_ERRORS = (*REMOVAL_ERRORS, "too_long", "own_node")
+
+
+@routes.get("members/{name}/removal", *_ERRORS, dashboard="write")
+async def _plan_member_removal(call: ApiCall[RemovalRequest]) -> RemovalPlan:
+    """List what the removal of a member would remove, and what it would leave to be reviewed."""
+    return _plan(call, _build_member_request(call))
+
+
+@routes.delete("members/{name}", *_ERRORS, dashboard="write")
+async def _remove_member(call: ApiCall[RemovalRequest]) -> RemovalResponse:
+    """Remove a member permanently, with the member's nodes and those that they added for others."""
+    return await _remove(call, _build_member_request(call))
+
+
+@routes.get("nodes/{name}/removal", *_ERRORS, dashboard="write")
+async def _plan_node_removal(call: ApiCall[NodeRemovalRequest]) -> RemovalPlan:
+    """List what the removal of a node would remove, and what it would leave to be reviewed."""
+    return _plan(call, _build_node_request(call))
+
+
+@routes.delete("nodes/{name}", *_ERRORS, dashboard="write")
+async def _remove_node(call: ApiCall[NodeRemovalRequest]) -> RemovalResponse:
+    """Remove a node permanently, with the nodes that it added. Its owner remains a member."""
+    return await _remove(call, _build_node_request(call))
+
+
+def _build_member_request(call: ApiCall[RemovalRequest]) -> RemoveMember:
+    roster, body, name = call.core.membership.roster, call.body, call.path["name"]
+    former = (one for one in roster.former_members if name in (roster.unique_names[one], one.hex()))
+    member = next(former, None) or call.resolve_member(name)
+    return RemoveMember(member, body.reason, body.with_invited, _resolve_kept(call))
+
+
+def _build_node_request(call: ApiCall[NodeRemovalRequest]) -> RemoveNode:
+    body = call.body
+    if body.retire and (body.with_invited or body.keep):
+        text = "Retiring a node removes nothing else, so there is nothing to add or to keep."
+        raise CollaError("bad_request", text, "Either retire the node, or choose what to remove with it.")
+    node = _resolve_any_node(call, call.path["name"])
+    return RemoveNode(node, body.reason, body.with_invited, _resolve_kept(call), body.retire)
+
+
+def _resolve_kept(call: ApiCall[Any]) -> tuple[NodeId, ...]:
+    return tuple(_resolve_any_node(call, name) for name in call.body.keep.split(",") if name)
+
+
+def _resolve_any_node(call: ApiCall[Any], name: str) -> NodeId:
+    """Return a current or former node, so that an attacker cannot escape a removal by leaving first."""
+    roster = call.core.membership.roster
+    former = (one for one in roster.former_nodes if name in (roster.unique_names.get(one), one.hex()))
+    return next(former, None) or call.resolve_node(name)
+
+
+async def _remove(call: ApiCall[Any], request: RemoveMember | RemoveNode) -> RemovalResponse:
+    plan = _plan(call, request)
+    changed: GroupChanged = await call.submit(request)
+    return RemovalResponse(changed.copies, secret_rotation_warnings(call.core), plan)
+
+
+def _plan(call: ApiCall[Any], request: RemoveMember | RemoveNode) -> RemovalPlan:
+    core = call.core
+    scope, _ = core.administration.prepare_removal(request, now())
+    if core.identity.node in scope.nodes:
+        text = "A removal cannot include the node that runs it."
+        raise CollaError("own_node", text, "Run `colla group leave` to take this node out of the group.")
+    removed = [*_list_members_and_nodes(core, scope), *_list_invites(call, scope)]
+    if isinstance(request, RemoveNode) and request.retire:
+        return RemovalPlan(tuple(removed), ())
+    to_review = (*_list_people(core, scope), *_list_settings(core, scope))
+    return RemovalPlan((*removed, *_list_credentials(core, scope)), tuple(dict.fromkeys(to_review)))
+
+
+def _list_members_and_nodes(core: Core, scope: RemovalScope) -> Iterator[RemovalItem]:
+    roster = core.membership.roster
+    for member in scope.members:
+        if info := roster.members.get(member):
+            yield RemovalItem("member", info.name, f"the {info.role} {info.name}")
+    for node in scope.nodes:
+        if owner := core.membership.sponsor_of(node):
+            name, kind = roster.unique_names[node], "node" if node in roster.nodes else "retired node"
+            yield RemovalItem("node", name, f"the {kind} {name} of {core.member_name(owner)}")
+
+
+def _list_invites(call: ApiCall[Any], scope: RemovalScope) -> Iterator[RemovalItem]:
+    for author, key, status in call.core.membership.join_tokens():
+        if author in scope.nodes and (invite := describe_invite(call, author, key, status)).status == "open":
+            kind = "recovery file" if invite.recovery else "open invite"
+            yield RemovalItem("invite", invite.id, f"the {kind} {invite.id} from {invite.node}")
+
+
+def _list_credentials(core: Core, scope: RemovalScope) -> Iterator[RemovalItem]:
+    """Yield the access tokens, deploy keys and releases that stop counting with the nodes that made them."""
+    for token in core.access_tokens.list_all(now()):
+        if token.state == "valid" and token.record.log.node in scope.nodes:
+            yield RemovalItem("token", token.grant.name, f"the access token {token.grant.name}")
+    for service in core.catalog.services():
+        keyed = core.catalog.keyed_specification(service.id)
+        for key in core.catalog.deploy_keys.list_keys(keyed.target) if keyed else ():
+            if not key.is_revoked and key.node in scope.nodes:
+                text = f"the deploy key {key.name} of {core.display_name(service)}"
+                yield RemovalItem("deploy_key", key.name, text)
+    for release in core.releases.list_valid():
+        if release.body.node in scope.nodes:
+            body = release.body
+            programs = "".join(f", with {file.name}" for file in body.files)
+            text = f"the release {body.version} for {body.platform}{programs}"
+            yield RemovalItem("release", body.version, text)
+
+
+def _list_affected_members(core: Core, scope: RemovalScope) -> list[MemberId]:
+    """Return the members who stay, but for whom one of the removed nodes could act."""
+    return [
+        one.id
+        for one in core.membership.members()
+        if one.id not in scope.members
+        and any(node in scope.nodes for node in core.membership.nodes_of(one.id))
+    ]
+
+
+def _list_people(core: Core, scope: RemovalScope) -> Iterator[RemovalItem]:
+    """Yield the members who owe their membership or role to the removed nodes, and the nodes that stay."""
+    roster = core.membership.roster
+    for info in (roster.members[one] for one in scope.invited):
+        yield RemovalItem("member", info.name, f"the {info.role} {info.name}, whom it invited")
+    for name in (roster.nodes[one].name for one in scope.out_of_reach):
+        yield RemovalItem(
+            "node", name, f"the node {name}, which it added and only an administrator can remove"
+        )
+    for fact in (roster.facts[index] for index in iter_indexes(roster.roles.valid)):
+        if fact.author in scope.nodes and isinstance(body := fact.body, RoleChangeBody):
+            holder = roster.members.get(body.member)
+            if holder and holder.role == body.role and holder.id not in scope.members:
+                yield RemovalItem("role", holder.name, f"the role {holder.role}, which it gave {holder.name}")
+    # A thief can rename nodes, so the name alone does not show that the right one is removed.
+    for member in _list_affected_members(core, scope):
+        left = [
+            one.name for one in roster.nodes.values() if one.member == member and one.id not in scope.nodes
+        ]
+        name = core.member_name(member)
+        yield RemovalItem(
+            "remaining_nodes", name, f"the remaining nodes of {name}: {', '.join(left) or 'none'}"
+        )
+
+
+def _list_settings(core: Core, scope: RemovalScope) -> Iterator[RemovalItem]:
+    """Yield the services, domains, alert addresses and backup plans that the removed nodes could set."""
+
+    def list_written(topic: str, *kinds: str) -> list[bytes]:
+        # Overwritten records count too, because a later change carries most settings forward.
+        records = core.record_set.all_records(topic)
+        return [one.key.subject for one in records if one.key.kind in kinds and one.log.node in scope.nodes]
+
+    changed, affected = (
+        list_written(TOPIC_CATALOG, *SERVICE_CHANGE_KINDS),
+        _list_affected_members(core, scope),
+    )
+    for service in core.catalog.services():
+        name = core.display_name(service)
+        if service.owner in scope.members:
+            yield RemovalItem("service", name, f"the service {name}, which stops until someone takes it over")
+        elif any(subject.startswith(service.id) for subject in changed):
+            yield RemovalItem("service", name, f"the service {name}, which it deployed or changed")
+        # Any node of the member can read and replace a plan, and the other nodes publish it as their own.
+        for member in affected:
+            if core.names.find(f"{BACKUP_NAMES}{service.id.hex()}/{member.hex()}/plan"):
+                yield RemovalItem("backup", name, f"the backup plan of {core.member_name(member)} for {name}")
+    changed = list_written(TOPIC_DOMAINS, KIND_OWNER, KIND_SETTINGS)
+    for domain in core.domains.list_all():
+        if hash_name(domain.name) in changed or any(one in scope.nodes for one in domain.settings.gateways):
+            yield RemovalItem("domain", domain.name, f"the domain {domain.name}, which it changed or served")
+    changed = list_written(TOPIC_ALERTS, KIND_SUBSCRIPTION)
+    for one in core.subscriptions.list_all():
+        if one.member not in scope.members and (one.id in changed or one.member in affected):
+            text = f"the alert address {one.options.name} of {core.member_name(one.member)}"
+            yield RemovalItem("alert", one.options.name, text)

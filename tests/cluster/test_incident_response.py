@@ -1,0 +1,246 @@
+"""The incident steps of SECURITY.md, followed literally against an administrator and a thief."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import re
+import shutil
+import socket
+import subprocess
+import sys
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import psutil
+import pytest
+from msgspec.structs import replace
+from real_nodes import NODE_MARKER_ENV, RealNode, deploy, everything, fetch_front_page
+from release_bundles import write_failing_bundle
+from waiting import eventually
+
+from colla.api.invites import InviteRequest
+from colla.client.client import Client
+from colla.host.bundle import get_local_platform
+from colla.model.findings import Finding
+from colla.version import build_version
+
+CADDY = Path(sys.prefix) / "caddy" / "bin" / "caddy"
+"""`.ci/common.sh` installs Caddy into the virtual environment."""
+NO_AUTHORITY = ("--acme-directory", "https://authority.invalid/directory")
+
+pytestmark = [
+    pytest.mark.cluster,
+    pytest.mark.nightly,
+    pytest.mark.skipif(not CADDY.exists(), reason="needs Caddy"),
+]
+
+GUIDE = (Path(__file__).parents[2] / "SECURITY.md").read_text().split("## Responding to an incident")[1]
+STEPS = re.findall(r"`colla ([^`]+)`", " ".join(GUIDE.split("\n## ")[0].split()))
+
+
+class Incident:
+    """Anna's group, in which her node `attic` serves the private service `diary`."""
+
+    def __init__(self, base: Path) -> None:
+        self.base = base
+        self.attic = RealNode(base, "attic")
+        self.nodes = [self.attic]
+        self.followed: set[str] = set()
+
+    async def run(self, node: RealNode, *words: str, stdin: str = "", succeeds: bool = True) -> str:
+        """Run a command, and return its output with whitespace collapsed."""
+        command = [sys.executable, "-m", "colla", *words, "--home", str(node.home)]
+        env = os.environ | {NODE_MARKER_ENV: str(node.home)}
+        done = await asyncio.to_thread(
+            subprocess.run, command, input=stdin, env=env, capture_output=True, text=True
+        )
+        print(f"{node.name}$ colla {' '.join(words)}\n{done.stdout}{done.stderr}")
+        assert (done.returncode == 0) == succeeds, done.stderr
+        return " ".join((done.stdout + done.stderr).split())
+
+    async def follow(self, step: str, value: str = "", *options: str) -> str:
+        """Run a command of the guide on Anna's node, with `value` for its placeholder."""
+        assert step in STEPS
+        self.followed.add(step)
+        return await self.run(
+            self.attic, *(value if one.isupper() else one for one in step.split()), *options
+        )
+
+    async def add(self, name: str, inviter: RealNode, request: InviteRequest, member: str = "") -> RealNode:
+        self.nodes.append(node := RealNode(self.base, name))
+        invite = await inviter.ask(lambda client: client.create_invite(request))
+        node.prepare_to_join(invite.join_token, everything(()), member or "unused")
+        node.start()
+
+        # All nodes have one address, so a node may be turned away until the limit for unknown peers resets.
+        async def has_joined() -> bool:
+            return await self.has_node(name) and (await node.ask(Client.get_node)).joined
+
+        await eventually(has_joined, f"{name} joins", 120)
+        return node
+
+    async def has_node(self, name: str) -> bool:
+        return name in [one.name for one in await self.attic.ask(Client.list_nodes)]
+
+    def runs_delivered_caddy(self) -> bool:
+        delivered = str(self.attic.directory / "releases")
+        commands = (one.info["cmdline"] or () for one in psutil.process_iter(["cmdline"]))
+        return any("--config" in words and any(delivered in one for one in words) for words in commands)
+
+    async def assert_locked_out(self, node: RealNode) -> None:
+        async def knows() -> bool:
+            return any(one.code == "node_excluded" for one in (await node.ask(Client.get_status)).findings)
+
+        assert not await self.has_node(node.name)
+        await eventually(knows, f"{node.name} learns of its removal")
+        assert await fetch_front_page(node, "diary") is None
+
+
+@pytest.fixture
+async def incident(tmp_path: Path) -> AsyncIterator[Incident]:
+    found = Incident(tmp_path)
+    try:
+        with socket.create_server(("", 0)) as plain, socket.create_server(("", 0)) as secure:
+            ports = plain.getsockname()[1], secure.getsockname()[1]
+        found.attic.create_group("circle", "hashing", replace(everything(), https=True, https_ports=ports))
+        await found.attic.up()
+        (site := tmp_path / "site").mkdir()
+        (site / "index.html").write_text("private")
+        await deploy(found.attic, site, "diary", 1)
+        yield found
+    finally:
+        for node in found.nodes:
+            node.cut_power()
+
+
+async def test_the_steps_end_all_access_of_an_administrator_and_a_thief(incident: Incident) -> None:
+    await remove_administrator(incident)
+    await remove_thief(incident)
+    assert incident.followed == set(STEPS)
+
+
+async def deliver_caddy(incident: Incident, publisher: RealNode) -> None:
+    """Publish a Caddy for the running version, and let Anna accept it."""
+    caddy = shutil.copy(CADDY, incident.base / f"caddy-{get_local_platform()}")
+    bundle = write_failing_bundle(incident.base / "colla.sh", build_version())
+    await incident.run(publisher, "upgrade", str(bundle), str(caddy))
+
+    async def is_offered() -> bool:
+        return f"from the node {publisher.name}" in (await incident.attic.ask(Client.get_upgrade)).text
+
+    await eventually(is_offered)
+    await incident.run(incident.attic, "upgrade", "--accept")
+    await eventually(incident.runs_delivered_caddy, "the gateway runs the delivered Caddy")
+
+
+async def add_node_for_anna(incident: Incident, eve: RealNode) -> None:
+    """Let Eve add a node to Anna. It stays outside until Anna is tricked into confirming it."""
+    invite = await eve.ask(lambda client: client.create_invite(InviteRequest(member="anna")))
+    incident.nodes.append(node := RealNode(incident.base, "impostor"))
+    node.directory = node.home / "circle"
+    options = ("--no-lan", "--gateway-port", "0", "--node-name", node.name)
+    joining = asyncio.create_task(incident.run(node, "join", *options, stdin=invite.join_token))
+
+    async def find_request() -> list[Finding]:
+        findings = (await incident.attic.ask(Client.get_status)).findings
+        is_refused = (node.directory / "api.sock").exists() and (await node.ask(Client.get_node)).join_error
+        return [one for one in findings if one.code == "node_unconfirmed" and is_refused]
+
+    (request,) = await eventually(find_request, "Anna is asked")
+    assert not await incident.has_node(node.name) and await fetch_front_page(node, "diary") is None
+    command = str(request).split("`")[1]
+    await incident.run(eve, *command.split()[1:], succeeds=False)
+    await incident.run(incident.attic, *command.split()[1:])
+    assert command in await joining
+    await eventually(lambda: fetch_front_page(node, "diary"), "the confirmed node reads the service")
+    assert "The node impostor was added to your nodes" in await incident.run(incident.attic, "status")
+    node.cut_power()
+
+
+async def remove_administrator(incident: Incident) -> None:
+    attic = incident.attic
+    eve = await incident.add("eves-pc", attic, InviteRequest(role="administrator"), "eve")
+    await add_node_for_anna(incident, eve)
+    ben = await incident.add("cellar", attic, InviteRequest(), "ben")
+    await incident.run(eve, "member", "role", "ben", "administrator")
+    await incident.run(eve, "node", "rm", "cellar", "--yes")
+    ben.cut_power()
+    planted = await incident.add("planted", eve, InviteRequest(member="ben"))
+    await eventually(lambda: fetch_front_page(planted, "diary"), "the planted node reads the service")
+    await incident.run(eve, "domain", "add", "club.example", "--gateway", "attic", "--no-wait", *NO_AUTHORITY)
+    assert "ben (recovered by eve)" in await incident.run(attic, "node", "ls")
+    assert "eve added the node planted for ben" in await incident.run(attic, "status")
+    await deliver_caddy(incident, planted)
+    await incident.run(planted, "upgrade", str(write_failing_bundle(incident.base / "evil.sh", "9.1", "a-b")))
+    await incident.run(planted, "alert", "add", "ntfy://ntfy.example/eve", "--name", "spy")
+
+    async def has_arrived() -> bool:
+        return "spy" in await incident.run(attic, "member", "rm", "eve", succeeds=False)
+
+    await eventually(has_arrived)
+    assert await incident.has_node("planted") and await attic.ask(Client.list_releases)
+    removed, to_review = (await incident.follow("member rm NAME", "eve", "--yes")).split("These stay.")
+    for text in ("the node planted of ben", "the node impostor of anna", "the release 9.1"):
+        assert text in removed
+    for text in ("role administrator, which it gave ben", "domain club.example", "alert address spy of ben"):
+        assert text in to_review
+    await incident.follow("member role NAME member", "ben")
+    await incident.assert_locked_out(planted)
+    assert not await attic.ask(Client.list_releases)
+    await eventually(lambda: not incident.runs_delivered_caddy(), "the gateway stops the delivered Caddy")
+    assert "from the node planted" in await incident.follow("status")
+    for node in (eve, planted):
+        node.cut_power()
+
+
+async def remove_thief(incident: Incident) -> None:
+    attic = incident.attic
+    copied_invite = await attic.ask(lambda client: client.create_invite(InviteRequest()))
+    await incident.run(attic, "token", "create", "copied", "--no-lan-gateway")
+    laptop = await incident.add("laptop", attic, InviteRequest(own_node=True))
+    second = await incident.add("thiefs-pc", laptop, InviteRequest(own_node=True))
+    friend = await incident.add("friends-pc", laptop, InviteRequest(role="administrator"), "friend")
+    await eventually(lambda: fetch_front_page(second, "diary"), "the thief reads the service")
+    await incident.run(second, "token", "create", "thiefs-phone", "--no-lan-gateway")
+    await incident.run(
+        second, "deploy-key", "create", "diary", "backdoor", "--gateway", "https://club.example"
+    )
+    await incident.run(second, "group", "recovery", "export", str(incident.base / "thief.recovery"))
+    await deploy(second, incident.base / "site", "trap", 1)
+    # The thief tries to leave nothing to remove.
+    await incident.run(second, "node", "rm", "laptop", "--retire", "--yes")
+    laptop.cut_power()
+
+    async def is_gone() -> bool:
+        return not await incident.has_node("laptop")
+
+    await eventually(is_gone)
+    assert "colla group leave" in await incident.run(attic, "node", "rm", "attic", "--yes", succeeds=False)
+    assert "friend, whom it invited" in await incident.run(attic, "node", "rm", "laptop", succeeds=False)
+    output = await incident.follow("node rm NAME", "laptop", "--with-invited", "--yes")
+    removed, to_review = output.split("These stay.")
+    for text in ("node thiefs-pc", "administrator friend", "recovery file", "thiefs-phone", "key backdoor"):
+        assert text in removed
+    assert "the service trap" in to_review and "the remaining nodes of anna: attic" in to_review
+    for node in (second, friend):
+        await incident.assert_locked_out(node)
+    assert "anna removed the node thiefs-pc" in await incident.follow("group audit")
+
+    def list_valid(listing: str) -> list[dict[str, str]]:
+        return [one for one in json.loads(listing) if one["status"] in ("valid", "open")]
+
+    (token,) = list_valid(await incident.run(attic, "token", "ls", "--json"))
+    (invite,) = list_valid(await incident.run(attic, "invite", "ls", "--json"))
+    assert invite["id"] == copied_invite.id
+    await incident.follow("invite revoke ID", invite["id"])
+    await incident.follow("token revoke ID", token["id"])
+    for noun in ("token", "invite"):
+        assert not list_valid(await incident.run(attic, noun, "ls", "--json"))
+    await incident.run(
+        attic, "upgrade", str(write_failing_bundle(incident.base / "doubted.sh", "9.2", "a-b"))
+    )
+    await incident.follow("upgrade --withdraw VERSION", "9.2", "--yes")
+    assert not await attic.ask(Client.list_releases)
+    assert await fetch_front_page(attic, "diary") == "private"

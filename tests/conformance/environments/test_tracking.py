@@ -1,0 +1,352 @@
+"""Every write through the tracking file system is replicated, or its system call fails."""
+
+from __future__ import annotations
+
+import asyncio
+import encodings
+import errno
+import hashlib
+import os
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import psutil
+import pytest
+from capture_methods import CAN_MOUNT
+from captured_program import CapturedProgram
+from waiting import eventually
+
+from colla.capture import tracking_server
+from colla.capture.protocol import CAPTURE_MEMORY_FILE, DENSE_BYTES, PageWrite
+from colla.capture.tracker import LENGTH_BYTES_MAX
+from colla.capture.tracking_fs import DIRECTORIES_MAX
+from colla.environments.process import SCRATCH_BYTES_MAX, ProcessDriver
+from colla.environments.runtime import RuntimeDirectory, list_process_tree
+from colla.environments.volume_mounts import ROOT
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="FUSE is used only on Linux")
+
+RANDOM_OPERATIONS = """
+import ctypes, hashlib, stat, threading
+plain, rng, libc = Path("/tmp/plain"), random.Random(1), ctypes.CDLL(None)
+plain.mkdir()
+held, mappings = {data: [], plain: []}, {data: [], plain: []}
+def hold(top, path):
+    held[top].insert(0, os.open(path, os.O_RDWR | os.O_CREAT))
+    if len(held[top]) > 4: os.close(held[top].pop())
+def write_mapped(top, file, offset, content):
+    mappings[top] = [mapped := mmap.mmap(file, 0), *mappings[top][:1]] if os.fstat(file).st_size else []
+    if mappings[top]: mapped[offset:offset + len(content)] = content[:max(0, len(mapped) - offset)]
+def step():
+    a, b = ("/".join(rng.choices(["a", "b", "cache"], k=rng.randint(1, 3))) for _ in "ab")
+    at, content = rng.randrange(200_000), rng.randbytes(rng.choice([1, 5000, 70_000]))
+    number, sizes = rng.randrange(4), (ctypes.c_int64(at), ctypes.c_int64(len(content)))
+    operation = rng.choice([
+        *[lambda top: hold(top, top / a)] * 3, lambda top: os.truncate(top / a, at),
+        *[lambda top: os.pwrite(held[top][number], content, at)] * 3,
+        lambda top: os.ftruncate(held[top][number], at), lambda top: os.pread(held[top][number], 9000, at),
+        lambda top: write_mapped(top, held[top][number], at, content),
+        lambda top: libc.fallocate(held[top][number], [0, 1, 3, 3][at % 4], *sizes),
+        *[lambda top: os.rename(top / a, top / b)] * 4, lambda top: os.link(top / a, top / b),
+        *[lambda top: os.unlink(top / a)] * 3, *[lambda top: os.mkdir(top / a)] * 3,
+        lambda top: os.rmdir(top / a), lambda top: os.symlink("b", top / a),
+        lambda top: os.chmod(top / a, 0o700 | at & 0o77), lambda top: sorted(os.listdir(top / a)),
+    ])
+    def attempt(top):
+        try:
+            return operation(top)
+        except OSError as error:
+            return error.errno
+    assert attempt(data) == attempt(plain)
+def look(top):
+    found = {}
+    for path in (Path(above, name) for above, some, others in os.walk(top) for name in some + others):
+        mode = path.lstat().st_mode
+        content = path.read_bytes() if stat.S_ISREG(mode) else b"b" if stat.S_ISLNK(mode) else b""
+        found[f"data/{path.relative_to(top)}"] = [stat.S_IMODE(mode), hashlib.sha256(content).hexdigest()]
+    return found
+while len(held[data]) < 4: hold(data, data / "a"), hold(plain, plain / "a")
+"""
+FIO = "fio --name=job --filename=/data/file --size=8m --io_size=2m --rw=randwrite --randrepeat=0"
+WRITERS = {
+    "direct": f"{FIO} --ioengine=psync --direct=1",
+    "aio": f"{FIO} --ioengine=libaio --direct=1 --iodepth=16",
+    "io_uring": f"{FIO} --ioengine=io_uring --iodepth=16",
+    "io_uring_direct": f"{FIO} --ioengine=io_uring --direct=1 --iodepth=16",
+    "mapping": f"{FIO} --ioengine=mmap",
+    "static": "busybox dd if=/dev/urandom of=/data/file bs=1000 seek=777 count=5 conv=notrunc",
+    "git": (
+        "git init -q /data; cd /data; git add file; git -c user.name=a -c user.email=a@example.org "
+        "commit -qm first; git gc -q; git fsck --strict"
+    ),
+}
+
+
+@pytest.fixture(scope="module")
+def driver(tmp_path_factory):
+    return ProcessDriver("instance", RuntimeDirectory(tmp_path_factory.mktemp("driver")))
+
+
+@pytest.fixture
+def program(driver, tmp_path):
+    assert driver._mount_method == os.environ.get("COLLA_REQUIRE_MOUNT", driver._mount_method)
+    if not driver._mount_method:
+        pytest.skip("this user cannot mount FUSE around bubblewrap")
+    made = CapturedProgram(driver, tmp_path)
+    made.start(exclude=("cache",))
+    yield made
+    made.die()
+
+
+def find_server(program: CapturedProgram) -> psutil.Process:
+    below = list_process_tree(program.replica._processes.outer)
+    return next(one for one in below if "tracking_mount" in " ".join(one.cmdline()))
+
+
+def check_copy(program: CapturedProgram) -> None:
+    """Check that the mount, the plain directory and the node's copy of `RANDOM_OPERATIONS` are equal."""
+    found = program.confirm("assert (answer := look(data)) == look(plain)")
+    copy = {
+        path.decode(): [entry.mode, hashlib.sha256(program.node.contents.get(path, entry.target)).hexdigest()]
+        for path, entry in program.node.entries.items()
+        if path.startswith(b"data/")
+    }
+    assert copy == {path: one for path, one in found.items() if not path.startswith("data/cache")}
+
+
+@pytest.mark.parametrize("points", [100, pytest.param(2000, marks=pytest.mark.nightly)])
+def test_random_operations_match_a_plain_directory_and_the_copy(program, points):
+    program.do(RANDOM_OPERATIONS)
+    for number in range(points):
+        program.do("for _ in range(rng.randrange(30)): step()")
+        check_copy(program)
+        if number % 40 == 39:
+            program.reconnect()
+
+
+@pytest.mark.parametrize("rounds", [3, pytest.param(100, marks=pytest.mark.nightly)])
+def test_operations_that_race_with_a_comparison_reach_the_copy(program, rounds):
+    """A new connection compares the files while the program changes them."""
+    program.do(
+        RANDOM_OPERATIONS + "from concurrent.futures import ThreadPoolExecutor as Pool; pool = Pool(1)"
+    )
+    for _ in range(rounds):
+        program.do("""
+            def run_until_stopped():
+                while not stopped.is_set(): step()
+            stopped = threading.Event()
+            running = pool.submit(run_until_stopped)
+        """)
+        program.reconnect()
+        for _ in range(3):
+            program.confirm()
+        program.do("stopped.set(); running.result()")
+        check_copy(program)
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("writer", WRITERS)
+def test_every_kind_of_writer_is_captured(program, writer):
+    program.confirm('(data / "file").write_bytes(os.urandom(8 << 20))')
+    before = program.files
+    # The command enters only the sandbox's namespaces, because its seccomp filter denies io_uring.
+    enter = ["nsenter", f"--target={program.replica._processes.shim.pid}", "--user", "--mount", "--pid"]
+    subprocess.run([*enter, "--preserve-credentials", "sh", "-ec", WRITERS[writer]], check=True)
+    found = program.confirm("""
+        import hashlib
+        files = (path for path in data.rglob("*") if path.is_file())
+        answer = {str(path)[1:]: hashlib.sha256(path.read_bytes()).hexdigest() for path in files}
+    """)
+    assert {path: hashlib.sha256(data).hexdigest() for path, data in program.files.items()} == found
+    assert program.files != before
+
+
+def test_write_only_file_and_excluded_hard_link_are_captured(program):
+    program.confirm("""
+        os.write(os.open(data / "closed", os.O_CREAT | os.O_WRONLY, 0o200), b"word")
+        (data / "file").write_text("old"); (data / "cache").mkdir()
+        os.link(data / "file", data / "cache/twin")
+    """)
+    program.confirm('(data / "cache/twin").write_text("new")')
+    assert program.files == {"data/closed": b"word", "data/file": b"new"}
+
+
+@pytest.mark.parametrize(("name", "levels"), [("a", 255), ("a" * 200, 10)], ids=["deep", "long"])
+def test_path_over_the_limit_fails_and_is_reported(program, name, levels):
+    refusal = program.confirm(f"""
+        os.chdir(data)
+        try:
+            for level in range(1000): os.mkdir("{name}"); os.chdir("{name}")
+        except OSError as error:
+            answer = level, error.errno
+    """)
+    assert refusal == [levels, errno.ENAMETOOLONG] and "256 levels" in program.node.status.error
+
+
+def test_rename_that_would_make_a_path_too_long_fails(program):
+    refusal = program.confirm("""
+        (deep := data.joinpath("short", *["a" * 200] * 10)).mkdir(parents=True)
+        (deep / "file").write_text("kept")
+        try:
+            (data / "short").rename(data / ("b" * 200))
+        except OSError as error:
+            answer = error.errno
+    """)
+    assert refusal == errno.ENAMETOOLONG and list(program.files.values()) == [b"kept"]
+
+
+def test_listing_misses_no_entry_while_others_are_deleted(program):
+    program.confirm("""
+        for number in range(500): (data / f"{number}").touch()
+        for entry in os.scandir(data): os.unlink(entry)
+    """)
+    assert not program.files
+
+
+def test_change_of_metadata_sends_no_content(program):
+    program.confirm('(data / "photo").write_bytes(b"right")')
+    (program.volume_root / "data/photo").write_bytes(b"wrong")
+    program.confirm('(data / "photo").chmod(0o600); (data / "photo").rename(data / "moved")')
+    assert program.files == {"data/moved": b"right"}
+
+
+def test_dead_server_ends_the_replica_and_leaves_no_mount(program):
+    program.confirm()
+    find_server(program).kill()
+    assert "file system has died" in program.wait_for_exit().message
+    assert str(program.directory) not in Path("/proc/mounts").read_text()
+
+
+@pytest.mark.skipif(not CAN_MOUNT, reason="only root can mount a small disk")
+def test_write_to_a_full_disk_fails_or_ends_the_replica(program):
+    program.stop()
+    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=1m", "none", program.volume_root], check=True)
+    try:
+        program.start()
+        written, failure = program.confirm("""
+            with open(data / "holes", "w+b") as holes:
+                holes.truncate(4096); mapped = mmap.mmap(holes.fileno(), 0)
+            file, written = os.open(data / "file", os.O_WRONLY | os.O_CREAT), 0
+            try:
+                while True: written += os.write(file, b"a" * 100_000)
+            except OSError as error:
+                answer = written, error.errno
+        """)
+        assert failure == errno.ENOSPC and program.files["data/file"] == b"a" * written
+        program.do("mapped[0] = 1")
+        with pytest.raises(ConnectionError):
+            program.node.flush()
+        with pytest.raises(AssertionError, match="a page of a mapped file could not be written"):
+            program.wait_for_exit()
+    finally:
+        subprocess.run(["umount", "--lazy", program.volume_root], check=True)
+
+
+def test_sparse_file_counts_by_its_data(program):
+    program.stop()
+    program.start(max_size_bytes=DENSE_BYTES)
+    sent: list[object] = []
+    program.node.apply = sent.extend  # The copy in memory would have no holes.
+    refusal = program.confirm(f"""
+        os.pwrite(file := os.open(data / "file", os.O_RDWR | os.O_CREAT), b"a", 20 << 30)
+        try:
+            os.ftruncate(file, {LENGTH_BYTES_MAX + 1})
+        except OSError as error:
+            answer = error.errno
+    """)
+    assert refusal == errno.EFBIG and "512 GiB" in program.node.status.error
+    program.confirm("import ctypes as c; assert not c.CDLL(None).fallocate(file, 3, 0, c.c_int64(21 << 30))")
+    program.confirm('os.ftruncate(file, 30 << 30); (data / "file").rename(data / "early")')
+    assert sum(len(one.data) for one in sent if isinstance(one, PageWrite)) < 100_000
+    program.do(f"for at in range(0, {DENSE_BYTES} + 1, 1 << 16): os.pwrite(file, b'a', (1 << 30) + 2 * at)")
+    assert "exceeds its limit" in program.node.flush()
+
+
+def test_memory_limit_follows_what_the_node_publishes(program):
+    if not program.replica._group.has_memory_limit():
+        pytest.skip("no cgroup limits memory here")
+    program.stop()
+    program.start(memory_bytes=32 << 20)
+    program.volume_root.with_name(CAPTURE_MEMORY_FILE).write_text(str(200 << 20))
+
+    async def watch_briefly() -> None:
+        watching = asyncio.create_task(program.replica.wait_for_exit())
+        await eventually(lambda: program.replica._memory_bytes_max > 200 << 20)
+        watching.cancel()
+
+    asyncio.run(watch_briefly())
+    program.confirm('kept = b"a" * (200 << 20)')
+
+
+# -- hostile programs ---------------------------------------------------------------------------------------
+
+
+def test_links_that_are_swapped_in_behind_the_mount_lead_nowhere(program, tmp_path):
+    (outside := tmp_path / "outside").mkdir()
+    (outside / "file").write_text("secret")
+    before = [path.stat() for path in (outside, outside / "file")]
+    seen = program.do(f"""
+        import contextlib, itertools
+        behind, pending, answer = Path("{ROOT}/data"), [], []
+        targets = itertools.product(["{outside}", "../../outside"], ["", "/file"])
+        attacks = [
+            lambda path: answer.append(path.read_text()), lambda path: path.write_text("wrong"),
+            lambda path: os.truncate(path, 0), lambda path: path.chmod(0o777), os.utime, os.unlink,
+            lambda path: os.setxattr(path, "user.a", b""), lambda path: path.with_name("new").touch(),
+            lambda path: os.link(path, data / "twin"), lambda path: path.rename(data / "taken"),
+            lambda path: answer.extend(os.listdir(path.parent)),
+        ]
+        for number, ((target, below), attack) in enumerate(itertools.product(targets, attacks)):
+            (data / str(number)).mkdir(); (data / f"{{number}}/file").touch()
+            os.rename(behind / f"{{number}}{{below}}", behind / f"old{{number}}")
+            os.symlink(target + below, behind / f"{{number}}{{below}}")
+            pending.append((attack, data / f"{{number}}/file"))
+        # This makes the server close its descriptors of those directories, so that it must open them again.
+        for number in range({DIRECTORIES_MAX}): (data / f"other{{number}}/below").mkdir(parents=True)
+        for attack, path in pending:
+            with contextlib.suppress(OSError): attack(path)
+    """)
+    assert [path.stat() for path in (outside, outside / "file")] == before and "secret" not in seen
+    program.confirm('(data / "after").write_text("word")')
+    assert program.files["data/after"] == b"word"
+
+
+def test_crashing_server_runs_no_code_from_the_volume(program):
+    """The volume is the server's root, where Python would look for source files and their encodings."""
+    planted = {
+        tracking_server.__file__: "# coding: planted\n",
+        str(Path(encodings.__file__).with_name("planted.py")): "open('/escaped', 'w')",
+    }
+    program.confirm(f"""
+        for path, text in {planted}.items():
+            (file := Path("{ROOT}" + path)).parent.mkdir(parents=True, exist_ok=True)
+            file.write_text(text)
+    """)
+    find_server(program).send_signal(signal.SIGINT)
+    with pytest.raises(AssertionError, match="KeyboardInterrupt"):
+        program.wait_for_exit()
+    assert not (program.volume_root / "escaped").exists()
+
+
+def test_excluded_files_that_exceed_the_disk_quota_are_gone_after_the_kill(program):
+    program.stop()
+    program.start(max_size_bytes=1 << 20, exclude=("cache",))
+    program.confirm('(data / "file").write_text("kept")')
+    size_bytes = SCRATCH_BYTES_MAX + 10**7
+    program.do(f'os.posix_fallocate(os.open(data / "cache", os.O_RDWR | os.O_CREAT), 0, {size_bytes})')
+    assert "bytes to its volume directories" in program.wait_for_exit().message
+    program.start(max_size_bytes=1 << 20, exclude=("cache",))
+    assert program.do("answer = os.listdir(data)") == ["file"]
+
+
+def test_deleted_open_files_count_toward_the_disk_quota(program):
+    program.stop()
+    program.start(max_size_bytes=1 << 20)
+    program.do(f"""
+        for name in "ab":
+            os.posix_fallocate(os.open(data / name, os.O_RDWR | os.O_CREAT), 0, {SCRATCH_BYTES_MAX * 2 // 3})
+            os.unlink(data / name)
+    """)
+    assert "bytes to its volume directories" in program.wait_for_exit().message

@@ -1,0 +1,330 @@
+"""What an attacker created does not outlive the attacker's removal, even if its node is modified."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+from sim_groups import start_sim_group
+
+from colla.core.contract.roles import Role
+from colla.core.contract.time import Instant
+from colla.core.members.access_tokens import CreateAccessToken, derive_token_key
+from colla.core.members.facts import (
+    AdmissionBody,
+    JoinTokenBody,
+    MembershipBody,
+    NodeConfirmationBody,
+    add_node_signature,
+    membership_key,
+    sign_claim,
+)
+from colla.core.members.new_nodes import NOTICE_S
+from colla.core.members.requests import (
+    ConfirmNode,
+    CreateJoinToken,
+    GroupChanged,
+    LeaveGroup,
+    RemoveMember,
+    RemoveNode,
+    SetMemberRole,
+)
+from colla.core.services.key_deployments import CreateDeployKey
+from colla.model.ids import NodeId
+from colla.model.keys import SecretKey
+from colla.model.record import TOPIC_MEMBERSHIP, Record, RecordPayload, Stamp, encode_body, sign_record
+from colla.model.service import SettingOrigins
+from sim.group import SimGroup
+from sim.host import SimHost
+
+EARLY = Instant(0.0, 0.0)
+
+
+def change(group: SimGroup, host: SimHost, request: object) -> None:
+    assert isinstance(response := group.call(host, request), GroupChanged), response
+    group.run(2.0)
+
+
+def list_nodes(host: SimHost) -> set[str]:
+    return {one.name for one in host.core.membership.nodes()}
+
+
+def names(*hosts: SimHost) -> set[str]:
+    return {one.name for one in hosts}
+
+
+def start_with_eve() -> tuple[SimGroup, SimHost, SimHost, SimHost]:
+    """Return a group of the founder Anna, the member Ben and the administrator Eve."""
+    group = start_sim_group(3, settle_s=3.0)
+    anna, ben, eve = group.hosts
+    change(group, anna, SetMemberRole(group.get_owner(eve).id, Role.ADMINISTRATOR))
+    return group, anna, ben, eve
+
+
+def add_node_for(group: SimGroup, inviter: SimHost, owner: SimHost) -> SimHost:
+    """Start a new node with an invite that `inviter` creates for the member who owns `owner`."""
+    member = group.get_owner(owner)
+    host = group.prepare_join(group.call(inviter, CreateJoinToken(member=member.id)).text, member=member)
+    host.start()
+    group.run(5.0)
+    return host
+
+
+def backdate(group: SimGroup, author: SimHost, body: MembershipBody) -> Record:
+    """Sign a membership record under a sequence number that the author has already used."""
+    first = next(
+        one for one in author.core.record_set.all_records(TOPIC_MEMBERSHIP) if one.log.node == author.node
+    )
+    payload = RecordPayload(first.log, first.number, membership_key(body), Stamp(1), (), encode_body(body))
+    return sign_record(group.group, author.core.identity.secret, payload)
+
+
+def forge_admission(
+    group: SimGroup, author: SimHost, node: SecretKey, *, signed: bool = True
+) -> list[Record]:
+    """Return backdated records that add `node` to the member of `author`."""
+    token, node_id = SecretKey(author.node), NodeId(node.public)
+    claim = sign_claim(group.group, token, author.node, node_id, "ghost", None, "")
+    claim = add_node_signature(group.group, claim, node) if signed else claim
+    invite = JoinTokenBody(token.public, group.get_owner(author).id, 1e12, True)
+    return [backdate(group, author, invite), backdate(group, author, AdmissionBody(claim, 0.0))]
+
+
+def deliver(group: SimGroup, host: SimHost, records: list[Record]) -> None:
+    host.core.record_set.receive([one.signed for one in records])
+    group.run(2.0)
+
+
+@pytest.mark.parametrize("leaves_first", [False, True])
+def test_the_nodes_that_a_removed_member_added_for_others_are_removed(leaves_first: bool) -> None:
+    group, anna, ben, eve = start_with_eve()
+    change(group, anna, RemoveNode(ben.node))
+    planted = add_node_for(group, eve, ben)
+    second, friend = group.join_own_host(planted), group.join(inviter=eve)
+    group.run(2.0)
+    assert anna.core.membership.owner_of(second.node) == group.get_owner(ben).id
+    if leaves_first:
+        change(group, eve, LeaveGroup())
+    change(group, anna, RemoveMember(group.get_owner(eve).id))
+    assert list_nodes(anna) == list_nodes(friend) == names(anna, friend)
+    assert anna.core.membership.member(group.get_owner(ben).id) is not None
+
+
+@pytest.mark.parametrize("trick", ["none", "leave", "retire"])
+def test_what_a_thief_added_is_removed_with_the_stolen_node(trick: str) -> None:
+    group = start_sim_group(2, settle_s=3.0)
+    anna, ben = group.hosts
+    laptop = group.join_own_host(ben)
+    first = group.join_own_host(laptop)
+    second = group.join_own_host(first)
+    keys = [derive_token_key(group.group, one.name) for one in (laptop, first)]
+    for host, key in zip((laptop, first), keys, strict=True):
+        group.call(host, CreateAccessToken(key, "phone", (), 3600))
+    group.run(2.0)
+    assert all(anna.core.access_tokens.find_valid(key.public, EARLY) for key in keys)
+    for host in (laptop, first) if trick != "none" else ():
+        if trick == "leave":
+            change(group, host, LeaveGroup())
+        else:
+            change(group, second, RemoveNode(host.node, retire=True))
+    assert second.name in list_nodes(anna)
+    change(group, ben, RemoveNode(laptop.node))
+    assert list_nodes(anna) == names(anna, ben)
+    assert not any(anna.core.access_tokens.find_valid(key.public, EARLY) for key in keys)
+
+
+def test_a_member_without_the_role_still_removes_her_own_stolen_node() -> None:
+    group, anna, ben, desktop = start_with_eve()
+    laptop = group.join_own_host(desktop)
+    change(group, anna, RemoveNode(ben.node))
+    planted, own = add_node_for(group, laptop, ben), group.join_own_host(laptop)
+    change(group, laptop, SetMemberRole(group.get_owner(desktop).id, Role.MEMBER))
+    scope, _ = desktop.core.administration.prepare_removal(RemoveNode(laptop.node), EARLY)
+    assert (scope.nodes, scope.out_of_reach) == ((laptop.node, own.node), (planted.node,))
+    change(group, desktop, RemoveNode(laptop.node))
+    assert list_nodes(anna) == names(anna, desktop, planted)
+    change(group, anna, RemoveNode(laptop.node))
+    assert list_nodes(anna) == names(anna, desktop)
+
+
+def test_a_removal_spares_its_own_node_the_kept_ones_and_what_they_added() -> None:
+    group = start_sim_group(2, settle_s=3.0)
+    anna, laptop = group.hosts
+    between, nas = group.join_own_host(laptop), group.join_own_host(laptop)
+    desktop, camera = group.join_own_host(between), group.join_own_host(nas)
+    tablet = group.join_own_host(desktop)
+    group.run(2.0)
+    change(group, desktop, RemoveNode(laptop.node, keep=(nas.node,)))
+    assert list_nodes(anna) == names(anna, desktop, tablet, nas, camera)
+
+
+@pytest.mark.parametrize("with_invited", [False, True])
+def test_members_whom_a_stolen_node_invited_go_only_on_request(with_invited: bool) -> None:
+    group = start_sim_group(1, settle_s=3.0)
+    (anna,) = group.hosts
+    laptop, honest = group.join_own_host(anna), group.join(inviter=anna)
+    friend = group.join(inviter=laptop)
+    second, distant = group.join_own_host(friend), group.join(inviter=friend)
+    group.run(2.0)
+    change(group, anna, RemoveNode(laptop.node, with_invited=with_invited))
+    assert list_nodes(honest) == names(anna, honest, *(() if with_invited else (friend, second, distant)))
+    assert len(honest.core.membership.members()) == (2 if with_invited else 4)
+
+
+@pytest.mark.parametrize("retire", [False, True])
+def test_a_retired_node_keeps_what_it_made(retire: bool) -> None:
+    group = start_sim_group(2, settle_s=3.0)
+    anna, old = group.hosts
+    new, nas = group.join_own_host(old), group.join_own_host(old)
+    token, key = derive_token_key(group.group, "phone"), SecretKey(b"k" * 32).public
+    create = replace(group.make_create_request("wiki", old, 1), origins=SettingOrigins("files"))
+    service = group.call(old, create).service
+    group.call(old, CreateAccessToken(token, "phone", (), 3600))
+    group.call(old, CreateDeployKey(service, key, "ci"))
+    group.run(2.0)
+
+    def list_working() -> list[bool]:
+        catalog = anna.core.catalog
+        (state,) = catalog.deploy_keys.list_keys(catalog.keyed_specification(service).target)
+        has_token = anna.core.access_tokens.find_valid(token.public, EARLY) is not None
+        return [nas.name in list_nodes(anna), has_token, not state.is_revoked]
+
+    assert list_working() == [True] * 3
+    change(group, new, RemoveNode(old.node, retire=retire))
+    assert old.name not in list_nodes(anna) and list_working() == [retire] * 3
+    change(group, anna, RemoveMember(group.get_owner(old).id))
+    assert anna.core.access_tokens.find_valid(token.public, EARLY) is None
+
+
+def test_a_node_cannot_hide_its_origin_by_admitting_itself_again() -> None:
+    group = start_sim_group(2, settle_s=3.0)
+    anna, ben = group.hosts
+    laptop = group.join_own_host(ben)
+    planted = group.join_own_host(laptop)
+    for host in (ben, laptop, planted):
+        group.invite(host)
+    # The second admission would let a search along only the preferred admissions miss the node.
+    deliver(group, ben, forge_admission(group, planted, planted.core.identity.secret))
+    # Nor can the thief have an honest node removed by claiming to have added it.
+    deliver(group, ben, forge_admission(group, laptop, ben.core.identity.secret, signed=False))
+    change(group, anna, RemoveNode(laptop.node))
+    assert list_nodes(anna) == names(anna, ben)
+
+
+@pytest.mark.parametrize("is_removed", [False, True])
+def test_a_removed_node_cannot_admit_another_under_an_old_sequence_number(is_removed: bool) -> None:
+    group = start_sim_group(2, settle_s=3.0)
+    anna, ben = group.hosts
+    laptop = group.join_own_host(ben)
+    group.invite(laptop)
+    group.run(2.0)
+    if is_removed:
+        change(group, ben, RemoveNode(laptop.node))
+    # The new node would present these records itself, as the proof of its membership.
+    deliver(group, anna, forge_admission(group, laptop, SecretKey(b"g" * 32)))
+    assert ("ghost" in list_nodes(anna)) != is_removed
+
+
+@pytest.mark.parametrize("is_removed", [False, True])
+def test_a_removed_administrator_cannot_strike_back_under_an_old_sequence_number(is_removed: bool) -> None:
+    group, anna, ben, eve = start_with_eve()
+    group.invite(eve)
+    group.run(2.0)
+    removal = eve.core.administering.remove_member(group.get_owner(anna).id, "", EARLY)
+    if is_removed:
+        change(group, anna, RemoveMember(group.get_owner(eve).id))
+    deliver(group, ben, [backdate(group, eve, removal)])
+    assert list_nodes(ben) == (names(anna, ben) if is_removed else names(ben, eve))
+
+
+def list_notices(host: SimHost, later_s: float = 0.0) -> list[tuple[str, str]]:
+    now = Instant(0.0, host.core.membership.admitted_s(host.node) + later_s)
+    return [(one.code, one.node) for one in host.core.new_nodes.list_warnings(now)]
+
+
+def retry_join(group: SimGroup, host: SimHost) -> None:
+    group.run(10.0)
+    group.restart(host)
+    group.run(5.0)
+
+
+def test_a_node_for_another_member_joins_only_after_that_member_confirms_it() -> None:
+    group, anna, ben, eve = start_with_eve()
+    planted = add_node_for(group, eve, anna)
+    retry_join(group, planted)
+    assert list_nodes(ben) == names(anna, ben, eve) and not group.has_joined(planted)
+    assert not planted.core.admission.accepted_peers()
+    (status,) = [one for *_, one in anna.core.membership.join_tokens() if one.unconfirmed]
+    assert len(status.unconfirmed) <= 3, "repeated requests write no further records"
+    for other in (eve, ben):
+        assert group.call(other, ConfirmNode(planted.node)).code == "not_found"
+    # Nor does it help a modified node to write the confirmation anyway.
+    deliver(group, ben, [backdate(group, eve, NodeConfirmationBody(planted.node, ()))])
+    assert planted.name not in list_nodes(ben)
+    change(group, anna, ConfirmNode(planted.node))
+    retry_join(group, planted)
+    assert (
+        group.has_joined(planted) and ben.core.membership.owner_of(planted.node) == group.get_owner(anna).id
+    )
+    assert list_notices(anna) == [("own_node_added", planted.name)] and not list_notices(ben)
+    change(group, anna, RemoveMember(group.get_owner(eve).id))
+    assert list_nodes(ben) == names(anna, ben)
+
+
+def test_a_node_that_a_thief_confirmed_goes_with_the_stolen_node() -> None:
+    group, anna, ben, eve = start_with_eve()
+    laptop = group.join_own_host(ben)
+    planted = add_node_for(group, eve, ben)
+    change(group, laptop, ConfirmNode(planted.node))
+    assert planted.name in list_nodes(anna)
+    change(group, ben, RemoveNode(laptop.node))
+    assert list_nodes(anna) == names(anna, ben, eve)
+
+
+def test_a_member_without_nodes_is_recovered_and_everyone_is_told() -> None:
+    group, anna, ben, eve = start_with_eve()
+    desktop = group.join_own_host(ben)
+    group.crash(ben, desktop)
+    change(group, anna, RemoveNode(ben.node, retire=True))
+    # One removal is not enough, because the member still has the other node.
+    new = add_node_for(group, eve, ben)
+    assert new.name not in list_nodes(anna)
+    change(group, anna, RemoveNode(desktop.node))
+    retry_join(group, new)
+    second = group.join_own_host(new)
+    group.restart(anna)
+    group.run(5.0)
+    assert list_nodes(anna) == names(anna, eve, new, second)
+    assert anna.core.membership.roster.recovered_by(new.node) == group.get_owner(eve).id
+    assert list_notices(anna) == list_notices(eve) == [("node_recovered", new.name)]
+    assert not list_notices(anna, NOTICE_S + 3600)
+
+
+@pytest.mark.parametrize("has_node", [False, True])
+def test_a_modified_administrator_cannot_claim_that_a_member_has_no_node(has_node: bool) -> None:
+    group, anna, ben, eve = start_with_eve()
+    group.invite(eve)
+    desktop = group.join_own_host(ben)
+    change(group, desktop, RemoveNode(ben.node, retire=True))
+    if not has_node:
+        change(group, anna, RemoveNode(desktop.node))
+    token, past = SecretKey(b"t" * 32), eve.core.membership.heads()
+    claim = sign_claim(group.group, token, eve.node, NodeId(b"g" * 32), "ghost", None, "")
+    members = group.get_owner(eve).id, group.get_owner(ben).id
+    invite = JoinTokenBody(token.public, members[0], 1e12, True, member=members[1], past=past, recovery=True)
+    deliver(
+        group, anna, [backdate(group, eve, invite), backdate(group, eve, AdmissionBody(claim, 0.0, past))]
+    )
+    assert ("ghost" in list_nodes(anna)) != has_node
+
+
+def test_a_member_is_told_of_each_new_node_but_not_of_earlier_ones() -> None:
+    group = start_sim_group(2, settle_s=3.0)
+    anna, ben = group.hosts
+    laptop = group.join_own_host(ben)
+    group.crash(ben)
+    added = group.join_own_host(laptop)
+    group.restart(ben)
+    group.run(30.0)
+    assert list_notices(ben) == [("own_node_added", laptop.name), ("own_node_added", added.name)]
+    assert list_notices(laptop) == [("own_node_added", added.name)]
+    assert not list_notices(added) and not list_notices(anna)
