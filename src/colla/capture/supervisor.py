@@ -79,6 +79,8 @@ class SidecarConfig(TypedDict):
     """The deployed directory, if the program runs in a copy of it at `protocol.APP` in the tree."""
     tracking: NotRequired[tuple[int, str]]
     """The descriptor of the tracking file system's control socket, and the path of its mounted root."""
+    private: NotRequired[tuple[int, int]]
+    """The supervisor's descriptors of `root` and of the mounted root, if those are `private_mounts`."""
     filter: NotRequired[str]
     """A seccomp filter, in hexadecimal, that the sidecar applies to itself."""
     fence: NotRequired[dict[str, Any]]
@@ -153,7 +155,8 @@ class CaptureSupervisor:
         self._startup_done, self._may_capture = threading.Event(), threading.Event()
         if not waits_for_seeding:
             self.begin_capture()
-        self._exit_pipe_read, self._end = os.pipe()
+        # Unlike a pipe, a socket cannot be opened through /proc by a program that fakes its own exit.
+        self._exit_reader, self._end = (end.detach() for end in socket.socketpair())
         self._frozen_until: float | None = None
         self.pid = 0
         """The sidecar's process ID, or 0. The sidecar must not be frozen or killed with the workload."""
@@ -220,6 +223,9 @@ class CaptureSupervisor:
     def _run_sidecar_once(self) -> None:
         ours, theirs = socket.socketpair()
         with ours:
+            if "private" in self._config:
+                # A new process is dumpable at first, so the program could open what it inherits.
+                socket.send_fds(ours, [b"\0"], self._config["private"])
             with theirs:
                 passed = [self._listener, theirs.fileno()]
                 tracking = self._config.get("tracking")
@@ -240,7 +246,7 @@ class CaptureSupervisor:
                 ]
                 child = subprocess.Popen(
                     command,
-                    stdin=self._exit_pipe_read,
+                    stdin=self._exit_reader,
                     pass_fds=[*passed, *([tracking[0]] if tracking else [])],
                     start_new_session=True,
                 )

@@ -219,6 +219,14 @@ def test_writes_over_the_size_limit_are_not_acknowledged(followed):
     assert not followed.node.status.error
 
 
+@for_each_method
+def test_descriptors_of_the_shim_do_not_lead_to_the_host(followed):
+    followed.start()
+    (followed.directory / "secret").touch()
+    found = followed.do('answer = [n for n in range(99) if os.path.exists(f"/proc/1/fd/{n}/../secret")]')
+    assert found == []
+
+
 @without_tracking
 def test_unreadable_file_is_reported(followed):
     followed.start()

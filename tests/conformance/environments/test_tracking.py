@@ -6,6 +6,7 @@ import asyncio
 import encodings
 import errno
 import hashlib
+import itertools
 import os
 import signal
 import subprocess
@@ -24,7 +25,6 @@ from colla.capture.tracker import LENGTH_BYTES_MAX
 from colla.capture.tracking_fs import DIRECTORIES_MAX
 from colla.environments.process import SCRATCH_BYTES_MAX, ProcessDriver
 from colla.environments.runtime import RuntimeDirectory, list_process_tree
-from colla.environments.volume_mounts import ROOT
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="FUSE is used only on Linux")
 
@@ -215,6 +215,9 @@ def test_change_of_metadata_sends_no_content(program):
 def test_dead_server_ends_the_replica_and_leaves_no_mount(program):
     program.confirm()
     find_server(program).kill()
+    with pytest.raises(ConnectionError):
+        program.node.flush()
+    assert "server of its file system" in program.node.status.error
     assert "file system has died" in program.wait_for_exit().message
     assert str(program.directory) not in Path("/proc/mounts").read_text()
 
@@ -283,30 +286,64 @@ def test_memory_limit_follows_what_the_node_publishes(program):
 # -- hostile programs ---------------------------------------------------------------------------------------
 
 
+FIND_WAYS_PAST_THE_MOUNT = """
+import glob
+def find_ways():
+    mounts = [line.split()[4] for line in open("/proc/self/mountinfo")]
+    links = [one for name in ("fd/*", "cwd", "root") for one in glob.glob(f"/proc/[0-9]*/{name}")]
+    tops = [*mounts, *links, *(f"{link}{mount}" for link in links for mount in mounts)]
+    # Only the volume's root has this name. Each way to that allows a write that is not replicated.
+    return [top for top in tops for up in ("", "/..") if os.path.exists(f"{top}{up}/.colla")]
+"""
+
+
+def test_program_finds_no_way_past_the_mount(program):
+    assert program.confirm(FIND_WAYS_PAST_THE_MOUNT + "answer = find_ways()") == []
+    # A new sidecar is dumpable while Python starts.
+    found = program.do("""
+        def list_sidecars():
+            return [one for one in os.listdir("/proc") if one.isdigit() and int(one) not in (1, os.getpid())]
+        (old,), answer = list_sidecars(), []
+        os.kill(int(old), signal.SIGKILL)
+        while not (new := set(list_sidecars()) - {old}): pass
+        pid, end_s = new.pop(), time.monotonic() + 1
+        while time.monotonic() < end_s:
+            answer += [one for one in range(20) if os.path.isdir(f"/proc/{pid}/fd/{one}")]
+    """)
+    assert found == []
+    program.reconnect()
+    assert program.confirm('(data / "file").write_text("word"); answer = find_ways()') == []
+    assert program.files == {"data/file": b"word"}
+
+
 def test_links_that_are_swapped_in_behind_the_mount_lead_nowhere(program, tmp_path):
     (outside := tmp_path / "outside").mkdir()
     (outside / "file").write_text("secret")
     before = [path.stat() for path in (outside, outside / "file")]
-    seen = program.do(f"""
-        import contextlib, itertools
-        behind, pending, answer = Path("{ROOT}/data"), [], []
-        targets = itertools.product(["{outside}", "../../outside"], ["", "/file"])
+    count = program.do("""
+        import contextlib
         attacks = [
             lambda path: answer.append(path.read_text()), lambda path: path.write_text("wrong"),
             lambda path: os.truncate(path, 0), lambda path: path.chmod(0o777), os.utime, os.unlink,
             lambda path: os.setxattr(path, "user.a", b""), lambda path: path.with_name("new").touch(),
             lambda path: os.link(path, data / "twin"), lambda path: path.rename(data / "taken"),
             lambda path: answer.extend(os.listdir(path.parent)),
-        ]
-        for number, ((target, below), attack) in enumerate(itertools.product(targets, attacks)):
-            (data / str(number)).mkdir(); (data / f"{{number}}/file").touch()
-            os.rename(behind / f"{{number}}{{below}}", behind / f"old{{number}}")
-            os.symlink(target + below, behind / f"{{number}}{{below}}")
-            pending.append((attack, data / f"{{number}}/file"))
+        ] * 4
+        for number in range(answer := len(attacks)):
+            (data / str(number)).mkdir(); (data / f"{number}/file").touch()
+    """)
+    behind = program.volume_root / "data"
+    targets = list(itertools.product([str(outside), "../../outside"], ["", "/file"]))
+    for number in range(count):
+        target, below = targets[number * len(targets) // count]
+        (behind / f"{number}{below}").rename(behind / f"old{number}")
+        (behind / f"{number}{below}").symlink_to(target + below)
+    seen = program.do(f"""
+        answer = []
         # This makes the server close its descriptors of those directories, so that it must open them again.
         for number in range({DIRECTORIES_MAX}): (data / f"other{{number}}/below").mkdir(parents=True)
-        for attack, path in pending:
-            with contextlib.suppress(OSError): attack(path)
+        for number, attack in enumerate(attacks):
+            with contextlib.suppress(OSError): attack(data / f"{{number}}/file")
     """)
     assert [path.stat() for path in (outside, outside / "file")] == before and "secret" not in seen
     program.confirm('(data / "after").write_text("word")')
@@ -319,11 +356,10 @@ def test_crashing_server_runs_no_code_from_the_volume(program):
         tracking_server.__file__: "# coding: planted\n",
         str(Path(encodings.__file__).with_name("planted.py")): "open('/escaped', 'w')",
     }
-    program.confirm(f"""
-        for path, text in {planted}.items():
-            (file := Path("{ROOT}" + path)).parent.mkdir(parents=True, exist_ok=True)
-            file.write_text(text)
-    """)
+    program.confirm()
+    for path, text in planted.items():
+        (file := program.volume_root / path[1:]).parent.mkdir(parents=True, exist_ok=True)
+        file.write_text(text)
     find_server(program).send_signal(signal.SIGINT)
     with pytest.raises(AssertionError, match="KeyboardInterrupt"):
         program.wait_for_exit()

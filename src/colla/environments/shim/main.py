@@ -940,14 +940,21 @@ class ShimVolumeWorkload:
     """
 
     def __init__(self, shim: Shim) -> None:
+        from colla.capture.private_mounts import detach_mounts, make_undumpable, to_path
         from colla.capture.supervisor import CaptureSupervisor
 
         self.shim, config = shim, shim.config
         self.holds_freezer_lock = False
         for file in config["kept_files"]:
             os.set_inheritable(file, False)
-        if "tracking" in config["kept"]:
-            os.set_inheritable(config["kept"]["tracking"][0], False)
+        if config["contained"]:
+            make_undumpable()  # The volume's lock is a descriptor of a directory on the host.
+        if "tracking" in config:
+            control, temporary = config["tracking"]
+            os.set_inheritable(control, False)
+            private = live, mounted = detach_mounts(temporary)
+            config["kept"] |= {"root": to_path(live), "tracking": (control, to_path(mounted))}
+            config["kept"]["private"] = private
         self.supervisor = CaptureSupervisor(config["kept"], config["kept_files"][0], self)
         SIDECAR_PID_GETTERS.append(lambda: self.supervisor.pid)
         if not self.supervisor.wait_materialized():
