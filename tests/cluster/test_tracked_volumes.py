@@ -132,6 +132,8 @@ async def test_sparse_file_of_256_gb_fits_a_default_volume(tmp_path: Path) -> No
         await other.ask(lambda client: client.restore_volume("wiki", volume.snapshots[0].name))
         assert (await cluster.get_until_ok(other, "/", data=textwrap.dedent(read))).text == "abc"
         assert not (await other.ask(lambda client: client.explain_placement("wiki"))).failures
+        await other.ask(lambda client: client.export_volume("wiki", tmp_path / "wiki.tar"))
+        assert (found := (tmp_path / "wiki.tar").stat()).st_size > 256 << 30 and found.st_blocks < 10_000
 
 
 async def test_no_number_or_depth_of_files_stops_a_service_with_default_limits(tmp_path: Path) -> None:

@@ -67,14 +67,14 @@ async def test_full_volume_explains_itself_and_is_resized_without_a_restart(tmp_
         await eventually(warns_of_fullness)
         assert "holds more" in await run_colla(other, "volume", "resize", "wiki", "1M", succeeds=False)
 
-        unsaved = await cluster.ask(other, "POST", "/shell", data="head -c 9000000 /dev/urandom > big")
-        assert unsaved.status == 507 and "not saved" in unsaved.text
+        fill = "head -c 9000000 /dev/urandom 2>&1 > big | grep -q 'No space left'"
+        assert (await cluster.ask(other, "POST", "/shell", data=fill)).status == 200
         assert (await cluster.ask(other, "GET", "/sentences")).status == 200
-        assert (await cluster.ask(other, "POST", "/", data="note")).status == 507
         for command in (["status"], ["why", "wiki"], ["volume", "inspect", "wiki"]):
             output = await run_colla(other, *command)
-            assert "reach the service." in output and "`colla volume resize wiki" in output
-            assert "`colla restart wiki" in output
+            assert "4,194,304 bytes" in output and "`colla volume resize wiki" in output
+        delete = "rm big && head -c 1000000 /dev/urandom > small"
+        assert (await cluster.ask(other, "POST", "/shell", data=delete)).status == 200
 
         assert "not confirmed" not in await run_colla(other, "volume", "resize", "wiki", "100M")
         await cluster.write_until_confirmed(other)
@@ -82,10 +82,11 @@ async def test_full_volume_explains_itself_and_is_resized_without_a_restart(tmp_
         assert (await other.ask(lambda client: client.get_volume("wiki"))).max_size_bytes == 100 << 20
         assert await get_replica_locations(other, "wiki") == replicas
 
-        # The sandbox enforces the new limit: 100 MiB, its reserve, and a gigabyte.
-        await cluster.ask(other, "POST", "/shell", data="fallocate -l 700M a.tmp; fallocate -l 700M b.tmp")
-        (failure, *_) = await eventually(lambda: other.ask(list_failures))
-        assert f"more than {1224 << 20} bytes" in str(failure)
+        # The sandbox enforces the new limit: 100 MiB, its reserve, and 768 MiB for excluded files.
+        fill = "fallocate -l 900M a.tmp && ! fallocate -l 100M b.tmp"
+        assert (await cluster.ask(other, "POST", "/shell", data=fill)).status == 200
+        assert f"{200 << 20:,} bytes" in await run_colla(other, "why", "wiki")
+        assert not await other.ask(list_failures)
 
 
 async def is_serving_version_2(client: Client) -> bool:

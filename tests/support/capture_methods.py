@@ -70,7 +70,15 @@ def serve_volume(live: Path, method: str) -> Iterator[ProgramView]:
     (mount := live.with_name(f"{live.name}-mount")).mkdir(exist_ok=True)
     ours, theirs = socket.socketpair()
     config = MountConfig(
-        method=CURRENT, live=str(live), mount=str(mount), control=theirs.fileno(), owners=False, filter=""
+        method=CURRENT,
+        live=str(live),
+        mount=str(mount),
+        control=theirs.fileno(),
+        owners=False,
+        filter="",
+        folders=["data"],
+        ignore=[],
+        spare_bytes=1 << 30,
     )
     command = [sys.executable, "-S", "-c", MOUNT_BOOTSTRAP, sandbox.get_import_root(), json.dumps(config)]
     # The shell also unmounts if the test is killed.

@@ -44,7 +44,7 @@ from .protocol import (
     DIRECTORY,
     ENTRIES_MAX,
     FILE,
-    INVENTORY_BYTES_MAX,
+    LISTED_BYTES_MAX,
     PAGE_BYTES,
     CapturedChange,
     CaptureMessage,
@@ -59,8 +59,6 @@ from .protocol import (
 from .stat_cache import StampVerifier
 
 DIRTY_PATHS_MAX: Final = 100_000
-LISTED_BYTES_MAX: Final = INVENTORY_BYTES_MAX - (16 << 20)
-"""The rest is left for stored paths that this version of the service does not persist."""
 FAILED_BATCHES_MAX: Final = 5
 """How many consecutive batches may end without a consistency point before barriers fail."""
 

@@ -121,6 +121,12 @@ def find_data_blocks(file: int, size: int, offset: int = 0) -> list[range]:
     return ranges
 
 
+def count_late_data_bytes(file: int, size: int, offset: int = 0) -> int:
+    """Return the bytes of a file's blocks with data between `offset` and `size`, beyond `DENSE_BYTES`."""
+    offset = max(DENSE_BYTES, offset - offset % BLOCK_BYTES)
+    return BLOCK_BYTES * sum(map(len, find_data_blocks(file, size, offset))) if size > offset else 0
+
+
 class FileTree:
     """A local directory tree that is accessed without following symlinks. All methods raise `OSError`."""
 
@@ -290,8 +296,7 @@ class FileTree:
         """Return how many bytes of a file do not count toward a volume's size, or 0 if it is gone."""
         if entry.size > DENSE_BYTES:
             with ignore_missing(), contextlib.suppress(PermissionError), self.open(entry.path) as file:
-                data_blocks = sum(map(len, find_data_blocks(file, entry.size, DENSE_BYTES)))
-                return max(0, entry.size - DENSE_BYTES - data_blocks * BLOCK_BYTES)
+                return max(0, entry.size - DENSE_BYTES - count_late_data_bytes(file, entry.size))
         return 0
 
     def read_sqlite_header(self, path: bytes) -> bytes:

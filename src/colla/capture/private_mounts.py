@@ -11,7 +11,6 @@ This module uses only the standard library.
 Source: mount_namespaces(7), "Restrictions on mount namespaces"; proc(5), /proc/pid/fd.
 """
 
-# ruff: noqa: PTH106
 from __future__ import annotations
 
 import ctypes

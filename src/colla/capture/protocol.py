@@ -69,6 +69,8 @@ ENTRIES_MAX: Final = 500_000
 """The maximum number of files, directories and symlinks in one volume."""
 INVENTORY_BYTES_MAX: Final = 256 << 20
 """The maximum total size of the paths and hashes in one inventory."""
+LISTED_BYTES_MAX: Final = INVENTORY_BYTES_MAX - (16 << 20)
+"""What capture may use of that. The rest is for stored paths that the service no longer persists."""
 COMPARED_BLOCKS: Final = 1024
 """Two lists of hashes are compared in steps of this many blocks."""
 SCRUB_BLOCKS: Final = 16

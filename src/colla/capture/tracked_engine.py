@@ -19,7 +19,6 @@ import time
 from collections.abc import Callable, Collection
 from typing import Final
 
-from .attribute_files import FILES_MAX
 from .engine import CaptureEngine, FreezeWindow
 from .file_tree import (
     METADATA,
@@ -35,7 +34,6 @@ from .file_tree import (
 from .materialize import update_hashes
 from .protocol import (
     BLOCK_BYTES,
-    ENTRIES_MAX,
     HASH_BYTES,
     PAGE_BYTES,
     PATH_BYTES_MAX,
@@ -48,7 +46,9 @@ from .protocol import (
     hash_zeros,
 )
 from .tracker import (
+    CORRECT,
     DEPTH_MAX,
+    ESTIMATE,
     FILE_TOO_LARGE,
     FULL,
     HOLD_S,
@@ -58,21 +58,37 @@ from .tracker import (
     TAKE_AND_HOLD,
     TAKE_AND_STALL,
     TAKE_AND_THROTTLE,
-    TOO_MANY_ENTRIES,
     UNCHANGED,
     FileDelta,
     Tracker,
 )
+from .tracking_quota import DISK_ENTRIES_MAX, PROGRAM_ENTRIES_MAX, PROGRAM_LISTED_BYTES_MAX
 
 PASSES_MAX: Final = 4
 HELD_BYTES_MAX: Final = 32 << 20
 """How much is read while the server waits. The rest is sent while the program runs, before another try."""
 BLOCK_PAGES: Final = BLOCK_BYTES // PAGE_BYTES
-PROGRAM_ENTRIES_MAX: Final = ENTRIES_MAX - 2 * FILES_MAX
-"""The rest is left for colla's own files."""
+CORRECTION_INTERVAL_S: Final = 60.0
+"""How often the server's count of the volume's size is corrected. That opens every long file."""
 REFUSALS: Final = {
-    TOO_MANY_ENTRIES: (
+    "size_bytes": (
+        "The service could not write, because its volume is full: the limit with its reserve is "
+        "{bytes_max:,} bytes."
+    ),
+    "listed_bytes": (
+        "The service could not write, because the paths and block hashes of a volume take at most "
+        f"{PROGRAM_LISTED_BYTES_MAX >> 20} MiB."
+    ),
+    "entries": (
         f"The service could not create a file, because a volume holds at most {PROGRAM_ENTRIES_MAX:,}."
+    ),
+    "disk_bytes": (
+        "The service could not write, because its volume, with its excluded files and the deleted ones that "
+        "are still open, takes far more disk space than its limit of {bytes_max:,} bytes."
+    ),
+    "disk_entries": (
+        f"The service could not create a file, because a volume holds at most {DISK_ENTRIES_MAX:,}, "
+        "including excluded ones."
     ),
     PATH_TOO_LONG: (
         f"The service could not create a file, because a path in a volume has at most {PATH_BYTES_MAX:,} "
@@ -83,6 +99,7 @@ REFUSALS: Final = {
         f"{LENGTH_BYTES_MAX >> 30} GiB, including its holes."
     ),
 }
+RESIZABLE_LIMITS: Final = ("size_bytes", "disk_bytes")
 REFUSAL_SHOWN_S: Final = 3600.0
 
 
@@ -102,16 +119,20 @@ class TrackedEngine(CaptureEngine):
         tracker: Tracker,
     ) -> None:
         """Create an engine that owns `tracker`, which must have been connected just now."""
-        super().__init__(tree, scope, ledger, bytes_max, send, call_supervisor)
+        # A restarted sidecar has the limit from before a resize, with which the program's writes would fail.
+        super().__init__(tree, scope, ledger, tracker.bytes_max or bytes_max, send, call_supervisor)
         self._tracker = tracker
         self._mmap_updates_ctime = True  # The server writes every page with pwrite.
         self._mapped: set[int] = set()
         """The inodes that the server has reported as mapped since the last consistency point."""
         self._still_mapped: set[int] = set()
-        self._refusal, self._refused_s = "", 0.0
+        self._refusal, self._refused_s, self._refused_bytes_max = "", 0.0, 0
+        """The last limit that made a system call fail, when it did, and the size limit at that time."""
+        self._correction_due_s = 0.0
         self.pause_s = 0.0
         """How long the last freeze took."""
         ledger.begin_batch()
+        self._report_usage(ESTIMATE)
         # A database changes its files right after its start, and they would then be read in full.
         for path in [path for path, known in ledger.entries.items() if known.entry.size > BLOCK_BYTES]:
             if found := tree.stat(path):
@@ -125,9 +146,12 @@ class TrackedEngine(CaptureEngine):
     def status(self) -> CaptureStatus:
         """A summary for users, which also names a limit that has recently made a system call fail."""
         status = super().status
-        if self._refusal and not status.code and time.monotonic() - self._refused_s < REFUSAL_SHOWN_S:
-            return dataclasses.replace(status, error=f"{self._refusal} {status.error}".strip())
-        return status
+        is_recent = self._refusal and time.monotonic() - self._refused_s < REFUSAL_SHOWN_S
+        is_resizable = self._refusal in RESIZABLE_LIMITS
+        if self.error or not is_recent or (is_resizable and self.bytes_max > self._refused_bytes_max):
+            return status
+        error = f"{REFUSALS[self._refusal].format(bytes_max=self._refused_bytes_max)} {status.error}".strip()
+        return dataclasses.replace(status, error=error, code="no_room" if is_resizable else status.code)
 
     @property
     def change_descriptor(self) -> int:
@@ -212,15 +236,29 @@ class TrackedEngine(CaptureEngine):
             return False
         self._ledger.begin_batch()
         self._mapped = set(self._still_mapped)
+        # Only now does the ledger have every change that the server has reported.
+        if time.monotonic() >= self._correction_due_s and self.background.is_idle and not self.dirty:
+            self._correction_due_s = time.monotonic() + CORRECTION_INTERVAL_S
+            self._report_usage(CORRECT)
         return True
+
+    def _report_usage(self, command: int) -> None:
+        ledger = self._ledger
+        hole_bytes = sum(self._tree.measure_holes(ledger.entries[path].entry) for path in ledger.long_files)
+        replicated = ledger.size_bytes - hole_bytes, ledger.listed_bytes, len(ledger.entries)
+        self._tracker.report_usage(command, self.bytes_max, replicated)
 
     def _take(self, command: int) -> None:
         ledger = self._ledger
-        changes = self._tracker.take(command, PROGRAM_ENTRIES_MAX - len(ledger.entries) - len(self.dirty))
+        changes = self._tracker.take(command, self.bytes_max)
         self._still_mapped = changes.mapped
         self._mapped |= changes.mapped
         for refusal in changes.refusals:
-            self._refusal, self._refused_s = REFUSALS[refusal], time.monotonic()
+            self._refusal, self._refused_s, self._refused_bytes_max = (
+                refusal,
+                time.monotonic(),
+                self.bytes_max,
+            )
         for inode, fields in changes.deltas.items():
             paths, delta = ledger.paths_by_inode.get(inode, ()), FileDelta(*fields)
             for known in (*(ledger.entries[path] for path in paths), ledger.earlier.get(inode)):

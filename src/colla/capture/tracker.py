@@ -22,10 +22,10 @@ from typing import Any, Final, NamedTuple
 
 from .protocol import LOCAL_PREFIX
 
-REQUEST: Final = struct.Struct("<Bq")
-"""A command, and how many more entries the volume may get."""
+REQUEST: Final = struct.Struct("<B4q")
+"""A command, the volume's size limit, and for `ESTIMATE` and `CORRECT` the first fields of `VolumeUsage`."""
 LENGTH: Final = struct.Struct("<Q")
-LIST, TAKE, TAKE_AND_THROTTLE, TAKE_AND_STALL, TAKE_AND_HOLD, RELEASE = range(6)
+LIST, TAKE, TAKE_AND_THROTTLE, TAKE_AND_STALL, TAKE_AND_HOLD, RELEASE, ESTIMATE, CORRECT = range(8)
 CHANGED, FULL = range(2)
 """The notices: the first change after an epoch without any, and so many changes that writes begin to wait."""
 HOLD_S: Final = 2.0
@@ -37,8 +37,8 @@ DEPTH_MAX: Final = 256
 """The most components in a path. Recursive tools, including Python's, fail at about 1,000."""
 LENGTH_BYTES_MAX: Final = 512 << 30
 """The longest file. Its block hashes take half of an inventory, even if it is one hole."""
-TOO_MANY_ENTRIES, PATH_TOO_LONG, FILE_TOO_LARGE = "entries", "path", "length"
-"""The limits for which the server refuses a system call."""
+PATH_TOO_LONG, FILE_TOO_LARGE = "path", "length"
+"""The limits for which the server refuses a system call, apart from the fields of `VolumeUsage`."""
 
 
 class FileDelta(NamedTuple):
@@ -107,7 +107,8 @@ class Tracker:
         self._notices: set[int] = set()
         with theirs:
             socket.send_fds(control, [b"\0"], [theirs.fileno()])
-        self.list_open_inodes()  # The reply proves that the recording has begun.
+        self.bytes_max: int = self._call(LIST)[2]  # The reply also proves that the recording has begun.
+        """The size limit that the server has from an earlier connection, or 0."""
 
     def close(self) -> None:
         self._socket.close()
@@ -144,25 +145,29 @@ class Tracker:
         for file in self._mappable.values():
             os.fdatasync(file)
 
-    def take(self, command: int, room: int) -> TrackedChanges:
+    def take(self, command: int, bytes_max: int) -> TrackedChanges:
         """Return the changes of this epoch, and start the next one.
 
         Args:
             command: `TAKE`; `TAKE_AND_THROTTLE`, after which writes wait once many changes have gathered;
                 `TAKE_AND_STALL`, after which they all wait; or `TAKE_AND_HOLD`, after which no file changes
                 at all until `release` or for `HOLD_S`.
-            room: How many entries the volume could still get before the changes that this returns.
+            bytes_max: The limit on the size of the replicated files.
         """
-        changes = TrackedChanges(*self._call(command, room))
+        changes = TrackedChanges(*self._call(command, bytes_max))
         self._notices.clear()
         return changes
 
     def release(self) -> None:
         """End the hold of the last `take`."""
-        self._socket.sendall(REQUEST.pack(RELEASE, 0))
+        self._socket.sendall(REQUEST.pack(RELEASE, 0, 0, 0, 0))
 
-    def _call(self, command: int, room: int = 0) -> Any:
-        self._socket.sendall(REQUEST.pack(command, room))
+    def report_usage(self, command: int, bytes_max: int, replicated: tuple[int, int, int]) -> None:
+        """Send `ESTIMATE` or `CORRECT`, with what the volume held at the last `take`."""
+        self._socket.sendall(REQUEST.pack(command, bytes_max, *replicated))
+
+    def _call(self, command: int, bytes_max: int = 0) -> Any:
+        self._socket.sendall(REQUEST.pack(command, bytes_max, 0, 0, 0))
         while isinstance(reply := self._receive(), int):
             self._notices.add(reply)
         return reply

@@ -28,8 +28,9 @@ import sys
 from typing import Final, NoReturn, TypedDict
 
 from . import landlock
-from .file_tree import FileTree
+from .file_tree import FileTree, VolumeScope
 from .tracking_fs import TrackingFileSystem
+from .tracking_quota import VolumeQuota
 from .tracking_server import TrackingServer
 
 NAMESPACE, FUSERMOUNT, CURRENT = "namespace", "fusermount", "current"
@@ -58,6 +59,9 @@ class MountConfig(TypedDict):
         control: The descriptor of the server's end of its control socket (see `tracker`).
         owners: Whether the files belong to several users, as in a container.
         filter: The server's seccomp filter in hexadecimal, or "" if there is none for this processor.
+        folders: The persistent directories, as in `SidecarConfig`.
+        ignore: The patterns of files that are not replicated.
+        spare_bytes: How far the disk use may exceed the volume's size limit before the program is killed.
     """
 
     method: str
@@ -66,6 +70,9 @@ class MountConfig(TypedDict):
     control: int
     owners: bool
     filter: str
+    folders: list[str]
+    ignore: list[str]
+    spare_bytes: int
 
 
 def main() -> None:
@@ -142,7 +149,8 @@ def _serve(config: MountConfig, device: int, unmounter: int | None) -> NoReturn:
             os.close(pending.pop())
 
     control = socket.socket(fileno=config["control"])
-    files = TrackingFileSystem(_confine(config))
+    scope, tree = VolumeScope(config["folders"], config["ignore"]), _confine(config)
+    files = TrackingFileSystem(tree, VolumeQuota(tree, scope, config["spare_bytes"]))
     TrackingServer(files, device, control).run(unmount_on_host)
     sys.exit(0)
 

@@ -26,6 +26,8 @@ from typing import Any, Final
 from .protocol import PAGE_BYTES
 from .tracker import (
     CHANGED,
+    CORRECT,
+    ESTIMATE,
     FULL,
     HOLD_S,
     LENGTH,
@@ -45,6 +47,7 @@ from .tracking_fs import (
     FileNode,
     TrackingFileSystem,
 )
+from .tracking_quota import QuotaExceededError
 
 EPOCH_BYTES_MAX, EPOCH_PATHS_MAX = 16 << 20, 1024
 """How much may change in one epoch before requests wait."""
@@ -155,6 +158,8 @@ class TrackingServer:
                 failure, reply = 0, handler(files.nodes[node_id or ROOT_ID], body) or b""
             except OSError as error:
                 failure = error.errno or errno.EIO
+                if isinstance(error, QuotaExceededError):
+                    files.changes.refusals.add(error.limit)
             except (OverflowError, NotImplementedError):  # A number does not fit, or the C library is old.
                 failure = errno.EINVAL
         with contextlib.suppress(FileNotFoundError):  # The request was aborted.
@@ -185,7 +190,7 @@ class TrackingServer:
 
     def _serve_sidecar(self, sidecar: socket.socket) -> None:
         try:
-            command, room = REQUEST.unpack(sidecar.recv(REQUEST.size))
+            command, bytes_max, *replicated = REQUEST.unpack(sidecar.recv(REQUEST.size))
         except (OSError, struct.error):
             self._disconnect()
             return
@@ -193,9 +198,13 @@ class TrackingServer:
             # Both fdatasync and a freeze would wait for a parked request.
             self._last_command = LIST
             only_writing, mappable = self._files.open_counts[os.O_WRONLY], self._files.open_counts[os.O_RDWR]
-            self._send(([*only_writing, *mappable], list(mappable)))
+            self._send(([*only_writing, *mappable], list(mappable), self._files.quota.bytes_max))
+        elif command in (ESTIMATE, CORRECT):
+            self._files.quota.set_size_limit(bytes_max)
+            self._files.quota.correct(replicated, is_estimate=command == ESTIMATE)
         elif command != RELEASE:
-            self._files.room, self._last_command = room, command
+            self._files.quota.set_size_limit(bytes_max)
+            self._last_command = command
             changes = self._files.take_changes()
             self._due_notices = {FULL} if changes.paths or changes.deltas else {FULL, CHANGED}
             self._send(tuple(changes))

@@ -206,7 +206,7 @@ def test_capture_survives_inotify_overflow(followed):
     assert followed.files == {"data/a": b"x", "data/b": b"x", "data/old": b"behind", "data/new/file": b""}
 
 
-@for_each_method
+@without_tracking
 def test_writes_over_the_size_limit_are_not_acknowledged(followed):
     followed.start(max_size_bytes=50_000)  # The reserve doubles this.
     followed.confirm('(data / "z").write_bytes(os.urandom(60_000))')

@@ -267,3 +267,36 @@ async def test_tracked_volume_is_captured_with_its_whole_seed_and_its_owners(ben
     node.close()
     place.clear_scratch()
     assert str(place.mount) not in await asyncio.to_thread(Path("/proc/mounts").read_text)
+
+
+@pytest.mark.nightly
+async def test_full_volume_fails_a_write_and_a_kill_for_disk_use_drops_excluded_files(
+    bench: ContainerHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await bench.driver.probe()
+    monkeypatch.setattr("colla.environments.container.driver.WRITTEN_BYTES_MAX", 8 << 20)
+    live, node = bench.directory / "full/live", InMemoryCaptureReceiver()
+    live.parent.mkdir()
+    program = ContainerSpec("db", command=("sleep", "infinity"), mounts=(SHARED,))
+    volume = VolumeSpec(max_size_bytes=1 << 20, exclude=("*.tmp",))
+
+    async def start() -> Any:
+        spec = bench.pod_spec(image(), program, volume=volume, volume_dir=str(live))
+        replica, place = await bench.launch(spec)
+        await asyncio.to_thread(node.connect, str(place.capture_socket))
+        await replica.wait_until_listening()
+        return replica, place
+
+    replica, place = await start()
+    for name in "rows", "cache.tmp":
+        assert "No space left" in await run_in(replica, "db", f"dd if=/dev/zero of=/seeded/{name} bs=64k")
+    assert await asyncio.to_thread(node.flush) == "" and node.status.code == "no_room"
+    (cache := live / "volumes/shared/cache.tmp").write_bytes(bytes(20 << 20))  # This stands for a mapping.
+    assert "its volumes exceed" in (await replica.wait_for_exit()).message
+    node.close()
+    place.clear_scratch()
+    replica, place = await start()
+    assert not cache.exists() and cache.with_name("rows").exists()
+    await replica.stop("SIGTERM", 0)
+    node.close()
+    place.clear_scratch()

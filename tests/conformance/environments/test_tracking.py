@@ -20,7 +20,7 @@ from captured_program import CapturedProgram
 from waiting import eventually
 
 from colla.capture import tracking_server
-from colla.capture.protocol import CAPTURE_MEMORY_FILE, DENSE_BYTES, PageWrite
+from colla.capture.protocol import CAPTURE_MEMORY_FILE, DENSE_BYTES, PageWrite, WorkloadExited
 from colla.capture.tracker import LENGTH_BYTES_MAX
 from colla.capture.tracking_fs import DIRECTORIES_MAX
 from colla.environments.process import SCRATCH_BYTES_MAX, ProcessDriver
@@ -69,6 +69,15 @@ def look(top):
     return found
 while len(held[data]) < 4: hold(data, data / "a"), hold(plain, plain / "a")
 """
+REFUSED = """
+        def refused(call, *arguments):
+            try:
+                call(*arguments)
+            except OSError as error:
+                assert error.errno == 28, error
+                return True
+"""
+"""Defines a function that tells whether a call fails with ENOSPC. It is indented like the tests' code."""
 FIO = "fio --name=job --filename=/data/file --size=8m --io_size=2m --rw=randwrite --randrepeat=0"
 WRITERS = {
     "direct": f"{FIO} --ioengine=psync --direct=1",
@@ -216,7 +225,7 @@ def test_dead_server_ends_the_replica_and_leaves_no_mount(program):
     program.confirm()
     find_server(program).kill()
     with pytest.raises(ConnectionError):
-        program.node.flush()
+        program.node.receive_until(WorkloadExited)
     assert "server of its file system" in program.node.status.error
     assert "file system has died" in program.wait_for_exit().message
     assert str(program.directory) not in Path("/proc/mounts").read_text()
@@ -263,8 +272,45 @@ def test_sparse_file_counts_by_its_data(program):
     program.confirm("import ctypes as c; assert not c.CDLL(None).fallocate(file, 3, 0, c.c_int64(21 << 30))")
     program.confirm('os.ftruncate(file, 30 << 30); (data / "file").rename(data / "early")')
     assert sum(len(one.data) for one in sent if isinstance(one, PageWrite)) < 100_000
-    program.do(f"for at in range(0, {DENSE_BYTES} + 1, 1 << 16): os.pwrite(file, b'a', (1 << 30) + 2 * at)")
+    blocks = program.confirm(f"""{REFUSED}
+        answer = next(n for n in range(9999) if refused(os.pwrite, file, b"a", (1 << 30) + (n << 17)))
+    """)
+    assert 0.95 * DENSE_BYTES < blocks << 16 < DENSE_BYTES
+    # A write to a mapping cannot fail, so the sidecar stops acknowledging writes instead.
+    program.do("mmap.mmap(file, 8 << 20, offset=2 << 30).write(b'a' * (8 << 20))")
     assert "exceeds its limit" in program.node.flush()
+    program.confirm("os.ftruncate(file, 1 << 30)")
+    program.confirm('os.ftruncate(os.open(data / "other", os.O_CREAT | 1), 50 << 20)')
+
+
+def test_full_volume_refuses_growth_and_acknowledges_everything_else(program):
+    program.stop()
+    program.start(max_size_bytes=500_000, exclude=("cache",))  # The reserve doubles this.
+    program.confirm('(data / "old").write_bytes(bytes(400_000))')
+    program.stop()
+    program.start(max_size_bytes=500_000, exclude=("cache",))
+    written = program.confirm(f"""{REFUSED}
+        file = os.open(data / "file", os.O_RDWR | os.O_CREAT)
+        while not refused(os.write, file, b"a" * 1000): pass
+        answer = os.fstat(file).st_size
+    """)
+    assert 550_000 < written < 600_000 and program.files["data/file"] == b"a" * written
+    assert program.node.status.code == "no_room" and "1,000,000 bytes" in program.node.status.error
+    program.reconnect()
+    program.confirm("""
+        (data / "cache").mkdir(); (data / "cache/big").write_bytes(bytes(300_000))
+        assert refused(os.ftruncate, file, 700_000) and refused(os.posix_fallocate, file, 0, 700_000)
+        assert refused(os.link, data / "old", data / "twin")
+        assert refused(os.rename, data / "cache/big", data / "big")
+        assert refused(os.rename, data / "cache", data / "shown")
+        assert any(refused(os.mkdir, data / str(number)) for number in range(1000))
+        os.pwrite(file, b"b", 0); (data / "old").rename(data / "earlier")
+    """)
+    program.confirm("""
+        (data / "cache/big").rename(data / "earlier")
+        (data / "earlier").unlink(); (data / "new").write_bytes(bytes(390_000))
+    """)
+    assert program.files == {"data/file": b"b" + b"a" * (written - 1), "data/new": bytes(390_000)}
 
 
 def test_memory_limit_follows_what_the_node_publishes(program):
@@ -370,19 +416,25 @@ def test_excluded_files_that_exceed_the_disk_quota_are_gone_after_the_kill(progr
     program.stop()
     program.start(max_size_bytes=1 << 20, exclude=("cache",))
     program.confirm('(data / "file").write_text("kept")')
-    size_bytes = SCRATCH_BYTES_MAX + 10**7
-    program.do(f'os.posix_fallocate(os.open(data / "cache", os.O_RDWR | os.O_CREAT), 0, {size_bytes})')
+    with (program.volume_root / "data/cache").open("wb") as file:  # A program would need a mapping for this.
+        os.posix_fallocate(file.fileno(), 0, SCRATCH_BYTES_MAX + 10**7)
     assert "bytes to its volume directories" in program.wait_for_exit().message
     program.start(max_size_bytes=1 << 20, exclude=("cache",))
     assert program.do("answer = os.listdir(data)") == ["file"]
 
 
-def test_deleted_open_files_count_toward_the_disk_quota(program):
+def test_excluded_and_deleted_files_fail_before_the_disk_quota_kills(program):
     program.stop()
-    program.start(max_size_bytes=1 << 20)
-    program.do(f"""
-        for name in "ab":
-            os.posix_fallocate(os.open(data / name, os.O_RDWR | os.O_CREAT), 0, {SCRATCH_BYTES_MAX * 2 // 3})
-            os.unlink(data / name)
+    program.start(max_size_bytes=1 << 20, exclude=("cache",))
+    (program.volume_root / "data/cache").mkdir()
+    with (program.volume_root / "data/cache/earlier").open("wb") as file:
+        os.posix_fallocate(file.fileno(), 0, SCRATCH_BYTES_MAX // 4)
+    program.confirm(f"""{REFUSED}
+        first, second = (os.open(data / name, os.O_RDWR | os.O_CREAT) for name in ("a", "cache/b"))
+        os.unlink(data / "a")
+        os.posix_fallocate(first, 0, {SCRATCH_BYTES_MAX // 3})
+        assert refused(os.posix_fallocate, second, 0, {SCRATCH_BYTES_MAX // 3})
+        os.close(first)
+        os.posix_fallocate(second, 0, {SCRATCH_BYTES_MAX // 3})
     """)
-    assert "bytes to its volume directories" in program.wait_for_exit().message
+    assert program.node.status.code == "no_room" and "excluded files" in program.node.status.error

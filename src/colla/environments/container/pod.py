@@ -31,7 +31,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from colla.capture.freezer import Freezer
-from colla.capture.protocol import SIZE_LIMIT_FILE, to_volume_path
+from colla.capture.protocol import OVERFULL_MARKER, SIZE_LIMIT_FILE, to_volume_path
 from colla.capture.supervisor import CaptureSupervisor, SidecarConfig
 from colla.environments.container import (
     docker,
@@ -960,6 +960,8 @@ class Pod:
             self.spec.volume_dir
             and mounts.measure_disk_usage([Path(self.spec.volume_dir)], bytes_max) > bytes_max
         ):
+            with contextlib.suppress(OSError):  # A full disk must not prevent the kill.
+                os.mknod(Path(self.spec.volume_dir, OVERFULL_MARKER.decode()))
             return f"its volumes exceed {bytes_max >> 20} MiB"
         return ""
 
@@ -998,7 +1000,7 @@ class Pod:
             filter=(sandbox.build_seccomp_filter(os.uname().machine) or b"").hex(),
         )
         if self.plan.is_tracked:
-            sidecar_config["tracking"] = self._mount_volume(root), jail.MOUNT_ROOT
+            sidecar_config["tracking"] = self._mount_volume(root, sidecar_config), jail.MOUNT_ROOT
         system = (Path(name) for name in ("/usr", *sandbox.SYSTEM_DIRECTORIES) if Path(name).is_dir())
         visible_paths = (
             *system,
@@ -1018,14 +1020,16 @@ class Pod:
             sidecar_config, self._listeners.capture, self, before, waits_for_seeding=True
         )
 
-    def _mount_volume(self, root: Path) -> int:
+    def _mount_volume(self, root: Path, sidecar_config: SidecarConfig) -> int:
         """Mount the tracking file system, and return its control socket, which stays open until the exit."""
         from colla.capture.tracking_mount import CURRENT
         from colla.environments.volume_mounts import build_mount_command
 
         ours, theirs = socket.socketpair()
         with ours, theirs:
-            command = build_mount_command(CURRENT, root, self._paths.mount, theirs.fileno())
+            command = build_mount_command(
+                CURRENT, root, self._paths.mount, theirs.fileno(), sidecar_config, self.plan.written_bytes_max
+            )
             # The shim sends the service's signals to this process's whole group.
             if subprocess.run(command, pass_fds=[theirs.fileno()], start_new_session=True).returncode:
                 raise make_error(
