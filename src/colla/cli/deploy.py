@@ -521,7 +521,7 @@ def _print_changes(
         if not set(options.unset) & set(earlier):
             context.out.warn("--unset had no effect, because no earlier deploy had that option.")
     for one in change.changes:
-        context.out.note_verbatim(f"  {one.setting}: {one.description}")
+        context.out.note_verbatim(f"  {one.setting}: {one.values or one.action}")
     if kept := sorted({*change.kept, *map(format_setting, options.recalled)}):
         hint = "" if kept == ["volume"] else " They override the project's files until you --unset them."
         context.out.note(f"Kept from earlier deploys: {', '.join(kept)}.{hint}")

@@ -373,7 +373,7 @@ async def rollback(
             outcome = await client.rollback(name, restore_volume=with_volume)
             await wait_until_serving(context, client, before)
     for change in outcome.changes:
-        context.out.note_verbatim(f"  {change.setting}: {change.description}")
+        context.out.note_verbatim(f"  {change.setting}: {change.values or change.action}")
     context.out.warn(*outcome.findings)
     volume = " Its volume is unchanged." if before.specification.volume else ""
     if with_volume:

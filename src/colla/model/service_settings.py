@@ -13,7 +13,7 @@ egress entry of `uses`, `replicas`, and `secret.NAME`. `service_variables` adds 
 from __future__ import annotations
 
 from collections.abc import Collection
-from typing import Any, Final, TypeVar
+from typing import Any, Final, Literal, TypeVar
 
 import msgspec
 from msgspec.structs import asdict, replace
@@ -89,17 +89,22 @@ class UpdateOutcome(msgspec.Struct, frozen=True, array_like=True):
     volume: VolumeSpec | None
 
 
+ChangeAction = Literal["added", "changed", "removed", "set"]
+
+
 class SettingChange(msgspec.Struct, frozen=True):
     """One setting that a deploy or a rollback changed.
 
     Attributes:
         setting: The name of its flag, or else its path in the specification.
-        description: The old and new values as text. For files, variables, secrets and the settings of
-            containers, it is only `added`, `changed` or `removed`.
+        action: What happened to it. A secret is `set`, because its old value is not compared.
+        values: The old and new values as text. Empty for files, variables, secrets and the settings of
+            containers.
     """
 
     setting: str
-    description: str
+    action: ChangeAction = "changed"
+    values: str = ""
 
 
 def list_settings(specification: Specification) -> dict[str, Any]:
@@ -299,20 +304,20 @@ def list_changes(before: ServiceSettings, after: ServiceSettings) -> list[Settin
         return found
 
     old, new = list_compared(before), list_compared(after)
-    changes: dict[str, str] = {}
+    changes: list[SettingChange] = []
     for path in old | new:
         if old.get(path) == new.get(path):
             continue
-        verb = "added" if path not in old else "removed" if path not in new else "changed"
+        action: ChangeAction = "added" if path not in old else "removed" if path not in new else "changed"
         container = next((one for one in _list_container_paths(before, after) if path.startswith(one)), "")
         if container:
-            changes[container.removesuffix(".")] = verb
+            changes.append(SettingChange(container.removesuffix("."), action))
         elif path in ("files", "ports") or path.startswith((ENV_PREFIX, JOB_PREFIX, "containers.")):
-            changes[path] = verb
+            changes.append(SettingChange(path, action))
         else:
             values = (_format_value(path, one.get(path)) for one in (old, new))
-            changes[format_setting(path)] = " -> ".join(values)
-    return [SettingChange(*one) for one in changes.items()]
+            changes.append(SettingChange(format_setting(path), values=" -> ".join(values)))
+    return list({one.setting: one for one in changes}.values())
 
 
 def _list_container_paths(before: ServiceSettings, after: ServiceSettings) -> list[str]:

@@ -279,7 +279,7 @@ def test_changes_name_variables_without_their_values(shop: DeployedProject) -> N
     before = ServiceSettings.from_service(shop.service)
     shop.deploy(env={"A": "hunter3"}, unset=("env.B",), memory_bytes=1 << 30)
     changes = list_changes(before, ServiceSettings.from_service(shop.service))
-    described = {one.setting: one.description for one in changes}
+    described = {one.setting: one.values or one.action for one in changes}
     assert described == {"env.A": "changed", "env.B": "removed", "memory": "128M -> 1G"}
 
 

@@ -277,7 +277,10 @@ async def test_a_read_only_session_reaches_only_the_read_only_routes(tmp_path: P
 
 async def test_a_read_only_rollback_preview_quotes_no_commands(tmp_path: Path) -> None:
     async def answer(call: ApiCall[Any]) -> RollbackPreview:
-        changes = (SettingChange("command", "app --key sesame -> app"), SettingChange("env.MODE", "added"))
+        changes = (
+            SettingChange("command", values="app --key sesame -> app"),
+            SettingChange("env.MODE", "added"),
+        )
         return RollbackPreview(1, changes)
 
     node: Any = SimpleNamespace(directory=tmp_path)

@@ -114,7 +114,7 @@ def describe_changes(call: ApiContext, before: Service) -> list[SettingChange]:
     changes = list_changes(ServiceSettings.from_service(before), ServiceSettings.from_service(after))
     if before.specification.runs_on != after.specification.runs_on:
         allowed = (" ".join(format_runs_on(call.node, one)) for one in (before, after))
-        changes.append(SettingChange(format_setting("runs_on"), " -> ".join(allowed)))
+        changes.append(SettingChange(format_setting("runs_on"), values=" -> ".join(allowed)))
     return changes
 
 

@@ -21,7 +21,7 @@ from colla.model.service import JobSpec, Service
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, RouteTable
 from colla.node.api.services import choose_command_node
 from colla.node.api.terminals import TerminalOpening, open_terminal
-from colla.node.replicas.rpc import COMMAND_BYTES_MAX
+from colla.node.replicas.rpc import check_command
 
 RUN_INPUTS_MAX: Final = 4
 """How many pieces of input wait for a one-off command before the client has to."""
@@ -103,9 +103,7 @@ async def _run_once(call: ApiCall[OneOffRequest]) -> AsyncIterator[ServiceExecOu
     """
     service, body, waiting = call.resolve_service(), call.body, call.node.replica_rpc.run_inputs
     command = _read_command(body.command)
-    if not command or len(repr(command)) >= COMMAND_BYTES_MAX or any("\0" in word for word in command):
-        text = "The command is empty, is too long or contains NUL."
-        raise CollaError("bad_command", text, "Put a long command into a script file.")
+    check_command(command)
     target = await choose_command_node(call, service, body.node)
     opening = TerminalOpening(
         service.id, body.rows, body.columns, body.container, command, body.timeout_s, body.stdin

@@ -601,7 +601,7 @@ async def _update_service(
     changes += [SettingChange(SECRET_PREFIX + key, "removed") for key in removed]
     if body.activate and not existing.active:
         written = await call.submit(SetActive(existing.id, True))
-        changes.append(SettingChange("active", "no -> yes"))
+        changes.append(SettingChange("active", values="no -> yes"))
     findings += list_name_conflicts(core, existing.id)
     if kept and body.origins.source == API:
         text = f"These settings keep their earlier values until you unset them: {', '.join(kept)}."

@@ -68,12 +68,8 @@ def _redact(response: object) -> object:
             jobs = (replace(one, job=replace(one.job, command=one.job.command[:1])) for one in response.jobs)
             return replace(response, jobs=tuple(jobs))
         case RollbackPreview():
-            # Any other description has the old and new values, which can be commands.
-            changes = (
-                one if one.description in ("added", "removed") else replace(one, description="changed")
-                for one in response.changes
-            )
-            return replace(response, changes=tuple(changes))
+            # The old and new values can be commands.
+            return replace(response, changes=tuple(replace(one, values="") for one in response.changes))
         case VolumeStatusResponse():
             return replace(response, capture_mode="", capture_reason="", findings=())
         case _:

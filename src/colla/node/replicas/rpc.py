@@ -109,7 +109,7 @@ EXEC_COMMAND: Final = RpcMethod(
     CommandRequest,
     ServiceExecOutput,
     concurrent_max=8,
-    request_bytes_max=COMMAND_BYTES_MAX + 16,  # The frame adds a few bytes.
+    request_bytes_max=2 * COMMAND_BYTES_MAX,
     idle_timeout_s=None,
     hint="The command may have run in part. Check its effects before you repeat it.",
 )
@@ -123,6 +123,13 @@ START_JOB: Final = RpcMethod(
 
 _LogQueue: TypeAlias = asyncio.Queue[tuple[NodeId, ServiceLogLine | Literal["live", "ended"]]]
 """The lines of several nodes. `live` follows a node's past lines, and `ended` its last line."""
+
+
+def check_command(command: tuple[str, ...]) -> None:
+    """Raise `CollaError` with the code `bad_command` if `command` cannot be sent to a replica and run."""
+    if not command or len(msgspec.msgpack.encode(command)) > COMMAND_BYTES_MAX or "\0" in "".join(command):
+        text = "The command is empty, is too long or contains NUL."
+        raise CollaError("bad_command", text, "Put a long command into a script file.")
 
 
 class ReplicaRpc:
@@ -298,14 +305,10 @@ class ReplicaRpc:
         Args:
             node_name: The node to run on, or "" for any node that has a replica.
         Raises:
-            CollaError: `not_running` if there is no such replica, or `bad_command` if the command is empty or
-                too long.
+            CollaError: `not_running` if there is no such replica, or `bad_command` from `check_command`.
         """
+        check_command(command)
         request = CommandRequest(service, command, timeout_s, container)
-        if not command or len(msgspec.msgpack.encode(request)) > COMMAND_BYTES_MAX:
-            raise CollaError(
-                "bad_command", "The command is empty or too long.", "Put a long command into a script file."
-            )
         node = self.choose_node(service, node_name)
         try:
             async with contextlib.aclosing(self._rpc.stream(node, EXEC_COMMAND, request, None)) as outputs:

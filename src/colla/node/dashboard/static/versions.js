@@ -46,7 +46,7 @@ export default function Versions({ service, events, refresh }) {
       <${Card} title=${labels.previous}><${Loaded} value=${preview}>${({ version, changes }) => !version
         ? html`<p>${labels.none}</p>` : html`
           <p>${(changes.length ? labels.changes : labels.same)(version)}</p>
-          <${Properties} rows=${changes.map(({ setting, description }) => [setting, description])} />
+          <${Properties} rows=${changes.map(({ setting, action, values }) => [setting, values || action])} />
           ${service.can_modify && volume?.rollback_snapshot && html`
             <${Field} type="checkbox" label=${labels.withVolume}
               hint=${volume.rollback_version === version ? labels.withVolumeHint
