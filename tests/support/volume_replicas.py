@@ -180,13 +180,22 @@ class VolumeHost:
         return sidecar
 
 
+class FakeSidecarSocket(SidecarSocket):
+    """A connection that by default ignores the scrub, which begins in any test that takes long enough."""
+
+    async def receive(self, *, with_scrub: bool = False) -> protocol.CaptureMessage:
+        while isinstance(message := await super().receive(), protocol.ScrubRequest) and not with_scrub:
+            pass
+        return message
+
+
 class FakeSidecar:
     """A capture sidecar that the test controls."""
 
     def __init__(self, host: VolumeHost) -> None:
         self.host, self.replica, self.fresh = host, ReplicaId(next(_numbers).to_bytes(16)), False
         self.tree: Tree = {}
-        self.line, self._listener = SidecarSocket(), socket.socket(socket.AF_UNIX)
+        self.line, self._listener = FakeSidecarSocket(), socket.socket(socket.AF_UNIX)
         self._listener.bind("")
         self._listener.listen()
         self._listener.setblocking(False)

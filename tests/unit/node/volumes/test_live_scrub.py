@@ -190,7 +190,7 @@ async def serve_scrub(
     await sidecar.commit(*file(b"note", OLD))
 
     async def serve() -> None:
-        while message := await sidecar.line.receive():
+        while message := await sidecar.line.receive(with_scrub=True):
             if isinstance(message, ScrubRequest):
                 mtime_ns, content = read()
                 await sidecar.send(protocol.ScrubResponse(mtime_ns, hash_block(content)))
