@@ -74,9 +74,9 @@ BULK_LAG_S, CAPTURE_LAG_S = 0.4, 0.6
 LARGE_BODY_LAG_S = 1.0
 """How long the volume counts as lagging after the program has received a piece of a large request body."""
 GATE_POLL_S = 0.25
-GROUP_COMMIT_S_MAX = 0.01
-"""How long the next flush barrier waits for the previous one to be committed. Without a limit, a write would
-wait for two round trips to a distant standby, and a stalled standby would stop the capture.
+LOCAL_COMMIT_S_MAX, GROUP_COMMIT_S_MAX = 0.1, 0.01
+"""How long the next flush barrier waits for the previous one to reach this disk, and then a quorum. Without a
+limit, a write would wait for two round trips to a distant standby, and a stalled one would stop the capture.
 """
 BACKGROUND_BACKLOG_S = 0.2
 """The pre-copy of background files queues less than that of an upload, and so gives way to it."""
@@ -398,18 +398,23 @@ class ChangeIngest:
 
     async def _send_barriers(self, connection: SidecarSocket) -> None:
         """Send the requested barriers. Writes that arrive during a commit share the next (group commit)."""
+        volume_replica = self.volume_replica
+
+        def is_stored_here() -> bool:
+            is_answered = max(self._completed_barrier, self._failed_barrier) >= self._sent_barrier
+            return is_answered and volume_replica.synced.position.number >= self._barrier_segment
 
         def is_committed() -> bool:
-            is_captured = self._completed_barrier >= self._sent_barrier
-            return is_captured and self.volume_replica.gate.confirmed >= self._barrier_segment
+            return volume_replica.gate.confirmed >= self._barrier_segment
 
         try:
             while True:
                 self._sent_barrier = self._requested_barrier
                 if self._sent_barrier > self._completed_barrier:
                     await connection.send(encode(protocol.FlushBarrier(self._sent_barrier)))
-                    await self.volume_replica.wait_until(is_committed, GROUP_COMMIT_S_MAX)
-                await self.volume_replica.wait_until(lambda: self._requested_barrier > self._sent_barrier)
+                    await volume_replica.wait_until(is_stored_here, LOCAL_COMMIT_S_MAX)
+                    await volume_replica.wait_until(is_committed, GROUP_COMMIT_S_MAX)
+                await volume_replica.wait_until(lambda: self._requested_barrier > self._sent_barrier)
         except ConnectionError:
             await asyncio.Future()  # Messages that the sidecar sent before closing must still be read.
 

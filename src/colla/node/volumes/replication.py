@@ -246,7 +246,7 @@ async def _send_segment(
     )
     while not batches.exhausted:
         packed = await volume_replica.run(
-            lambda: wire.encode_part(volume_replica.store, base, head.number, batches.current())
+            lambda: wire.encode_part(volume_replica.store, base, head.number, tuple(batches.current()))
         )
         batches.advance()
         end = wire.SegmentEnd(head.position.number, head.totals.digest) if batches.exhausted else None

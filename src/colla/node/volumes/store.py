@@ -912,7 +912,8 @@ class VolumeStore:
                 continue
             yield entry
             delta_base = path if old and old.size else self._find_delta_base(base, version, entry)
-            pages = (page for page in _expand_chunk_rows(keys) if page * PAGE_BYTES < entry.size)
+            changed = self._list_changed_pages(base, path, keys)
+            pages = (page for page in changed if page * PAGE_BYTES < entry.size)
             for _, run in groupby(enumerate(pages), lambda one: (one[1] - one[0], one[1] // BLOCK_PAGES)):
                 first, *more = (page for _, page in run)
                 yield PageSpan(
@@ -921,6 +922,20 @@ class VolumeStore:
                     min((1 + len(more)) * PAGE_BYTES, entry.size - first * PAGE_BYTES),
                     delta_base,
                 )
+
+    def _list_changed_pages(self, base: int, path: bytes, keys: Iterable[tuple[Any, ...]]) -> Iterator[int]:
+        """Yield the pages that a file's changed rows cover, in ascending order and once each.
+
+        The pages that only got rows of their own, because their chunk in `base` was split, are left out.
+        """
+        for block, group in groupby(keys, lambda key: key[1] // BLOCK_PAGES):
+            rows, start = [key[1:] for key in group], block * BLOCK_PAGES
+            if any(_is_chunk_row(value, page) for page, value in rows):
+                old = self.chunks.get_page_hashes(self.get_chunk_name(base, path, start)) or ()
+                unchanged = {page for page, _ in set(rows).intersection(enumerate(old, start))}
+                yield from (page for page in range(start, start + BLOCK_PAGES) if page not in unchanged)
+            elif block != ENTRY_PAGE:
+                yield from dict.fromkeys(page for page, _ in rows)
 
     def _changed_keys(self, base: int, version: int) -> Iterable[tuple[Any, ...]]:
         added = "{0}born > ?2 AND {0}born <= ?1 AND (died IS NULL OR died > ?1)"
@@ -1058,14 +1073,6 @@ def _encode_chunk_row(path: bytes, start: int, page_hashes: list[bytes]) -> byte
 def _count_block_pages(entry: FileEntry, start: int) -> int:
     """Return how many pages the block that starts at page `start` has within the file."""
     return min(BLOCK_PAGES, -(-entry.size // PAGE_BYTES) - start)
-
-
-def _expand_chunk_rows(rows: Iterable[tuple[Any, ...]]) -> Iterator[int]:
-    """Yield the numbers of the pages that a file's rows cover, in ascending order and once each."""
-    end = 0
-    for _, page, value in rows:
-        start, end = max(page, end), max(end, page + (BLOCK_PAGES if _is_chunk_row(value, page) else 1))
-        yield from range(start, end)
 
 
 def _digest(total: int) -> bytes:

@@ -18,7 +18,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Iterator
+import functools
+from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Annotated, Generic, TypeVar
 
 import msgspec
@@ -456,10 +457,13 @@ def name_chunks(
             yield one if new_bytes <= INLINE_BYTES_MAX else ChunkWrite(one.path, one.first, name)
 
 
+@functools.lru_cache(maxsize=4)
 def encode_part(
-    store: VolumeStore, base: int, version: int, plan: list[PlannedChange | ChunkWrite]
+    store: VolumeStore, base: int, version: int, plan: tuple[PlannedChange | ChunkWrite, ...]
 ) -> tuple[bytes, bytes]:
     """Read and compress one batch of volume changes for sending to another node. Blocking.
+
+    The latest results are cached, because all standbys usually get the same batch, and versions never change.
 
     Args:
         base: The number of a version that the receiver already has. Its data serves as the compression
@@ -482,7 +486,7 @@ def encode_part(
 
 
 def _compress_part(
-    store: VolumeStore, base: int, plan: list[PlannedChange | ChunkWrite], new: bytes, lead_pages: int
+    store: VolumeStore, base: int, plan: Iterable[PlannedChange | ChunkWrite], new: bytes, lead_pages: int
 ) -> tuple[bytes, bytes]:
     encoded_plan: list[bytes | PageSpan] = []
     old = []

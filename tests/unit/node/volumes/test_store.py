@@ -235,6 +235,16 @@ def test_digest_ignores_the_form_of_the_rows(store: VolumeStore, tmp_path: Path,
             assert apply_changes({}, changes) == tree
 
 
+def test_a_plan_leaves_out_the_unchanged_pages_of_a_split_chunk(store: VolumeStore) -> None:
+    store.write(whole := file(b"table", BLOCKS[2]), CAPACITY_BYTES)
+    old = store.commit(NO_POSITION)
+    store.write([PageWrite(b"table", 3, b"\1" * 4096), PageWrite(b"table", 9, bytes(4096))], CAPACITY_BYTES)
+    new = store.commit(NO_POSITION)
+    spans = [PageSpan(b"table", page, 4096, b"table") for page in (3, 9)]
+    assert list(store.plan_changes(old.number, new.number)) == [whole[0], *spans]
+    assert list(store.plan_changes(new.number, old.number))[1:] == [PageSpan(b"table", 0, 65536, b"table")]
+
+
 def test_staged_chunks_are_bounded_and_collected_only_while_unused(store: VolumeStore) -> None:
     used, *unused = (VolumeChunk.from_data(Random(number).randbytes(65536)) for number in range(4))
     store.stage([used, *unused], CAPACITY_BYTES, CAPACITY_BYTES)
