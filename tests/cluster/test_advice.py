@@ -437,7 +437,7 @@ READ_ONLY = (
     "secret ls", "secret show", "service inspect", "service logs", "service ls", "service open",
     "service port-forward", "service ps", "service why", "snapshot ls", "status", "token ls", "trash ls",
     "volume export", "volume inspect",
-    "deploy-key ls", "env ls", "metrics show",
+    "deploy-key ls", "env ls", "group audit", "metrics show",
 )  # fmt: skip
 """The commands that change nothing in the group, so they cannot claim to fix a problem."""
 WITHOUT_CASE = {
