@@ -72,11 +72,19 @@ async def _add_domain(call: ApiCall[DomainAddRequest]) -> DomainChangeResponse:
     settings = _apply_dns_options(call, name, settings)
     owner = call.resolve_member(body.owner) if body.owner else domain.owner
     # The record's author does not tell who chose a server, because each change copies the other settings.
-    before = call.node.settings.current.entered_servers
-    entered = tuple(dict.fromkeys(filter(None, (*before, body.acme_directory, body.dns_server))))
-    if entered != before:
-        call.node.settings.update(entered_servers=entered)
-    return await change_domain(call, GroupDomain(name, owner, settings))
+    # The servers are noted first, because a gateway contacts them as soon as it has the record.
+    local = call.node.settings
+    added = {body.acme_directory, body.dns_server} - {"", *local.current.entered_servers}
+    if added:
+        local.update(entered_servers=(*local.current.entered_servers, *sorted(added)))
+    try:
+        return await change_domain(call, GroupDomain(name, owner, settings))
+    except CollaError:
+        if added:
+            local.update(
+                entered_servers=tuple(one for one in local.current.entered_servers if one not in added)
+            )
+        raise
 
 
 def _apply_dns_options(
