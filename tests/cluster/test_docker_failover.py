@@ -237,6 +237,43 @@ async def test_plain_docker_runs_other_members_containers_only_after_opting_in()
         assert await request(docker, "GET", service="mine") == "served"
 
 
+async def test_a_transferred_service_loses_host_root_on_its_creators_node() -> None:
+    image = oci.image(["/bin/sh", "-c", "echo '\"served\"' > /www/index.html; exec httpd -f -p 8080 -h /www"])
+    async with container_cluster.container_cluster(
+        DOCKER_USER, THIRD_USER, docker_modes={DOCKER_USER: "plain"}, one_member=False
+    ) as cluster:
+        creator, other = cluster.nodes
+
+        def list_programs() -> list[str]:
+            """Return the host accounts under which Docker runs the service's program."""
+            assert creator.docker is not None
+            engine = creator.docker.engine
+            tables = (
+                engine.call("GET", f"/containers/{one['Id']}/top")
+                for one in engine.call("GET", "/containers/json")
+            )
+            return [row[0] for table in tables for row in table["Processes"] if row[-1].startswith("httpd")]
+
+        async def is_refused() -> bool:
+            return "another member now owns it" in " ".join(
+                (await cluster.colla(other, "why", "board")).split()
+            )
+
+        await cluster.colla(other, "node", "contribute", "--environments", "none")
+        await eventually(lambda: creator.ask(has_containers), "the probe container has run on Docker")
+        archive = oci.write_archive(creator.user_directory / "board.tar", image)
+        await cluster.colla(creator, "deploy", str(archive), "--timeout=900")
+        assert await request(other, "GET") == "served" and set(list_programs()) == {"root"}
+
+        await cluster.colla(creator, "service", "transfer", "board", "--to", "ben")
+        await eventually(is_refused, "the creator's node declines a new replica")
+        assert creator.docker is not None
+        await eventually(lambda: not creator.docker.engine.call("GET", "/containers/json"), "it has stopped")
+
+        await cluster.colla(creator, "node", "contribute", "--root-containers")
+        assert await request(other, "GET") == "served" and set(list_programs()) == {"root"}
+
+
 async def test_owners_survive_a_move_between_remapped_and_rootless_docker() -> None:
     script = (
         "cd /data; test -e own || { touch own; chown 70:71 own; chmod 640 own; }; echo >> own; "

@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import oci
 import pytest
 import pytest_asyncio
@@ -167,6 +168,27 @@ async def test_containers_stop_in_reverse_order_and_are_removed(
     assert said.index("web | leaving") < said.index("db | leaving") and "proxy | leaving" in said
     assert bench.driver._engine.list_containers(place.path.name) == []
     assert not get_secrets_dir(place.path.name).exists()
+
+
+@pytest.mark.nightly
+async def test_no_raw_port_leads_to_the_http_port_of_a_shared_network(bench: ContainerHarness) -> None:
+    """Such a connection could forge identity headers. Port 81 shows that other raw ports work."""
+    serve = "mkdir /raw; echo raw > /raw/index.html; httpd -f -p 81 -h /raw"
+    programs = (
+        ContainerSpec("vpn", command=shell(serve)),
+        ContainerSpec("web", network_of="vpn"),
+        ContainerSpec("side", command=("sleep", "600"), network_of="vpn"),
+    )
+    raw = [ContainerPort(name, number, "tcp") for number in (81, 80) for name in ("vpn", "side")]
+    replica, place = await bench.start_until_ready(
+        bench.pod_spec(image(), *programs, ports=(ContainerPort("web", 80), *raw), stop_grace_s=1.0)
+    )
+    requests = [msgspec.json.encode(port) + b"\n" for port in raw]
+    await eventually(lambda: page(place.ports, requests[0]), "port 81 listens")
+    served = await page(place.endpoint)
+    assert served and (await run_in(replica, "side", "wget -qO- http://localhost")).strip() == served
+    assert [await page(place.ports, request) for request in requests] == ["raw", "raw", "", ""]
+    await replica.stop("SIGTERM", 1.0)
 
 
 @pytest.mark.nightly
