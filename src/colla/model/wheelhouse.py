@@ -20,7 +20,8 @@ WHEELS_MAX: Final = 1000
 """The most packages for one target."""
 _LOCK: Final = re.compile(r"python(\d{1,2}\.\d{1,3}(?:\.\d{1,3})?)-([a-z0-9]{1,20})-([a-z0-9_]{1,30})\.txt")
 _LINE: Final = re.compile(
-    r"([A-Za-z0-9._-]+)==([A-Za-z0-9.!+_-]+) --hash=sha256:([0-9a-f]{64})(?: # ([^\s/\\]+\.whl))"
+    # uv would take a name that starts with a hyphen for an option, as in -r=FILE.
+    r"([A-Za-z0-9][A-Za-z0-9._-]*)==([A-Za-z0-9.!+_-]+) --hash=sha256:([0-9a-f]{64}) # ([^\s/\\]+\.whl)"
 )
 _MACHINES: Final = {"amd64": "x86_64", "arm64": "aarch64"}
 """Operating systems use different names for the same processor architecture."""

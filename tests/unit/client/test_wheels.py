@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import shutil
+import subprocess
 import sys
 from contextlib import AbstractContextManager
 from pathlib import Path
@@ -152,6 +153,18 @@ def test_missing_uv_error_has_a_hint(service: Path, monkeypatch: pytest.MonkeyPa
 def test_a_lock_names_wheels_and_nothing_else(line: str) -> None:
     with pytest.raises(ValueError, match="not a valid lock file entry"):
         read_lock(line + "\n")
+
+
+def test_a_name_in_a_lock_cannot_be_an_option_of_uv(tmp_path: Path) -> None:
+    line = f"-r==1 --hash=sha256:{'0' * 64} # a.whl\n"
+    assert read_lock(line.removeprefix("-"))
+    with pytest.raises(ValueError, match="not a valid lock file entry"):
+        read_lock(line)
+    (tmp_path / "lock").write_text(line)
+    (tmp_path / line[3:].partition(" #")[0]).write_text("smuggled")
+    command = [find_uv(), "pip", "compile", "--offline", "--no-index", "--python", sys.executable, "lock"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert "smuggled" in done.stderr, "uv would include the other file"
 
 
 def test_targets_map_to_lock_file_names() -> None:
