@@ -19,7 +19,8 @@ import psutil
 
 ROOT = Path(__file__).parents[2]
 PROGRAMS = ROOT / ".venv" / "kubernetes" / "bin"
-REGISTRY = "10.9.0.1:5000"
+REGISTRY = "192.88.99.1:5000"
+"""It looks public, because a cluster pulls other members' images from no other registry."""
 COMMAND_TIMEOUT_S = 600
 
 

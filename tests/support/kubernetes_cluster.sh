@@ -26,6 +26,7 @@ mount --make-rshared /
 # There is no kube-proxy, so the API server listens on its service address itself.
 ip link set lo up
 ip address add 10.96.0.1/32 dev lo
+ip address add 192.88.99.1/32 dev lo # The registry.
 ip link add eth0 type veth peer name eth1
 ip address add 10.9.0.1/24 dev eth0
 ip link set eth0 up
@@ -54,7 +55,7 @@ restrict_oom_score_adj = true
 disable_hugetlb_controller = true
 disable_apparmor = true
 cni = { bin_dir = "/usr/lib/cni", conf_dir = "$here/cni" }
-registry.mirrors."10.9.0.1:5000".endpoint = ["http://10.9.0.1:5000"]
+registry.mirrors."192.88.99.1:5000".endpoint = ["http://192.88.99.1:5000"]
 END
 cat >kubelet.yaml <<END
 ---
@@ -65,7 +66,7 @@ cat >kubelet.yaml <<END
  containerRuntimeEndpoint: "unix:///run/containerd/containerd.sock"}
 END
 cat >registry.yaml <<END
-{version: 0.1, http: {addr: "10.9.0.1:5000"},
+{version: 0.1, http: {addr: "192.88.99.1:5000"},
  storage: {filesystem: {rootdirectory: $here/registry}, delete: {enabled: true}}}
 END
 

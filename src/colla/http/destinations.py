@@ -18,6 +18,7 @@ from collections.abc import Collection, Iterable, Sequence
 from concurrent.futures import Executor, ThreadPoolExecutor
 from functools import partial
 from typing import Any, Final
+from urllib.parse import urlsplit
 
 from colla.http.local_networks import Address, Network, list_local_networks, widen_to_site
 
@@ -109,6 +110,23 @@ async def are_external(addresses: Iterable[str], own_hosts: Iterable[str] = ()) 
         return all(map((await DestinationGuard.load(own_hosts)).is_external, addresses))
     except OSError:
         return False
+
+
+def is_internal_host(authority: str, *, if_unknown: bool = False) -> bool:
+    """Return whether `[USER@]HOST[:PORT]` now resolves to an address that the guard refuses. This blocks.
+
+    This is for programs that open their own sockets. They resolve the name again and may follow redirects.
+
+    Args:
+        if_unknown: The result for a public name that does not resolve, as happens behind a proxy.
+    """
+    host = ""
+    try:
+        host = urlsplit(f"//{authority}").hostname or ""
+        found, site = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM), list_local_networks()
+    except (OSError, ValueError):
+        return if_unknown or not may_be_public_name(host) or is_ip_address(host)
+    return not all(is_external_address(str(address[0]), site) for *_, address in found)
 
 
 def is_ip_address(text: str) -> bool:

@@ -227,6 +227,7 @@ class NodeDaemon:
             self.identity.secret.seed,
             volumes=self.volumes,
             contributed_cpus=lambda member: self.core.executor.cpus_for(member),
+            is_trusted=lambda service: self.core.executor.is_trusted(service),
         )
         self.core = self._make_core()
         self.fetches = ObjectFetcher(

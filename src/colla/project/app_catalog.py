@@ -11,7 +11,6 @@ the name of a starter app.
 
 from __future__ import annotations
 
-import asyncio
 import base64
 import difflib
 import hashlib
@@ -33,7 +32,7 @@ from msgspec.structs import replace
 from colla.api.dashboard import AppVariable
 from colla.api.paths import CATALOGS_NAME
 from colla.files.atomic_file import write_atomically
-from colla.http.destinations import are_external, look_up_addresses
+from colla.http.destinations import is_internal_host
 from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.formats import FORMAT_VERSION_KEY, FormatHeader, check_format_version
 from colla.model.service import SHORT_DIGEST_CHARACTERS, AppOrigin
@@ -154,18 +153,9 @@ class _CatalogRedirects(urllib.request.HTTPRedirectHandler):
     def redirect_request(self, request: urllib.request.Request, *arguments: Any) -> Any:
         before, target = map(urllib.parse.urlsplit, (request.full_url, arguments[-1]))
         # The name is resolved again for the connection. If DNS then lies, the certificate will not match.
-        if target.scheme != "https" or (
-            target.netloc != before.netloc and asyncio.run(_is_internal(target.hostname or ""))
-        ):
+        if target.scheme != "https" or (target.netloc != before.netloc and is_internal_host(target.netloc)):
             raise ValueError("it redirects to an address that is not on the public Internet, or lacks HTTPS")
         return super().redirect_request(request, *arguments)
-
-
-async def _is_internal(host: str) -> bool:
-    try:
-        return not await are_external(await look_up_addresses(host, None))
-    except OSError:
-        return False  # Behind a proxy, only the LAN's own names resolve.
 
 
 def read_catalog(source: str, only: str = "") -> AppCatalog:

@@ -176,6 +176,7 @@ def _find_newer_images(
 ) -> list[str]:
     changes = []
     for image in project.images.values():
+        engine.check_registry(image.name)
         if image.platform:
             engine.refresh_image(image.name, report, image.platform)
         else:

@@ -20,6 +20,7 @@ import msgspec
 
 from colla.host import engine_images
 from colla.host.bundle import get_local_platform
+from colla.http.destinations import is_internal_host
 from colla.model.errors import CollaError
 from colla.model.kubernetes import PINNED_IMAGE
 from colla.project.images import PINNED_REFERENCE_FILE, unpack_image
@@ -117,6 +118,25 @@ def pull_image(name: str, directory: Path, report: ProgressReporter, platform: s
     return local_image
 
 
+def check_registry(name: str) -> None:
+    """Refuse an image that a project or a catalog names, if its registry is in this computer's network.
+
+    A registry from which the engine already has an image is exempt, because the user has chosen it before.
+
+    Raises:
+        CollaError: `bad_image`, `no_engine`, `engine_failed` or `image_not_pulled`.
+    """
+    _check_image_name(name)
+    registry = qualify_image_name(name).partition("/")[0]
+    if registry in ("docker.io", "localhost") or not is_internal_host(registry):
+        return
+    repositories = engine_images.run_engine(engine := _engine(), "images", "--format={{.Repository}}")
+    if not any(one.startswith(f"{registry}/") for one in repositories.split()):
+        text = f"The image {name} was not fetched, because its registry is not on the public Internet."
+        hint = f"If it is your own registry, run `{engine} pull {name}` on this computer, and try again."
+        raise CollaError("image_not_pulled", text, hint)
+
+
 def _check_image_name(name: str) -> None:
     if not _NAME.fullmatch(name):
         raise CollaError(
@@ -156,6 +176,7 @@ def list_image_digests(name: str) -> list[str]:
     Two images are the same release if they share any of these. The ID alone would not tell, because it
     differs between engines and between processor architectures.
     """
+    _check_image_name(name)
     inspect = [_engine(), "image", "inspect", "--format", "{{.Id}} {{.RepoDigests}}"]
     for reference in (qualify_image_name(name), name):
         missing, output = _run([*inspect, reference])

@@ -10,6 +10,7 @@ grant's name is what `colla deploy --grant` takes:
 | `uses:NAME`, `used-by:NAME`, `origin:URL`, `runs-on:WHO` | that entry of the service's access lists |
 | `replace:NAME` | updating the existing service whose name a file gives |
 | `read:PATH`, `env:NAME` | reading that file, directory or variable of the deploying machine |
+| `read:HOST` | fetching packages from that server in the deploying machine's network |
 | `build` | running the project's code on the deploying machine |
 
 Invariant: the functions that plan and stage a deploy refuse by default. A caller that catches

@@ -1,7 +1,8 @@
 """Finds what a project's Python requirements would take from the deploying machine.
 
-A requirements file can include other files, name local packages, put environment variables into a URL, and
-ask for editable packages, whose code uv runs while it resolves them. Each of these needs a grant.
+A requirements file can include other files, name local packages, put environment variables into a URL,
+name a server in the LAN, or ask for editable packages, whose code uv runs while it resolves them. Each of
+these needs a grant.
 
 Invariant: uv cannot run a package's code in the environment from `make_resolver_environment`, provided that
 `request_settings` yields nothing. uv's own `--no-build` is not enough, because a project can override it.
@@ -14,10 +15,11 @@ import os
 import re
 import tomllib
 import urllib.parse
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from pathlib import Path
 from typing import Any, Final
 
+from colla.http.destinations import is_internal_host
 from colla.project.grants import GrantRequest, request_build, request_read
 
 INDEX_VARIABLES: Final = (
@@ -40,6 +42,7 @@ _UNSAFE_SETTINGS: Final = ("cache-dir", "extra-build-variables")
 _OWN_SOURCE: Final = re.compile(r"^[-.]|[/@$]|\.(whl|zip|t[abglx])")
 """Matches a requirement that is more than a package from the user's own index."""
 _VARIABLE: Final = re.compile(r"\$\{(\w{1,200})\}")
+_AUTHORITY: Final = re.compile(r"""://([^\s/?#"']{1,2000})""")
 _INCLUDE: Final = re.compile(r"(?:-[rc]|--requirements?|--constraints?)[= \t]*+(\S.*)")
 _EDITABLE: Final = re.compile(r"(?m)^[ \t]*(-e|--editable)|\beditable[\"']?[ \t]*=[ \t]*true")
 
@@ -76,7 +79,8 @@ def _read_requirements(path: Path) -> str:
 def request_sources(project: Path, source: Path, grants: Collection[str]) -> Iterator[GrantRequest]:
     """Yield the requests of the requirements file `source`, of the files that it includes, and of uv.toml."""
     pending, seen = [source, project / "uv.toml", project / "pyproject.toml"], set[Path]()
-    has_own_sources = any(settings for _, settings in _read_uv_settings(project))
+    texts = [repr(settings) for _, settings in _read_uv_settings(project) if settings]
+    has_own_sources = bool(texts)
     while pending:
         if (path := pending.pop()).resolve() in seen or not path.is_file():
             continue
@@ -91,6 +95,7 @@ def request_sources(project: Path, source: Path, grants: Collection[str]) -> Ite
         for line in (one.partition(" #")[0].strip() for one in text.splitlines()):
             # Other tools have variables in pyproject.toml too, but uv expands only those in URLs.
             is_used = not line.startswith("#") and (not is_toml or "@" in line or "://" in line)
+            texts += [line] if is_used and (not is_toml or "@" in line) else []
             for name in _VARIABLE.findall(line) if is_used else ():
                 if name in os.environ:
                     yield GrantRequest(
@@ -104,6 +109,7 @@ def request_sources(project: Path, source: Path, grants: Collection[str]) -> Ite
                 has_own_sources |= path == source and ("@" in line or "\\" in line)
             elif is_used:
                 has_own_sources |= bool(_OWN_SOURCE.search(line))
+    yield from _request_servers(texts)
     # uv also expands variables in remote files and in the dependencies of such packages, and it sends
     # UV_INDEX_NAME_PASSWORD to whichever index has that name.
     for name, value in sorted(os.environ.items()) if has_own_sources else ():
@@ -112,6 +118,17 @@ def request_sources(project: Path, source: Path, grants: Collection[str]) -> Ite
         )
         if is_credential and _RESOLVER_VARIABLE.fullmatch(name):
             yield GrantRequest(f"env:{name}", "let the project's own package sources read this credential")
+
+
+def _request_servers(texts: Iterable[str]) -> Iterator[GrantRequest]:
+    """Yield a request for each server in `texts` that is in this computer's network and is not the user's."""
+
+    def list_servers(texts: Iterable[str]) -> set[str]:
+        return {one.rpartition("@")[2] for text in texts for one in _AUTHORITY.findall(text)}
+
+    own = list_servers(os.environ.get(name, "") for name in INDEX_VARIABLES)
+    for server in filter(is_internal_host, sorted(list_servers(texts) - own)):
+        yield GrantRequest(f"read:{server}", "fetch packages from this server, which is not public")
 
 
 def request_package(path: Path, project: Path, grants: Collection[str]) -> Iterator[GrantRequest]:

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import os
 import shlex
+import threading
 from collections.abc import Callable
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +27,7 @@ from colla.project.compose.context import ComposeInputs
 from colla.project.compose.project import read_compose
 from colla.project.deploy_plan import DeployOptions, plan_deploy, stage_plan
 from colla.project.grants import GrantRequiredError
+from colla.project.requirement_sources import INDEX_VARIABLES
 
 RunColla = Callable[..., Result]
 NOT_FOUND = ApiError("not_found", "No such service.", "")
@@ -216,6 +220,9 @@ DYNAMIC = '[project]\nname = "it"\ndependencies = ["a"]\ndynamic = ["version", "
         ({"requirements.txt": "own @ file://TOP/out/WHEEL"}, "read:TOP/out/WHEEL"),
         ({"requirements.txt": "own", "uv.toml": "find-links = ['../out']"}, "read:TOP/out/WHEEL"),
         ({"requirements.txt": "-i https://evil.example/${CLOUD}\na"}, "env:CLOUD"),
+        ({"requirements.txt": "-i http://u:p@192.168.77.1:81/simple\na"}, "read:192.168.77.1:81"),
+        ({"requirements.txt": "a @ http://localhost/a-1-py3-none-any.whl"}, "read:localhost"),
+        ({"requirements.txt": "a", "uv.toml": "index-url = 'http://[::1]:81'"}, "read:[::1]:81"),
         ({"requirements.txt": "-e ./lib", "lib/pyproject.toml": BACKEND}, "build"),
         ({"requirements.txt": "./lib", "lib/pyproject.toml": BACKEND}, "build"),
         ({"pyproject.toml": DYNAMIC + BACKEND}, "build"),
@@ -238,3 +245,46 @@ def test_requirements_take_nothing_from_this_computer(
         pass
     assert [one.name for one in raised.value.requests] == [fill_in(request_name)]
     assert not (tmp_path / "ran").exists()
+
+
+@pytest.mark.skipif(find_uv() is None, reason="uv is not installed")
+def test_an_index_in_the_lan_is_contacted_only_with_a_grant(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    class Device(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            paths.append(self.path)
+            self.send_error(404)
+
+    def stage(*grants: str) -> str:
+        plan = plan_deploy(tmp_path, DeployOptions(name="it", command="run", grants=grants))
+        with pytest.raises(CollaError) as raised, stage_plan(plan):
+            pass
+        return raised.value.code
+
+    paths: list[str] = []
+    for name in INDEX_VARIABLES:
+        monkeypatch.delenv(name, raising=False)
+    for name in [name for name in os.environ if name.upper().endswith("_PROXY")]:
+        monkeypatch.delenv(name)
+    with ThreadingHTTPServer(("127.0.0.1", 0), Device) as device:
+        threading.Thread(target=device.serve_forever, args=(0.01,), daemon=True).start()
+        server = f"127.0.0.1:{device.server_port}"
+        write(tmp_path, {"requirements.txt": f"--extra-index-url http://{server}/\nreboot"})
+        assert stage() == "grant_required" and not paths
+        assert stage(f"read:{server}") == "packages_missing" and "/reboot/" in paths
+        device.shutdown()
+
+
+@pytest.mark.parametrize("registry", ["192.168.77.1:5000", "localhost:8642", "0x7f.1", "nas.lan"])
+def test_compose_file_pulls_from_the_lan_only_if_the_user_has_done_so(
+    colla: RunColla, group: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, registry: str
+) -> None:
+    repositories = [f"docker.io/{registry}/a", f"{registry}0/a"]
+    monkeypatch.setattr(engine, "_engine", lambda: "podman")
+    monkeypatch.setattr(engine.engine_images, "run_engine", lambda *_: "\n".join(repositories))
+    compose = f"services: {{web: {{image: '{registry}/web:1', ports: ['80']}}}}"
+    words = ("deploy", write(tmp_path / "blog", {"compose.yaml": compose}), "--no-wait")
+    assert f"podman pull {registry}/web:1" in colla(*words).stderr and not group.bodies("POST objects")
+    repositories.append(f"{registry}/another")
+    assert colla(*words).exit_code == 0

@@ -10,6 +10,7 @@ import asyncio
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import AsyncMock
 
 import psutil
 import pytest
@@ -110,6 +111,35 @@ async def test_stop_aborts_a_launch_that_hangs(tmp_path: Path) -> None:
     assert launching.done()
     assert launching.result() == LaunchFailed(2, REPLICA, "it was stopped while starting")
     assert stopped == [REPLICA, REPLICA]
+
+
+@pytest.mark.parametrize(
+    ("registry", "is_trusted", "is_refused"),
+    [
+        *((one, False, True) for one in ("10.9.0.1:5000", "localhost", "169.254.169.254", "harbor.invalid")),
+        ("10.9.0.1:5000", True, False),
+        ("192.88.99.1:5000", False, False),
+    ],
+)
+async def test_cluster_pulls_no_image_of_another_member_from_its_own_network(
+    tmp_path: Path, registry: str, is_trusted: bool, is_refused: bool
+) -> None:
+    store = SimpleNamespace(materialize=AsyncMock(side_effect=OSError("the launch went on")))
+    replicas = ReplicaManager(tmp_path, cast(Any, store), print, bool, is_trusted=lambda _: is_trusted)
+    cast(Any, replicas)._supervisors["kubernetes"] = None
+    cast(Any, replicas)._clients["kubernetes"] = AsyncMock(info=SimpleNamespace(capabilities=()))
+    specification = SignedSpecification(
+        name="web",
+        owner=MemberId(b"m" * 32),
+        version=1,
+        object=ObjectId(b"o" * 32),
+        object_bytes=1,
+        environment="container",
+        image=f"{registry}/web@sha256:{'0' * 64}",
+    )
+    outcome = await replicas.launch(LaunchReplica(1, REPLICA, ServiceId(b"s" * 16), specification))
+    assert isinstance(outcome, LaunchFailed)
+    assert ("on the public Internet" if is_refused else "the launch went on") in outcome.why
 
 
 async def test_object_larger_than_signed_size_is_not_unpacked(tmp_path: Path) -> None:

@@ -808,6 +808,13 @@ class Executor:
             else contribution
         ).cpus
 
+    def is_trusted(self, service: ServiceId) -> bool:
+        """Return whether a service now belongs to this node's owner or to one of its allowed members."""
+        policy, found = self._owner_policy(), self._context.catalog.service(service)
+        return found is not None and (
+            found.owner == policy.member or found.owner.hex() in policy.contribution.allowed_members
+        )
+
     def standby_services(self, now: Instant) -> list[SignedSpecification]:
         """Return the active single-replica services that could fail over to this node without a download.
 

@@ -46,10 +46,11 @@ from colla.environments import protocol
 from colla.environments.client import SHUT_DOWN_GRACE_S, EnvironmentClient
 from colla.gateway.interface import TunnelError
 from colla.gateway.tunnels import Endpoint, TcpEndpoint, UnixEndpoint
+from colla.http.destinations import is_internal_host
 from colla.model.errors import CollaError
 from colla.model.failures import FailureCode
 from colla.model.ids import RANDOM_ID_BYTES, MemberId, ObjectId, ReplicaId, ServiceId, parse_hex, short_id
-from colla.model.kubernetes import choose_environment
+from colla.model.kubernetes import KUBERNETES, choose_environment
 from colla.model.service import SignedSpecification
 from colla.model.single_sign_on import OIDC_SIGNING_KEY
 from colla.node.objects import ObjectStore
@@ -185,6 +186,7 @@ class ReplicaManager:
         secret: bytes = b"",
         contributed_cpus: Callable[[MemberId], float] = lambda member: 0.0,
         volumes: VolumeManager | None = None,
+        is_trusted: Callable[[ServiceId], bool] = lambda service: False,
     ) -> None:
         """Create the manager.
 
@@ -195,6 +197,7 @@ class ReplicaManager:
             workload_access: Returns the workload API details for a replica's token.
             secret: The key from which the replicas' tokens are derived.
             contributed_cpus: Returns the CPUs that this node offers to a member's services.
+            is_trusted: Returns whether a service belongs to the node's owner or to an allowed member.
         """
         self.directory = directory
         self._artifacts = directory / "artifacts"
@@ -204,7 +207,7 @@ class ReplicaManager:
         self._command_for_kind = command_for_kind
         self._workload_access = workload_access
         self._secret = secret
-        self._volumes = volumes
+        self._volumes, self._is_trusted = volumes, is_trusted
         self._contributed_cpus = contributed_cpus
         self._errors: dict[str, str] = {}
         self._clients: dict[str, EnvironmentClient] = {}
@@ -366,7 +369,7 @@ class ReplicaManager:
         if client is None:
             reason = f"the environment {kind!r} is not available on this node"
             return LaunchFailed(effect.id, effect.replica, reason)
-        if reason := _missing_capability(effect, client.info):
+        if reason := _missing_capability(effect, client.info) or await self._check_registry(kind, effect):
             return LaunchFailed(effect.id, effect.replica, f"the environment {kind!r} {reason}")
         try:
             if effect.specification.volume is not None and any((self.directory / HIDDEN_DIRECTORY).glob("*")):
@@ -421,6 +424,16 @@ class ReplicaManager:
         if not hidden:
             self._endpoints[effect.replica] = _endpoint(started.endpoint)
         return ReplicaLaunched(effect.id, effect.replica)
+
+    async def _check_registry(self, kind: str, effect: LaunchReplica) -> str:
+        """Return why a cluster may not pull the service's image, as a predicate, or "" if it may."""
+        if kind != KUBERNETES or self._is_trusted(effect.service):
+            return ""
+        registry = effect.specification.image.partition("/")[0]
+        # The cluster's machines may resolve a name that this node cannot.
+        if await asyncio.to_thread(is_internal_host, registry, if_unknown=True):
+            return "pulls other members' images only from registries on the public Internet"
+        return ""
 
     def _attach_volume(
         self, replica: ReplicaId, tracked: TrackedReplica, trial: VolumeTrial | None = None

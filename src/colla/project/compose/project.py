@@ -610,6 +610,8 @@ def _stage_images(
     # An image with a fixed platform comes first, because it rules out the other platforms for the whole pod.
     for place, image in sorted(project.images.items(), key=lambda item: not item[1].platform):
         target = directory / place
+        if image.context is None:
+            engine.check_registry(image.name)
         if image.context is None and image.platform:
             engine.pull_image(image.name, target, report, image.platform)
         elif image.context is None:
