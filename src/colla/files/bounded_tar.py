@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 import tarfile
+from pathlib import Path
 from typing import IO, Any, Final
 
 HEADER_BYTES_MAX: Final = 256 << 10
@@ -16,9 +17,13 @@ _RECORD_START: Final = re.compile(rb"(\d{1,7}) [^=]{1,1024}=")
 _LONG_NUMBER: Final = re.compile(rb"(?<!\d)\d{256}")
 
 
-class BoundedTarInfo(tarfile.TarInfo):
-    """The `tarinfo` class to pass to `tarfile.open`. Reading then raises `ValueError` at a hostile header."""
+def open_tar(source: Path | IO[bytes]) -> tarfile.TarFile:
+    """Open an archive for reading, which raises `ValueError` at a hostile header. Never let it extract."""
+    path, file = (source, None) if isinstance(source, Path) else (None, source)
+    return tarfile.open(path, fileobj=file, encoding="utf-8", tarinfo=_BoundedTarInfo)
 
+
+class _BoundedTarInfo(tarfile.TarInfo):
     __slots__ = ()
 
     def _proc_member(self, tar: Any) -> object:

@@ -1,17 +1,21 @@
-"""Reads local files and splits them into the chunks of an object, for a node's store or for an upload.
+"""Reads directory trees whose author is not trusted, and splits their files into the chunks of an object.
 
-Only regular files and directories become part of an object. A symbolic link is followed if it points to a
-file inside the same directory tree. Other links, sockets, pipes and devices are refused, so that an object
-never includes data from outside that tree. A file that changes while it is read causes an error.
+`walk` never passes through a link, and only regular files are opened. A symbolic link becomes part of an
+object only if it points to a file inside the same tree. Other links, sockets, pipes and devices are refused,
+so that an object never includes data from outside. A file that changes while it is read causes an error.
+
+A running program can replace a directory during a walk, so its volume needs `capture/file_tree.py` instead,
+which works only on Linux. SECURITY.md lists the callers of both.
 """
 
 from __future__ import annotations
 
 import os
 import stat
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 from colla.model.errors import CollaError
 from colla.model.manifest import (
@@ -28,12 +32,22 @@ from colla.model.manifest import (
     check_size,
     file_changed_error,
     is_directory_marker,
+    is_excluded,
     too_many_files_error,
 )
 from colla.platforms.files import NO_FOLLOW, is_executable, is_link, open_descriptor
 
+EntryKind = Literal["file", "directory", "link", "special"]
 ExcludeFilter = Callable[[str], bool]
 """Returns whether to skip the file or directory with the given relative path."""
+
+
+class SourceEntry(NamedTuple):
+    """An entry of a tree: its relative POSIX path, its location on disk, and what it is itself."""
+
+    path: str
+    location: Path
+    kind: EntryKind
 
 
 class SourceFile(NamedTuple):
@@ -43,6 +57,84 @@ class SourceFile(NamedTuple):
     location: Path
     size: int
     executable: bool
+
+
+def walk(
+    root: Path,
+    exclude: ExcludeFilter | None = is_excluded,
+    enter: Callable[[Path], bool] = lambda directory: True,
+    *,
+    skip_unreadable: bool = False,
+) -> Iterator[SourceEntry]:
+    """Yield the entries below the directory `root`, breadth first and sorted by name.
+
+    Args:
+        exclude: Selects the entries to leave out. By default, they are those that no deployment uploads.
+        enter: Returns whether to list a directory that has been yielded.
+    Raises:
+        CollaError: `unreadable` if a directory cannot be listed, unless `skip_unreadable` is set.
+    """
+    pending = deque([(root, "")])
+    while pending:
+        directory, prefix = pending.popleft()
+        try:
+            with os.scandir(directory) as listing:
+                entries = sorted(SourceEntry(prefix + one.name, Path(one), _classify(one)) for one in listing)
+        except OSError as error:
+            if skip_unreadable:
+                continue
+            raise _unreadable_error(directory, error) from error
+        for entry in entries:
+            if exclude is None or not exclude(entry.path):
+                yield entry
+                if entry.kind == "directory" and enter(entry.location):
+                    pending.append((entry.location, f"{entry.path}/"))
+
+
+def _classify(entry: os.DirEntry[str]) -> EntryKind:
+    if is_link(entry):
+        return "link"
+    return "directory" if entry.is_dir() else "file" if entry.is_file() else "special"
+
+
+def resolve_inside(root: Path, path: str) -> Path:
+    """Return where the relative `path` leads from `root`. Raises `CollaError` (`link_refused`) if outside."""
+    if not (target := Path(os.path.realpath(root / path))).is_relative_to(root.resolve()):
+        hint = "Use a path inside it, or a copy of the link's target if every member may read that."
+        raise CollaError("link_refused", f"{path!r} points outside the directory.", hint)
+    return target
+
+
+def read_head(location: Path, size_bytes: int) -> bytes:
+    """Return the first bytes of a regular file, or none for anything else. Raises `CollaError`."""
+    try:
+        if not stat.S_ISREG(location.lstat().st_mode):
+            return b""
+        with location.open("rb") as file:
+            return file.read(size_bytes)
+    except OSError as error:
+        raise _unreadable_error(location, error) from error
+
+
+def copy_tree(
+    root: Path, destination: Path, exclude: ExcludeFilter, copy_file: Callable[[Path, Path], object]
+) -> list[SourceEntry]:
+    """Copy the directories and regular files below `root`, and return its links and special files.
+
+    Raises:
+        CollaError: `unreadable` if a directory cannot be listed.
+        OSError: A file cannot be copied.
+    """
+    destination.mkdir(exist_ok=True)
+    others = []
+    for entry in walk(root, exclude):
+        if entry.kind == "directory":
+            (destination / entry.path).mkdir(exist_ok=True)
+        elif entry.kind == "file":
+            copy_file(entry.location, destination / entry.path)
+        else:
+            others.append(entry)
+    return others
 
 
 def scan(path: Path, exclude: ExcludeFilter | None = None) -> tuple[bool, list[SourceFile]]:
@@ -59,7 +151,7 @@ def scan(path: Path, exclude: ExcludeFilter | None = None) -> tuple[bool, list[S
     except OSError as error:
         raise _unreadable_error(path, error) from error
     if not stat.S_ISDIR(status.st_mode):
-        return False, [_source_file(path.name, path.resolve(), status)]
+        return False, [_source_file(path.name, path.resolve())]
     found = _scan_directory(path.resolve(), exclude)
     if not found:
         raise CollaError(
@@ -70,64 +162,46 @@ def scan(path: Path, exclude: ExcludeFilter | None = None) -> tuple[bool, list[S
 
 def _scan_directory(root: Path, exclude: ExcludeFilter | None) -> list[SourceFile]:
     found: list[SourceFile] = []
-    pending: list[tuple[Path, str, int]] = [(root, "", 1)]
-    while pending:
-        directory, prefix, depth = pending.pop()
-        entries = [one for one in _list(directory) if exclude is None or not exclude(prefix + one.name)]
-        if prefix and not entries:
-            check_path(prefix.rstrip("/"))
-            found.append(SourceFile(prefix + EMPTY_DIRECTORY_MARKER, directory, 0, False))
-        for entry in entries:
-            path = prefix + entry.name
-            if entry.is_dir(follow_symlinks=False) and not is_link(entry):
-                if depth >= DEPTH_MAX:
-                    raise BadPathError(path, f"is nested more than {DEPTH_MAX} directories deep")
-                pending.append((Path(entry.path), path + "/", depth + 1))
-                continue
-            check_path(path)
-            location = _resolve_link(root, Path(entry.path), path) if is_link(entry) else Path(entry.path)
-            try:
-                status = location.stat(follow_symlinks=False)
-            except OSError as error:
-                raise _unreadable_error(location, error) from error
-            found.append(_source_file(path, location, status))
-        if len(found) > FILES_MAX:
+    empty: dict[str, Path] = {}
+    for path, location, kind in walk(root, exclude):
+        if kind == "directory" and path.count("/") + 1 >= DEPTH_MAX:
+            raise BadPathError(path, f"is nested more than {DEPTH_MAX} directories deep")
+        check_path(path)
+        empty.pop(path.rpartition("/")[0], None)
+        if kind == "directory":
+            empty[path] = location
+        else:
+            found.append(_source_file(path, _resolve_file_link(root, path) if kind == "link" else location))
+        if len(found) + len(empty) > FILES_MAX:  # Each of these directories adds at least one file.
             raise too_many_files_error()
-    return found
+    return found + [
+        SourceFile(f"{path}/{EMPTY_DIRECTORY_MARKER}", at, 0, False) for path, at in empty.items()
+    ]
 
 
-def _list(directory: Path) -> list[os.DirEntry[str]]:
-    try:
-        with os.scandir(directory) as entries:
-            return list(entries)
-    except OSError as error:
-        raise _unreadable_error(directory, error) from error
-
-
-def _resolve_link(root: Path, link: Path, path: str) -> Path:
-    hint = "Replace the link with the file itself."
-    try:
-        target = link.resolve(strict=True)
-    except (OSError, RuntimeError):
-        raise CollaError("link_refused", f"The symbolic link {path!r} is broken.", hint) from None
-    if not target.is_relative_to(root):
-        raise CollaError("link_refused", f"The symbolic link {path!r} points outside the directory.", hint)
-    if target.is_dir():
-        raise CollaError(
-            "link_refused", f"The symbolic link {path!r} points to a directory, not to a file.", hint
-        )
+def _resolve_file_link(root: Path, path: str) -> Path:
+    target = resolve_inside(root, path)
+    if target.is_dir() or not target.exists():
+        why = "points to a directory, not to a file" if target.is_dir() else "is broken"
+        hint = "Replace the link with the file itself."
+        raise CollaError("link_refused", f"The symbolic link {path!r} {why}.", hint)
     return target
 
 
-def _source_file(path: str, location: Path, status: os.stat_result) -> SourceFile:
-    if not stat.S_ISREG(status.st_mode):
-        hint = "Sockets, pipes and devices cannot be stored. Remove it or exclude it."
-        raise CollaError("not_a_file", f"{path!r} is not a regular file.", hint)
-    check_size(path, status.st_size)
+def _source_file(path: str, location: Path) -> SourceFile:
     try:
+        if not stat.S_ISREG((status := location.lstat()).st_mode):
+            raise special_file_error(path)
+        check_size(path, status.st_size)
         return SourceFile(path, location, status.st_size, is_executable(location, status))
     except OSError as error:
         raise _unreadable_error(location, error) from error
+
+
+def special_file_error(path: str) -> CollaError:
+    """Return the `not_a_file` error for a socket, pipe or device."""
+    hint = "Sockets, pipes and devices cannot be stored. Remove it or exclude it."
+    return CollaError("not_a_file", f"{path!r} is not a regular file.", hint)
 
 
 def _unreadable_error(path: Path, error: OSError) -> CollaError:

@@ -18,10 +18,11 @@ from typing import Final
 import msgspec
 
 from colla.files import htaccess
+from colla.files.source_files import copy_tree, resolve_inside, special_file_error, walk
 from colla.model.errors import CollaError
 from colla.model.manifest import EXCLUDED_NAMES, LINKS_NAME
 from colla.platforms import IS_WINDOWS, quote_argument
-from colla.platforms.files import get_change_time_ns, is_link
+from colla.platforms.files import get_change_time_ns
 from colla.project.frameworks import BuildSteps
 
 LINES_SHOWN: Final = 15
@@ -97,56 +98,39 @@ def _run(command: tuple[str, ...], directory: Path, search_path: str, report: Ca
         )
 
 
-def outside_link_error(name: str) -> CollaError:
-    """Return the `link_refused` error for the symbolic link `name`, which leads out of the project."""
-    return CollaError(
-        "link_refused",
-        f"The symbolic link {name!r} points outside the directory.",
-        "Remove the link, or replace it with a copy of its target if every member may read that.",
-    )
+def is_left_out(path: Path, *, is_program: bool) -> bool:
+    """Return whether a deployment leaves out this entry of a project, such as a virtual environment."""
+    is_replaced = is_program and (path.name == LINKS_NAME or os.path.lexists(path / "pyvenv.cfg"))
+    return is_replaced or path.name in EXCLUDED_NAMES
 
 
 def copy_project_files(project_directory: Path, destination: Path, *, is_program: bool = True) -> None:
     """Copy or hard-link a project's files into the empty directory `destination`, to prepare their upload.
 
-    `EXCLUDED_NAMES` are skipped. For a program, so are virtual environments, and symlinks are listed in a
-    file, from which the node that runs the service recreates them. Otherwise symlinks stay symlinks.
+    For a program, symlinks are listed in a file, from which the node that runs the service recreates them.
+    Otherwise symlinks stay symlinks.
 
     Raises:
-        CollaError: `link_refused` if a symlink points outside the project.
+        CollaError: `link_refused` if a symlink points outside the project, `not_a_file` or `unreadable`.
     """
     root, links = project_directory.resolve(), {}
 
-    def ignore_names(directory: str, names: list[str]) -> list[str]:
-        ignored = []
-        for path in (Path(directory, name) for name in names):
-            if (
-                path.name in EXCLUDED_NAMES
-                or path == destination.parent
-                or (is_program and (path.name == LINKS_NAME or (path / "pyvenv.cfg").exists()))
-            ):
-                ignored.append(path.name)
-            elif is_link(path):
-                if not (target := Path(os.path.realpath(path))).is_relative_to(root):
-                    raise outside_link_error(path.relative_to(root).as_posix())
-                links[path.relative_to(root).as_posix()] = target.relative_to(root).as_posix()
-                ignored.append(path.name)
-        return ignored
+    def exclude(path: str) -> bool:
+        return root / path == destination.parent or is_left_out(root / path, is_program=is_program)
 
-    def link_or_copy(source: str, target: str) -> None:
+    def link_or_copy(source: Path, target: Path) -> None:
         try:
             os.link(source, target, follow_symlinks=False)
         except OSError:  # Hard links do not work across file systems.
             shutil.copy2(source, target, follow_symlinks=False)
 
-    shutil.copytree(
-        root, destination, symlinks=True, ignore=ignore_names, copy_function=link_or_copy, dirs_exist_ok=True
-    )
-    destination.chmod(0o700)
+    for path, _, kind in copy_tree(root, destination, exclude, link_or_copy):
+        if kind == "special":
+            raise special_file_error(path)
+        links[path] = resolve_inside(root, path).relative_to(root).as_posix()
     if is_program and links:
         (destination / LINKS_NAME).write_bytes(msgspec.json.encode(links, order="sorted"))
     for link, target in () if is_program else links.items():
-        _make_writable((destination / link).parent)
         (destination / link).symlink_to(destination / target)
 
 
@@ -158,14 +142,7 @@ def blank_denied_files(directory: Path, denied: frozenset[str]) -> None:
     Args:
         denied: The protected paths, as in `HtaccessReport`.
     """
-    for parent, _, names in os.walk(directory):
-        for path in (Path(parent, name) for name in names if name != htaccess.FILE_NAME):
-            if htaccess.is_denied(denied, path.relative_to(directory).as_posix()):
-                _make_writable(path.parent)
-                path.unlink()  # The copy may be a hard link to the user's file.
-                path.touch()
-
-
-def _make_writable(directory: Path) -> None:
-    """Let this process change a copied directory, which has the permissions of the original."""
-    directory.chmod(0o700)
+    for path, location, kind in walk(directory):
+        if kind != "directory" and location.name != htaccess.FILE_NAME and htaccess.is_denied(denied, path):
+            location.unlink()  # The copy may be a hard link to the user's file.
+            location.touch()

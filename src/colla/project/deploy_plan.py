@@ -12,6 +12,7 @@ Invariants:
 
 from __future__ import annotations
 
+import itertools
 import os
 import re
 import shlex
@@ -27,9 +28,10 @@ from typing import Annotated, Any, Literal
 import msgspec
 
 from colla.api.services import DeployRequest
+from colla.files.source_files import read_head, resolve_inside, walk
 from colla.model.errors import CollaError
 from colla.model.ids import check_name
-from colla.model.manifest import EMPTY_DIRECTORY_MARKER, EXCLUDED_NAMES
+from colla.model.manifest import EMPTY_DIRECTORY_MARKER
 from colla.model.node_platform import NodePlatform, format_platforms
 from colla.model.processes import check_processes, get_main_worker, split_command
 from colla.model.service import (
@@ -53,7 +55,7 @@ from colla.model.service import (
 )
 from colla.model.service_settings import DEFAULT_SETTINGS, ENV_PREFIX, FILES, SITE_REPLICAS, VOLUME_PATHS
 from colla.platforms import quote_argument
-from colla.project.build import blank_denied_files, copy_project_files, outside_link_error, run_build
+from colla.project.build import blank_denied_files, copy_project_files, run_build
 from colla.project.compose import COMPOSE_NAMES
 from colla.project.frameworks import (
     MIB,
@@ -121,77 +123,42 @@ def scan_directory(directory: Path) -> DirectoryContent:
     """
     if not os.path.lexists(directory):
         raise CollaError("directory_missing", f"The directory {directory} does not exist.", "Check its path.")
+    if directory.exists() and not directory.is_dir():
+        raise CollaError(
+            "not_a_directory", f"{directory} is not a directory.", "Pass the path of a directory."
+        )
     top_level: list[str] = []
     second_level: list[str] = []
     databases: list[str] = []
     private: list[str] = []
     files = 0
-    for path, is_file in _walk(directory):
+    for path, location, kind in itertools.islice(walk(directory, enter=_is_own_code), ENTRIES_MAX):
         name = path.rpartition("/")[2]
         depth = path.count("/")
         (top_level if depth == 0 else second_level if depth == 1 else []).append(path)
         if name in PRIVATE_NAMES and len(private) < FINDINGS_MAX:
             private.append(path)
-        if not is_file:
+        if kind == "directory":
             continue
+        if kind != "link" and not os.access(location, os.R_OK):
+            raise CollaError("unreadable", f"{location} cannot be read.", "Check its permissions.")
         files += 1
         if (
             name.lower().endswith(DATABASE_SUFFIXES)
             and len(databases) < FINDINGS_MAX
-            and _is_database(directory / path)
+            and read_head(location, len(DATABASE_MAGIC)) == DATABASE_MAGIC
         ):
             databases.append(path)
     for name in (SETTINGS_NAME, *DOCKERFILE_NAMES):
-        if not Path(os.path.realpath(directory / name)).is_relative_to(directory.resolve()):
-            raise outside_link_error(name)
+        resolve_inside(directory, name)
     installed = any(path.endswith(".dist-info") for path in top_level)
     return DirectoryContent(
         frozenset(top_level), frozenset(second_level), tuple(databases), tuple(private), installed, files > 0
     )
 
 
-def _walk(root: Path) -> Iterator[tuple[str, bool]]:
-    """Yield `(relative path, is_file)` for the entries under the directory, skipping installed packages."""
-    pending = [(root, "")]
-    left = ENTRIES_MAX
-    while pending:
-        directory, prefix = pending.pop(0)
-        for entry in _list_directory(directory):
-            if entry.name in EXCLUDED_NAMES:
-                continue
-            left -= 1
-            if left < 0:
-                return
-            yield prefix + entry.name, not entry.is_dir(follow_symlinks=False)
-            if entry.is_dir(follow_symlinks=False):
-                if entry.name != "node_modules" and not Path(entry.path, "pyvenv.cfg").exists():
-                    pending.append((Path(entry.path), f"{prefix}{entry.name}/"))
-            elif not os.access(entry.path, os.R_OK) and not entry.is_symlink():
-                raise _unreadable_error(Path(entry.path), "permission denied")
-
-
-def _list_directory(directory: Path) -> list[os.DirEntry[str]]:
-    try:
-        with os.scandir(directory) as entries:
-            return sorted(entries, key=lambda entry: entry.name)
-    except NotADirectoryError:
-        raise CollaError(
-            "not_a_directory", f"{directory} is not a directory.", "Pass the path of a directory."
-        ) from None
-    except OSError as error:
-        raise _unreadable_error(directory, (error.strerror or str(error)).lower()) from None
-
-
-def _unreadable_error(path: Path, why: str) -> CollaError:
-    return CollaError("unreadable", f"{path} cannot be read: {why}.", "Check its permissions.")
-
-
-def _is_database(path: Path) -> bool:
-    try:
-        with path.open("rb") as stream:
-            return stream.read(len(DATABASE_MAGIC)) == DATABASE_MAGIC
-    except OSError as error:
-        raise _unreadable_error(path, (error.strerror or str(error)).lower()) from None
+def _is_own_code(directory: Path) -> bool:
+    return directory.name != "node_modules" and not os.path.lexists(directory / "pyvenv.cfg")
 
 
 MODULE_SUFFIX = ".wasm"
@@ -217,11 +184,7 @@ class StagedDirectory(msgspec.Struct, frozen=True):
 
     def measure_size_bytes(self) -> int:
         """Return the total size of the files that will be uploaded."""
-        size = 0
-        for directory, directories, names in os.walk(self.directory):
-            directories[:] = [name for name in directories if name not in EXCLUDED_NAMES]
-            size += sum(Path(directory, name).lstat().st_size for name in names)
-        return size
+        return sum(one.location.lstat().st_size for one in walk(self.directory) if one.kind != "directory")
 
 
 @contextmanager

@@ -26,6 +26,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 from urllib.parse import unquote, urlsplit
 
+from colla.files.source_files import read_head, resolve_inside
 from colla.model.errors import CollaError
 from colla.model.ids import digest
 from colla.model.manifest import FILE_BYTES_MAX
@@ -324,10 +325,7 @@ def _check_out(address: GitAddress, root: Path, project: Path) -> DeploySource:
             submodules += [name] if mode == b"160000" else []
             small_files += [name] if mode.startswith(b"100") and len(LFS_POINTER) < size < 200 else []
     git.require(f"--work-tree={root}", "read-tree", "--reset", "-u", commit)
-    path = Path(os.path.realpath(root / address.directory))
-    if not path.is_relative_to(root):
-        text = f"{address.directory!r} leads out of the repository."
-        raise CollaError("link_refused", text, "Name one of the repository's own directories.")
+    path = resolve_inside(root, address.directory)
     if not path.exists():
         text = f"{address.url} has no {address.directory!r} in commit {commit[:12]}."
         raise CollaError("not_found", text, "Check the part after the colon in URL#REVISION:DIRECTORY.")
@@ -335,7 +333,11 @@ def _check_out(address: GitAddress, root: Path, project: Path) -> DeploySource:
         # The link's target would choose the service's name.
         text = f"{address.directory!r} is a link or not a plain path."
         raise CollaError("link_refused", text, f"Name {path.relative_to(root).as_posix()!r} instead.")
-    pointers = [one for one in small_files if _is_lfs_pointer(root / one)]
+    pointers = [
+        one
+        for one in small_files
+        if os.path.lexists(root / one) and read_head(root / one, len(LFS_POINTER)) == LFS_POINTER
+    ]
     warnings = [
         f"colla does not fetch {what}, so {', '.join(names[:3])}{', …' * bool(names[3:])} will be missing. "
         "If the service needs them, clone the repository and deploy its directory."
@@ -344,7 +346,3 @@ def _check_out(address: GitAddress, root: Path, project: Path) -> DeploySource:
     ]
     note = f"Fetched commit {commit[:12]} of {address.url}."
     return DeploySource(path, project, "", (f"read:{root}",), (note,), tuple(warnings))
-
-
-def _is_lfs_pointer(path: Path) -> bool:
-    return path.is_file() and not path.is_symlink() and path.read_bytes().startswith(LFS_POINTER)

@@ -17,7 +17,7 @@ from typing import IO, Any, Final, TypeVar
 
 import msgspec
 
-from colla.files.bounded_tar import BoundedTarInfo
+from colla.files.bounded_tar import open_tar
 from colla.model.errors import CollaError
 
 SUFFIXES: Final = (".tar", ".tar.gz", ".tgz", ".oci")
@@ -70,7 +70,7 @@ def unpack_image(archive: Path, directory: Path) -> None:
         CollaError: `bad_image` if the archive is invalid or does not hold exactly one image.
     """
     try:
-        with tarfile.open(archive, "r:*", tarinfo=BoundedTarInfo) as opened:
+        with open_tar(archive) as opened:
             members = {}
             for count, member in enumerate(opened, 1):
                 members[posixpath.normpath(member.name)] = member

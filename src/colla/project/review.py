@@ -16,11 +16,13 @@ from typing import Final
 import msgspec
 
 from colla.files import htaccess
+from colla.files.source_files import walk
 from colla.model.errors import CollaError
-from colla.model.manifest import CACHE_NAMES, EXCLUDED_NAMES, LINKS_NAME
+from colla.model.manifest import CACHE_NAMES
 from colla.model.processes import get_main_worker
 from colla.model.service import Specification
 from colla.platforms import quote_argument
+from colla.project.build import is_left_out
 from colla.project.compose import COMPOSE_NAMES
 from colla.project.frameworks import PHP
 from colla.project.php_router import ROUTER_NAME
@@ -101,19 +103,17 @@ def format_names(names: Iterable[str]) -> str:
 def _find_special_files(root: Path, is_program: bool) -> tuple[list[str], list[str], list[str]]:
     """Return the paths that are not uploaded, those of other servers' settings, and the `.htaccess` files."""
     skipped, foreign, rule_files = [], [], []
-    for directory, directories, files in os.walk(root):
-        inside = Path(directory).relative_to(root)
-        is_own = not set(inside.parts).intersection(THIRD_PARTY_DIRECTORIES)
-        left_out = [
-            name
-            for name in sorted(directories + files)
-            if name in EXCLUDED_NAMES
-            or (is_program and (name == LINKS_NAME or os.path.lexists(f"{directory}/{name}/pyvenv.cfg")))
-        ]
-        directories[:] = sorted(name for name in directories if name not in left_out)
-        skipped += [str(inside / name) for name in left_out if name not in CACHE_NAMES]
-        foreign += [str(inside / name) for name in files if is_own and SERVER_CONFIGURATION.fullmatch(name)]
-        rule_files += [str(inside / name) for name in files if name == htaccess.FILE_NAME]
+
+    def is_uploaded(path: Path) -> bool:
+        return not is_left_out(path, is_program=is_program)
+
+    for path, location, kind in walk(root, None, is_uploaded):
+        if not is_uploaded(location):
+            skipped += [path] if location.name not in CACHE_NAMES else []
+        elif kind != "directory" and location.name == htaccess.FILE_NAME:
+            rule_files.append(path)
+        elif kind != "directory" and SERVER_CONFIGURATION.fullmatch(location.name):
+            foreign += [path] if set(path.split("/")).isdisjoint(THIRD_PARTY_DIRECTORIES) else []
     return skipped, sorted(foreign), rule_files
 
 

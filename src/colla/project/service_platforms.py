@@ -6,9 +6,7 @@ staged files and never from what was requested, so it lists only what the servic
 
 from __future__ import annotations
 
-import os
 import re
-import tarfile
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
@@ -17,10 +15,10 @@ from typing import Final
 import msgspec
 
 from colla.api.members import NodeSummary
-from colla.files.bounded_tar import BoundedTarInfo
+from colla.files.bounded_tar import open_tar
+from colla.files.source_files import read_head, walk
 from colla.host.bundle import get_node_platform
 from colla.model.bundle_header import LINUX_AARCH64, LINUX_X86_64
-from colla.model.manifest import EXCLUDED_NAMES
 from colla.model.node_platform import (
     ANY_PLATFORM,
     IMAGE_ARCHITECTURES,
@@ -109,7 +107,7 @@ def find_foreign_file(image: Path, platform: str) -> str:
     """
     heads: dict[str, bytes] = {}
     for layer in list_image_layers(image):
-        with tarfile.open(layer, "r:*", tarinfo=BoundedTarInfo) as archive:
+        with open_tar(layer) as archive:
             for member in archive:
                 if member.isfile() and (file := archive.extractfile(member)):
                     heads[member.name] = file.read(ELF_HEAD_BYTES)
@@ -119,13 +117,9 @@ def find_foreign_file(image: Path, platform: str) -> str:
 
 def _read_file_heads(root: Path) -> Iterator[tuple[str, bytes]]:
     """Yield the relative path and the first bytes of each regular file outside the wheelhouse."""
-    for directory, directories, names in os.walk(root):
-        skipped = (*EXCLUDED_NAMES, DIRECTORY) if Path(directory) == root else EXCLUDED_NAMES
-        directories[:] = sorted(name for name in directories if name not in skipped)
-        for path in (Path(directory, name) for name in sorted(names)):
-            if path.is_file() and not path.is_symlink():
-                with path.open("rb") as file:
-                    yield path.relative_to(root).as_posix(), file.read(ELF_HEAD_BYTES)
+    for path, location, kind in walk(root, enter=lambda directory: directory != root / DIRECTORY):
+        if kind == "file":
+            yield path, read_head(location, ELF_HEAD_BYTES)
 
 
 def _is_other_binary(head: bytes) -> bool:

@@ -19,8 +19,8 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from colla.files.source_files import walk
 from colla.model.errors import CollaError
-from colla.model.manifest import EXCLUDED_NAMES
 from colla.project.deploy_plan import DeployOptions, DeployPlan
 from colla.project.redeploy import DeployedService, plan_redeploy
 
@@ -64,11 +64,10 @@ def read_recipes() -> dict[str, StarterRecipe]:
 
 def hash_recipe(name: str) -> str:
     """Return the hexadecimal SHA-256 of the files that decide how the starter app `name` runs."""
-    directory, files = get_recipe_directory(name), {}
-    for path in directory.rglob("*"):
-        relative = path.relative_to(directory)
-        if path.is_file() and not {ABOUT_NAME, ICON_NAME, *EXCLUDED_NAMES}.intersection(relative.parts):
-            files[relative.as_posix()] = path.read_bytes()
+    entries = (one for one in walk(get_recipe_directory(name)) if one.kind == "file")
+    files = {
+        one.path: one.location.read_bytes() for one in entries if one.path not in (ABOUT_NAME, ICON_NAME)
+    }
     return hashlib.sha256(msgspec.msgpack.encode(files, order="sorted")).hexdigest()
 
 

@@ -176,9 +176,8 @@ def find_package_requirements(
     """
     if DIRECTORY in top_level:
         return None
-    named = (
-        source for source in REQUIREMENT_FILES if source in top_level and _lists_packages(directory / source)
-    )
+    files = (name for name in REQUIREMENT_FILES if name in top_level and (directory / name).is_file())
+    named = (name for name in files if _lists_packages(directory / name))
     source = next(named, "") or _find_virtualenv(directory, framework)
     if framework and not source:
         raise CollaError(

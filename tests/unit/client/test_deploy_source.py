@@ -274,7 +274,7 @@ def test_remote_build_context_runs_nothing_and_gets_no_submodule(
         assert {"Dockerfile", "theme/index.html", ".git"}.intersection(*contexts) == {"Dockerfile"}
         assert any("submodules" in one for one in plan.warnings)
     for keys in (f"'{url}#:../..'", f"{{context: '{url}#:docs', dockerfile: ../../../x}}"):
-        with pytest.raises(CollaError, match=r"(out of the|outside that) repository"):
+        with pytest.raises(CollaError, match=r"outside (the directory|that repository)"):
             stage_project(read_pod(tmp_path, f"build: {keys}", f"read:{url}"), print).__enter__()
 
 

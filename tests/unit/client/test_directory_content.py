@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import os
 import shlex
 from pathlib import Path
 
 import pytest
 
-from colla.files.source_files import scan
+from colla.files.source_files import scan, walk
 from colla.model.errors import CollaError
 from colla.model.manifest import EMPTY_DIRECTORY_MARKER, is_excluded
 from colla.node.objects.store import ObjectStore
@@ -128,6 +129,26 @@ def test_a_link_that_leaves_the_project_is_refused(tmp_path: Path, start: str, t
     plan = plan_deploy(tmp_path / "it")
     with pytest.raises(CollaError, match=r"'theme' points outside"), stage_plan(plan) as ready:
         scan(ready.directory)
+
+
+@pytest.mark.timeout(60)
+@pytest.mark.parametrize("name", ["rows.db", "requirements.txt"])
+def test_planning_opens_no_pipe_through_a_link(tmp_path: Path, name: str) -> None:
+    """A Git repository can hold such a link. Opening the pipe would block forever."""
+    os.mkfifo(tmp_path / "pipe")
+    (write(tmp_path / "it", {"app.py": ""}) / name).symlink_to("../pipe")
+    plan = plan_deploy(tmp_path / "it")
+    with pytest.raises(CollaError, match=f"'{name}' points outside"), stage_plan(plan):
+        pass
+
+
+def test_a_walk_passes_through_no_link(tmp_path: Path) -> None:
+    write(tmp_path, {"secret/key": "", "it/a/b": "", "it/.git/config": "", "it/z": ""})
+    (tmp_path / "it/out").symlink_to("../secret")
+    os.mkfifo(tmp_path / "it/pipe")
+    assert [(one.path, one.kind) for one in walk(tmp_path / "it")] == [
+        ("a", "directory"), ("out", "link"), ("pipe", "special"), ("z", "file"), ("a/b", "file"),
+    ]  # fmt: skip
 
 
 @pytest.mark.parametrize("page", ["index.php", "index.html"])

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from colla.files.bounded_tar import BoundedTarInfo
+from colla.files.bounded_tar import open_tar
 from colla.model.errors import CollaError
 from colla.node.dashboard.upload_plan import plan_upload
 from colla.project import app_catalog
@@ -91,5 +91,5 @@ def test_hostile_pax_header_is_refused_before_it_is_parsed(tmp_path: Path, paylo
 def test_ordinary_pax_headers_are_read() -> None:
     entry = tarfile.TarInfo("é/" * 200 + "1" * 255)
     entry.pax_headers = {"SCHILY.xattr.user.note": "two\nlines=", "empty": ""}
-    with tarfile.open(fileobj=io.BytesIO(entry.tobuf(tarfile.PAX_FORMAT)), tarinfo=BoundedTarInfo) as archive:
+    with open_tar(io.BytesIO(entry.tobuf(tarfile.PAX_FORMAT))) as archive:
         assert archive.getnames() == [entry.name]

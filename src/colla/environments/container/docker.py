@@ -21,6 +21,7 @@ from urllib.parse import quote
 from colla.environments.container import mounts, plan, rootfs
 from colla.environments.container.engine import LABEL, ContainerEngine, container_name, helper_name
 from colla.environments.container.image import ContainerImage
+from colla.files.bounded_tar import open_tar
 from colla.model.service import ContainerSpec
 
 HOST_CAPABILITIES: Final = ("AUDIT_WRITE", "IPC_LOCK", "MKNOD", "SYS_NICE", "SYS_RESOURCE")
@@ -168,7 +169,7 @@ class DockerImageView:
         elif found["mode"] & GO_TYPE_MASK:
             os.mkfifo(entry)  # It stands for any special file.
         elif with_content and found["size"] <= rootfs.ACCOUNT_FILE_BYTES_MAX:
-            with tarfile.open(fileobj=io.BytesIO(self._engine.request("GET", url)[1])) as archive:
+            with open_tar(io.BytesIO(self._engine.request("GET", url)[1])) as archive:
                 content = archive.extractfile(archive.getmembers()[0])
                 entry.write_bytes(content.read() if content else b"")
         else:

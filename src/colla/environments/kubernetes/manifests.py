@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from colla.environments.container.image import ContainerImage
 from colla.environments.protocol import ReplicaSpec
-from colla.files.bounded_tar import BoundedTarInfo
+from colla.files.bounded_tar import open_tar
 from colla.model.node_platform import IMAGE_ARCHITECTURES
 from colla.model.service import DEFAULT_CAPABILITIES, ContainerSpec
 
@@ -84,7 +84,7 @@ def resolve_user(container: ContainerSpec, image: ContainerImage) -> tuple[int, 
 def _read_passwd(image: ContainerImage) -> str:
     for layer in reversed(image.files[1:]):
         try:
-            with tarfile.open(image.directory / layer, tarinfo=BoundedTarInfo) as archive:
+            with open_tar(image.directory / layer) as archive:
                 while member := archive.next():
                     if member.isfile() and member.name.removeprefix("./") == "etc/passwd":
                         file = archive.extractfile(member)

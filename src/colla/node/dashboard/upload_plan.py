@@ -13,8 +13,9 @@ from urllib.parse import quote
 
 import msgspec
 
+from colla.files.source_files import walk
 from colla.model.errors import CollaError
-from colla.model.manifest import is_directory_marker, is_excluded
+from colla.model.manifest import is_directory_marker
 from colla.project.compose import COMPOSE_NAMES
 from colla.project.deploy_plan import (
     BUILD_OUTPUT_DIRECTORIES,
@@ -59,10 +60,7 @@ def plan_upload(
     Raises:
         CollaError: `looks_private`, `not_recognized`, or any error of `plan_deploy`.
     """
-    private = (
-        path.relative_to(directory).as_posix() for path in directory.rglob("*") if path.name in PRIVATE_NAMES
-    )
-    if found := next((path for path in private if not is_excluded(path)), None):
+    if found := next((one.path for one in walk(directory) if one.location.name in PRIVATE_NAMES), None):
         text = f"{found} looks like a private file, and every member of the group could read it."
         raise CollaError(
             "looks_private",
@@ -119,11 +117,8 @@ def render_index_page(directory: Path, title: str) -> str:
     are left out.
     """
     images, links = [], []
-    for path in sorted(directory.rglob("*")):
-        if not path.is_file() or is_excluded(path.relative_to(directory).as_posix()):
-            continue
-        text = path.relative_to(directory).as_posix()
-        if is_directory_marker(text, path.stat().st_size):
+    for text, path, kind in sorted(walk(directory)):
+        if kind != "file" or is_directory_marker(text, path.stat().st_size):
             continue
         link, caption = escape(quote(text)), escape(text)
         if path.suffix.lower() in IMAGE_FILE_SUFFIXES:

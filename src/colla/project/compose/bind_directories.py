@@ -10,13 +10,14 @@ import contextlib
 import itertools
 import os
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from blake3 import blake3
 
-from colla.model.manifest import EXCLUDED_NAMES
+from colla.files.source_files import walk
+from colla.model.manifest import is_excluded
 
 SCANNED_ENTRIES_MAX: Final = 5000
 """A directory with more entries than this is not plainly source code."""
@@ -48,7 +49,12 @@ def is_source_code(directory: Path, mounted_as: Sequence[str]) -> bool:
     """
     if any(map(_DATA_DIRECTORY_NAME.search, mounted_as)):
         return False
-    entries = list(itertools.islice(_walk(directory, ("node_modules",)), SCANNED_ENTRIES_MAX + 1))
+    found = walk(
+        directory,
+        lambda path: is_excluded(path) or path.split("/")[-1] == "node_modules",
+        skip_unreadable=True,
+    )
+    entries = [one.location for one in itertools.islice(found, SCANNED_ENTRIES_MAX + 1)]
     files = [path for path in entries if not path.is_dir()]
     # SQL alone may be a dump, and an empty index page only prevents a directory listing.
     initializes_database = any("initdb" in one for one in mounted_as)
@@ -89,11 +95,11 @@ class SeedVersion(NamedTuple):
     def read(cls, directory: Path) -> SeedVersion:
         """Return the version of the files that are now in `directory`."""
         hasher, modified_ns = blake3(), 0
-        for path in _walk(directory):
-            hasher.update(os.fsencode(path.relative_to(directory)) + b"\0")
+        for relative, path, kind in walk(directory, skip_unreadable=True):
+            hasher.update(os.fsencode(relative) + b"\0")
             # An unreadable file is reported when the directory is copied.
             with contextlib.suppress(PermissionError):
-                if path.is_file() and not path.is_symlink():
+                if kind == "file":
                     hasher.update(blake3().update_mmap(path).digest())
                     modified_ns = max(modified_ns, path.stat().st_mtime_ns)
         return cls(hasher.hexdigest()[:12], modified_ns)
@@ -111,16 +117,5 @@ class SeedVersion(NamedTuple):
 
     def list_newer_files(self, directory: Path) -> list[str]:
         """Return the relative paths of the files in `directory` that were modified after this version."""
-        files = (path for path in _walk(directory) if not path.is_dir())
-        return [
-            str(one.relative_to(directory)) for one in files if one.lstat().st_mtime_ns > self.modified_ns
-        ]
-
-
-def _walk(root: Path, skipped: tuple[str, ...] = ()) -> Iterator[Path]:
-    """Yield the entries below `root` that a deployment uploads, in a fixed order."""
-    for parent, directories, files in os.walk(root):
-        directories[:] = sorted(name for name in directories if name not in (*EXCLUDED_NAMES, *skipped))
-        yield from (
-            Path(parent, name) for name in (*directories, *sorted(files)) if name not in EXCLUDED_NAMES
-        )
+        files = (one for one in walk(directory, skip_unreadable=True) if one.kind != "directory")
+        return [one.path for one in files if one.location.lstat().st_mtime_ns > self.modified_ns]

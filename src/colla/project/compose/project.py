@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from colla.api.dashboard import AppVariable
 from colla.api.members import NodeSummary
+from colla.files.source_files import copy_tree
 from colla.model.contribution import UNTRUSTED_PROCESSES_MAX
 from colla.model.errors import CollaError, ErrorDetail
 from colla.model.ids import check_name
@@ -668,18 +669,17 @@ def write_content(project: ComposeProject, directory: Path) -> list[Path]:
     """
     left_out: list[Path] = []
 
-    def ignore_names(within: str, names: list[str]) -> list[str]:
-        paths = [Path(within, name) for name in names]
-        private = [
-            one
-            for one in paths
-            if (PRIVATE_FILE.fullmatch(one.name) or one in project.secret_files)
-            and "node_modules" not in one.parts
-        ]
-        special_files = [one for one in paths if not (one.is_symlink() or one.is_dir() or one.is_file())]
-        excluded = [one for one in paths if one.name in (".ssh", *EXCLUDED_NAMES)]
-        left_out.extend(private + special_files + [one for one in excluded if one.name not in CACHE_NAMES])
-        return [one.name for one in private + special_files + excluded]
+    def is_private(root: Path, relative: str) -> bool:
+        path = root / relative
+        is_secret = PRIVATE_FILE.fullmatch(path.name) or path in project.secret_files
+        if (
+            path.name == ".ssh"
+            or path.name in EXCLUDED_NAMES
+            or (is_secret and "node_modules" not in path.parts)
+        ):
+            left_out.extend([path] if path.name not in CACHE_NAMES else [])
+            return True
+        return False
 
     for place, what in project.files.items():
         (directory / place).parent.mkdir(parents=True, exist_ok=True)
@@ -687,11 +687,15 @@ def write_content(project: ComposeProject, directory: Path) -> list[Path]:
             if isinstance(what, bytes):
                 (directory / place).write_bytes(what)
             elif what.is_dir():
-                shutil.copytree(what, directory / place, symlinks=True, ignore=ignore_names)
+                for one in copy_tree(what, directory / place, partial(is_private, what), shutil.copy2):
+                    if one.kind == "link":  # Storing the files refuses it if it leads outside.
+                        (directory / place / one.path).symlink_to(one.location.readlink())
+                    else:
+                        left_out.append(one.location)
             else:
                 shutil.copy(what, directory / place)
-        except OSError as error:
-            why = error.args[0][0][2] if isinstance(error, shutil.Error) else error
+        except (OSError, CollaError) as error:
+            why = error.__cause__ or error
             hint = "Make it readable, or move it away to start without it."
             raise CollaError(
                 "unreadable", f"A path that the Compose file mounts cannot be copied: {why}.", hint

@@ -35,7 +35,7 @@ from colla.capture.protocol import (
     FileEntry,
     PageWrite,
 )
-from colla.files.bounded_tar import BoundedTarInfo
+from colla.files.bounded_tar import open_tar
 from colla.model.errors import CollaError
 from colla.model.formats import check_format_version
 from colla.node.storage.durable_files import translate_disk_errors
@@ -221,9 +221,7 @@ class VolumeArchive:
             if not path.is_file():
                 raise ValueError("the file does not exist")
             try:
-                self._tar = stack.enter_context(
-                    tarfile.open(path, encoding=PATH_ENCODING[0], tarinfo=BoundedTarInfo)
-                )
+                self._tar = stack.enter_context(open_tar(path))
             except tarfile.ReadError:
                 raise ValueError("it is not a tar archive") from None
             self._list()
