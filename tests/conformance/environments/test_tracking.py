@@ -9,6 +9,7 @@ import hashlib
 import itertools
 import os
 import signal
+import struct
 import subprocess
 import sys
 from pathlib import Path
@@ -86,9 +87,34 @@ WRITERS = {
     "io_uring_direct": f"{FIO} --ioengine=io_uring --direct=1 --iodepth=16",
     "mapping": f"{FIO} --ioengine=mmap",
     "static": "busybox dd if=/dev/urandom of=/data/file bs=1000 seek=777 count=5 conv=notrunc",
+    "sqlite": (
+        "for mode in wal delete; do /usr/bin/python3 -c 'import sqlite3, sys; "
+        "sqlite3.connect(sys.argv[1]).executescript(sys.argv[2])' /data/$mode "
+        '"pragma journal_mode=$mode; create table t as select randomblob(999999); vacuum"; done'
+    ),
     "git": (
         "git init -q /data; cd /data; git add file; git -c user.name=a -c user.email=a@example.org "
         "commit -qm first; git gc -q; git fsck --strict"
+    ),
+}
+# The stressor `access` is left out, because a file in a volume stays readable for its owner.
+STRESSORS = "chmod dentry dir fallocate fcntl flock fpunch hdd iomix lockf lockofd msync rename seek xattr"
+SIZES = "--fallocate-bytes 4m --hdd-bytes 4m --iomix-bytes 4m --msync-bytes 1m --seek-size 4m --dentries 100"
+# Neither Debian nor conda-forge has a package of fsx or pjdfstest.
+SUITES = {
+    "stress-ng": (
+        f"for one in {STRESSORS}; do "
+        f"stress-ng --$one 1 --timeout 1 --verify --keep-files --dir-dirs 64 {SIZES} || exit; done"
+    ),
+    "fio": (
+        "fio --size=4m --rw=randrw --verify=crc32c --verify_backlog=50 --loops=3 --randrepeat=0 "
+        "--name=unaligned --bsrange=100-70000 --bs_unaligned --name=mapping --ioengine=mmap "
+        "--name=direct --direct=1 --bsrange=4k-256k --name=splice --ioengine=splice"
+    ),
+    # `TestArchives` needs the group `root`, which the sandbox lacks.
+    "cpython": (
+        "/usr/bin/python3 -m test --verbose3 --ignore TestArchives "
+        "test_fcntl test_fileio test_mmap test_posix test_shutil"
     ),
 }
 
@@ -123,6 +149,16 @@ def check_copy(program: CapturedProgram) -> None:
         if path.startswith(b"data/")
     }
     assert copy == {path: one for path, one in found.items() if not path.startswith("data/cache")}
+
+
+def check_contents(program: CapturedProgram) -> None:
+    """Check that the node's copy has the regular files that the program sees, with the same contents."""
+    found = program.confirm("""
+        import hashlib
+        files = (path for path in data.rglob("*") if path.is_file() and not path.is_symlink())
+        answer = {str(path)[1:]: hashlib.sha256(path.read_bytes()).hexdigest() for path in files}
+    """)
+    assert {path: hashlib.sha256(data).hexdigest() for path, data in program.files.items()} == found
 
 
 @pytest.mark.parametrize("points", [100, pytest.param(2000, marks=pytest.mark.nightly)])
@@ -160,16 +196,48 @@ def test_operations_that_race_with_a_comparison_reach_the_copy(program, rounds):
 def test_every_kind_of_writer_is_captured(program, writer):
     program.confirm('(data / "file").write_bytes(os.urandom(8 << 20))')
     before = program.files
-    # The command enters only the sandbox's namespaces, because its seccomp filter denies io_uring.
-    enter = ["nsenter", f"--target={program.replica._processes.shim.pid}", "--user", "--mount", "--pid"]
-    subprocess.run([*enter, "--preserve-credentials", "sh", "-ec", WRITERS[writer]], check=True)
-    found = program.confirm("""
-        import hashlib
-        files = (path for path in data.rglob("*") if path.is_file())
-        answer = {str(path)[1:]: hashlib.sha256(path.read_bytes()).hexdigest() for path in files}
-    """)
-    assert {path: hashlib.sha256(data).hexdigest() for path, data in program.files.items()} == found
+    command = ["sh", "-ec", WRITERS[writer]]
+    if "io_uring" in writer:
+        # The sandbox's seccomp filter denies io_uring. Only root can enter its namespaces without the filter.
+        enter = ["nsenter", f"--target={program.replica._processes.shim.pid}", "--user", "--mount", "--pid"]
+        subprocess.run([*enter, "--preserve-credentials", *command], check=True)
+    else:
+        program.do(f"import subprocess; subprocess.run({command}, check=True)")
+    check_contents(program)
     assert program.files != before
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("suite", SUITES)
+def test_file_system_tests_of_other_projects_pass_and_the_copy_is_equal(program, suite):
+    """Consistency points are taken meanwhile. The suites write to `$TMPDIR` or the current directory."""
+    program.do(f"""
+        import subprocess
+        suite = subprocess.Popen({SUITES[suite]!r}, shell=True, cwd=data, env=os.environ | dict(TMPDIR=data))
+    """)
+    while (status := program.confirm("time.sleep(0.1); answer = suite.poll()")) is None:
+        pass
+    assert status == 0
+    check_contents(program)
+
+
+def test_mapping_without_msync_is_neither_stale_nor_torn(program):
+    """A process raises two counters in turn, so the first is always equal to the last or ahead by one."""
+    program.confirm("""
+        with open(data / "file", "w+b") as file:
+            file.truncate(4 << 20); counters = memoryview(mmap.mmap(file.fileno(), 0)).cast("Q")
+        def step(): counters[0] += 1; counters[-1] += 1
+        for_ever(step)
+        while not counters[-1]: time.sleep(0.01)
+    """)
+    points = []
+    program.node.on_consistency_point = lambda: points.append(
+        struct.unpack(f"Q{(4 << 20) - 16}xQ", program.node.contents[b"data/file"])
+    )
+    while len(points) < 20:
+        written = program.confirm("answer = counters[-1]")
+        assert points[-1][1] >= written
+    assert all(first - last in (0, 1) for first, last in points), points
 
 
 def test_write_only_file_and_excluded_hard_link_are_captured(program):

@@ -83,19 +83,30 @@ def test_pods_and_escapes(nobody: UnprivilegedUser) -> None:
         home.clear()
 
 
+def run_tracking_tests(nobody: UnprivilegedUser, method: str, *selection: str) -> None:
+    """Run tests of the tracking file system as an ordinary user, who must mount with `method`."""
+    home = container_cluster.ContainerNode(nobody.directory, method, 7010)
+    subprocess.run(["chown", "-R", "7010:7010", home.user_directory], check=True)
+    words = nobody.program("-m", "pytest", "-q", "-pno:cacheprovider", f"--basetemp={home.user_directory}/t")
+    words += [*selection, str(Path(__file__).with_name("test_tracking.py"))]
+    variables = [f"{NODE_MARKER_ENV}={home.home}", f"COLLA_REQUIRE_MOUNT={method}"]
+    denial = WITHOUT_NAMESPACES if method == "fusermount" else ()
+    try:
+        subprocess.run([*denial, *home.prefix, *variables, *words], check=True)
+    finally:
+        home.clear()
+
+
 @pytest.mark.extended
 @pytest.mark.skipif(not shutil.which("fusermount3"), reason="fuse3 is not installed")
 def test_tracking_without_user_namespaces(nobody: UnprivilegedUser) -> None:
-    """Run the tests of the tracking file system as a user who can mount only with `fusermount3`."""
-    home = container_cluster.ContainerNode(nobody.directory, "denied", 7010)
-    subprocess.run(["chown", "-R", "7010:7010", home.user_directory], check=True)
-    words = nobody.program("-m", "pytest", "-q", "-pno:cacheprovider", f"--basetemp={home.user_directory}/t")
-    words += ["-m", "not extended", str(Path(__file__).with_name("test_tracking.py"))]
-    variables = [f"{NODE_MARKER_ENV}={home.home}", "COLLA_REQUIRE_MOUNT=fusermount"]
-    try:
-        subprocess.run([*WITHOUT_NAMESPACES, *home.prefix, *variables, *words], check=True)
-    finally:
-        home.clear()
+    run_tracking_tests(nobody, "fusermount", "-m", "not extended")
+
+
+@pytest.mark.nightly
+def test_every_kind_of_writer_is_tracked(nobody: UnprivilegedUser) -> None:
+    names = "every_kind_of_writer and not io_uring or without_msync"
+    run_tracking_tests(nobody, "namespace", "--tier=all", "-k", names)
 
 
 def test_container_without_an_engine(nobody: UnprivilegedUser) -> None:
