@@ -63,7 +63,7 @@ class VolumeUsage(NamedTuple):
 NOTHING: Final = VolumeUsage()
 
 
-class QuotaExceededError(OSError):
+class VolumeQuotaError(OSError):
     """A request would exceed the limit on the field of `VolumeUsage` that `limit` names."""
 
     def __init__(self, limit: str) -> None:
@@ -108,10 +108,10 @@ class VolumeQuota:
             self._used_at_epoch, self._is_corrected = reported, True
 
     def check(self, more: VolumeUsage) -> None:
-        """Raise `QuotaExceededError` if an amount that grows would exceed its limit."""
+        """Raise `VolumeQuotaError` if an amount that grows would exceed its limit."""
         for name, used, added, limit in zip(more._fields, self._used, more, self._limits, strict=True):
             if added > 0 and used + added > limit:
-                raise QuotaExceededError(name)
+                raise VolumeQuotaError(name)
 
     def add(self, more: VolumeUsage, factor: int = 1) -> None:
         """Count a change that has been made."""

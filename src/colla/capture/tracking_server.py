@@ -47,7 +47,7 @@ from .tracking_fs import (
     FileNode,
     TrackingFileSystem,
 )
-from .tracking_quota import QuotaExceededError
+from .tracking_quota import VolumeQuotaError
 
 EPOCH_BYTES_MAX, EPOCH_PATHS_MAX = 16 << 20, 1024
 """How much may change in one epoch before requests wait."""
@@ -158,7 +158,7 @@ class TrackingServer:
                 failure, reply = 0, handler(files.nodes[node_id or ROOT_ID], body) or b""
             except OSError as error:
                 failure = error.errno or errno.EIO
-                if isinstance(error, QuotaExceededError):
+                if isinstance(error, VolumeQuotaError):
                     files.changes.refusals.add(error.limit)
             except (OverflowError, NotImplementedError):  # A number does not fit, or the C library is old.
                 failure = errno.EINVAL
