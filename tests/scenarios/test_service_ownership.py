@@ -230,13 +230,21 @@ def test_change_that_a_forged_record_outranks_is_not_reported_as_done(group: Sim
     assert isinstance(group.call(owner, SetReplicas(shop, 3)), ServiceWritten)
 
 
-def test_a_transferred_service_loses_host_root_on_its_creators_node(group: SimGroup) -> None:
+@pytest.mark.parametrize("is_returned", [False, True])
+def test_a_transferred_service_loses_host_root_on_its_creators_node(
+    group: SimGroup, is_returned: bool
+) -> None:
     creator, kinds = group[1], group[1].core.context.own.environments
     creator.post(EnvironmentsChanged(kinds, tuple((kind, "root-container") for kind in kinds)))
     shop = group.deploy("shop", 4, at=creator)
     group.run_until(lambda: bool(creator.environment.get_replicas(shop)), 30.0, "the creator's node runs it")
     group.call(creator, TransferService(shop, get_member(group, group[2])))
     group.run(5.0)
+    if is_returned:
+        # A transfer needs no consent, so the other member can return it with a program of their choice.
+        group.call(group[2], TransferService(shop, get_member(group, creator)))
+        group.run(5.0)
+        assert creator.core.catalog.service(shop).owner == get_member(group, creator)
     launches = creator.environment.launches
     group.run(120.0)
     assert (creator.environment.get_replicas(shop), creator.environment.launches) == ([], launches)

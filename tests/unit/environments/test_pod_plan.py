@@ -65,6 +65,20 @@ def test_symlinks_cannot_escape(artifact: Path, tmp_path: Path) -> None:
     assert resolve_in_root(tmp_path, "/volumes/data/part/../../etc") == tmp_path / "etc"
 
 
+@pytest.mark.parametrize("outer", ["/data", f"/volumes/{volume_name(SINGLE_CONTAINER_NAME, '/declared')}"])
+def test_workers_get_no_persistent_path_inside_another(tmp_path: Path, outer: str) -> None:
+    """The program could make the inner path a symlink to the host, which a worker's restart would mount."""
+    image = oci.write_directory(tmp_path, oci.image([], config={"Volumes": {"/declared": {}}}))
+
+    def resolve(inner: str) -> object:
+        volume = VolumeSpec(paths=("/data", inner))
+        return resolve_containers(make_replica_spec(image, workers={"mail": ("true",)}, volume=volume))
+
+    assert resolve(f"{outer}-2")
+    with pytest.raises(EnvironmentCallError, match="lies inside"):
+        resolve(f"{outer}/a/b")
+
+
 def test_persistent_path_is_never_a_subpath_of_another_volume(artifact: Path, tmp_path: Path) -> None:
     """It would be remounted at each restart, while another container could replace it with a symlink."""
     inner = "/volumes/data/part"

@@ -1317,15 +1317,16 @@ def check_owner_policy(
 
 
 def check_transfer(owner: OwnerPolicy, service: Service | None) -> AdmissionRefusal | None:
-    """Return a refusal if another member now owns a service that would get the host's root on this node.
+    """Return a refusal if a service that was transferred would get the host's root on this node.
 
-    `check_owner_policy` cannot tell, because a specification names the creator even after a transfer.
+    `check_owner_policy` cannot tell, because a specification names the creator even after a transfer. A
+    transfer back changes nothing, because it needs no consent and brings the other member's program along.
     """
-    if service is None or service.owner == owner.member or owner.contribution.root_containers is True:
+    if service is None or not service.adopted_by or owner.contribution.root_containers is True:
         return None
     if dict(owner.isolation).get(owner.get_environment(service.specification)) != HOST_ROOT_ISOLATION:
         return None
-    return AdmissionRefusal("root_containers", "it would get the host's root, and another member now owns it")
+    return AdmissionRefusal("root_containers", "it would get the host's root, and it has changed its owner")
 
 
 def check_capacity(

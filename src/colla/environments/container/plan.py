@@ -222,11 +222,26 @@ def _list_image_containers(spec: ReplicaSpec, image: ContainerImage) -> tuple[Co
     """Return the container of a single image, and those of its workers, which share its files and network."""
     main = _single_container_spec(spec, image)
     shared = (ContainerMount("volume", path, volume_name(main.name, path)) for path in image.volumes)
+    if spec.specification.workers:
+        _check_no_nested_path(spec, image)
     worker = replace(main, mounts=(*shared, *main.mounts), network_of=main.name)
     return main, *(
         replace(worker, name=name, command=command, restart="always", essential=False)
         for name, command in spec.specification.workers.items()
     )
+
+
+def _check_no_nested_path(spec: ReplicaSpec, image: ContainerImage) -> None:
+    """Reject a persistent path inside another mount. It is a subpath that `has_volume_subpath` cannot see."""
+    paths = list_persistent_paths(spec)
+    declared = (f"{VOLUMES}/{volume_name(SINGLE_CONTAINER_NAME, path)}" for path in image.volumes)
+    outer = tuple(f"{path}/" for path in (*paths, *declared))
+    if nested := [path for path in paths if path.startswith(outer)]:
+        raise make_error(
+            "pod_malformed",
+            f"The volume path {nested[0]} lies inside another one, which is not allowed with workers.",
+            "List only the outer path, and deploy again.",
+        )
 
 
 def _single_container_spec(spec: ReplicaSpec, image: ContainerImage) -> ContainerSpec:
