@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from contextlib import aclosing
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import AsyncMock
@@ -66,6 +67,8 @@ class FakeEnvironment:
 
     async def exec(self, replica: ReplicaId, request: ReplicaExecRequest) -> AsyncIterator[ReplicaExecOutput]:
         yield ReplicaExecOutput(text=" ".join(request.command))
+        if request.command == ("tail",):
+            yield ReplicaExecOutput(text=await self.more.get())
         if request.command == ("wait",):
             try:
                 await asyncio.Event().wait()
@@ -158,6 +161,28 @@ async def test_following_logs_streams_lines_until_client_leaves(group: FakeClust
     assert (await coming).text == "news"
     await following.aclose()  # type: ignore[attr-defined]
     await there.left.wait()
+
+
+async def test_a_former_owner_gets_no_further_log_lines(group: FakeCluster) -> None:
+    group.add_node("a", ANNA)
+    group.add_node("b", BEN, there := FakeEnvironment(1.0))
+    async with aclosing(group.asking["a"].stream_logs(SERVICE, 10, follow=True)) as following:
+        await anext(following)
+        await there.followed.wait()
+        group.components["b"].core.catalog.service = lambda service: SimpleNamespace(owner=BEN)
+        there.more.put_nowait("the new owner's secret")
+        assert "Only the service's owner" in (await anext(following)).text
+    await there.left.wait()
+
+
+async def test_a_former_owner_gets_no_further_output_of_a_command(group: FakeCluster) -> None:
+    group.add_node("a", ANNA)
+    group.add_node("b", BEN, there := FakeEnvironment())
+    outputs = group.asking["a"].exec_command(SERVICE, ("tail",), 60.0, "b")
+    assert (await anext(outputs)).text == "tail"
+    group.components["b"].core.catalog.service = lambda service: SimpleNamespace(owner=BEN)
+    there.more.put_nowait("the new owner's secret")
+    assert [(one.text, "Only the service's owner" in one.error) async for one in outputs] == [("", True)]
 
 
 async def test_unauthorized_log_request_gets_explanation(group: FakeCluster) -> None:

@@ -63,6 +63,8 @@ class RpcMethod(Generic[Q, R]):
         inputs: The type of the messages that the caller streams after the request, if it does.
         idle_timeout_s: How long the server waits for the caller to send an input or to take a response. None
             is for callers that a person can pause.
+        authorizes_each_response: Whether another node must still be authorized for each response. This is for
+            calls that can outlast a transfer or a change of role.
         hint: What a user should do if the call breaks off.
     """
 
@@ -78,6 +80,7 @@ class RpcMethod(Generic[Q, R]):
     input_bytes_max: int = 256 << 10
     response_bytes_max: int = 256 << 10
     idle_timeout_s: float | None = 10.0
+    authorizes_each_response: bool = False
     hint: str = "Check that it is online with `colla node ls`, then try again."
 
 
@@ -266,6 +269,8 @@ class PeerRpc:
                     responses = _run_handler(handler, peer, request, read_inputs())
                     async with contextlib.aclosing(responses):
                         async for response in responses:
+                            if method.authorizes_each_response:
+                                await handler.authorize(peer, request)
                             await channel.send("data", response)
                 finally:
                     if watcher is not None:

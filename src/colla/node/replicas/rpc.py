@@ -89,7 +89,12 @@ class JobStartRequest(ReplicaRequest, frozen=True):
 
 
 READ_LOGS: Final[RpcMethod[LogsRequest, ServiceLogLine | None]] = RpcMethod(
-    "read-logs", LogsRequest, ServiceLogLine | None, concurrent_max=16, idle_timeout_s=None
+    "read-logs",
+    LogsRequest,
+    ServiceLogLine | None,
+    concurrent_max=16,
+    idle_timeout_s=None,
+    authorizes_each_response=True,
 )
 READ_RELEASE_OUTPUT: Final = RpcMethod(
     "read-release-output", ReleaseOutputRequest, ServiceLogLine, concurrent_max=16
@@ -111,6 +116,7 @@ EXEC_COMMAND: Final = RpcMethod(
     concurrent_max=8,
     request_bytes_max=2 * COMMAND_BYTES_MAX,
     idle_timeout_s=None,
+    authorizes_each_response=True,
     hint="The command may have run in part. Check its effects before you repeat it.",
 )
 START_JOB: Final = RpcMethod(
