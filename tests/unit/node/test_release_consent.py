@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from release_bundles import write_failing_bundle
 from waiting import eventually
 
+from colla.api.upgrades import UpgradePolicy
 from colla.client.client import Client
 from colla.core.members.releases import PublishRelease
 from colla.host.bundle import get_local_platform
@@ -22,7 +23,11 @@ from colla.model.errors import CollaError
 from colla.model.ids import NodeId
 from colla.node.daemon import NodeDaemon
 from colla.node.install.upgrades.consent import ConsentStore
-from colla.node.install.upgrades.report import check_running_release, describe_upgrade, list_upgrade_warnings
+from colla.node.install.upgrades.report import (
+    check_accepted_releases,
+    describe_upgrade,
+    list_upgrade_warnings,
+)
 from colla.node.storage.group_directory import create_group
 from colla.version import build_version
 
@@ -104,11 +109,41 @@ async def test_the_programs_of_a_withdrawn_release_are_no_longer_used(
     async with Client(node.directory) as client:
         (release,) = (await client.publish_release([bundle, caddy])).releases
         assert release.node == "attic" and await node.releases.fetch_program("caddy")
-        assert not check_running_release(node)
+        assert not check_accepted_releases(node)
         await client.withdraw_release(release.version)
         assert await node.releases.fetch_program("caddy") is None
         assert "release_not_in_force" in [one.code for one in (await client.get_status()).findings]
         assert (await client.get_audit_log())[-1].kind == "release_withdrawn"
+
+
+@pytest.mark.parametrize("policy", ["ask", "automatic"])
+async def test_a_release_that_ran_but_was_not_installed_is_reported(
+    node: NodeDaemon, tmp_path: Path, policy: UpgradePolicy
+) -> None:
+    """A bundle unpacks itself, so it can do its damage and then fail."""
+    bundle = write_failing_bundle(tmp_path / "colla.sh", "9.1")
+    bundle.write_text(f"{bundle.read_text()}exit 1\n")
+    node.upgrader.set_policy(policy)
+    await node.releases.publish([bundle])
+    async with Client(node.directory) as client:
+        if policy == "ask":
+            await client.accept_upgrade((await client.get_upgrade()).offer)
+        await eventually(lambda: node.upgrader.error)
+        assert (tmp_path / "colla.sh.ran").exists() and not check_accepted_releases(node)
+        await client.withdraw_release("9.1")
+        assert "release_not_in_force" in [one.code for one in (await client.get_status()).findings]
+
+
+async def test_a_bundle_cannot_overwrite_an_accepted_program(node: NodeDaemon, tmp_path: Path) -> None:
+    """An invite fetches bundles without consent, and a modified publisher chooses their names."""
+    bundle = write_failing_bundle(tmp_path / "colla.sh", build_version())
+    (caddy := tmp_path / f"caddy-{get_local_platform()}").write_text("genuine")
+    async with Client(node.directory) as client:
+        await client.publish_release([bundle, caddy])
+    path, (body,) = await node.releases.fetch_program("caddy"), node.releases.list_running_release()
+    disguised = replace(body.bundle, name="caddy")
+    await node.releases.fetch_bundle(replace(body, bundle=disguised, files=(disguised,)))
+    assert path.read_text() == "genuine"
 
 
 async def test_a_bundle_that_contradicts_its_record_never_runs(node: NodeDaemon, tmp_path: Path) -> None:

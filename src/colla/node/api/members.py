@@ -57,7 +57,7 @@ from colla.node.api.routes import WRITE_ERRORS, ApiCall, NodeComponents, RouteTa
 from colla.node.api.services import list_services
 from colla.node.api.volumes import list_capture_warnings, list_unsent_write_warnings
 from colla.node.install.upgrades.report import (
-    check_running_release,
+    check_accepted_releases,
     describe_incompatibility,
     describe_upgrade,
     list_upgrade_warnings,
@@ -96,7 +96,7 @@ async def _get_group_status(call: ApiCall[None]) -> GroupStatusResponse:
         *_list_service_warnings(services, alone=len(core.membership.nodes()) == 1),
         *warn_about_missing_links(core),
         *list_upgrade_warnings(core, upgrade),
-        *check_running_release(node),
+        *check_accepted_releases(node),
         *list_alert_warnings(core),
     ]
     # The same event can be logged several times.

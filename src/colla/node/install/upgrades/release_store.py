@@ -65,7 +65,9 @@ class ReleaseStore:
             CollaError: `fetch_failed`, `object_lost`, a disk error, or `bad_release` if the file is not the
                 version, platform and content that the release names.
         """
-        path = await self._fetch(release, release.bundle)
+        # The publisher chooses the bundle's name, and could choose that of a program that the owner accepted.
+        name = BUNDLE_FILE_NAME + (".exe" if release.platform.startswith("windows") else ".sh")
+        path = await self._fetch(release, release.bundle, name)
         header = read_bundle_header(path)
         if (header.version, header.platform) != (release.version, release.platform):
             raise _mismatch_error(release)
@@ -80,7 +82,7 @@ class ReleaseStore:
             CollaError: `release_not_accepted` if the owner has not accepted this file, or as `fetch_bundle`.
         """
         if found := self.find_program(name):
-            return await self._fetch(*found)
+            return await self._fetch(*found, name)
         published = self._core().releases.find(get_local_platform(), build_version())
         if published and any(file.name == name for file in published.body.files):
             raise CollaError(
@@ -98,12 +100,8 @@ class ReleaseStore:
             releases.append(published.body)
         return next(((one, file) for one in releases for file in one.files if file.name == name), None)
 
-    async def _fetch(self, release: ReleaseBody, file: ReleaseFile) -> Path:
-        is_windows = release.platform.startswith("windows")
-        suffixes = (".exe", "") if is_windows else (".sh", "")
-        path = (
-            self._cache / release.version / release.platform / (file.name + suffixes[file in release.files])
-        )
+    async def _fetch(self, release: ReleaseBody, file: ReleaseFile, name: str) -> Path:
+        path = self._cache / release.version / release.platform / name
         with translate_disk_errors(path):
             if path.is_file() and await asyncio.to_thread(_hash_file, path) == file.sha256:
                 return path

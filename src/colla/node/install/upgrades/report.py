@@ -100,8 +100,11 @@ def list_upgrade_warnings(core: Core, status: UpgradeStatus) -> list[Finding]:
     return warnings + check_upgrade(status)
 
 
-def check_running_release(node: UpgradingNode) -> list[Finding]:
-    """Return a warning if the owner accepted this version from a release that is no longer in force."""
+def check_accepted_releases(node: UpgradingNode) -> list[Finding]:
+    """Return a warning for each accepted release that is no longer in force.
+
+    That includes one that failed or was rolled back, because its code has run in the owner's account.
+    """
     core, accepted = node.core, node.releases.consent.current.accepted
     return [
         Finding(
@@ -113,7 +116,7 @@ def check_running_release(node: UpgradingNode) -> list[Finding]:
             "it. Otherwise ask an administrator for a new release.",
         )
         for one in accepted
-        if one.version == build_version() and core.joined and not core.releases.is_in_force(one)
+        if not is_newer(build_version(), one.version) and core.joined and not core.releases.is_in_force(one)
     ]
 
 

@@ -246,6 +246,8 @@ class NodeUpgrader:
             bundle = await node.releases.fetch_bundle(target.release)
             if not is_wanted():
                 return
+            # The bundle's own code unpacks it. `colla status` must know of that even if it goes no further.
+            self._consent.accept(target.release, build_version())
             with translate_disk_errors(installation.root):
                 python = installation.python(target.version).relative_to(installation.program(target.version))
                 unpack = partial(_unpack, bundle, target.release.bundle.sha256, python)
