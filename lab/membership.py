@@ -309,8 +309,7 @@ class MembershipWorld:
         joiner = MembershipNode(self, f"n{len(self.nodes)}", self.generate_key(), self.generate_key())
         joiner.side = by.side
         claim = join_token.make_claim(joiner.id, joiner.name, joiner.member, f"m{len(self.nodes)}")
-        if self.rng.random() < 0.9:  # The signature is optional.
-            claim = add_node_signature(self.group, claim, joiner.core.identity.secret)
+        claim = add_node_signature(self.group, claim, joiner.core.identity.secret)
         verdict = validate_join(by.membership, claim, joiner.id, MembershipConfig(), self.now)
         guest = by.membership.role(by.membership.owner_of(by.id) or NO_MEMBER) in (None, Role.GUEST)
         if (verdict.code or guest) and not byzantine:

@@ -37,10 +37,9 @@ Requirement = tuple[NodeId, MemberId, Role, frozenset[Digest]]
 class _OwnershipClaim(NamedTuple):
     """A valid claim that `node` belongs to `member`.
 
-    Among competing claims, the lowest `preference` wins. `role` is the role that the claim grants, if any.
+    Among competing claims, the lowest `age` wins. `role` is the role that the claim grants, if any.
     """
 
-    preference: tuple[bool, tuple[Any, ...]]
     age: tuple[Any, ...]
     member: MemberId
     node: NodeId
@@ -147,13 +146,13 @@ class _ReferenceResolver:
         return [other for other in found if _get_named_node(self.facts[other]) != body.claim.node]
 
     def _precedence(self, one: Digest) -> tuple[Any, ...]:
-        record = self.facts[one].record
-        member = self.get_owner(record.log.node)
-        return (
-            self.seniority(member),
-            self.ages(record.log.node, member)[0],
-            (record.log, record.number, record.digest),
-        )
+        def rank(node: NodeId, *position: object) -> tuple[Any, ...]:
+            member = self.get_owner(node)
+            return self.seniority(member), self.ages(node, member)[0], position
+
+        record, body = self.facts[one].record, self.facts[one].body
+        own = rank(record.log.node, record.log, record.number, record.digest)
+        return max(own, rank(body.claim.author)) if isinstance(body, AdmissionBody) else own
 
     # Judging one fact.
 
@@ -268,19 +267,19 @@ class _ReferenceResolver:
                         )
                     case _:
                         invalidates = False
-                if invalidates and (not had_seen or self._is_backdated(other_digest, one, node)):
+                if invalidates and (not had_seen or self._is_backdated(other_digest, one)):
                     found.append(other_digest)
             if isinstance(body, TokenRevocationBody) and _uses_revoked_token(fact, body) and not had_seen:
                 found.append(other_digest)
         return found
 
-    def _is_backdated(self, action: Digest, one: Digest, node: NodeId) -> bool:
-        """Return whether the action against `node` omits a fact that it would have to name by its digest."""
+    def _is_backdated(self, action: Digest, one: Digest) -> bool:
+        """Return whether the action omits a fact that it would have to name by its digest."""
         body, fact = self.facts[action].body, self.facts[one]
         assert isinstance(body, RoleChangeBody | MemberRemovalBody | NodeRemovalBody)
         if fact.is_admin_action:
             return one not in self.pasts[action] and len(body.past) < HEADS_MAX
-        if not isinstance(fact.body, AdmissionBody) or fact.body.claim.author != node:
+        if not isinstance(fact.body, AdmissionBody):
             return False
         named = [self.facts[other].body for other in body.preserved_admissions if other in self.facts]
         claims = [other.claim for other in named if isinstance(other, AdmissionBody)]
@@ -421,13 +420,10 @@ class _ReferenceResolver:
 
     def get_owner(self, node: NodeId) -> MemberId:
         claims = self._get_ownership_claims(node)
-        chosen = any(not one.preference[0] for one in claims)
         undecided = [
             one
             for one, fact in self.facts.items()
-            if self.status[one] is None
-            and node == _get_admitted_pair(fact)[0]
-            and not (chosen and _lacks_consent(fact))
+            if self.status[one] is None and node == _get_admitted_pair(fact)[0]
         ]
         self._wait_for(undecided)
         if not claims:
@@ -448,14 +444,14 @@ class _ReferenceResolver:
                 continue
             member, role = self._get_member_and_role(fact)
             age = (depths[one], fact.record.stamp, fact.record.digest)
-            ownership_claim = _OwnershipClaim((_lacks_consent(fact), age), age, member, subject, role)
+            ownership_claim = _OwnershipClaim(age, member, subject, role)
             other = found.get((subject, member))
-            if other is None or ownership_claim.preference < other.preference:
+            if other is None or ownership_claim.age < other.age:
                 found[subject, member] = ownership_claim
         return list(found.values())
 
     def _pick_owner(self, claims: list[_OwnershipClaim]) -> MemberId:
-        return min(claims, key=lambda one: (one.preference, one.member)).member
+        return min(claims, key=lambda one: (one.age, one.member)).member
 
     def _get_member_and_role(self, fact: MembershipFact) -> tuple[MemberId, Role | None]:
         """Return the member to whom a valid founding or admission assigns its node, and the role that it
@@ -493,9 +489,7 @@ class _ReferenceResolver:
                 if _get_admitted_pair(self.facts[one])[0] == node and depths[one] < UNKNOWN_DEPTH
             ]
             records = {one: self.facts[one].record for one in claims}
-            rank = {
-                one: (_lacks_consent(self.facts[one]), depths[one], records[one].stamp, one) for one in claims
-            }
+            rank = {one: (depths[one], records[one].stamp, one) for one in claims}
             return depths[min(claims, key=lambda one: rank[one])] if claims else UNKNOWN_DEPTH
 
         for _ in range(len(valid) + 1):
@@ -584,11 +578,6 @@ def _as_join_token(fact: MembershipFact) -> JoinTokenBody:
 def _as_appointment(fact: MembershipFact) -> RoleChangeBody:
     assert isinstance(fact.body, RoleChangeBody)
     return fact.body
-
-
-def _lacks_consent(fact: MembershipFact) -> bool:
-    """Return whether the fact is an admission that the admitted node did not sign."""
-    return isinstance(fact.body, AdmissionBody) and not fact.body.claim.node_signature
 
 
 def _get_admitted_pair(fact: MembershipFact) -> tuple[bytes, ...]:

@@ -23,7 +23,14 @@ from colla.core.contract.effects import DiskWrite, Effect, StoreRecord
 from colla.core.contract.events import CoreEvent, CoreRequest
 from colla.core.contract.views import ElectionKind, NodeIdentity
 from colla.core.members.bootstrap import bootstrap_group
-from colla.core.members.facts import AdmissionBody, JoinTokenBody, MembershipBody, membership_key, sign_claim
+from colla.core.members.facts import (
+    AdmissionBody,
+    JoinTokenBody,
+    MembershipBody,
+    add_node_signature,
+    membership_key,
+    sign_claim,
+)
 from colla.core.members.join_tokens import decode_join_token
 from colla.core.members.requests import CreateJoinToken, JoinGroup, JoinTokenIssued
 from colla.core.objects.requests import ObjectPlaced, PlaceObject
@@ -590,6 +597,7 @@ class AdmissionWriter:
         claim = sign_claim(
             group.group, join_token, founder.node, host.node, host.name, member.secret, member.name
         )
+        claim = add_node_signature(group.group, claim, host.settings.identity.secret)
         self._write(AdmissionBody(claim, self._wall_s))
 
     def _write(self, body: MembershipBody) -> None:

@@ -1,6 +1,6 @@
 """The dashboard's actions that need containers, an S3 server or a network of their own, in Chromium.
 
-Each test has a node of its own, checks the effect through the API or the service, and runs axe-core.
+Each test has a group of its own, checks the effect through the API or the service, and runs axe-core.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import shutil
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Literal
 
@@ -42,6 +42,7 @@ from waiting import eventually
 
 from colla.api.backups import BackupListRequest, BackupRepository
 from colla.api.domains import PortPublishRequest
+from colla.api.invites import InviteRequest
 from colla.api.local_node import ConnectBackInfo
 from colla.client.client import Client
 from colla.core.members.join_tokens import decode_join_token, encode_join_token
@@ -461,3 +462,52 @@ async def test_a_domain_gets_its_records_and_a_certificate(tmp_path: Path) -> No
                 return (await internet.fetch(f"https://library.{DOMAIN}/")).stdout == "books"
 
             await eventually(is_served, "a visitor finds the service and trusts its certificate")
+
+
+async def test_a_node_is_confirmed_and_each_option_of_a_removal_applies(tmp_path: Path) -> None:
+    """Anna's laptop invites the administrator Eve, who adds a desktop for Anna."""
+    laptop, eve, desktop = (RealNode(tmp_path, name) for name in ("laptop", "eves-pc", "desktop"))
+    async with one_node(tmp_path, "static") as club, AsyncExitStack() as cleanup:
+        tab, attic = club.tab, club.nodes["attic"]
+
+        async def start(node: RealNode, inviter: RealNode, request: InviteRequest) -> None:
+            invite = await inviter.ask(lambda client: client.create_invite(request))
+            node.prepare_to_join(invite.join_token, everything(()), "eve")
+            cleanup.callback(node.cut_power)
+            node.start()
+
+        async def wait_for_nodes(*nodes: RealNode) -> None:
+            async def are_listed() -> bool:
+                listed = {one.name for one in await attic.ask(Client.list_nodes)}
+                return listed == {one.name for one in nodes} and (await nodes[-1].ask(Client.get_node)).joined
+
+            # All nodes have one address, so one may be turned away until the limit for unknown peers resets.
+            await eventually(are_listed, f"the group has {len(nodes)} nodes", 120)
+
+        await start(laptop, attic, InviteRequest(own_node=True))
+        await wait_for_nodes(attic, laptop)
+        await start(eve, laptop, InviteRequest(role="administrator"))
+        await wait_for_nodes(attic, laptop, eve)
+        await start(desktop, eve, InviteRequest(member="anna"))
+        await club.visit("")
+        await club.button("Confirm the node").wait_for(timeout=0)
+        await wait_for_nodes(attic, laptop, eve)
+        await club.confirm("Confirm the node")
+        await wait_for_nodes(laptop, eve, desktop, attic)
+
+        await club.visit("settings/nodes")
+        await club.button("Remove desktop").click()
+        await club.wait_for_text("the remaining nodes of anna")
+        await tab.get_by_label("It was never in the wrong hands").check()
+        await tab.get_by_text("the remaining nodes of anna").wait_for(state="detached")
+        await club.button("Remove").click()
+        await wait_for_nodes(laptop, eve, attic)
+
+        await club.button("Remove laptop").click()
+        await club.wait_for_text("the administrator eve, whom it invited")
+        await tab.get_by_label("Also remove the members whom it invited").check()
+        await club.wait_for_text("the retired node desktop of anna")
+        await club.check_accessibility("removal")
+        await club.button("Remove").click()
+        await wait_for_nodes(attic)
+        assert [one.name for one in await attic.ask(Client.list_members)] == ["anna"]

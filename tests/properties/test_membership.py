@@ -16,6 +16,7 @@ from colla.core.members.facts import (
     JoinTokenBody,
     MembershipBody,
     TokenHolderBody,
+    add_node_signature,
     membership_key,
     sign_claim,
 )
@@ -88,6 +89,7 @@ def history() -> tuple[GroupId, tuple[Record, ...], bytes]:
         joiner = RecordAuthor(group, key(number), key(number + 1))
         name = f"n{number}"
         claim = sign_claim(group, join_token, inviter.id, joiner.id, name, joiner.member, f"m{number}")
+        claim = add_node_signature(group, claim, joiner.secret)
         records.append(by.write(AdmissionBody(claim, 5.0), next(clock)))
         return joiner
 

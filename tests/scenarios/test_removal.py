@@ -14,10 +14,12 @@ from colla.core.members.facts import (
     JoinTokenBody,
     MembershipBody,
     NodeConfirmationBody,
+    TokenRevocationBody,
     add_node_signature,
     membership_key,
     sign_claim,
 )
+from colla.core.members.join_tokens import decode_join_token
 from colla.core.members.new_nodes import NOTICE_S
 from colla.core.members.requests import (
     ConfirmNode,
@@ -29,10 +31,11 @@ from colla.core.members.requests import (
     SetMemberRole,
 )
 from colla.core.services.key_deployments import CreateDeployKey
-from colla.model.ids import NodeId
+from colla.model.ids import NodeId, digest
 from colla.model.keys import SecretKey
 from colla.model.record import TOPIC_MEMBERSHIP, Record, RecordPayload, Stamp, encode_body, sign_record
 from colla.model.service import SettingOrigins
+from colla.node.api.removal import _list_settings
 from sim.group import SimGroup
 from sim.host import SimHost
 
@@ -69,12 +72,13 @@ def add_node_for(group: SimGroup, inviter: SimHost, owner: SimHost) -> SimHost:
     return host
 
 
-def backdate(group: SimGroup, author: SimHost, body: MembershipBody) -> Record:
+def backdate(group: SimGroup, author: SimHost, body: MembershipBody, stamp_ms: int = 1) -> Record:
     """Sign a membership record under a sequence number that the author has already used."""
     first = next(
         one for one in author.core.record_set.all_records(TOPIC_MEMBERSHIP) if one.log.node == author.node
     )
-    payload = RecordPayload(first.log, first.number, membership_key(body), Stamp(1), (), encode_body(body))
+    stamp = Stamp(stamp_ms)
+    payload = RecordPayload(first.log, first.number, membership_key(body), stamp, (), encode_body(body))
     return sign_record(group.group, author.core.identity.secret, payload)
 
 
@@ -89,8 +93,23 @@ def forge_admission(
     return [backdate(group, author, invite), backdate(group, author, AdmissionBody(claim, 0.0))]
 
 
-def deliver(group: SimGroup, host: SimHost, records: list[Record]) -> None:
-    host.core.record_set.receive([one.signed for one in records])
+def forge_join(
+    group: SimGroup, author: SimHost, node: SecretKey, member: SecretKey | None, stamp_ms: int
+) -> tuple[list[Record], AdmissionBody]:
+    """Return backdated records that add `node` as the new `member`, or else to the member of `author`."""
+    token = SecretKey(digest(author.node + bytes([member is None])))
+    claim = sign_claim(group.group, token, author.node, NodeId(node.public), "ghost", member, "puppet")
+    admission = AdmissionBody(add_node_signature(group.group, claim, node), 0.0)
+    invite = JoinTokenBody(token.public, group.get_owner(author).id, 1e12, member is None)
+    return [backdate(group, author, body, stamp_ms) for body in (invite, admission)], admission
+
+
+def deliver(group: SimGroup, records: list[Record]) -> None:
+    """Hand the records to all nodes but their author. Otherwise only a later session would spread them."""
+    group.run(2.0)
+    for host in group.hosts:
+        if host.is_up and host.node != records[0].log.node:
+            host.core.record_set.receive([one.signed for one in records])
     group.run(2.0)
 
 
@@ -195,6 +214,21 @@ def test_a_retired_node_keeps_what_it_made(retire: bool) -> None:
     assert anna.core.access_tokens.find_valid(token.public, EARLY) is None
 
 
+def test_a_service_is_listed_for_review_if_the_removed_node_made_a_deploy_key_for_it() -> None:
+    """The key's last deployment keeps running, and an honest node has signed its specification."""
+    group = start_sim_group(1, settle_s=3.0)
+    (anna,) = group.hosts
+    create = replace(group.make_create_request("wiki", anna, 1), origins=SettingOrigins("files"))
+    service = group.call(anna, create).service
+    laptop = group.join_own_host(anna)
+    group.run(30.0)
+    scope, _ = anna.core.administration.prepare_removal(RemoveNode(laptop.node), EARLY)
+    assert not list(_list_settings(anna.core, scope))
+    group.call(laptop, CreateDeployKey(service, SecretKey(b"k" * 32).public, "ci"))
+    group.run(2.0)
+    assert [(one.kind, one.name) for one in _list_settings(anna.core, scope)] == [("service", "wiki")]
+
+
 def test_a_node_cannot_hide_its_origin_by_admitting_itself_again() -> None:
     group = start_sim_group(2, settle_s=3.0)
     anna, ben = group.hosts
@@ -203,9 +237,9 @@ def test_a_node_cannot_hide_its_origin_by_admitting_itself_again() -> None:
     for host in (ben, laptop, planted):
         group.invite(host)
     # The second admission would let a search along only the preferred admissions miss the node.
-    deliver(group, ben, forge_admission(group, planted, planted.core.identity.secret))
+    deliver(group, forge_admission(group, planted, planted.core.identity.secret))
     # Nor can the thief have an honest node removed by claiming to have added it.
-    deliver(group, ben, forge_admission(group, laptop, ben.core.identity.secret, signed=False))
+    deliver(group, forge_admission(group, laptop, ben.core.identity.secret, signed=False))
     change(group, anna, RemoveNode(laptop.node))
     assert list_nodes(anna) == names(anna, ben)
 
@@ -220,7 +254,7 @@ def test_a_removed_node_cannot_admit_another_under_an_old_sequence_number(is_rem
     if is_removed:
         change(group, ben, RemoveNode(laptop.node))
     # The new node would present these records itself, as the proof of its membership.
-    deliver(group, anna, forge_admission(group, laptop, SecretKey(b"g" * 32)))
+    deliver(group, forge_admission(group, laptop, SecretKey(b"g" * 32)))
     assert ("ghost" in list_nodes(anna)) != is_removed
 
 
@@ -232,8 +266,70 @@ def test_a_removed_administrator_cannot_strike_back_under_an_old_sequence_number
     removal = eve.core.administering.remove_member(group.get_owner(anna).id, "", EARLY)
     if is_removed:
         change(group, anna, RemoveMember(group.get_owner(eve).id))
-    deliver(group, ben, [backdate(group, eve, removal)])
+    deliver(group, [backdate(group, eve, removal)])
     assert list_nodes(ben) == (names(anna, ben) if is_removed else names(ben, eve))
+
+
+@pytest.mark.parametrize("removal", ["none", "node", "with_invited"])
+def test_a_node_with_two_owners_does_not_return_as_the_other_one(removal: str) -> None:
+    group = start_sim_group(2, settle_s=3.0)
+    anna, ben = group.hosts
+    laptop, ghost = group.join_own_host(ben), SecretKey(b"g" * 32)
+    group.invite(laptop)
+    as_puppet, _ = forge_join(group, laptop, ghost, SecretKey(b"p" * 32), 5)
+    as_ben, admission = forge_join(group, laptop, ghost, None, 9)
+    deliver(group, as_puppet + as_ben)
+    assert anna.core.membership.owner_of(NodeId(ghost.public)) == SecretKey(b"p" * 32).public
+    if removal != "none":
+        change(group, anna, RemoveNode(laptop.node, with_invited=removal == "with_invited"))
+    # The removal has preserved this claim, and the earlier admission decides who owns the node.
+    deliver(group, [backdate(group, laptop, replace(admission, admitted_s=1.0))])
+    owner = anna.core.membership.owner_of(NodeId(ghost.public))
+    assert owner == (group.get_owner(ben).id if removal == "none" else None)
+    assert (("own_node_added", "ghost") in list_notices(ben)) == (removal == "none")
+
+
+def test_a_node_does_not_fall_back_to_a_claim_that_it_has_not_signed() -> None:
+    group, anna, ben, eve = start_with_eve()
+    laptop, friend = group.join_own_host(ben), group.join(inviter=eve)
+    group.invite(laptop)
+    deliver(group, forge_admission(group, laptop, friend.core.identity.secret, signed=False))
+    change(group, anna, RemoveNode(laptop.node, with_invited=True))
+    assert friend.name in list_nodes(anna)
+    (token,) = [key for author, key, _ in eve.core.membership.join_tokens() if author == eve.node]
+    deliver(group, [backdate(group, eve, TokenRevocationBody(eve.node, token, (), ()))])
+    assert list_nodes(anna) == names(anna, ben, eve)
+
+
+def test_an_invited_member_cannot_hide_its_inviter_by_inviting_itself() -> None:
+    group = start_sim_group(1, settle_s=3.0)
+    (anna,) = group.hosts
+    laptop = group.join_own_host(anna)
+    friend = group.join(inviter=laptop)
+    group.invite(friend)
+    group.run_until(lambda: friend.name in list_nodes(anna), 60.0)
+    records, _ = forge_join(group, friend, SecretKey(b"g" * 32), group.get_owner(friend).secret, 1)
+    deliver(group, records)
+    assert "ghost" in list_nodes(anna)
+    scope, _ = anna.core.administration.prepare_removal(RemoveNode(laptop.node), EARLY)
+    assert scope.invited == (group.get_owner(friend).id,)
+    change(group, anna, RemoveNode(laptop.node, with_invited=True))
+    assert list_nodes(anna) == names(anna)
+
+
+@pytest.mark.parametrize("is_removed", [False, True])
+def test_a_removed_member_cannot_admit_itself_again_with_an_expired_invite(is_removed: bool) -> None:
+    group, anna, ben, eve = start_with_eve()
+    token = decode_join_token(group.call(anna, CreateJoinToken(expiry_s=1.0, uses=5)).text)
+    group.invite(eve)
+    group.run(5.0)
+    if is_removed:
+        change(group, anna, RemoveMember(group.get_owner(eve).id))
+    ghost = SecretKey(b"g" * 32)
+    claim = token.make_claim(NodeId(ghost.public), "ghost", SecretKey(b"p" * 32), "puppet")
+    admission = AdmissionBody(add_node_signature(group.group, claim, ghost), 0.0)
+    deliver(group, [backdate(group, eve, admission)])
+    assert ("ghost" in list_nodes(ben)) != is_removed
 
 
 def list_notices(host: SimHost, later_s: float = 0.0) -> list[tuple[str, str]]:
@@ -258,7 +354,7 @@ def test_a_node_for_another_member_joins_only_after_that_member_confirms_it() ->
     for other in (eve, ben):
         assert group.call(other, ConfirmNode(planted.node)).code == "not_found"
     # Nor does it help a modified node to write the confirmation anyway.
-    deliver(group, ben, [backdate(group, eve, NodeConfirmationBody(planted.node, ()))])
+    deliver(group, [backdate(group, eve, NodeConfirmationBody(planted.node, ()))])
     assert planted.name not in list_nodes(ben)
     change(group, anna, ConfirmNode(planted.node))
     retry_join(group, planted)
@@ -299,6 +395,17 @@ def test_a_member_without_nodes_is_recovered_and_everyone_is_told() -> None:
     assert not list_notices(anna, NOTICE_S + 3600)
 
 
+def test_replacing_a_recovered_node_does_not_end_the_notice() -> None:
+    group, anna, ben, eve = start_with_eve()
+    change(group, eve, RemoveNode(ben.node))
+    planted = add_node_for(group, eve, ben)
+    second = group.join_own_host(planted)
+    group.run(10.0)
+    change(group, second, RemoveNode(planted.node, retire=True))
+    assert list_nodes(anna) == names(anna, eve, second)
+    assert list_notices(anna) == [("node_recovered", planted.name)]
+
+
 @pytest.mark.parametrize("has_node", [False, True])
 def test_a_modified_administrator_cannot_claim_that_a_member_has_no_node(has_node: bool) -> None:
     group, anna, ben, eve = start_with_eve()
@@ -308,12 +415,12 @@ def test_a_modified_administrator_cannot_claim_that_a_member_has_no_node(has_nod
     if not has_node:
         change(group, anna, RemoveNode(desktop.node))
     token, past = SecretKey(b"t" * 32), eve.core.membership.heads()
-    claim = sign_claim(group.group, token, eve.node, NodeId(b"g" * 32), "ghost", None, "")
+    ghost = SecretKey(b"g" * 32)
+    claim = sign_claim(group.group, token, eve.node, NodeId(ghost.public), "ghost", None, "")
+    claim = add_node_signature(group.group, claim, ghost)
     members = group.get_owner(eve).id, group.get_owner(ben).id
     invite = JoinTokenBody(token.public, members[0], 1e12, True, member=members[1], past=past, recovery=True)
-    deliver(
-        group, anna, [backdate(group, eve, invite), backdate(group, eve, AdmissionBody(claim, 0.0, past))]
-    )
+    deliver(group, [backdate(group, eve, invite), backdate(group, eve, AdmissionBody(claim, 0.0, past))])
     assert ("ghost" in list_nodes(anna)) != has_node
 
 

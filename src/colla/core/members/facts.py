@@ -113,7 +113,7 @@ class JoinClaim(msgspec.Struct, frozen=True, array_like=True):
         signature: A signature with the invite's private key, which shows that the sender has the invite.
         certificate: The new member's signature over the group id and the node id.
         node_signature: The joining node's own signature, which stops a member from registering another
-            member's node as theirs. A claim without it loses against one with it.
+            member's node as theirs. A claim is invalid until it has one.
     """
 
     join_token: JoinTokenKey
@@ -191,8 +191,8 @@ class RoleChangeBody(msgspec.Struct, frozen=True, array_like=True, tag="appointe
     Attributes:
         log_positions: The last sequence numbers of the member's records that the author had seen. The new
             role applies to all later records.
-        preserved_admissions: The digests of the known admissions that used the member's invites. They stay
-            valid even if the new role may not invite.
+        preserved_admissions: The digests of the known admissions that the member's nodes wrote or
+            invited to. They stay valid even if the new role may not invite.
         past: The digests of the latest role changes, removals and revocations that the author knew.
     """
 
@@ -211,8 +211,8 @@ class MemberRemovalBody(msgspec.Struct, frozen=True, array_like=True, tag="remov
         removed_s: The Unix time of the removal.
         log_positions: The last sequence numbers of the member's records that the author had seen. Later
             records are ignored.
-        preserved_admissions: The digests of the known admissions that used the member's invites. They stay
-            valid.
+        preserved_admissions: The digests of the known admissions that the member's nodes wrote or
+            invited to. They stay valid.
         past: The digests of the latest role changes, removals and revocations that the author knew.
     """
 
@@ -232,8 +232,8 @@ class NodeRemovalBody(msgspec.Struct, frozen=True, array_like=True, tag="retired
         removed_s: The Unix time of the removal.
         log_positions: The last sequence numbers of the node's records that the author had seen. Later records
             are ignored.
-        preserved_admissions: The digests of the known admissions that used the node's invites. They stay
-            valid.
+        preserved_admissions: The digests of the known admissions that the node wrote or invited to. They
+            stay valid.
         past: The digests of the latest role changes, removals and revocations that the author knew.
         retire: Whether the node's access tokens, deploy keys and releases stay valid. Another removal of the
             same node without this flag overrides it.
@@ -423,15 +423,13 @@ def add_node_signature(group: GroupId, claim: JoinClaim, node: SecretKey) -> Joi
 def verify_claim(group: GroupId, claim: JoinClaim) -> bool:
     """Return whether the join request `claim` has well-formed names and correct signatures.
 
-    It must be signed with the invite's key and, for a new member, with that member's key. The node's own
-    signature is checked if it is present. Whether the invite exists or is still usable is not checked.
+    It must be signed with the keys of the invite, of the node and, for a new member, of that member. Whether
+    the invite exists or is still usable is not checked.
     """
     names_valid = is_valid_name(claim.node_name) and (claim.own_node or is_valid_name(claim.member_name))
     if not names_valid or not verify(claim.join_token, _claim_statement(group, claim), claim.signature):
         return False
-    if claim.node_signature and not verify(
-        claim.node, _consent_statement(group, claim), claim.node_signature
-    ):
+    if not verify(claim.node, _consent_statement(group, claim), claim.node_signature):
         return False
     if claim.own_node:
         return not claim.certificate and not claim.member_name

@@ -778,19 +778,17 @@ class MembershipAdmin:
         return tuple(sorted(log_positions))[:LOGS_NAMED_MAX]
 
     def _admissions_to_preserve(self, nodes: Sequence[NodeId]) -> PreservedAdmissions:
-        """Return the digests of the known admissions that used join tokens created by `nodes`."""
-        statuses = [status for author, _, status in self._membership.join_tokens() if author in nodes]
-        preserved = [one for status in statuses for one in _admission_digests(status)]
-        if len(preserved) >= PRESERVED_ADMISSIONS_MAX:
+        """Return the digests of the known admissions that `nodes` wrote, or that used their join tokens."""
+        admissions = [
+            (fact.body.claim, fact.record.digest)
+            for author, _, status in self._membership.join_tokens()
+            for fact in status.admissions
+            if isinstance(fact.body, AdmissionBody) and (author in nodes or fact.author in nodes)
+        ]
+        if len(admissions) >= PRESERVED_ADMISSIONS_MAX:
             # Copies of one admission must not fill the list, because a full list lets backdated ones count.
-            preserved = list(
-                {
-                    fact.body.claim: fact.record.digest
-                    for status in statuses
-                    for fact in status.admissions
-                    if isinstance(fact.body, AdmissionBody)
-                }.values()
-            )
+            admissions = list(dict(admissions).items())
+        preserved = sorted(one for _, one in admissions)
         return tuple(preserved[:PRESERVED_ADMISSIONS_MAX])
 
 

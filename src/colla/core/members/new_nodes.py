@@ -29,10 +29,12 @@ class NewNodeTracker:
         self._membership = membership
         self._is_catching_up = membership.node(context.me) is None
         """Whether this node has just joined, and is still learning of the nodes that came before it."""
-        self._known = {node: None for (node, _), _ in membership.roster.roles.all_evidence}
+        roles = membership.roster.roles
+        self._known = {one: None for one in roles.evidence_by_ownership if roles.ownership_of(one[0]) == one}
+        """The pairs of a node and its owner. A modified node can change its owner, and is then new again."""
         self._seen_s = {
             node: int.from_bytes(stored)
-            for node in self._known
+            for node, _ in self._known
             if (stored := context.durable.local_entries.get(FIRST_SEEN_ENTRY_PREFIX + node.hex()))
         }
 
@@ -48,10 +50,11 @@ class NewNodeTracker:
     def on_membership_changed(self, now: Instant) -> None:
         """Note the nodes that have appeared, and report those that concern this node's owner."""
         context, membership = self._context, self._membership
-        for (node, _), evidence in membership.roster.roles.all_evidence:
-            if node in self._known:
+        for ownership, evidence in membership.roster.roles.all_evidence:
+            node = ownership[0]
+            if ownership in self._known or membership.roster.roles.ownership_of(node) != ownership:
                 continue
-            self._known[node] = None
+            self._known[ownership] = None
             if self._is_catching_up and context.me not in evidence.added_by:
                 continue
             if finding := self._describe(node):
@@ -62,12 +65,15 @@ class NewNodeTracker:
                 context.outbox.notify(finding.code, finding.text, node=node)
 
     def list_warnings(self, now: Instant) -> list[Finding]:
-        """Return a warning for each node that appeared recently and has not been removed."""
+        """Return a warning for each node that appeared recently, unless its removal has settled that."""
         recent = (node for node, seen_s in self._seen_s.items() if now.wall_s < seen_s + NOTICE_S)
-        # A node that left by itself may have added others first, so only another node's removal ends this.
-        former = self._membership.former_node
-        found = (self._describe(one) for one in recent if not (gone := former(one)) or gone.code == "left")
-        return list(filter(None, found))
+        return list(filter(None, (self._describe(one) for one in recent if not self._is_settled(one))))
+
+    def _is_settled(self, node: NodeId) -> bool:
+        # A node that left by itself may have added others first. The administrator who recovered a member
+        # could remove the node after using it, or after replacing it with one that is not marked.
+        gone = self._membership.former_node(node)
+        return gone is not None and gone.code != "left" and not self._membership.roster.recovered_by(node)
 
     def _describe(self, node: NodeId) -> Finding | None:
         roster = self._membership.roster
@@ -79,7 +85,8 @@ class NewNodeTracker:
             code = "node_recovered"
             text = (
                 f"{names[administrator]} added the node {names[node]} for {names[member]}, who had no "
-                f"node left to confirm it. It now acts as {names[member]}."
+                f"node left to confirm it. It {'now acts' if node in roster.nodes else 'has acted'} as "
+                f"{names[member]}."
             )
         elif added_by and node != me and member == self._membership.owner_of(me):
             origin = " and ".join(names[one] for one in added_by)

@@ -3,7 +3,7 @@
 This is reachability in the graph of admissions, as in a tracing garbage collector: a node stays if some chain
 of valid admissions leads to it without passing through what is removed. Following only the preferred
 admission of each node would not do, because a modified node can write further admissions, both to hide where
-it came from and to claim an honest node as its own work.
+it came from and to join for a second member, who becomes its owner later.
 
 The result only selects the removal records to write. It plays no part in resolving the membership.
 """
@@ -14,7 +14,7 @@ from collections.abc import Collection
 from typing import NamedTuple
 
 from colla.core.contract.roles import Permission
-from colla.core.members.resolution import Roster
+from colla.core.members.resolution import NodeOwnership, Roster
 from colla.model.ids import MemberId, NodeId
 
 
@@ -50,12 +50,18 @@ def trace_removal(
     own_member = roster.nodes[me].member
     while True:
         named = [*start.nodes, *(node for member in members for node in roles.nodes_of(member))]
-        staying = _find_staying_nodes(roster, dict.fromkeys(named), (me, *keep))
+        staying = _find_staying_nodes(roster, dict.fromkeys(named), (me, *keep), keeps_invited=True)
+        # An invite from a node that stays proves nothing, because a member can invite itself again.
+        independent = _find_staying_nodes(roster, dict.fromkeys(named), (me, *keep), keeps_invited=False)
         inviters: dict[MemberId, list[NodeId]] = {}
         for (_, member), evidence in roles.all_evidence:
             if evidence.role and evidence.claim and member not in (own_member, *members):
                 inviters.setdefault(member, []).append(evidence.claim.author)
-        invited = [one for one, nodes in inviters.items() if not any(node in staying for node in nodes)]
+        invited = [
+            member
+            for member, nodes in inviters.items()
+            if not all(one in staying for one in nodes) and not any(one in independent for one in nodes)
+        ]
         if not (with_invited and invited):
             break
         members += invited
@@ -71,17 +77,20 @@ def trace_removal(
 
 
 def _find_staying_nodes(
-    roster: Roster, removed: Collection[NodeId], kept: Collection[NodeId]
+    roster: Roster, removed: Collection[NodeId], kept: Collection[NodeId], *, keeps_invited: bool
 ) -> dict[NodeId, None]:
-    """Return the current and former nodes that owe their place in the group to none of `removed`."""
-    staying = {node: None for node in kept if node not in removed}
+    """Return the current and former nodes that owe none of their owners to a node in `removed`.
+
+    With `keeps_invited`, a node that joined as a new member owes that to nobody.
+    """
+    roles, staying = roster.roles, {node: None for node in kept if node not in removed}
+    justified: dict[NodeOwnership, None] = {}
     count = -1
-    while count < len(staying):
-        count = len(staying)
-        for ownership, evidence in roster.roles.all_evidence:
-            node = ownership[0]
-            if node in removed or roster.roles.ownership_of(node) != ownership:
-                continue
-            if evidence.role or all(one in staying for one in evidence.added_by):
-                staying[node] = None
+    while count < len(justified):
+        count = len(justified)
+        for ownership, evidence in roles.all_evidence:
+            if (keeps_invited and evidence.role) or all(one in staying for one in evidence.added_by):
+                justified[ownership], node = None, ownership[0]
+                if node not in removed and all(one in justified for one in roles.list_ownerships(node)):
+                    staying[node] = None
     return staying

@@ -403,7 +403,9 @@ class MemberRequests:
         if any(one in scope.nodes for one in request.keep):
             text = "A node cannot be kept if it is the one to remove, or if its member is removed."
             raise CollaError("bad_request", text, "Keep only nodes of members who stay.")
-        covered = [*start.nodes, *(node for one in scope.members for node in self._membership.nodes_of(one))]
+        owned = [node for one in scope.members for node in self._membership.nodes_of(one)]
+        # A node that has joined for several members would return as soon as another of them owned it.
+        covered = [*start.nodes, *(one for one in owned if len(roster.roles.list_ownerships(one)) == 1)]
         return scope, [
             first,
             *(admin.remove_member(one, reason, now) for one in scope.members if one not in start.members),

@@ -24,8 +24,9 @@ are applied.
 
 The rules leave only cycles undecided, such as two administrators who remove each other. A cycle that depends
 on no other cycle is broken by seniority. Among its facts that would be valid without the undecided ones, that
-of the most senior author becomes valid, and its invalidators become invalid. An admission waits until its
-token's other holders are known. Forged records that support only each other are invalid.
+of the most senior author becomes valid, and its invalidators become invalid. An admission ranks as the less
+senior of its author and its inviter, and waits until its token's other holders are known. Forged records that
+support only each other are invalid.
 
 The actions in a fact's own past determine who was an administrator. If they leave none, the most senior
 member acts as one. No timestamp or hash decides who belongs.
@@ -626,8 +627,7 @@ class MembershipResolver:
             yield from (
                 action
                 for action in admin_actions
-                if action != index
-                and not (self._had_seen(action, index) and self._is_named(action, index, requirement.node))
+                if action != index and not (self._had_seen(action, index) and self._is_named(action, index))
             )
         if isinstance(fact.body, AdmissionBody):
             claim = fact.body.claim
@@ -808,18 +808,9 @@ class MembershipResolver:
         return Role.GUEST if self._ownership_of(node)[1] == mine else Role.ADMINISTRATOR
 
     def _ownership_of(self, node: NodeId) -> NodeOwnership:
-        """Return the node's effective ownership, even if several members claim the node.
-
-        An ownership that the node signed does not wait for unsigned claims, so an attacker cannot stall a
-        member by claiming its node.
-        """
+        """Return the node's effective ownership, even if it has joined for several members."""
+        self._require_decided(one for one in self._admissions.get(node, ()) if self.verdicts[one] is None)
         found = self.roles.ownership_of(node)
-        chosen = found is not None and self.roles.evidence_by_ownership[found].is_signed_by_node
-        self._require_decided(
-            index
-            for index in self._admissions.get(node, ())
-            if self.verdicts[index] is None and (not chosen or _has_node_signature(self.facts[index]))
-        )
         if found is None:
             raise _InvalidFactError
         return found
@@ -942,8 +933,8 @@ class MembershipResolver:
         seen = self.seen_positions.get(action, {}).get(fact.log, 0) >= fact.number
         return seen or fact.record.digest in self._preserved[action]
 
-    def _is_named(self, action: int, index: int, node: NodeId) -> bool:
-        """Return False if an action against `node` would name the fact by its digest, and does not.
+    def _is_named(self, action: int, index: int) -> bool:
+        """Return False if a removal or demotion would name the fact by its digest, and does not.
 
         A modified node can sign a new record under an old sequence number. Without this check, it could admit
         a node or remove its remover after its own removal. A full list may be incomplete, so it proves
@@ -953,7 +944,7 @@ class MembershipResolver:
         if fact.is_admin_action:
             is_past = self.causal_graph.past_of(action) >> index & 1
             return bool(is_past) or len(self.facts[action].past) == HEADS_MAX
-        if not isinstance(fact.body, AdmissionBody) or fact.body.claim.author != node:
+        if not isinstance(fact.body, AdmissionBody):
             return True
         claim, preserved = fact.body.claim, self._preserved[action]
         return len(preserved) == PRESERVED_ADMISSIONS_MAX or any(
@@ -1052,11 +1043,22 @@ class MembershipResolver:
         undecided = [one for one in relevant if self.verdicts[one] is None]
         return [one for one in undecided if _confirmed_node(self.facts[one]) != claim.node]
 
-    def _precedence(self, index: int) -> tuple[Seniority, Seniority, object]:
-        ownership = self.roles.ownership_of(self.facts[index].author)
+    def _precedence(self, index: int) -> tuple[Seniority, Seniority, tuple[object, ...]]:
+        """Return the sort key of a fact in a cycle. An admission is never more senior than its inviter.
+
+        Otherwise an inviter could defeat its own removal by using an invite at a senior node that has not yet
+        learned of the removal.
+        """
+        fact = self.facts[index]
+        keys = [(*self._rank_node(fact.author), self._log_order(index))]
+        if isinstance(fact.body, AdmissionBody):
+            keys.append((*self._rank_node(fact.body.claim.author), ()))
+        return max(keys)
+
+    def _rank_node(self, node: NodeId) -> tuple[Seniority, Seniority]:
+        ownership = self.roles.ownership_of(node)
         assert ownership is not None
-        of_member = self.roles.seniority(ownership[1])
-        return (of_member, self.roles.evidence_by_ownership[ownership].seniority, self._log_order(index))
+        return self.roles.seniority(ownership[1]), self.roles.evidence_by_ownership[ownership].seniority
 
 
 class RoleRequirement(NamedTuple):
@@ -1097,11 +1099,6 @@ class JoinTokenFacts:
     token_facts: list[int] = field(default_factory=list)
     admissions: list[int] = field(default_factory=list)
     confirmations: list[int] = field(default_factory=list)
-
-
-def _has_node_signature(fact: MembershipFact) -> bool:
-    """Return whether the node itself signed this admission or bootstrap fact."""
-    return not isinstance(fact.body, AdmissionBody) or bool(fact.body.claim.node_signature)
 
 
 def _confirmed_node(fact: MembershipFact) -> NodeId:
@@ -1164,24 +1161,6 @@ class OwnershipEvidence:
     def added_by(self) -> tuple[NodeId, ...]:
         """The nodes whose consent brought this node in. The admitting node only checks the invite."""
         return tuple(filter(None, (self.claim.author if self.claim else None, self.confirmer)))
-
-    @property
-    def is_signed_by_node(self) -> bool:
-        """Whether the node signed its join request with its own key, or is the founder's node.
-
-        That signature shows that the node agreed to belong to this member, so nobody else can register it as
-        theirs.
-        """
-        return self.claim is None or bool(self.claim.node_signature)
-
-    @property
-    def preference(self) -> tuple[bool, Seniority]:
-        """The sort key that picks one of several admissions of the same node. The smallest wins.
-
-        An admission whose join request the node signed with its own key comes first. Next comes the one that
-        is fewer invitations away from the founder, and then the earlier one.
-        """
-        return (not self.is_signed_by_node, self.seniority)
 
     @property
     def seniority(self) -> Seniority:
@@ -1247,14 +1226,14 @@ class RoleTable:
 
         `ownership` is the (node, member) pair, and `evidence` holds the records that show it. If the pair is
         already known, the new evidence replaces the old only if it ranks better by
-        `OwnershipEvidence.preference`.
+        `OwnershipEvidence.seniority`.
         """
         self.all_evidence.append((ownership, evidence))
         known = self.evidence_by_ownership.get(ownership)
         if known is None:
             self._nodes.setdefault(ownership[0], []).append(ownership)
             self._members.setdefault(ownership[1], []).append(ownership)
-        if known is None or evidence.preference < known.preference:
+        if known is None or evidence.seniority < known.seniority:
             self.evidence_by_ownership[ownership] = evidence
 
     # Reading.
@@ -1269,13 +1248,16 @@ class RoleTable:
     def ownership_of(self, node: NodeId) -> NodeOwnership | None:
         """Return (node, owning member) for a current or former node, or None if it never validly joined.
 
-        If the node was admitted for several members, an admission that the node signed itself wins, and then
-        the one that is closest to the founder in the chain of invitations.
+        If the node was admitted for several members, the most senior admission wins.
         """
         claims = self._nodes.get(node, ())
         if len(claims) == 1:
             return claims[0]
-        return min(claims, key=lambda one: (self.evidence_by_ownership[one].preference, one), default=None)
+        return min(claims, key=self._seniority_key, default=None)
+
+    def list_ownerships(self, node: NodeId) -> Sequence[NodeOwnership]:
+        """Return a (node, member) pair for each member for whom the node has validly joined."""
+        return self._nodes.get(node, ())
 
     def has_member(self, member: MemberId) -> bool:
         """Return whether `member` is a current or former member."""

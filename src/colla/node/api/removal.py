@@ -16,6 +16,7 @@ from colla.core.members.removal import RemovalScope
 from colla.core.members.requests import GroupChanged, RemoveMember, RemoveNode
 from colla.core.node import Core
 from colla.core.services import catalog_records
+from colla.core.services.deploy_keys import KIND_DEPLOY_KEY
 from colla.core.services.name_claims import hash_name
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId
@@ -32,6 +33,7 @@ SERVICE_CHANGE_KINDS = (
     catalog_records.KIND_DELEGATES,
     catalog_records.KIND_RUNS_ON,
     catalog_records.KIND_SECRET,
+    KIND_DEPLOY_KEY,
 )
 """The kinds of catalog records that choose a service's program, or who has access to it."""
 
@@ -198,7 +200,9 @@ def _list_settings(core: Core, scope: RemovalScope) -> Iterator[RemovalItem]:
         if service.owner in scope.members:
             yield RemovalItem("service", name, f"the service {name}, which stops until someone takes it over")
         elif any(subject.startswith(service.id) for subject in changed):
-            yield RemovalItem("service", name, f"the service {name}, which it deployed or changed")
+            yield RemovalItem(
+                "service", name, f"the service {name}, which it deployed, changed or had a key for"
+            )
         # Any node of the member can read and replace a plan, and the other nodes publish it as their own.
         for member in affected:
             if core.names.find(f"{BACKUP_NAMES}{service.id.hex()}/{member.hex()}/plan"):

@@ -29,7 +29,12 @@ from colla.core.members.admission import (
     ProtocolVersionRange,
     compute_group_proof,
 )
-from colla.core.members.facts import TokenHolderBody, validate_membership_record
+from colla.core.members.facts import (
+    JoinClaim,
+    TokenHolderBody,
+    add_node_signature,
+    validate_membership_record,
+)
 from colla.core.members.join_tokens import JoinContact, JoinTokenPayload, decode_join_token, encode_join_token
 from colla.core.members.requests import CreateJoinToken, SetMemberRole
 from colla.core.records.anti_entropy import AntiEntropySessions
@@ -303,11 +308,17 @@ def test_join_succeeds_through_another_node_when_one_clock_is_wrong() -> None:
     assert set(join_refusal_codes(ears)) == {"invite_expired"} and not final_join_errors(ears)
 
 
+def make_mallorys_claim(join_token: JoinTokenPayload) -> JoinClaim:
+    claim = join_token.make_claim(NodeId(MALLORY.public), "bob", OWNER, "bob-owner")
+    return add_node_signature(join_token.group, claim, MALLORY)
+
+
 def test_join_claim_for_other_node_or_with_bad_signature_is_rejected() -> None:
     group, ears = make_connected_group(1)
     join_token = make_join_token(group[0], group)
-    claim = join_token.make_claim(NodeId(MALLORY.public), "bob", OWNER, "bob-owner")
+    claim = make_mallorys_claim(join_token)
     of_another = join_token.make_claim(group[0].node, "bob", OWNER, "bob-owner")
+    of_another = add_node_signature(group.group, of_another, group[0].core.identity.secret)
     forged = msgspec.structs.replace(claim, node_name="better-name")
     connect_and_send(group[0], greeting(group, joining=True), JoinRequest(of_another), JoinRequest(forged))
     group.run(0.1)
@@ -367,7 +378,7 @@ def test_restarted_node_admits_joiner_once_it_may_write() -> None:
     group.run(1.0)
     ada.kill()
     ada.start()
-    claim = join_token.make_claim(NodeId(MALLORY.public), "bob", OWNER, "bob-owner")
+    claim = make_mallorys_claim(join_token)
     peer = connect_and_send(ada, greeting(group, joining=True), JoinRequest(claim))
     group.run(0.02)
     assert join_refusal_codes(ears) == ["not_ready"]

@@ -10,7 +10,7 @@ import pytest
 from colla.core.contract.time import Instant
 from colla.core.contract.views import ElectionKind
 from colla.core.members.bootstrap import bootstrap_group
-from colla.core.members.facts import verify_claim
+from colla.core.members.facts import add_node_signature, verify_claim
 from colla.core.members.join_tokens import (
     CONTACTS_MAX,
     JoinContact,
@@ -115,8 +115,11 @@ def test_join_token_contacts_are_limited() -> None:
 
 def test_changing_any_claim_field_invalidates_signature() -> None:
     join_token = make_join_token()
-    node, member = NodeId(bytes([1]) * 32), SecretKey(bytes([2]) * 32)
-    claim = join_token.make_claim(node, "bobs-laptop", member, "bob")
+    secret, member = SecretKey(bytes([1]) * 32), SecretKey(bytes([2]) * 32)
+    node = NodeId(secret.public)
+    claim = add_node_signature(
+        join_token.group, join_token.make_claim(node, "bobs-laptop", member, "bob"), secret
+    )
     assert verify_claim(join_token.group, claim)
     assert not verify_claim(GroupId(bytes(32)), claim)
     for field, value in (
@@ -127,10 +130,11 @@ def test_changing_any_claim_field_invalidates_signature() -> None:
         ("node_name", "eves-laptop"),
         ("certificate", bytes(64)),
         ("signature", bytes(64)),
+        ("node_signature", b""),
     ):
         assert not verify_claim(join_token.group, msgspec.structs.replace(claim, **{field: value})), field
     own = make_join_token(own_node=True).make_claim(node, "laptop", member, "bob")
-    assert own.own_node and verify_claim(join_token.group, own)
+    assert own.own_node and verify_claim(join_token.group, add_node_signature(join_token.group, own, secret))
 
 
 @pytest.mark.parametrize("name", ["", "Ada", "a--b", "-a", "a-", "ä", "a b", "a" * 64, "a.b"])

@@ -16,6 +16,7 @@ from colla.core.contract.roles import Role
 from colla.core.members.admission import validate_join
 from colla.core.members.facts import (
     AdmissionBody,
+    JoinClaim,
     LogPosition,
     MemberRemovalBody,
     MembershipBody,
@@ -142,6 +143,12 @@ def member_of(seen_by: MembershipNode, person: MembershipNode) -> MemberId:
     return member
 
 
+def make_signed_claim(group: SyncedGroup, join_token: Any) -> JoinClaim:
+    node = group.world.generate_key()
+    claim = join_token.make_claim(NodeId(node.public), "n9", group.world.generate_key(), "m9")
+    return add_node_signature(group.world.group, claim, node)
+
+
 def error_codes(calls: Iterable[Any]) -> list[str]:
     found = []
     for call in calls:
@@ -255,6 +262,20 @@ def test_mutual_removal_keeps_senior_administrator() -> None:
     _, bob, eve = group.people
     group.remove_member(eve, bob)
     group.remove_member(bob, eve)
+    group.synchronize()
+    assert group.roles() == {"m0": "a", "m1": "a"}
+
+
+def test_an_admission_by_a_senior_node_does_not_lend_its_seniority_to_the_inviter() -> None:
+    """The founder's node has not heard of Eve's removal, and admits her node, which removes her remover."""
+    group = SyncedGroup(ADMINISTRATOR, ADMINISTRATOR)
+    ada, bob, eve = group.people
+    join_token = group.create_join_token(eve, member=member_of(eve, eve))
+    group.synchronize()
+    group.remove_member(bob, eve)
+    second = group.redeem(join_token, ada)
+    assert second is not None
+    group.remove_member(second, bob)
     group.synchronize()
     assert group.roles() == {"m0": "a", "m1": "a"}
 
@@ -417,9 +438,7 @@ def test_admission_after_token_expiry_is_void() -> None:
     ada, ben = group.people
     join_token = group.create_join_token(ada)
     group.synchronize()
-    claim = join_token.make_claim(
-        NodeId(group.world.generate_key().public), "n9", group.world.generate_key(), "m9"
-    )
+    claim = make_signed_claim(group, join_token)
     group.write(ben, AdmissionBody(claim, join_token.expires_s + 1.0, ben.membership.heads()))
     assert ben.membership.node(claim.node) is None
     group.write(ben, AdmissionBody(claim, join_token.expires_s - 1.0, ben.membership.heads()))
@@ -620,9 +639,7 @@ def test_nodes_per_member_are_limited() -> None:
     ada, own = group.people[0], member_of(group.people[0], group.people[0])
     all_of_her = [ada, *(group.join(member=own) for _ in range(3))]
     assert [ada.membership.is_within_node_limit(one.id, 3) for one in all_of_her] == [True, True, True, False]
-    claim = group.create_join_token(ada, member=own).make_claim(
-        NodeId(bytes(32)), "n9", group.world.generate_key(), "m9"
-    )
+    claim = make_signed_claim(group, group.create_join_token(ada, member=own))
     bounds = [MembershipConfig(nodes_per_member_max=most) for most in (4, 5)]
     judged = (validate_join(ada.membership, claim, claim.node, bound, group.world.now) for bound in bounds)
     assert [one.code for one in judged] == ["too_many_computers", ""]
