@@ -43,7 +43,7 @@ PARTS = {
         "tests/cluster/test_deploy_diagnosis.py",
         "tests/cluster/test_example_packages.py",
     ),
-    "internet": ("tests/cluster/test_internet.py",),
+    "internet": ("tests/cluster/test_internet.py", "tests/cluster/test_internet_floods.py"),
     "dns": ("tests/cluster/test_dns_failover.py", "tests/cluster/test_public_ports.py"),
     "sign-in": (
         "tests/cluster/test_sign_in.py",

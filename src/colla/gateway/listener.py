@@ -24,7 +24,13 @@ from aiohttp import web
 
 from colla.fair_pool import PUBLIC, FairPool, PooledConnection, SharePath, fit_to_file_limit
 from colla.gateway.access_log import AccessLog
-from colla.gateway.load_control import AUTHENTICATED_S, ClientUsage, LoadController, RefusalReason
+from colla.gateway.load_control import (
+    AUTHENTICATED_S,
+    ClientUsage,
+    LoadController,
+    RefusalReason,
+    widen_address,
+)
 from colla.gateway.route_cache import (
     ProxyRoute,
     RouteCache,
@@ -34,7 +40,7 @@ from colla.gateway.route_cache import (
 )
 from colla.gateway.upstream import UpstreamClient
 from colla.gateway.upstream_attempt import INLINE_BYTES_MAX, AttemptPhase, UpstreamAttempt, UpstreamRequest
-from colla.gateway.visitors import find_visitor, is_trusted_proxy
+from colla.gateway.visitors import ADDRESS_CHARACTERS_MAX, find_visitor, is_trusted_proxy, normalize_address
 from colla.http.server import RedactingServer
 from colla.model.ids import ServiceId
 from colla.tasks import spawn
@@ -254,6 +260,7 @@ class GatewayConnection(asyncio.Protocol):
         self.handed_off: FastRequest | None = None
         self.client: ClientUsage | None = None
         self.status = self.output_bytes = 0
+        self._held_downloads: asyncio.Semaphore | None = None
         self._server, self._handler, self._loop = server, handler, server.loop
         self._transport: asyncio.Transport
         self._sender: Hashable = object()
@@ -376,7 +383,9 @@ class GatewayConnection(asyncio.Protocol):
         self._timer = None
         if self._deadline_s is None:
             return
-        if self._loop.time() >= self._deadline_s:
+        if self._is_queued:  # The client has sent something, and the delay is the node's.
+            self._set_deadline(FIRST_REQUEST_TIMEOUT_S)
+        elif self._loop.time() >= self._deadline_s:
             self._transport.close()
         else:
             self._timer = self._loop.call_at(self._deadline_s, self._check_deadline)
@@ -495,7 +504,9 @@ class GatewayConnection(asyncio.Protocol):
             self.handed_off.attempt.close()
         if self.client is not None:
             self.client.active -= 1
-        self.handed_off = self.client = self._cache_key = None
+        if self._held_downloads is not None:
+            self._held_downloads.release()
+        self.handed_off = self.client = self._cache_key = self._held_downloads = None
         self.pooled.end_request()
         if not self.is_general_only and (task := asyncio.current_task()):
             task.add_done_callback(functools.partial(self._on_response_sent, response))
@@ -511,9 +522,22 @@ class GatewayConnection(asyncio.Protocol):
         """Charge the connection to a class of callers, a service and an address, and return that share."""
         # Anyone can forge the header, but it only divides the share of its own address, such as a proxy's.
         forwarded_for = request.headers.get("X-Forwarded-For", "").rpartition(",")[2]
-        share = (kind, service, self.pooled.client, forwarded_for)
+        visitor = widen_address(normalize_address(forwarded_for.strip()[:ADDRESS_CHARACTERS_MAX]))
+        share = (kind, service, self.pooled.client, visitor)
         self.pooled.assign(share)
         return share
+
+    @property
+    def must_wait_for_download(self) -> bool:
+        """Whether the current request's client already receives as many large responses as it may."""
+        downloads = self.client.downloads if self.client is not None else None
+        return downloads is not None and downloads.locked()
+
+    async def begin_download(self) -> None:
+        """Wait until the client may receive one more large response, and count it until `end_request`."""
+        if self.client is not None and (downloads := self.client.downloads) is not None:
+            await downloads.acquire()
+            self._held_downloads = downloads
 
     def record_authenticated(self) -> None:
         """Exempt the client of the current request from load shedding for a while."""

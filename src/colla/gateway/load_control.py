@@ -9,7 +9,7 @@ Invariants:
 - A client is an IPv4 address or an IPv6 /64 network. At most `CLIENTS_MAX` are tracked.
 - A client above its rate is slowed down first, and refused only if it would wait longer than `DELAY_MAX_S`.
 - Requests are shed only after work has waited longer than `LAG_MAX_S` for a whole `LAG_INTERVAL_S`, so that
-  one stall or burst sheds nothing.
+  one stall or burst sheds nothing. If a few clients cause that load, only their requests are shed.
 
 Source: the generic cell rate algorithm (ITU-T I.371), as in nginx's `limit_req` with `delay`; CoDel (RFC
 8289).
@@ -19,7 +19,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import OrderedDict, deque
+import math
+from collections import Counter, OrderedDict, deque
 from collections.abc import Callable
 from functools import lru_cache
 from ipaddress import IPv6Network
@@ -38,6 +39,16 @@ DELAY_MAX_S: Final = 2.0
 AUTHENTICATED_S: Final = 600.0
 """How long after a request with a valid access token a client is exempt from load shedding."""
 LOG_INTERVAL_S: Final = 60.0
+RECENT_REQUESTS, HEAVY_REQUESTS = 256, 32
+"""A client that has sent `HEAVY_REQUESTS` of the last `RECENT_REQUESTS` is a cause of any overload."""
+CANCELED_COST: Final = 4
+"""A client may cancel requests at its rate and its burst divided by this number."""
+CANCELED_DEBT_MAX_S: Final = 60.0
+DOWNLOADS_DIVISOR: Final = 16
+"""A client may receive one large response at a time for this many of its `client_connections`.
+
+Each holds up to 3 MB while the client does not read it.
+"""
 
 RefusalReason = Literal["rate_limited", "too_many_requests", "overloaded"]
 _Count = Annotated[int, Meta(ge=0, le=1_000_000)]
@@ -61,13 +72,20 @@ class PublicGatewaySettings(msgspec.Struct, frozen=True):
 
 
 class ClientUsage:
-    """What one client is using. `due_s` is the time until which its requests have used up its rate."""
+    """What one client is using.
 
-    __slots__ = ("active", "authenticated_until_s", "due_s")
+    Attributes:
+        due_s: The time until which its requests have used up its rate.
+        canceled_due_s: The same for the requests that it has canceled, which have a rate of their own.
+        downloads: Held by each request with a large response, or None if there is no limit.
+    """
 
-    def __init__(self) -> None:
+    __slots__ = ("active", "authenticated_until_s", "canceled_due_s", "downloads", "due_s")
+
+    def __init__(self, downloads_max: int) -> None:
         self.active = 0
-        self.due_s = self.authenticated_until_s = float("-inf")
+        self.downloads = asyncio.Semaphore(downloads_max) if downloads_max else None
+        self.due_s = self.canceled_due_s = self.authenticated_until_s = float("-inf")
 
 
 @lru_cache(CLIENTS_MAX // 4)
@@ -88,6 +106,7 @@ class LoadController:
         self._interval_s = 1 / settings.client_requests_per_s if settings.client_requests_per_s else 0.0
         self._burst_s = max(1, settings.client_burst) * self._interval_s
         self._clients: OrderedDict[str, ClientUsage] = OrderedDict()
+        self._recent: deque[ClientUsage] = deque(maxlen=RECENT_REQUESTS)
         self._waiting: deque[tuple[float, Callable[[], object]]] = deque()
         self._turns_used, self._turns_allowed = 0, TURNS_MAX
         self._ticked_s: float | None = None
@@ -104,7 +123,8 @@ class LoadController:
             return client
         if len(self._clients) >= CLIENTS_MAX:
             self._clients.popitem(last=False)
-        client = self._clients[name] = ClientUsage()
+        downloads_max = math.ceil(self.settings.client_connections / DOWNLOADS_DIVISOR)
+        client = self._clients[name] = ClientUsage(downloads_max)
         return client
 
     def admit(
@@ -114,16 +134,36 @@ class LoadController:
 
         A refused request is not charged. `now` is the event loop's time.
         """
-        if self.is_overloaded and now >= client.authenticated_until_s:
+        self._recent.append(client)
+        if self.is_overloaded and now >= client.authenticated_until_s and self._is_among_heaviest(client):
             return "overloaded"
         if 0 < self.settings.client_connections <= client.active:
             return "too_many_requests"
+        delay_s = self.charge(client, now, delay_max_s)
+        return "rate_limited" if delay_s is None else delay_s
+
+    def charge(self, client: ClientUsage, now: float, delay_max_s: float = DELAY_MAX_S) -> float | None:
+        """Apply only the rate limit of `admit`. Return the seconds to wait, or None for a refusal."""
         due_s = max(client.due_s, now) + self._interval_s
         delay_s = due_s - (now + self._burst_s)
         if delay_s > delay_max_s:
-            return "rate_limited"
+            return None
         client.due_s = due_s
         return max(0.0, delay_s)
+
+    def _is_among_heaviest(self, client: ClientUsage) -> bool:
+        counts = Counter(self._recent)
+        largest = max(counts.values())
+        return largest < HEAVY_REQUESTS or 2 * counts[client] >= largest
+
+    def charge_canceled(self, client: ClientUsage, count: int, now: float) -> None:
+        """Count requests that `client` has canceled before their responses began."""
+        due_s = max(client.canceled_due_s, now) + count * CANCELED_COST * self._interval_s
+        client.canceled_due_s = min(due_s, now + self._burst_s + CANCELED_DEBT_MAX_S)
+
+    def cancels_too_often(self, client: ClientUsage, now: float) -> bool:
+        """Return whether `client` is above its rate of canceled requests."""
+        return client.canceled_due_s > now + self._burst_s
 
     def report_limit(self, reason: RefusalReason, address: str, now: float) -> None:
         """Tell the node's owner in the log that a limit has taken effect, once a minute for each reason."""

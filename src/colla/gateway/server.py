@@ -338,6 +338,14 @@ _REFUSALS: dict[RefusalReason, tuple[int, str, str]] = {
     "too_many_requests": (429, "Too many requests", "Your address has too many requests in progress."),
     "overloaded": (503, "The gateway is overloaded", "It receives more requests than it can serve."),
 }
+# Status 429 would tell the client that the request has had no effect.
+TOO_MANY_DOWNLOADS = GatewayErrorPage(
+    502,
+    "too_many_downloads",
+    "Too many downloads",
+    "The service has handled the request, but your address has too many downloads to receive the response.",
+    "Wait until other downloads have ended. Check the request's effect before you repeat it.",
+)
 
 
 def _make_refusal(request: web.BaseRequest, reason: RefusalReason) -> web.Response:
@@ -769,11 +777,11 @@ async def relay_response(
     if head.status == 101:
         return await _relay_websocket(request, attempt, headers)
     response = web.StreamResponse(status=head.status, reason=head.reason, headers=headers)
-    await response.prepare(request)
-    if not request.content.at_eof():
-        # The response arrived before the request was fully read, so this connection cannot be reused.
-        response.force_close()
     try:
+        await response.prepare(request)
+        if not request.content.at_eof():
+            # The response arrived before the request was fully read, so this connection cannot be reused.
+            response.force_close()
         async for chunk in attempt.stream_body():
             await _write(request, response, page(chunk, last=False) if page else chunk)
         await response.write_eof(page(b"", last=True) if page else b"")
@@ -1214,7 +1222,7 @@ class Gateway:
         clock, service = asyncio.get_running_loop().time, route.located.service
         began_s = first.started_at if first is not None else clock()
         try:
-            attempt = await self._upstream.send(upstream_request, route.located, route.session, first)
+            attempt = await self._send(request, upstream_request, route, first)
         except UpstreamError as failure:
             self.requests.count(service, upstream_error_page(failure, False).status, clock() - began_s)
             raise
@@ -1233,6 +1241,27 @@ class Gateway:
             return reply
         finally:
             attempt.close()
+
+    async def _send(
+        self,
+        request: web.BaseRequest,
+        upstream_request: UpstreamRequest,
+        route: ProxyRoute,
+        first: UpstreamAttempt | None,
+    ) -> UpstreamAttempt:
+        """Return the attempt that has a response. A large one waits until its client may receive it."""
+        attempt = await self._upstream.send(upstream_request, route.located, route.session, first)
+        if not attempt.is_large or (connection := GatewayConnection.find(request)) is None:
+            return attempt
+        if not connection.must_wait_for_download:
+            await connection.begin_download()
+            return attempt
+        # The replica would fill the tunnel's buffers during the wait, so the request is sent again after it.
+        attempt.close()
+        if not upstream_request.replayable:
+            raise GatewayRejectionError(TOO_MANY_DOWNLOADS)
+        await connection.begin_download()
+        return await self._upstream.send(upstream_request, route.located, route.session)
 
     # -- authentication on the private listener
 

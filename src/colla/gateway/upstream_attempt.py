@@ -226,6 +226,12 @@ class UpstreamAttempt:
         return self.phase in (AttemptPhase.OPENING, AttemptPhase.SENT, AttemptPhase.RECEIVING)
 
     @property
+    def is_large(self) -> bool:
+        """Whether the response is streamed because of its size."""
+        size_bytes = self.head.length or self._size if self.head is not None else 0
+        return self.phase is AttemptPhase.STREAMING and size_bytes > RESPONSE_BUFFER_BYTES_MAX
+
+    @property
     def body(self) -> bytes:
         """The buffered response body, in the phase `COMPLETE`."""
         return self._chunks[0] if len(self._chunks) == 1 else b"".join(self._chunks)

@@ -43,7 +43,7 @@ def find_visitor(request: web.BaseRequest, proxies: tuple[str, ...]) -> Visitor:
     """Return who sent `request`. See `identify_visitor`."""
     peer = request.remote or ""
     if not proxies:
-        return Visitor(_normalize_address(peer))
+        return Visitor(normalize_address(peer))
     forwarded_for = ",".join(request.headers.getall("X-Forwarded-For", ()))
     forwarded_proto = ",".join(request.headers.getall("X-Forwarded-Proto", ()))
     return identify_visitor(peer, forwarded_for, forwarded_proto, proxies)
@@ -61,10 +61,10 @@ def identify_visitor(
         proxies: The trusted proxies, as IP addresses, networks in CIDR notation, or `UNIX_PEER`.
     """
     if not is_trusted_proxy(peer, proxies):
-        return Visitor(_normalize_address(peer))
+        return Visitor(normalize_address(peer))
     address = UNKNOWN_ADDRESS
     for entry in reversed(forwarded_for.rsplit(",", HOPS_MAX)[-HOPS_MAX:]):
-        address = _normalize_address(entry.strip()[:ADDRESS_CHARACTERS_MAX])
+        address = normalize_address(entry.strip()[:ADDRESS_CHARACTERS_MAX])
         if not is_trusted_proxy(address, proxies):
             break
     is_https = forwarded_proto.rpartition(",")[2].strip().lower() == "https"
@@ -76,14 +76,14 @@ def is_trusted_proxy(peer: str, proxies: tuple[str, ...]) -> bool:
     """Return whether `peer`, an IP address or "" for the client of a Unix socket, is one of `proxies`."""
     if not peer:
         return UNIX_PEER in proxies
-    address = _normalize_address(peer)
+    address = normalize_address(peer)
     return address != UNKNOWN_ADDRESS and any(
         one != UNIX_PEER and ip_address(address) in ip_network(one) for one in proxies
     )
 
 
 @lru_cache(CACHE_SIZE)
-def _normalize_address(text: str) -> str:
+def normalize_address(text: str) -> str:
     """Return an IP address in canonical form, without the port that some proxies add and without a zone."""
     if text.startswith("["):
         text = text[1:].partition("]")[0]

@@ -15,7 +15,13 @@ from virtual_time import now_s
 from colla.gateway import access_log, load_control
 from colla.gateway.access_log import AccessLog
 from colla.gateway.listener import PublicTraffic
-from colla.gateway.load_control import TURNS_MAX, TURNS_MIN, LoadController, PublicGatewaySettings
+from colla.gateway.load_control import (
+    DOWNLOADS_DIVISOR,
+    TURNS_MAX,
+    TURNS_MIN,
+    LoadController,
+    PublicGatewaySettings,
+)
 
 COMBINED = re.compile(
     r"(\S+) - - \[\d\d/[A-Z][a-z]{2}/\d{4}(?::\d\d){3} \+0000\] "
@@ -110,6 +116,43 @@ def test_the_defaults_let_a_family_browse_photo_galleries():
         now += max(delays) + 0.1
 
 
+@pytest.mark.parametrize(("attackers", "is_served"), [(1, True), (5, True), (200, False)])
+def test_an_overload_that_a_few_clients_cause_sheds_only_them(attackers: int, is_served: bool):
+    controller = LoadController(PublicGatewaySettings())
+    controller.is_overloaded = True
+    for number in range(200):
+        assert controller.admit(controller.find_client(f"10.0.0.{number % attackers}"), 0.0) == "overloaded"
+    outcomes = {controller.admit(controller.find_client("203.0.113.1"), 0.0) for _ in range(10)}
+    assert outcomes == {0.0 if is_served else "overloaded"}
+
+
+@pytest.mark.parametrize(("method", "status"), [("GET", 200), ("POST", 502)])
+async def test_a_clients_large_responses_take_turns(open_access, group, method: str, status: int):
+    async def send_slowly(request: web.Request) -> web.StreamResponse:
+        paths.append(request.path)
+        if request.path != "/stalled":
+            return await respond(request)
+        await web.StreamResponse(headers={"Content-Length": "300000"}).prepare(request)
+        return await asyncio.Future()
+
+    async def download() -> tuple[int, int]:
+        async with access.ask("/large", method=method, headers=visitor) as answer:
+            return answer.status, len(await answer.read())
+
+    paths, visitor = [], {"X-Forwarded-For": "203.0.113.1"}
+    group.locate_only(await group.add(send_slowly), public=True)
+    public = PublicTraffic(LoadController(PublicGatewaySettings(client_connections=DOWNLOADS_DIVISOR)))
+    access = await open_access(public=public, public_only=True, proxies=("127.0.0.1",))
+    async with access.ask("/stalled", headers=visitor):
+        waiting = asyncio.create_task(download())
+        assert await visit(access, "203.0.113.1") == await visit(access, "203.0.113.2", "/large") == (200, "")
+        await asyncio.sleep(5)
+        assert waiting.done() == (method == "POST")
+    assert (await waiting)[0] == status and ((await waiting)[1] == 300_000) == (method == "GET")
+    assert paths.count("/large") == (3 if method == "GET" else 2), "only a GET is sent again"
+    assert (await download())[0] == 200
+
+
 def test_the_table_of_clients_is_bounded(monkeypatch):
     monkeypatch.setattr(load_control, "CLIENTS_MAX", 3)
     controller = LoadController(PublicGatewaySettings())
@@ -159,6 +202,22 @@ async def test_load_is_shed_while_the_event_loop_lags_but_not_after_one_stall(op
     lagging.cancel()
     await asyncio.sleep(1)
     assert await visit(access, "203.0.113.1") == (200, "")
+
+
+async def test_a_request_that_waits_for_its_turn_does_not_time_out(open_public, monkeypatch):
+    access, queued = await open_public(), []
+    monkeypatch.setattr(access.gateway.public.admission, "take_turn", lambda: False)
+    monkeypatch.setattr(access.gateway.public.admission, "queue_turn", queued.append)
+    silent, waiting = (
+        await access.raw(b""),
+        await access.raw(b"GET / HTTP/1.1\r\nHost: blog.localhost\r\n\r\n"),
+    )
+    assert await silent[0].read() == b""
+    await asyncio.sleep(1)
+    queued.pop()()
+    assert (await waiting[0].readline()).startswith(b"HTTP/1.1 200")
+    for _, writer in (silent, waiting):
+        writer.close()
 
 
 async def test_the_members_listener_has_no_limits_and_no_log(open_access, group, tmp_path):

@@ -3,6 +3,7 @@
 - `service`: starts and stops everything below as the domains and the contribution change.
 - `public_ports`: ports 80 and 443, their mappings on the router, and the public addresses.
 - `published_ports`: the further TCP and UDP ports that a domain forwards to services.
+- `front`: accepts and limits the connections to ports 80 and 443.
 - `caddy`: the process that terminates TLS.
 - `certificate_store`: keys, certificates and schedules on disk.
 - `certificates`: orders, renewals and revocations. `core/domains/renewal.py` decides when.

@@ -1,11 +1,11 @@
 """Runs Caddy as a TLS terminator: it holds the certificates and passes every request to the node.
 
-Caddy orders nothing and stores nothing. It inherits the two listening sockets, answers HTTP-01 challenges
-from a directory that the node fills, and redirects all other plain HTTP. See decision 0086.
+Caddy orders nothing and stores nothing. It inherits the Unix sockets to which `front` relays the visitors,
+answers HTTP-01 challenges from a directory that the node fills, and redirects all other plain HTTP. See
+decision 0086.
 
 Invariants:
-- Caddy ends when the node does, even if the node is killed, and it holds the only copy of the listening
-  sockets. A visitor is then refused at once and tries another gateway.
+- Caddy ends when the node does, even if the node is killed.
 - Where bubblewrap works, Caddy sees neither the node's files nor any network but its inherited sockets.
 """
 
@@ -20,15 +20,17 @@ import shutil
 import socket
 import sys
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
 import aiohttp
 import msgspec
 
+from colla.gateway.interface import BACKLOG
 from colla.host import bubblewrap
 from colla.model.errors import CollaError
+from colla.node.domains.front import CaddySockets
 from colla.node.domains.probes import CHALLENGE_PATH, PROBE_HOST
 from colla.node.storage.durable_files import remove_tree
 from colla.tasks import spawn
@@ -41,6 +43,10 @@ STOP_TIMEOUT_S = 1.0
 LOG_LINES_MAX = 3
 HEADER_BYTES_MAX = 32 << 10
 """The limit on a request's decompressed headers. With HTTP/2, one byte repeats a stored header of 4 kB."""
+SAMPLING_INTERVAL = 16
+"""Caddy reports one request in this many. The node sees no other trace of one that is canceled early."""
+SAMPLE_BYTES_MAX = 1 << 20
+CANCELED_STATUSES = (0, 499)
 PROXY_SOCKET, ADMIN_DIRECTORY, CHALLENGES_DIRECTORY = "proxy.sock", "admin", "challenges"
 ADMIN_SOCKET = f"{ADMIN_DIRECTORY}/admin.sock"
 INSTALL_HINT = (
@@ -60,6 +66,17 @@ class ServedCertificate(msgspec.Struct, frozen=True):
 
     certificate: str
     key: str
+
+
+class _SampledRequest(msgspec.Struct, frozen=True):
+    remote_ip: str
+
+
+class _Sample(msgspec.Struct, frozen=True):
+    """A line of Caddy's access log."""
+
+    request: _SampledRequest
+    status: int
 
 
 async def check_caddy(program: Path | None) -> Path:
@@ -100,7 +117,7 @@ def build_config(fds: Sequence[int], certificates: Sequence[ServedCertificate], 
     """Return Caddy's whole configuration. Paths are relative to its working directory.
 
     Args:
-        fds: The inherited sockets for HTTP and HTTPS.
+        fds: The inherited sockets, in the order of `CaddySockets`.
         nonce: The response to requests for `PROBE_HOST`, by which a probe recognizes this gateway.
     """
     probe = {"match": [{"host": [PROBE_HOST]}], "handle": [{"handler": "static_response", "body": nonce}]}
@@ -123,22 +140,23 @@ def build_config(fds: Sequence[int], certificates: Sequence[ServedCertificate], 
         "read_header_timeout": "10s",
         "idle_timeout": "75s",
         "max_header_bytes": HEADER_BYTES_MAX,
+        "listener_wrappers": [{"wrapper": "proxy_protocol"}, {"wrapper": "tls"}],
     }
     plain = {
         "listen": [f"fd/{fds[0]}"],
         "protocols": ["h1"],
         "routes": [probe, challenge, {"handle": [redirect]}],
     }
-    secure = {
-        "listen": [f"fd/{fds[1]}"],
-        "protocols": ["h1", "h2"],
-        "tls_connection_policies": [{}],
-        "routes": [probe, {"handle": [proxy]}],
+    secure = server | {"routes": [probe, {"handle": [proxy]}], "logs": {}}
+    http2 = {"listen": [f"fd/{fds[1]}"], "protocols": ["h1", "h2"], "tls_connection_policies": [{}]}
+    http1 = {
+        "listen": [f"fd/{fds[2]}"],
+        "protocols": ["h1"],
+        "tls_connection_policies": [{"alpn": ["http/1.1"]}],
     }
     return {
         "admin": {"listen": f"unix/{ADMIN_SOCKET}", "config": {"persist": False}},
-        # Visitors must not be able to make the node read log lines.
-        "logging": {"logs": {"default": {"level": "ERROR", "exclude": ["http"]}}},
+        "logging": {"logs": _build_logs()},
         "apps": {
             "tls": {
                 "certificates": {"load_pem": certificates},
@@ -146,9 +164,29 @@ def build_config(fds: Sequence[int], certificates: Sequence[ServedCertificate], 
                 "disable_storage_check": True,
                 "disable_storage_clean": True,
             },
-            "http": {"servers": {"http": server | plain, "https": server | secure}},
+            "http": {"servers": {"plain": server | plain, "http2": secure | http2, "http1": secure | http1}},
         },
     }
+
+
+def _build_logs() -> dict[str, Any]:
+    # The node must not have to read a line for each request, or text whose length a visitor chooses.
+    unwanted = (
+        "request>headers",
+        "request>uri",
+        "request>host",
+        "request>method",
+        "request>tls",
+        "resp_headers",
+    )
+    fields = {name: {"filter": "delete"} for name in (*unwanted, "request>transfer_encoding")}
+    samples = {
+        "include": ["http.log.access"],
+        "writer": {"output": "stdout"},
+        "encoder": {"format": "filter", "wrap": {"format": "json"}, "fields": fields},
+        "sampling": {"first": 1, "thereafter": SAMPLING_INTERVAL, "interval": 3600 * 10**9},
+    }
+    return {"default": {"level": "ERROR", "exclude": ["http"]}, "samples": samples}
 
 
 def build_command(program: Path, directory: Path, *, sandboxed: bool) -> list[str]:
@@ -185,6 +223,13 @@ def _make_probe_certificate() -> ServedCertificate:
     )
 
 
+async def _read_samples(stream: asyncio.StreamReader, on_canceled: Callable[[str, int], None]) -> None:
+    while (line := await stream.readline()).endswith(b"\n"):
+        sample = msgspec.json.decode(line, type=_Sample)
+        if sample.status in CANCELED_STATUSES:
+            on_canceled(sample.request.remote_ip, SAMPLING_INTERVAL)
+
+
 class CaddyProcess:
     """One run of Caddy. Call `listen_for_requests`, `start`, any number of `load`, and always `close`."""
 
@@ -200,6 +245,7 @@ class CaddyProcess:
         # The path of a Unix socket is limited to 107 bytes, and that of the data directory is not.
         self._directory_fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
         self._short_path = f"/proc/self/fd/{self._directory_fd}"
+        self.sockets = CaddySockets(*(f"{self._short_path}/{name}.sock" for name in CaddySockets._fields))
         self._probe_certificate = _make_probe_certificate()
         self._process: asyncio.subprocess.Process | None = None
         self._fds: list[int] = []
@@ -217,27 +263,41 @@ class CaddyProcess:
         return listener
 
     async def start(
-        self, program: Path, listeners: Sequence[socket.socket], certificates: Sequence[ServedCertificate]
+        self,
+        program: Path,
+        certificates: Sequence[ServedCertificate],
+        on_canceled: Callable[[str, int], None],
     ) -> None:
-        """Start Caddy on the HTTP and HTTPS sockets, which the caller then closes, and wait until it serves.
+        """Start Caddy, and wait until it serves on `sockets`.
+
+        Args:
+            on_canceled: Called with a visitor's address and an estimate of how many more requests it has
+                canceled before their responses began.
 
         Raises:
             CollaError: `caddy_failed`.
             OSError: The process could not be created.
         """
         self.is_sandboxed = not await asyncio.to_thread(bubblewrap.find_problem)
-        self._fds = [one.fileno() for one in listeners]
-        self._process = process = await asyncio.create_subprocess_exec(
-            *build_command(program, self.directory, sandboxed=self.is_sandboxed),
-            stdin=asyncio.subprocess.PIPE,
-            stdout=asyncio.subprocess.DEVNULL,
-            stderr=asyncio.subprocess.PIPE,
-            pass_fds=self._fds,
-            cwd=self.directory,
-            env={"HOME": ADMIN_DIRECTORY},
-            start_new_session=True,
-        )
-        assert process.stdin is not None and process.stderr is not None
+        with contextlib.ExitStack() as stack:
+            listeners = (
+                socket.create_server(one, family=socket.AF_UNIX, backlog=BACKLOG) for one in self.sockets
+            )
+            self._fds = [stack.enter_context(one).fileno() for one in listeners]
+            self._process = process = await asyncio.create_subprocess_exec(
+                *build_command(program, self.directory, sandboxed=self.is_sandboxed),
+                stdin=asyncio.subprocess.PIPE,
+                stdout=asyncio.subprocess.PIPE,
+                stderr=asyncio.subprocess.PIPE,
+                limit=SAMPLE_BYTES_MAX,
+                pass_fds=self._fds,
+                cwd=self.directory,
+                env={"HOME": ADMIN_DIRECTORY},
+                start_new_session=True,
+            )
+        assert process.stdin is not None and process.stdout is not None and process.stderr is not None
+        # Caddy would stop responding if nobody read the samples.
+        spawn(_read_samples(process.stdout, on_canceled), lambda _: process.kill())
         reading = spawn(self._read_log(process.stderr))
         process.stdin.write(self._encode_config(certificates))
         process.stdin.close()

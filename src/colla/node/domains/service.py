@@ -34,6 +34,7 @@ from colla.node.domains.certificates import CertificateManager
 from colla.node.domains.challenges import ChallengeBoard, ChallengeSolver, HttpSolver
 from colla.node.domains.checks import DomainChecker
 from colla.node.domains.dns_failover import DnsFailover
+from colla.node.domains.front import HttpsFront
 from colla.node.domains.own_zone import ZoneSolver
 from colla.node.domains.probes import HTTP_PORT
 from colla.node.domains.public_ports import PublicPorts, open_listeners
@@ -220,10 +221,15 @@ class HttpsService:
             self._directory.mkdir(mode=0o700, exist_ok=True)
             caddy = CaddyProcess(self._directory / "run")
             stack.push_async_callback(self._gateway.close_proxy_socket)
+            front = HttpsFront(self._gateway.public.admission, caddy.sockets)
+            stack.callback(front.close)
             stack.push_async_callback(caddy.close)
+            stack.callback(front.stop_accepting)
             await self._gateway.open_proxy_socket(caddy.listen_for_requests())
-            await caddy.start(program, listeners, list(self.certificates.list_served().values()))
-            local_ports = tuple(one.getsockname()[1] for one in listeners)
+            await caddy.start(program, list(self.certificates.list_served().values()), front.record_canceled)
+            await front.listen(listeners)
+            sockets.pop_all()
+        local_ports = tuple(one.getsockname()[1] for one in listeners)
         use_router = self._settings.current.port_mapping
         self.ports = PublicPorts(local_ports, core.identity.secret.seed, use_router=use_router)
         stack.push_async_callback(self.ports.close)

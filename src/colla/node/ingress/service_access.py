@@ -560,7 +560,7 @@ class GatewayListeners:
         self._tunnels = tunnels
         self._origins = origins or OriginHistory()
         self._local = Gateway(resolver, tunnels, SystemRandom(), page=dashboard, origins=self._origins)
-        self._public = public or self._local.public
+        self.public = public or self._local.public
         self._local.requests = requests or self._local.requests
         self.access_tokens = access_tokens
         self.remote_dashboard: RemoteDashboardHandler | None = None
@@ -635,7 +635,7 @@ class GatewayListeners:
             lan_server = LanGateway(
                 self._resolver, self._tunnels, SystemRandom(), listener, self.access_tokens, self._origins
             )
-            lan_server.public, lan_server.dashboard = self._public, self.remote_dashboard
+            lan_server.public, lan_server.dashboard = self.public, self.remote_dashboard
             lan_server.requests = self._local.requests
             lan_server.deploy_handler = self.deploy_handler
             lan_gateway = LanGatewayManager(lan_server, self.access_tokens, self._notify, vpn_addresses)
@@ -653,7 +653,7 @@ class GatewayListeners:
         self._proxied = SignInGateway(
             self._resolver, self._tunnels, SystemRandom(), self.access_tokens, self._origins
         )
-        self._proxied.public, self._proxied.dashboard = self._public, self.remote_dashboard
+        self._proxied.public, self._proxied.dashboard = self.public, self.remote_dashboard
         self._proxied.terminates_tls = True
         self._proxied.requests = self._local.requests
         self._proxied.deploy_handler = self.deploy_handler
@@ -670,8 +670,8 @@ class GatewayListeners:
         await self.close_proxy_socket()
         await self._close_contributed()
         await self._local.close()
-        if self._public.access_log is not None:
-            await self._public.access_log.close()
+        if self.public.access_log is not None:
+            await self.public.access_log.close()
 
     async def _close_contributed(self) -> None:
         contributed, self.lan_gateway = self.lan_gateway, None

@@ -11,7 +11,7 @@ import hmac
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-from colla.fair_pool import FairPool
+from colla.fair_pool import FairPool, identify_client
 from colla.gateway.interface import listen
 from colla.http.head import (
     HEAD_END,
@@ -66,8 +66,7 @@ class MetricsListener:
         await self._tasks.cancel_and_wait()
 
     def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        peer = (writer.get_extra_info("peername") or ("",))[0]
-        if (slot := self._pool.acquire((peer,), writer.transport.abort)) is None:
+        if (slot := self._pool.acquire((identify_client(writer.transport),), writer.transport.abort)) is None:
             writer.transport.abort()
             return
 
