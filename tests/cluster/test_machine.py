@@ -7,11 +7,14 @@ ordinary user. Each of his commands is an ssh login of its own, so he is logged 
 from __future__ import annotations
 
 import asyncio
+import itertools
 import json
+import shutil
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
 import oci
+import postgresql_program
 import pytest
 import pytest_asyncio
 import virtual_machine
@@ -52,6 +55,17 @@ trap 'exit 0' TERM
 [ -d /data/private ] || { busybox mkdir -m 700 /data/private; echo kept >/data/private/index.html; }
 busybox chown -R 1000:1000 /data/private
 httpd -f -p 8080 -h /data/private & wait
+"""
+LEDGER = """
+command = "python3 ledger.py"
+volume = { paths = ["/data"], consistency = "consistent" }
+limits = { memory_bytes = 400_000_000 }
+healthcheck = { start_period_s = 600 }
+"""
+CHECK_LEDGER = """
+COPY (SELECT WHERE false) TO PROGRAM
+'/usr/lib/postgresql/*/bin/pg_amcheck --install-missing --heapallindexed -h /tmp -U app postgres';
+SELECT sum(balance) - (SELECT count(*) FROM sentences) FROM accounts
 """
 
 
@@ -104,6 +118,14 @@ async def wait_until_logged_out(group: MachineGroup) -> None:
         return (await group.shell(script, user="root")).strip() == "lingering"
 
     await eventually(is_only_lingering, "Ben is logged out")
+
+
+async def assert_is_tracked(group: MachineGroup, name: str) -> None:
+    """Assert that the service's program runs as Ben, on a tracking file system that he has mounted."""
+    await group.wait_for_volume(group.nodes[0], lambda report: report.capture_mode == "tracking", name)
+    await group.shell(f"""
+        program=$(pgrep -nu {USER} -f '^[^ ]*python3 {name}.py')
+        grep "^colla /data fuse .*user_id=$(id -u)," /proc/$program/mounts""")
 
 
 async def test_default_answers_make_the_node_a_service(group: MachineGroup) -> None:
@@ -161,6 +183,7 @@ async def test_rootless_podman_runs_a_container_with_a_volume(group: MachineGrou
 async def test_power_cut_of_the_primary_loses_no_acknowledged_write(group: MachineGroup) -> None:
     await group.move_primary_to_machine()
     async with group.background_writes(group.nodes):
+        await assert_is_tracked(group, "wiki")
         await group.wait_for_more_notes(30)
         await asyncio.to_thread(group.machine.cut_power)
         await group.wait_for_more_notes(10)
@@ -171,6 +194,49 @@ async def test_power_cut_of_the_primary_loses_no_acknowledged_write(group: Machi
     await group.wait_for_machine()
     # Only the machine can run the shop.
     assert (await group.get_until_ok(group.nodes[0], "/", "shop")).text == "kept\n"
+
+
+async def test_power_cut_of_the_only_disk_loses_no_row_of_postgresql(group: MachineGroup) -> None:
+    """The mount ignores `fsync` and there is no standby, so the rows must come from the machine's store."""
+    attic, directory, confirmed = group.nodes[0], group.base / "ledger", set[str]()
+    directory.mkdir()
+    shutil.copy(postgresql_program.__file__, directory / "ledger.py")
+    (directory / "colla.toml").write_text(LEDGER)
+    group.machine.copy_in(directory)
+    await group.shell("colla deploy ledger --allow mine --timeout 600; rm -r ledger")
+
+    async def run_sql(statements: str) -> str:
+        response = await group.ask(attic, "POST", "/sql", "ledger", data=statements)
+        assert response.status == 200, response
+        return response.text
+
+    async def write_forever(client: int) -> None:
+        for number in itertools.count():
+            text = f"{client}.{number}"
+            if (await group.ask(attic, "POST", "/", "ledger", data=text)).status == 200:
+                confirmed.add(text)
+
+    await group.get_until_ok(attic, "/", "ledger")
+    await run_sql("INSERT INTO accounts (balance) SELECT 0 FROM generate_series(1, 10000)")
+    await assert_is_tracked(group, "ledger")
+    report = await attic.ask(lambda client: client.get_volume("ledger"))
+    assert [one.node for one in report.replicas if one.has_data] == [HOST_NAME]
+    async with asyncio.TaskGroup() as tasks:
+        writers = [tasks.create_task(write_forever(client)) for client in range(3)]
+        await eventually(lambda: len(confirmed) >= 50, "rows are confirmed")
+        # After a checkpoint, PostgreSQL relies on data files that it believes to be on the disk.
+        await run_sql("CHECKPOINT")
+        enough = len(confirmed) + 50
+        await eventually(lambda: len(confirmed) >= enough, "more rows are confirmed")
+        await asyncio.to_thread(group.machine.cut_power)
+        for writer in writers:
+            writer.cancel()
+    await asyncio.to_thread(group.machine.boot)
+    await group.wait_for_machine()
+    assert confirmed <= set((await group.get_until_ok(attic, "/sentences", "ledger")).text.splitlines())
+    assert await run_sql(CHECK_LEDGER) == "0"
+    print(f"all {len(confirmed)} acknowledged rows are there")
+    await group.shell("colla rm ledger --purge --yes")
 
 
 async def test_suspended_primary_is_replaced_and_catches_up(group: MachineGroup) -> None:

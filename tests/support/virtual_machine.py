@@ -36,7 +36,7 @@ BOOT_TIMEOUT_S = 600.0
 PACKAGES = (
     "systemd-sysv udev kmod dbus dbus-user-session libpam-systemd polkitd openssh-server iproute2 procps "
     "curl ca-certificates bubblewrap busybox-static podman crun uidmap passt netavark nftables "
-    "fuse-overlayfs catatonit"
+    "fuse-overlayfs catatonit postgresql"
 )
 INSTALL_SCRIPT = f"""
 eval "$(apt-config shell http_proxy Acquire::http::Proxy)"
@@ -59,6 +59,7 @@ printf '[Match]\\nName=vec0\\n[Network]\\nAddress={ADDRESS}/24\\nGateway={OUTSID
   >tree/etc/systemd/network/cable.network
 chroot tree systemctl --quiet enable systemd-networkd
 chroot tree systemctl --quiet mask getty.target apt-daily.timer apt-daily-upgrade.timer fstrim.timer
+chroot tree systemctl --quiet mask postgresql.service postgresql@.service
 apt-get -qq download user-mode-linux
 dpkg-deb -x user-mode-linux_*.deb uml
 mv uml/usr/bin/linux.uml kernel
