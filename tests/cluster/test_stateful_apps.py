@@ -230,6 +230,8 @@ async def test_postgresql_and_a_program_that_uses_it(directory: Path) -> None:
     (directory / "requirements.txt").write_text("pg8000\n")
     (directory / "start.sh").write_text(BESIDE_POSTGRESQL.format(programs=POSTGRESQL.parent))
     (directory / "app.py").write_text(USES_POSTGRESQL)
+    # The first start includes initdb, which a busy machine does not finish within the default period.
+    (directory / "colla.toml").write_text("healthcheck = { start_period_s = 120 }\n")
     async with deploy_to_cluster(directory, "--command", "sh start.sh", "--volume", "/data") as cluster:
         await assert_survives_failovers(
             cluster, lambda at, note: cluster.ask(at, "POST", f"/{note}"), 200, "/"

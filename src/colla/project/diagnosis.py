@@ -110,7 +110,7 @@ UNSET_VARIABLE: Final = FailureSignature(
     rf"KeyError: '{VARIABLE_PATTERN}'|{VARIABLE_PATTERN}[\"'`:]* (?:env\w* var\w* |setting |parameter "
     r")?(?:is |was )?(?:not (?:set|defined|specified)|required|missing|unset|unbound|must (?:be "
     r"set|not be empty))"
-    rf"|\b(?:missing|set|specify|env(?:ironment)? var\w*)\b[a-z :\"'`$]{{1,40}}?{VARIABLE_PATTERN}",
+    rf"|\b(?:missing|set(?! to\b)|specify|env(?:ironment)? var\w*)\b[a-z :\"'`$]{{1,40}}?{VARIABLE_PATTERN}",
     "The variable {0} is not set.",
     SET_VARIABLE_HINT,
 )

@@ -86,6 +86,15 @@ def test_a_variable_is_found_in_the_quoted_line(lines: tuple[str, ...], env: dic
 
 
 @pytest.mark.parametrize(
+    ("line", "is_unset"),
+    [('The database encoding has accordingly been set to "UTF8".', False), ("Please set UTF8.", True)],
+)
+def test_a_value_is_not_mistaken_for_a_variable(line: str, is_unset: bool) -> None:
+    cause = diagnose_failure("It exited with code 1.", [line], Specification("a", "process"))
+    assert ("--env UTF8=" in cause.hint) == is_unset
+
+
+@pytest.mark.parametrize(
     ("line", "of_image", "of_compose"),
     [
         ("mkdir: /srv/x: Permission denied", "USER", "`user`"),
