@@ -27,7 +27,9 @@ data = pathlib.Path(os.environ["COLLA_DATA"])
 
 def save(*_):
     time.sleep(float(os.environ["SAVE_S"]))
-    (data / f"world-{time.time_ns()}").write_bytes(os.urandom(int(os.environ["SAVE_BYTES"])))
+    # As after a crash, a standby may have the state from before the file was complete.
+    (data / "saving").write_bytes(os.urandom(int(os.environ["SAVE_BYTES"])))
+    (data / "saving").rename(data / f"world-{time.time_ns()}")
     os._exit(0)
 
 class Handler(http.server.BaseHTTPRequestHandler):
