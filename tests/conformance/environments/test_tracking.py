@@ -413,7 +413,7 @@ def find_ways():
 
 def test_program_finds_no_way_past_the_mount(program):
     assert program.confirm(FIND_WAYS_PAST_THE_MOUNT + "answer = find_ways()") == []
-    # A new sidecar is dumpable while Python starts.
+    # A new sidecar is dumpable while Python starts, which also opens the directories of its modules.
     found = program.do("""
         def list_sidecars():
             return [one for one in os.listdir("/proc") if one.isdigit() and int(one) not in (1, os.getpid())]
@@ -422,7 +422,7 @@ def test_program_finds_no_way_past_the_mount(program):
         while not (new := set(list_sidecars()) - {old}): pass
         pid, end_s = new.pop(), time.monotonic() + 1
         while time.monotonic() < end_s:
-            answer += [one for one in range(20) if os.path.isdir(f"/proc/{pid}/fd/{one}")]
+            answer += [one for one in range(20) if os.path.exists(f"/proc/{pid}/fd/{one}/.colla")]
     """)
     assert found == []
     program.reconnect()
