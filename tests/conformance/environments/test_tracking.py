@@ -236,7 +236,8 @@ def test_mapping_without_msync_is_neither_stale_nor_torn(program):
     )
     while len(points) < 20:
         written = program.confirm("answer = counters[-1]")
-        assert points[-1][1] >= written
+        # There is no new point if the counting process has not run since the last one.
+        assert struct.unpack("Q", program.node.contents[b"data/file"][-8:])[0] >= written
     assert all(first - last in (0, 1) for first, last in points), points
 
 

@@ -127,7 +127,7 @@ async def test_only_a_few_connections_of_a_client_get_http2(bench, limit: int, h
         send_http2(connection, flood.Flood(1, "POST /"), 10)
     for reader, _ in connections[http2_count:]:
         await reader.read()
-    await eventually(lambda: len(bench.heads) >= 10 * http2_count)
+    await eventually(lambda: sum(one.startswith(b"POST") for one in bench.heads) >= 10 * http2_count)
     assert sum(one.startswith(b"POST") for one in bench.heads) == 10 * http2_count
     assert get_protocol(await bench.connect("127.0.0.2")) == "h2"
 
