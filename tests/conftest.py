@@ -89,7 +89,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_configure(config: pytest.Config) -> None:
     for marker in MARKERS:
         config.addinivalue_line("markers", marker)
-    if os.environ.get("COLLA_REQUIRE_PARTITION") and not hasattr(config, "workerinput"):
+    # The requirement is for this run as a whole, not for its workers or for a pytest that a test starts.
+    if os.environ.pop("COLLA_REQUIRE_PARTITION", ""):
         config.pluginmanager.register(PartitionSkipCheck(), "partition-skips")
     if config.getoption("--part") and not hasattr(config, "workerinput"):
         config.pluginmanager.register(UnexpectedSkipCheck(), "unexpected-skips")
