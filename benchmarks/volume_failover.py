@@ -1,6 +1,6 @@
 """Data loss and outage when a wiki's primary crashes, and the cost of gated writes and switchovers.
 
-    python benchmarks/volume_failover.py [--deaths 100] [--only consistent|available|writes|moves] [--quick]
+    python benchmarks/volume_failover.py [--deaths 100] [--only PART ...] [--quick]
 
 Method. Three real nodes, each in a network namespace, run the demo's wiki (SQLite in WAL mode). A client
 writes through each gateway and records the acknowledged writes. After a hundred more acknowledgments, all
@@ -12,7 +12,8 @@ gets a fifth of the crashes and no power failures.
 
 *Writes*: the round trip between the primary and the other nodes is 20 ms. One client alternates between three
 wikis on the primary's node: without a volume, in WAL mode, and with a rollback journal. *Moves*: the
-longest gap between two acknowledgments while the primary's node is drained.
+longest gap between two acknowledgments while the primary's node is drained. *Reads*: eight clients list a
+hundred notes through the primary's gateway for 10 s.
 """
 
 from __future__ import annotations
@@ -38,8 +39,9 @@ from wiki_cluster import DEFAULT_CONTRIBUTION, WikiCluster, destroy_primary, wik
 from colla.model.service import VolumeSpec
 from colla.model.volume import Consistency
 
-PARTS = ("consistent", "available", "writes", "moves")
+PARTS = ("consistent", "available", "writes", "reads", "moves")
 NOTES, ROUND_TRIP_S, WRITES, MOVES = 100, 0.02, 100, 10
+READERS, READ_S = 8, 10.0
 
 
 async def deaths(cluster: WikiCluster, writes: Consistency, count: int) -> None:
@@ -89,6 +91,26 @@ async def measure_gated_writes(cluster: WikiCluster) -> None:
         )
 
 
+async def measure_reads(cluster: WikiCluster) -> None:
+    await cluster.deploy_wiki(VolumeSpec())
+    primary = await cluster.wait_for_primary(3)
+    await cluster.get_until_ok(primary, "/")
+    for _ in range(NOTES):
+        await cluster.write(primary)
+    end_s = time.monotonic() + READ_S
+
+    async def count_reads() -> int:
+        count = 0
+        while time.monotonic() < end_s:
+            response = await cluster.ask(primary, "GET", "/sentences")
+            assert response.status == 200, response
+            count += 1
+        return count
+
+    counts = await asyncio.gather(*(count_reads() for _ in range(READERS)))
+    print(f"{READERS} readers: {sum(counts) / READ_S:.0f} reads/s")
+
+
 async def measure_switchovers(cluster: WikiCluster) -> None:
     await cluster.deploy_wiki(VolumeSpec())
     outages_s = []
@@ -115,6 +137,8 @@ async def measure(base: Path, part: str, count: int) -> None:
             await deaths(cluster, "consistent", count)
         elif part == "available":
             await deaths(cluster, "available", max(1, count // 5))
+        elif part == "reads":
+            await measure_reads(cluster)
         else:
             await (measure_gated_writes if part == "writes" else measure_switchovers)(cluster)
 
