@@ -48,10 +48,12 @@ http.server.ThreadingHTTPServer(("127.0.0.1", int(os.environ["PORT"])), Handler)
 
 
 @asynccontextmanager
-async def game_cluster(base: Path, save_bytes: int, save_s: float = 0.0) -> AsyncIterator[WikiCluster]:
+async def game_cluster(
+    base: Path, save_bytes: int, save_s: float = 0.0, upload_bytes_per_s: int = 500_000
+) -> AsyncIterator[WikiCluster]:
     (base / "game.py").write_text(GAME_SERVER)
     async with wiki_cluster(base, 3, track_unsynced=False) as cluster:
-        slow = replace(DEFAULT_CONTRIBUTION, upload_bytes_per_s=500_000)
+        slow = replace(DEFAULT_CONTRIBUTION, upload_bytes_per_s=upload_bytes_per_s)
         for node in cluster.nodes:
             await node.ask(lambda client: client.contribute(slow))
         env = {"SAVE_BYTES": str(save_bytes), "SAVE_S": str(save_s)}
@@ -106,7 +108,8 @@ async def test_stopping_node_sends_the_last_writes(tmp_path: Path, command: str)
 
 @pytest.mark.parametrize("how", ["--force", "Ctrl-C", "SIGTERM"])
 async def test_unsent_writes_are_reported_and_kept(tmp_path: Path, how: str) -> None:
-    async with game_cluster(tmp_path, 30_000_000) as cluster:
+    # Sending takes a minute, but even a busy computer saves this much before a forced stop kills the program.
+    async with game_cluster(tmp_path, 1_200_000, upload_bytes_per_s=20_000) as cluster:
         first = await cluster.wait_for_primary(3)
         other = cluster.running_except(first)[0]
         warning = f"The last writes of wiki were not sent, and are only on {first.name}"
@@ -131,7 +134,7 @@ async def test_unsent_writes_are_reported_and_kept(tmp_path: Path, how: str) -> 
 
         await first.up()
         (branch,) = (await cluster.wait_for_volume(other, lambda report: report.branches)).branches
-        assert not branch.expires_at_s and branch.size_bytes >= 30_000_000
+        assert not branch.expires_at_s and branch.size_bytes >= 1_200_000
         assert await is_reported()
         await finish_command(await start_command(other, "snapshot", "rm", f"wiki@{branch.name}", "--yes"))
 
