@@ -93,7 +93,9 @@ def _remove_from_engines(runtime: RuntimeDirectory) -> list[str]:
                 ):
                     engine_images.run_engine(engine, "rm", "--force", "--volumes", *found.split())
         except CollaError as error:
-            problems.append(f"Containers with the label {LABEL} may remain. {error}")
+            # A node that runs on Podman often has Docker's command too, without a daemon that it may use.
+            if engine == "podman" or all(image.engine != "podman" for image in images):
+                problems.append(f"Containers with the label {LABEL} may remain. {error}")
     for image in images:
         try:
             engine_images.remove_image(image)
