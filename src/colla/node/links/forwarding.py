@@ -13,6 +13,8 @@ if the replies stop, or if replies arrive but the connection receives nothing.
 Invariants:
 - A node forwards only while its contribution allows it, and only between nodes of the group.
 - A route has one forwarder. Probes never travel over a link that is itself forwarded.
+- A forwarder can forge probes and replies. It therefore keeps a route against other forwarders only while the
+  connection receives packets, and a route that this node does not need blocks nothing.
 - Forwarding causes dials only at a bounded rate, and those dials do not look for forwarders.
 - The address of the loopback relay is never announced or stored.
 """
@@ -64,6 +66,7 @@ QUIC sends a keep-alive every 5 s, and would itself close the link only after 30
 """
 PROBES_PER_ROUND_MAX = 4
 ROUTES_MAX = 256
+"""The most routes. Probes create only half of them, so that forged ones leave room for this node's own."""
 DIAL_PAUSE_S = 30.0
 """Forwarding dials a node to which there is no link at most once in this time."""
 DIALS_MAX = 4
@@ -138,6 +141,9 @@ class _Route:
     working_s: float = -inf
     failed_s: dict[NodeId, float] = field(default_factory=dict)
     cursor: int = 0
+
+    def is_needed(self, now_s: float) -> bool:
+        return now_s - self.needed_s <= ROUTE_TIMEOUT_S
 
 
 class PacketForwarding:
@@ -259,19 +265,20 @@ class PacketForwarding:
             if source in self._routes:
                 is_batch = packet.kind is PacketKind.BATCH
                 self._relay.deliver(self._links.node_id, source, packet.payload, is_batch=is_batch)
-        elif self._policy.is_member(source) and await self._connect_relay():
+        elif self._policy.is_member(source) and self._is_neighbor(forwarder) and await self._connect_relay():
             if packet.kind is PacketKind.PROBE:
                 self._on_probe(source, forwarder)
             else:
                 self._on_probe_reply(source, forwarder)
 
     def _on_probe(self, peer: NodeId, forwarder: NodeId) -> None:
-        route = self._get_or_create_route(peer)
-        if route is None or not self._is_neighbor(forwarder):
+        route = self._get_or_create_route(peer, ROUTES_MAX // 2)
+        if route is None:
             return
         route.probed_s = self._clock()
-        if route.forwarder is None:
-            self._choose(peer, route, forwarder)
+        # A node that sends no probes gets no replies, so it judges forwarders by the peer's probes.
+        if route.forwarder is None or not route.is_needed(route.probed_s):
+            self._on_probe_reply(peer, forwarder)
         self._send(forwarder, TO_FORWARDER_STREAM, ForwardedPacket(PacketKind.PROBE_REPLY, peer))
 
     def _on_probe_reply(self, peer: NodeId, forwarder: NodeId) -> None:
@@ -339,14 +346,15 @@ class PacketForwarding:
             return
         if route.forwarder is not None and now_s - route.replied_s > ROUTE_TIMEOUT_S:
             self._choose(peer, route, None)
-        if now_s - route.needed_s > ROUTE_TIMEOUT_S:
-            return
         probe, current = ForwardedPacket(PacketKind.PROBE, peer), route.forwarder
+        is_working = now_s - route.working_s <= SILENT_AFTER_S
+        if current is not None and not is_working:
+            route.failed_s[current] = now_s
+        if not route.is_needed(now_s):
+            return
         if current is not None and self._is_neighbor(current):
             self._send(current, TO_FORWARDER_STREAM, probe)
-            if now_s - route.working_s > SILENT_AFTER_S:
-                route.failed_s[current] = now_s
-            elif now_s - route.replied_s <= REPLY_LATE_S:
+            if is_working and now_s - route.replied_s <= REPLY_LATE_S:
                 return
         others = [one for one in self._policy.list_forwarders(peer) if one not in (peer, current)]
         linked = list(filter(self._is_neighbor, others))
@@ -354,20 +362,21 @@ class PacketForwarding:
             route.cursor += 1
             self._send(linked[route.cursor % len(linked)], TO_FORWARDER_STREAM, probe)
         # In a large group, a node has no link to most of the nodes that it could reach.
-        if current is None and now_s - route.created_s > REPLY_LATE_S and self._policy.is_online(peer):
+        is_stuck = current is None or not is_working
+        if is_stuck and now_s - route.created_s > REPLY_LATE_S and self._policy.is_online(peer):
             for one in others:
                 if self._dial(one):
                     break
 
     def _need_route(self, peer: NodeId) -> _Route | None:
-        route = self._get_or_create_route(peer)
+        route = self._get_or_create_route(peer, ROUTES_MAX)
         if route is not None:
             route.needed_s = self._clock()
         return route
 
-    def _get_or_create_route(self, peer: NodeId) -> _Route | None:
+    def _get_or_create_route(self, peer: NodeId, routes_max: int) -> _Route | None:
         if peer not in self._routes and self._policy.is_member(peer):
-            if len(self._routes) < ROUTES_MAX:
+            if len(self._routes) < routes_max:
                 self._routes[peer] = _Route(self._clock())
             else:
                 self._links.live_counters.count_drop("too_many_routes")
@@ -387,7 +396,7 @@ class PacketForwarding:
             len(self._dialing) >= DIALS_MAX
             or now_s - self._dialed_s.get(node, -inf) < DIAL_PAUSE_S
             or node == self._links.node_id
-            or node in self._routes
+            or (node in self._routes and self._routes[node].is_needed(now_s))
             or not self._policy.is_online(node)
             or self._links.path(node) is not None
         ):

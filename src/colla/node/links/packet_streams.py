@@ -42,6 +42,8 @@ MARK_INTERVAL_BYTES = 16 * 1024
 MARKS_MAX = 1024
 """A receiver that leaves this many marks unanswered is disconnected."""
 WRITE_BYTES_MAX = 128 * 1024
+TURN_RECORDS_MAX = 64
+"""A reader lets other tasks run after this many records. One read can hold thousands of probes."""
 LIMITED_WRITE_S = 0.01
 """Under an upload limit, one write holds this many seconds' worth of bytes, but at least one packet."""
 IDLE_TIMEOUT_S = 15.0
@@ -127,7 +129,9 @@ async def read_packets(stream: LinkStream) -> AsyncIterator[ForwardedPacket]:
         except FrameTooLongError as error:
             raise FrameError(str(error)) from None
         marks = 0
-        for packet in filter(None, map(decode_packet, records)):
+        for count, packet in enumerate(filter(None, map(decode_packet, records)), 1):
+            if count % TURN_RECORDS_MAX == 0:
+                await asyncio.sleep(0)
             if packet.kind is PacketKind.MARK:
                 marks += 1
             else:

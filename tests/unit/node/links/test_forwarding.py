@@ -12,7 +12,7 @@ from link_streams import MemoryStream, stream_pair
 from virtual_time import VirtualTimeLoop, now_s
 
 from colla.model.ids import NodeId
-from colla.node.links import LinkCounters, LinkError, PathInfo
+from colla.node.links import LinkCounters, LinkError, PathInfo, forwarding
 from colla.node.links.forwarding import (
     FROM_FORWARDER_STREAM,
     ROUTE_TIMEOUT_S,
@@ -86,7 +86,7 @@ class MeshNode:
         self.forwarders[chr(peer[0])] = chr(forwarder[0]) if forwarder else None
 
     def count_received_packets(self) -> dict[NodeId, int]:
-        return self.packet_counts
+        return dict(self.packet_counts)
 
     def replace_link(self, peer: NodeId, _: str) -> None:
         self.replaced.append(peer)
@@ -101,6 +101,16 @@ class MeshNode:
 
     def send(self, peer: MeshNode, payload: bytes) -> None:
         self.forwarding._on_own_packet(peer.node_id, payload, False)
+
+    async def forge(self, victim: MeshNode, sources: str) -> None:
+        """Act as a modified forwarder, which passes nothing on and invents probes and replies."""
+        self.forwarding._forward = lambda *_: None
+        stream = await self.open_stream(victim.node_id, FROM_FORWARDER_STREAM)
+        kinds = (PacketKind.PROBE, PacketKind.PROBE_REPLY)
+        forged = [ForwardedPacket(kind, self.mesh[one].node_id).encode() for one in sources for kind in kinds]
+        while True:
+            await stream.write(encode_frames(forged))
+            await asyncio.sleep(0.2)
 
 
 class Mesh(dict[str, MeshNode]):
@@ -315,3 +325,53 @@ async def test_malformed_stream_is_aborted_and_counted(data: bytes) -> None:
     with pytest.raises(LinkError):
         await stream.read(1)
     assert mesh["a"].live_counters.drops == {"malformed": 1}
+
+
+@pytest.mark.parametrize(
+    ("victim", "sources", "change"),
+    [
+        ("b", "c", ""),
+        ("c", "b", ""),
+        ("b", "c", "forwarded"),
+        ("b", "c", "ab"),
+        ("b", "a", "ab"),
+        ("a", "c", "ac"),
+        ("b", "wxyz", ""),
+    ],
+    ids=["caller", "callee", "no neighbor", "no search", "no first dial", "no second dial", "full table"],
+)
+@in_virtual_time
+async def test_forged_probes_do_not_keep_two_nodes_from_an_honest_forwarder(
+    victim: str, sources: str, change: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(forwarding, "ROUTES_MAX", 4)
+    mesh = Mesh("ab ac ea eb ec wx yz", forwarders="ae")
+    b, c = mesh["b"], mesh["c"]
+    forging = asyncio.create_task(mesh["e"].forge(mesh[victim], sources))
+    await asyncio.sleep(1.0)
+    assert mesh[victim].forwarders[sources[0]] == "e", "the forgery is believed at first"
+    if change == "forwarded":
+        mesh.forwarded_links.add(frozenset("eb"))
+    elif change:
+        mesh.links.remove(frozenset(change))
+        mesh.dialable.add(frozenset(change))
+    for _ in range(15):
+        if await b.seek(c, 1) == c.forwarders.get("b") == "a":
+            break
+    b.send(c, SMALL)
+    c.send(b, SMALL)
+    await asyncio.sleep(0.1)
+    assert b.received and c.received and forging.cancel()
+
+
+@in_virtual_time
+async def test_flood_of_probes_lets_other_tasks_run() -> None:
+    mesh, handled = Mesh("ab ac", forwarders="a"), []
+    mesh["a"].forwarding._forward = lambda _, packet: handled.append(packet)
+    stream = await mesh["b"].open_stream(mesh["a"].node_id, TO_FORWARDER_STREAM)
+    await stream.write(encode_frames([ForwardedPacket(PacketKind.PROBE, mesh["c"].node_id).encode()] * 1000))
+    for _ in range(100):
+        before = len(handled)
+        await asyncio.sleep(0)
+        assert len(handled) - before < 100
+    assert len(handled) == 1000
