@@ -22,6 +22,7 @@ import socket
 import struct
 import time
 from collections import OrderedDict
+from contextlib import suppress
 from ipaddress import IPv6Address, ip_address
 from pathlib import Path
 from weakref import WeakKeyDictionary
@@ -60,13 +61,13 @@ def find_connection_uid(end: tuple[str, int], other: tuple[str, int]) -> int | N
     if IS_WINDOWS:
         return find_windows_tcp_user((_pack_address(end[0]), end[1]), (_pack_address(other[0]), other[1]))
     try:
-        return _query_sock_diag(end, other)
+        return _query_sock_diag(socket.IPPROTO_TCP, end, other)
     # sock_diag exists only on Linux, and not in every kernel.
     except (OSError, AttributeError, struct.error):
         return _search_proc_tables(end, other)
 
 
-def _query_sock_diag(end: tuple[str, int], other: tuple[str, int]) -> int | None:
+def _query_sock_diag(protocol: int, end: tuple[str, int], other: tuple[str, int]) -> int | None:
     """Look up one connection with sock_diag. Reading the whole table instead would stall a busy listener."""
     here, there = _pack_address(end[0]), _pack_address(other[0])
     family, ports = (
@@ -75,12 +76,12 @@ def _query_sock_diag(end: tuple[str, int], other: tuple[str, int]) -> int | None
     )
     head = (_DIAG_REQUEST.size, SOCK_DIAG_BY_FAMILY, NLM_F_REQUEST)
     with socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, NETLINK_SOCK_DIAG) as kernel:
-        kernel.send(_DIAG_REQUEST.pack(*head, family, socket.IPPROTO_TCP, -1, ports, here, there, -1))
+        kernel.send(_DIAG_REQUEST.pack(*head, family, protocol, -1, ports, here, there, -1))
         kind, found, user, inode = _DIAG_RESPONSE.unpack_from(kernel.recv(1024, socket.MSG_DONTWAIT))
     if kind != SOCK_DIAG_BY_FAMILY:
         raise OSError("the kernel returned no sock_diag result")
     # For a connection that is gone, the kernel may report the listening socket. A closed socket has no inode.
-    return user if found == ports and inode else None
+    return user if inode and (found == ports or protocol == socket.IPPROTO_UDP) else None
 
 
 def _pack_address(name: str) -> bytes:
@@ -107,13 +108,17 @@ def find_listener_uid(port: int) -> int | None:
     return None
 
 
-def find_udp_port_uids(port: int) -> set[int]:
-    """Return the UIDs of the users who have bound the local UDP port `port`."""
+def find_udp_uids(end: tuple[str, int], other: tuple[str, int]) -> set[int | None]:
+    """Return the UIDs of the local users who may get a datagram from `other` to `end`, both in IPv4."""
     if IS_WINDOWS:
-        return find_windows_udp_users(port)
+        return {*find_windows_udp_users(_pack_address(end[0]), end[1])}
+    with suppress(OSError, AttributeError, struct.error):  # The kernel has no such socket, or no sock_diag.
+        return {_query_sock_diag(socket.IPPROTO_UDP, other, end)}
+    port = b":%04X" % end[1]
+    bound = [one.split()[0] for one in _format_proc_endpoints(end, other)]
     tables = (table.with_name(table.name.replace("tcp", "udp")) for table in CONNECTION_TABLES)
-    rows = (row for table in tables for row in _read_matching_rows(table, b":%04X " % port))
-    return {int(row[7]) for row in rows if row[1].endswith(b":%04X" % port)}
+    rows = (row for table in tables for row in _read_matching_rows(table, port))
+    return {int(row[7]) for row in rows if row[1] in bound or row[1].lstrip(b"0") == port}
 
 
 def _read_matching_rows(table: Path, needle: bytes) -> list[list[bytes]]:

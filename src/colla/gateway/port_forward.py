@@ -43,7 +43,7 @@ from colla.gateway.interface import (
     listen_preferring,
     preferred_port,
 )
-from colla.gateway.local_auth import can_identify_peers, find_peer_uid, find_udp_port_uids
+from colla.gateway.local_auth import can_identify_peers, find_peer_uid, find_udp_uids
 from colla.gateway.server import (
     CROSS_SITE_REQUEST,
     FrontPageHost,
@@ -169,11 +169,14 @@ class UdpSession:
         return chunk
 
     async def write(self, data: bytes) -> None:
-        self._received += data
-        while len(self._received) >= (end := 2 + int.from_bytes(self._received[:2])):
+        data, start, count = self._received + data, 0, 0
+        while len(data) >= (end := start + 2 + int.from_bytes(data[start : start + 2])):
             with suppress(BlockingIOError):  # Drop the datagram, which UDP allows.
-                self._reply(self._received[2:end])
-            self._received = self._received[end:]
+                self._reply(data[start + 2 : end])
+            start, count = end, count + 1
+            if count % DATAGRAMS_MAX == 0:  # One chunk can hold 65,536 empty datagrams.
+                await asyncio.sleep(0)
+        self._received = data[start:]
 
     async def finish(self) -> None:
         raise ConnectionResetError("the replica closed the connection")
@@ -200,15 +203,21 @@ class UdpPortForward(PortForward):
                 self._dispatch(*await loop.sock_recvfrom(self._socket, 0xFFFF))
             await asyncio.sleep(0)  # While datagrams are waiting, nothing above lets other tasks run.
 
+    def _is_permitted(self, source: tuple[str, int]) -> bool:
+        """Check who has a source port now. It can pass to another user between any two datagrams."""
+        is_checked = is_loopback(self.address) and can_identify_peers()
+        return not is_checked or find_udp_uids(source, self._socket.getsockname()) == {get_user_id()}
+
     def _dispatch(self, data: bytes, source: tuple[str, int]) -> None:
+        if not self._is_permitted(source):
+            return
         with suppress(asyncio.QueueFull):
             if source not in self._senders:
-                check_uid = is_loopback(self.address) and can_identify_peers()
-                if len(self._senders) >= UDP_SENDERS_MAX or (
-                    check_uid and find_udp_port_uids(source[1]) != {get_user_id()}
-                ):
+                if len(self._senders) >= UDP_SENDERS_MAX:
                     return
-                sender = UdpSession(lambda reply: self._socket.sendto(reply, source))
+                sender = UdpSession(
+                    lambda one: self._is_permitted(source) and self._socket.sendto(one, source)
+                )
                 self._senders[source] = sender, spawn(self._relay(source, sender))
             self._senders[source][0].waiting.put_nowait(data)
 

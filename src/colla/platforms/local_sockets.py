@@ -135,14 +135,14 @@ def find_windows_tcp_user(end: tuple[bytes, int], other: tuple[bytes, int]) -> i
     return None
 
 
-def find_windows_udp_users(port: int) -> set[int]:
-    """Return who has bound a local UDP port, with the values of `find_windows_tcp_user`."""
+def find_windows_udp_users(address: bytes, port: int) -> set[int]:
+    """Return who has bound a UDP port at a packed IPv4 address, as `find_windows_tcp_user` does."""
     if sys.platform == "win32":
         return {
             OWN_WINDOWS_USER if windows.is_own_socket(row) else OTHER_WINDOWS_USER
             for family in (socket.AF_INET, socket.AF_INET6)
             for row in windows.list_sockets(family, socket.SOCK_DGRAM)
-            if row.local[1] == port
+            if row.local[1] == port and (row.local[0].endswith(address) or not any(row.local[0]))
         }
     return set()
 

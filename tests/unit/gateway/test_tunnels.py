@@ -12,6 +12,7 @@ import pytest
 from msgspec.structs import replace
 from waiting import eventually
 
+from colla.gateway import local_auth
 from colla.gateway.interface import (
     TOKEN_PROOF_BYTES_MAX,
     AnonymousCaller,
@@ -23,7 +24,7 @@ from colla.gateway.interface import (
     listen_preferring,
     preferred_port,
 )
-from colla.gateway.port_forward import PortForwardManager, find_port
+from colla.gateway.port_forward import PortForwardManager, UdpSession, find_port
 from colla.gateway.tunnels import (
     TcpEndpoint,
     TunnelHeader,
@@ -272,6 +273,50 @@ async def test_udp_forward_keeps_boundaries_and_serves_only_the_member(group, fo
             own.sendto(datagram, there)
         assert [await asyncio.get_running_loop().sock_recv(own, 9000) for _ in sent] == sent
     assert replica.opened == 1
+
+
+@pytest.mark.skipif(os.getuid() != 0, reason="needs root")
+@pytest.mark.parametrize("has_sock_diag", [True, False])
+@pytest.mark.parametrize("trick", ["other address", "freed port"])
+async def test_another_user_cannot_borrow_a_udp_port_of_the_member(
+    group, forwards, monkeypatch, trick, has_sock_diag
+):
+    async def echo_late(reader, writer):
+        while data := await reader.read(700):
+            received.append(data[2:])
+            await asyncio.sleep(1)
+            writer.write(data)
+
+    if not has_sock_diag:
+        monkeypatch.setattr(local_auth, "NETLINK_SOCK_DIAG", -1)
+    received = []
+    await group.add_raw(echo_late)
+    located = replace(group.locate("blog"), ports=PORTS)
+    monkeypatch.setattr(group, "locate", lambda _: located)
+    there = ("127.0.0.1", (await forwards.open("blog", to="game")).port)
+    with socket.socket(type=socket.SOCK_DGRAM) as own:
+        own.sendto(b"own", there)
+        freed = own.getsockname()
+        await asyncio.sleep(0.5)
+    with socket.socket(type=socket.SOCK_DGRAM) as others:
+        os.fchown(others.fileno(), 65534, 65534)
+        others.bind(freed if trick == "freed port" else ("127.0.0.2", there[1]))
+        others.sendto(b"let me in", there)
+        if trick == "freed port":
+            await asyncio.sleep(3)
+            with pytest.raises(BlockingIOError):
+                others.recv(99, socket.MSG_DONTWAIT)
+    await asyncio.sleep(3)
+    assert received == [b"own"]
+
+
+async def test_a_replica_that_floods_a_udp_forward_lets_other_tasks_run():
+    replies = []
+    writing = asyncio.create_task(UdpSession(replies.append).write(bytes(2000)))
+    await asyncio.sleep(0)
+    assert len(replies) < 100
+    await writing
+    assert replies == [b""] * 1000
 
 
 async def test_a_forward_leads_to_the_nearest_live_replica(group, forwards):
