@@ -14,11 +14,14 @@ are kept.
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import os
 import platform
 import subprocess
 import sys
+import time
 import zipfile
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -26,7 +29,13 @@ import msgspec
 
 from colla.environments import sandbox
 from colla.environments.protocol import EnvironmentCallError
-from colla.environments.runtime import RuntimeDirectory, make_error, make_private_directory, remove_tree
+from colla.environments.runtime import (
+    RuntimeDirectory,
+    make_error,
+    make_private_directory,
+    measure_disk_usage,
+    remove_tree,
+)
 from colla.environments.sandbox import Bubblewrap
 from colla.host.uv_program import UV_HINT, find_uv
 from colla.model.ids import digest
@@ -35,6 +44,13 @@ from colla.model.wheelhouse import DIRECTORY, LOCK_BYTES_MAX, LockedWheel, Wheel
 BUILD_S_MAX: Final = 300.0
 UNPACKED_BYTES_MAX: Final = 4 << 30
 """The maximum unpacked size of all wheels of one service."""
+WRITTEN_BYTES_MAX: Final = 3 * UNPACKED_BYTES_MAX
+"""What an installation may write: uv's cache, the environment and bytecode.
+
+It is measured every `MEASURE_INTERVAL_S`, because an archive can understate its sizes, and a package's code
+runs when it is compiled.
+"""
+MEASURE_INTERVAL_S: Final = 1.0
 FILES_MAX: Final = 200_000
 UNUSED_CACHED_MAX: Final = 4
 """How many unused environments stay cached, so that a restarted service finds its packages installed."""
@@ -263,7 +279,7 @@ class VirtualenvCache:
             # Compiling starts the environment's own interpreter, which may run code of a package.
             install.append("--compile-bytecode")
         for arguments in ([*create_arguments], [*install, "--requirements", str(lock)]):
-            _run([*before, uv, *arguments, *common], variables)
+            _run([*before, uv, *arguments, *common], variables, directory)
 
 
 def _check_size(bundle: WheelBundle) -> None:
@@ -271,7 +287,11 @@ def _check_size(bundle: WheelBundle) -> None:
     size = files = 0
     for wheel in bundle.wheels:
         try:
-            with zipfile.ZipFile(bundle.wheelhouse / wheel.file) as archive:
+            with (bundle.wheelhouse / wheel.file).open("rb") as file, zipfile.ZipFile(file) as archive:
+                # To uv, the file's name is a comment. It installs whichever file has the hash.
+                file.seek(0)
+                if hashlib.file_digest(file, "sha256").hexdigest() != wheel.sha256:
+                    raise _make_install_error(f"{wheel.file} does not have the hash in the lock file")
                 size += sum(one.file_size for one in archive.infolist())
                 files += len(archive.infolist())
         except (OSError, zipfile.BadZipFile) as error:
@@ -285,28 +305,42 @@ def _check_size(bundle: WheelBundle) -> None:
             raise make_error("packages_too_large", message, "Use fewer or smaller packages.")
 
 
-def _run(command: list[str], variables: dict[str, str]) -> None:
+def _run(command: list[str], variables: dict[str, str], directory: Path) -> None:
     # `ulimit -f` counts blocks of 512 bytes. `nice` gives other work on this node priority.
     bounded = f'ulimit -f {UNPACKED_BYTES_MAX // 512}; exec nice -n 10 "$@"'
     try:
-        done = subprocess.run(
+        with subprocess.Popen(
             ["/bin/sh", "-c", bounded, "sh", *command],
             env=variables,
             stdin=subprocess.DEVNULL,
-            capture_output=True,
-            text=True,
-            timeout=BUILD_S_MAX,
-            check=False,
-        )
-    except subprocess.TimeoutExpired:
-        raise _make_install_error(f"installing took longer than {BUILD_S_MAX:.0f} s") from None
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            errors="replace",
+        ) as process:
+            try:
+                output = _wait_within_limits(process, directory)
+            finally:
+                process.kill()
     except OSError as error:
         raise _make_install_error(str(error)) from None
-    if done.returncode != 0:
+    if process.returncode != 0:
         raise _make_install_error(
-            " ".join((done.stderr or done.stdout).split())[-ERROR_CHARS_MAX:]
-            or f"uv exited with code {done.returncode}"
+            " ".join(output.split())[-ERROR_CHARS_MAX:] or f"uv exited with code {process.returncode}"
         )
+
+
+def _wait_within_limits(process: subprocess.Popen[str], directory: Path) -> str:
+    """Return the output of `process`, unless it takes too long or writes too much to `directory`."""
+    deadline_s, output = time.monotonic() + BUILD_S_MAX, None
+    while output is None:
+        if time.monotonic() > deadline_s:
+            raise _make_install_error(f"installing took longer than {BUILD_S_MAX:.0f} s")
+        with suppress(subprocess.TimeoutExpired):
+            output = process.communicate(timeout=MEASURE_INTERVAL_S)[0]
+        if measure_disk_usage([directory], WRITTEN_BYTES_MAX) > WRITTEN_BYTES_MAX:
+            message = f"Installing the service's Python packages wrote more than {WRITTEN_BYTES_MAX} bytes."
+            raise make_error("packages_too_large", message, "Use fewer or smaller packages.")
+    return output
 
 
 def _make_install_error(why: str) -> EnvironmentCallError:

@@ -23,7 +23,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -51,6 +51,8 @@ SHIM_MODULE = "shim.main"
 """What identifies a shim by its command line."""
 LOG_SEGMENT_BYTES_MAX: Final = 512 << 10
 """The maximum size of each of the two segments of a replica's log."""
+FILE_BYTES_MIN: Final = 4096
+"""The size that is charged for an empty file, which still takes an inode."""
 SOCKET_NAME_HEX: Final = 16
 FILES_PER_LINE: Final = 500
 """The number of files between two progress updates while an artifact is prepared."""
@@ -289,6 +291,30 @@ def remove_stale_socket_directories() -> None:
             ours = is_own_directory(directory)
             if ours and not young and not any(has_listener(path) for path in directory.iterdir()):
                 remove_tree(directory)
+
+
+def measure_disk_usage(directories: Iterable[Path], bytes_max: int) -> int:
+    """Return the disk space in bytes that the directories use, counting each entry as at least 4 KiB.
+
+    As soon as the total exceeds `bytes_max`, or a path is too long to scan, this stops and returns a number
+    greater than `bytes_max`.
+    """
+    total, pending = 0, [str(directory) for directory in directories]
+    while pending:
+        try:
+            with os.scandir(pending.pop()) as entries:
+                for entry in entries:
+                    with suppress(FileNotFoundError):
+                        total += max(entry.stat(follow_symlinks=False).st_blocks * 512, FILE_BYTES_MIN)
+                        if entry.is_dir(follow_symlinks=False):
+                            pending.append(entry.path)
+                    if total > bytes_max:
+                        return total
+        except OSError as error:
+            if error.errno == errno.ENAMETOOLONG:
+                return bytes_max + 1
+            # Otherwise the directory was removed or replaced meanwhile.
+    return total
 
 
 def remove_tree(path: Path) -> None:

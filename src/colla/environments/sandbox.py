@@ -21,7 +21,7 @@ These details must be preserved:
 
 - If root starts the sandbox, the program is root outside it whatever --uid says, and could write to
   /proc/sys. /proc is therefore remounted read-only.
-- --die-with-parent is not used: it follows the spawning thread, and replicas must outlive the server.
+- --die-with-parent is only for installers: it follows the spawning thread, and replicas outlive the server.
 - --as-pid-1 with --info-fd lets the server signal the shim itself rather than bubblewrap.
 - Without --new-session, a program could inject input into the agent's terminal (TIOCSTI).
 """
@@ -371,7 +371,7 @@ class Bubblewrap:
             program: The installer's executable (uv), which is mounted at `INSTALLER`.
         """
         extra_mounts = [("--bind", packages, PACKAGES), ("--ro-bind", program, INSTALLER)]
-        return self.arguments(artifact, scratch, None, extra_mounts)
+        return [*self.arguments(artifact, scratch, None, extra_mounts), "--die-with-parent"]
 
 
 def open_filter() -> int | None:

@@ -9,12 +9,15 @@ import shutil
 import sys
 from pathlib import Path
 
+import psutil
 import pytest
+from waiting import eventually
 from wheels import make_wheel
 
 from colla.environments.packages import UNUSED_CACHED_MAX, VirtualenvCache
 from colla.environments.protocol import EnvironmentCallError
 from colla.environments.runtime import RuntimeDirectory
+from colla.environments.sandbox import Bubblewrap
 from colla.host.uv_program import find_uv
 from colla.model.wheelhouse import LockedWheel, WheelTarget, write_lock
 
@@ -137,3 +140,36 @@ async def test_malicious_wheel_cannot_escape_or_run_code(tmp_path):
     assert bundle is not None
     made = await packages.install(bundle)
     assert list(made.rglob("a.py")) and not list(tmp_path.rglob("outside"))
+
+
+@pytest.mark.parametrize(("named", "code"), [("large", "packages_too_large"), ("small", "packages_failed")])
+async def test_a_lock_cannot_have_another_wheel_measured(tmp_path, monkeypatch, named, code):
+    monkeypatch.setattr("colla.environments.packages.UNPACKED_BYTES_MAX", 100_000)
+    large = make_wheel(tmp_path / "wheelhouse", "large", dict.fromkeys("abc", "x" * 50_000))
+    make_wheel(large.parent, "small", {})
+    found = hashlib.sha256(large.read_bytes()).hexdigest()
+    entry = LockedWheel("large", "1.0", found, large.name.replace("large", named))
+    (large.parent / HERE.lock).write_text(write_lock([entry]))
+    packages = VirtualenvCache(RuntimeDirectory(tmp_path / "runtime"), None)
+    with pytest.raises(EnvironmentCallError) as raised:
+        await packages.install(packages.find_bundle(tmp_path))
+    assert raised.value.code == code
+
+
+@pytest.mark.nightly
+async def test_an_installation_that_writes_more_than_its_wheels_declare_is_ended(tmp_path, monkeypatch):
+    if isinstance(bubblewrap := Bubblewrap.find(tmp_path), str):
+        pytest.skip(bubblewrap)
+    monkeypatch.setattr("colla.environments.packages.WRITTEN_BYTES_MAX", 2_000_000)
+    code = "import time; open('/tmp/filler', 'wb').write(bytes(3_000_000)); time.sleep(200)\n"
+    wheel = make_wheel(tmp_path / "app" / "wheelhouse", "sly", {"sly.pth": code, "sly.py": ""})
+    found = hashlib.sha256(wheel.read_bytes()).hexdigest()
+    (wheel.parent / HERE.lock).write_text(write_lock([LockedWheel("sly", "1.0", found, wheel.name)]))
+    packages = VirtualenvCache(RuntimeDirectory(tmp_path / "runtime"), bubblewrap)
+    with pytest.raises(EnvironmentCallError) as raised:
+        await packages.install(packages.find_bundle(tmp_path / "app"))
+    assert raised.value.code == "packages_too_large"
+    await eventually(
+        lambda: all(str(tmp_path) not in str(one.info) for one in psutil.process_iter(["cmdline"])),
+        "the sandbox has ended",
+    )

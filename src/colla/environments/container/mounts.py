@@ -7,7 +7,6 @@ an image, volume or artifact is followed, because the engine would mount whateve
 
 from __future__ import annotations
 
-import errno
 import functools
 import os
 import shutil
@@ -26,13 +25,11 @@ from colla.environments.container.plan import (
     volume_name,
 )
 from colla.environments.protocol import EnvironmentCallError, ReplicaSpec
-from colla.environments.runtime import check_artifact
+from colla.environments.runtime import FILE_BYTES_MIN, check_artifact, measure_disk_usage
 from colla.model.service import VOLUMES, ContainerMount, ContainerSpec, substitute_secrets
 
 WRITTEN_BYTES_MAX: Final = 4 << 30
 """How much a replica's containers may write in total outside their volumes."""
-FILE_BYTES_MIN: Final = 4096
-"""The size that is charged for an empty file, which still takes an inode."""
 TEXT_BYTES_MAX: Final = 1 << 20
 """The maximum size of files with secrets, and of an image's user list."""
 LINKS_MAX: Final = 40
@@ -278,30 +275,6 @@ def _find_account(root: Path, table: str, name: str) -> list[str]:
     file = resolve_in_root(root, table)
     lines = (line.split(":") for line in (_read_text(file) if file.is_file() else "").splitlines())
     return next((line for line in lines if len(line) > 3 and name in (line[0], line[2])), [])
-
-
-def measure_disk_usage(directories: Iterable[Path], bytes_max: int) -> int:
-    """Return the disk space in bytes that the directories use, counting each entry as at least 4 KiB.
-
-    As soon as the total exceeds `bytes_max`, or a path is too long to scan, this stops and returns a number
-    greater than `bytes_max`.
-    """
-    total, pending = 0, [str(directory) for directory in directories]
-    while pending:
-        try:
-            with os.scandir(pending.pop()) as entries:
-                for entry in entries:
-                    with suppress(FileNotFoundError):
-                        total += max(entry.stat(follow_symlinks=False).st_blocks * 512, FILE_BYTES_MIN)
-                        if entry.is_dir(follow_symlinks=False):
-                            pending.append(entry.path)
-                    if total > bytes_max:
-                        return total
-        except OSError as error:
-            if error.errno == errno.ENAMETOOLONG:
-                return bytes_max + 1
-            # Otherwise the directory was removed or replaced meanwhile.
-    return total
 
 
 def free_bytes(directory: Path) -> int:

@@ -60,6 +60,7 @@ from colla.environments.runtime import (
     log_warning,
     make_error,
     make_private_directory,
+    measure_disk_usage,
     remove_tree,
     wait_for_process_exit,
 )
@@ -199,9 +200,7 @@ class PodContainer:
                 processes.make_stdio_accessible(network_pid)
             if self.writable_layer is None:
                 self.writable_layer = await asyncio.to_thread(pod.mount_root, self.program.name)
-                size_bytes = await asyncio.to_thread(
-                    mounts.measure_disk_usage, [self.writable_layer], sys.maxsize
-                )
+                size_bytes = await asyncio.to_thread(measure_disk_usage, [self.writable_layer], sys.maxsize)
                 pod.written_bytes_max += size_bytes
         self.network = network.ContainerNetwork(network_pid, pod.addresses.by_container[self.program.name])
         self._cleanup.callback(self.network.close)
@@ -941,7 +940,7 @@ class Pod:
 
     def _check_disk_quota(self, directories: Iterable[Path]) -> str:
         if (
-            mounts.measure_disk_usage(directories, self.written_bytes_max)
+            measure_disk_usage(directories, self.written_bytes_max)
             + mounts.count_deleted_open_bytes(self.list_pids())
             + sum(
                 docker.measure_writable_layer(self.engine, one.name)
@@ -956,10 +955,7 @@ class Pod:
             )
         # The sidecar enforces the size of captured files. This check also covers excluded files.
         bytes_max = self._read_size_limit() + self.plan.written_bytes_max
-        if (
-            self.spec.volume_dir
-            and mounts.measure_disk_usage([Path(self.spec.volume_dir)], bytes_max) > bytes_max
-        ):
+        if self.spec.volume_dir and measure_disk_usage([Path(self.spec.volume_dir)], bytes_max) > bytes_max:
             with contextlib.suppress(OSError):  # A full disk must not prevent the kill.
                 os.mknod(Path(self.spec.volume_dir, OVERFULL_MARKER.decode()))
             return f"its volumes exceed {bytes_max >> 20} MiB"
