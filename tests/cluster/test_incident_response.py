@@ -118,6 +118,7 @@ async def incident(tmp_path: Path) -> AsyncIterator[Incident]:
 async def test_the_steps_end_all_access_of_an_administrator_and_a_thief(incident: Incident) -> None:
     await remove_administrator(incident)
     await remove_thief(incident)
+    await rotate_secrets(incident)
     assert incident.followed == set(STEPS)
 
 
@@ -200,6 +201,8 @@ async def remove_thief(incident: Incident) -> None:
     copied_invite = await attic.ask(lambda client: client.create_invite(InviteRequest()))
     await incident.run(attic, "token", "create", "copied", "--no-lan-gateway")
     laptop = await incident.add("laptop", attic, InviteRequest(own_node=True))
+    honest = await incident.add("tablet", laptop, InviteRequest(own_node=True))
+    await incident.run(attic, "secret", "set", "diary", "PASSWORD", stdin="old")
     second = await incident.add("thiefs-pc", laptop, InviteRequest(own_node=True))
     friend = await incident.add("friends-pc", laptop, InviteRequest(role="administrator"), "friend")
     await eventually(lambda: fetch_front_page(second, "diary"), "the thief reads the service")
@@ -208,6 +211,7 @@ async def remove_thief(incident: Incident) -> None:
         second, "deploy-key", "create", "diary", "backdoor", "--gateway", "https://club.example"
     )
     await incident.run(second, "group", "recovery", "export", str(incident.base / "thief.recovery"))
+    (incident.base / "site" / "index.html").write_text("defaced")
     await deploy(second, incident.base / "site", "trap", 1)
     # The thief tries to leave nothing to remove.
     await incident.run(second, "node", "rm", "laptop", "--retire", "--yes")
@@ -219,13 +223,17 @@ async def remove_thief(incident: Incident) -> None:
     await eventually(is_gone)
     assert "colla group leave" in await incident.run(attic, "node", "rm", "attic", "--yes", succeeds=False)
     assert "friend, whom it invited" in await incident.run(attic, "node", "rm", "laptop", succeeds=False)
-    output = await incident.follow("node rm NAME", "laptop", "--with-invited", "--yes")
+    output = await incident.follow("node rm NAME", "laptop", "--with-invited", "--keep", "tablet", "--yes")
     removed, to_review = output.split("These stay.")
     for text in ("node thiefs-pc", "administrator friend", "recovery file", "thiefs-phone", "key backdoor"):
         assert text in removed
     assert "the service trap" in to_review and "the remaining nodes of anna: attic" in to_review
     for node in (second, friend):
         await incident.assert_locked_out(node)
+    await eventually(lambda: fetch_front_page(honest, "diary"), "the kept node reads the service")
+    (incident.base / "site" / "index.html").write_text("repaired")
+    await incident.run(attic, "deploy", str(incident.base / "site"), "--name", "trap")
+    assert await fetch_front_page(attic, "trap") == "repaired"
     assert "anna removed the node thiefs-pc" in await incident.follow("group audit")
 
     def list_valid(listing: str) -> list[dict[str, str]]:
@@ -244,3 +252,10 @@ async def remove_thief(incident: Incident) -> None:
     await incident.follow("upgrade --withdraw VERSION", "9.2", "--yes")
     assert not await attic.ask(Client.list_releases)
     assert await fetch_front_page(attic, "diary") == "private"
+
+
+async def rotate_secrets(incident: Incident) -> None:
+    command = "secret set diary PASSWORD"
+    assert command in await incident.follow("status")
+    await incident.run(incident.attic, *command.split(), stdin="new")
+    assert command not in await incident.follow("status")

@@ -256,12 +256,13 @@ REPEATED_RECORD = REPEATED_QUESTION + b"\0\0\0\0\0\4\1\2\3\4"
     "wire",
     [
         make_wire(30, (151, 0, 0, 0), REPEATED_QUESTION * 150),
+        make_wire(1, (10_901, 0, 0, 0), REPEATED_QUESTION * 10_900),
         make_wire(30, (1, 60, 0, 0), REPEATED_RECORD * 60),
         make_wire(30, (1, 0, 0, 60), REPEATED_RECORD * 60),
         make_wire(30, (1, 0, 0, 1), REPEATED_RECORD),
         make_wire(120, (1, 0, 0, 0)),
     ],
-    ids=["questions", "answers", "additional", "not-opt", "labels"],
+    ids=["questions", "64 kB", "answers", "additional", "not-opt", "labels"],
 )
 def test_name_server_does_not_parse_an_expensive_query(responder, monkeypatch, wire: bytes) -> None:
     assert dns.message.from_wire(wire).question, "the query is well formed"
