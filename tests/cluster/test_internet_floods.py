@@ -35,6 +35,9 @@ async def serve(reader, writer):
         while head := await reader.readuntil(b"\\r\\n\\r\\n"):
             if b"websocket" in head:
                 writer.write(b"HTTP/1.1 101 OK\\r\\nConnection: Upgrade\\r\\nUpgrade: websocket\\r\\n\\r\\n")
+                while b"/90000001" in head:
+                    writer.write(bytes(65536))
+                    await writer.drain()
             if b"websocket" in head or head.startswith(b"POST"):
                 return await reader.read()
             left = int(head.split()[1][1:] or 1)
@@ -71,7 +74,7 @@ class FloodedGateway:
     def __init__(self, internet: SmallInternet) -> None:
         self.internet = internet
         self._processes: list[psutil.Process] = []
-        self._idle_bytes = 0
+        self._idle_bytes: dict[psutil.Process, int] = {}
 
     async def start(self, directory: Path) -> None:
         internet = self.internet
@@ -96,15 +99,13 @@ class FloodedGateway:
         # The process that has ordered the certificate ends soon, which would hide growth.
         self._processes = [one for one in vps.find_processes() if "acme" not in " ".join(one.cmdline())]
         assert "caddy" in [one.name() for one in self._processes]
-        self._idle_bytes = self._measure_bytes()
+        self._idle_bytes = {one: one.memory_info().rss for one in self._processes}
 
-    def _measure_bytes(self) -> int:
-        return sum(one.memory_info().rss for one in self._processes)
-
-    async def track_growth(self, samples_mib: list[int]) -> None:
-        """Sample the growth until canceled. It includes what earlier floods have left."""
+    async def track_growth(self, port: int, samples_mib: list[int]) -> None:
+        """Sample the growth of the processes behind a port, including what earlier floods have left."""
+        processes = [one for one in self._processes if port in (HTTP, HTTPS) or one.name() != "caddy"]
         while True:
-            samples_mib.append((self._measure_bytes() - self._idle_bytes) >> 20)
+            samples_mib.append(sum(one.memory_info().rss - self._idle_bytes[one] for one in processes) >> 20)
             await asyncio.sleep(0.1)
 
     async def visit(self, port: int) -> bool:
@@ -160,6 +161,8 @@ async def visit_repeatedly(gateway: FloodedGateway, port: int) -> list[float | N
         (HTTPS, "slow-bodies", True),
         (HTTPS, "unread-pages", False),
         (HTTPS, "unread-downloads", False),
+        (HTTPS, "unread-events", False),
+        (HTTPS, "unread-websockets", False),
         (HTTPS, "abandoned-downloads", False),
         (HTTPS, "rapid-reset", False),
         (HTTPS, "websockets", False),
@@ -169,13 +172,14 @@ async def visit_repeatedly(gateway: FloodedGateway, port: int) -> list[float | N
         (HTTP, "rapid-reset", False),
         (PLAIN, "slow-bodies", False),
         (PLAIN, "unread-downloads", False),
+        (PLAIN, "unread-events", False),
+        (PLAIN, "unread-pages", False),
         (PLAIN, "rapid-reset", False),
         (TCP, "idle-connections", True),
         (TCP, "unread-bytes", False),
         (UDP, "datagrams", False),
         (DNS, "compressed-queries", False),
         (DNS, "tcp-queries", False),
-        (HTTPS, "unread-events", False),
     ],
 )
 async def test_one_client_neither_locks_out_others_nor_fills_memory(
@@ -184,7 +188,7 @@ async def test_one_client_neither_locks_out_others_nor_fills_memory(
     prefix, target, sources = await gateway.add_attacker(is_ipv6)
     command = (*prefix, sys.executable, flood.__file__, kind, target, str(port), HOST, *sources)
     samples_mib: list[int] = []
-    tracking = asyncio.create_task(gateway.track_growth(samples_mib))
+    tracking = asyncio.create_task(gateway.track_growth(port, samples_mib))
     attacker = await asyncio.create_subprocess_exec(*command, stdin=-1, stdout=-1)
     try:
         await attacker.stdout.readline()
@@ -198,9 +202,5 @@ async def test_one_client_neither_locks_out_others_nor_fills_memory(
     print(f"growth from {samples_mib[0]} to {max(samples_mib)} MiB; sent {counts}")
 
     assert counts["connections"] >= 30, "the flood has reached the port"
-    if kind == "unread-events":  # SECURITY.md lists this flood as one for which the aim is not met.
-        await eventually(lambda: gateway.visit(port), "the gateway recovers")
-        return
     assert len(served_s) >= 0.95 * VISITS
-    # With unread responses, the peak depends on how fast the node runs, so it is only reported.
-    assert kind.startswith("unread") or max(samples_mib) - samples_mib[0] < GROWTH_MIB_MAX
+    assert max(samples_mib) < GROWTH_MIB_MAX

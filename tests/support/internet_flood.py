@@ -67,6 +67,7 @@ FLOODS = {
     "unread-pages": Flood(600, "GET /200000"),
     "unread-downloads": Flood(600, "GET /90000000"),
     "unread-events": Flood(600, "GET /90000001"),
+    "unread-websockets": Flood(600, "GET /90000001", is_websocket=True),
     "abandoned-downloads": Flood(30, "GET /90000000", hold_s=0.5),
     "rapid-reset": Flood(30, "GET /1", is_reset=True),
     "websockets": Flood(1500, "GET /1", is_websocket=True),

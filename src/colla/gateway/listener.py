@@ -320,10 +320,14 @@ class GatewayConnection(asyncio.Protocol):
     def pause_writing(self) -> None:
         self._is_writing_paused = True
         self._handler.pause_writing()
+        if self.client is not None and self._held_downloads is None and (admission := self._server.admission):
+            admission.record_stall(self.client, self._transport)
 
     def resume_writing(self) -> None:
         self._is_writing_paused = False
         self._handler.resume_writing()
+        if self.client is not None:
+            self.client.stalled.pop(self._transport, None)
 
     def data_received(self, data: bytes) -> None:
         admission = self._server.admission
@@ -504,12 +508,16 @@ class GatewayConnection(asyncio.Protocol):
             self.handed_off.attempt.close()
         if self.client is not None:
             self.client.active -= 1
+            self.client.stalled.pop(self._transport, None)
         if self._held_downloads is not None:
             self._held_downloads.release()
         self.handed_off = self.client = self._cache_key = self._held_downloads = None
         self.pooled.end_request()
-        if not self.is_general_only and (task := asyncio.current_task()):
-            task.add_done_callback(functools.partial(self._on_response_sent, response))
+        if task := asyncio.current_task():
+            if isinstance(response, web.Response):  # aiohttp keeps a connection's last response.
+                task.add_done_callback(lambda _: setattr(response, "body", None))
+            if not self.is_general_only:
+                task.add_done_callback(functools.partial(self._on_response_sent, response))
 
     def _on_response_sent(self, response: web.StreamResponse | None, _: asyncio.Task[Any]) -> None:
         self._is_delegated = False

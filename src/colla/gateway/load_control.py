@@ -44,10 +44,11 @@ RECENT_REQUESTS, HEAVY_REQUESTS = 256, 32
 CANCELED_COST: Final = 4
 """A client may cancel requests at its rate and its burst divided by this number."""
 CANCELED_DEBT_MAX_S: Final = 60.0
-DOWNLOADS_DIVISOR: Final = 16
+DOWNLOADS_DIVISOR: Final = 32
 """A client may receive one large response at a time for this many of its `client_connections`.
 
-Each holds up to 3 MB while the client does not read it.
+Each holds up to 3 MB while the client does not read it. As many of its other streamed responses may be
+stalled, and as many of its requests may be connecting to a replica.
 """
 
 RefusalReason = Literal["rate_limited", "too_many_requests", "overloaded"]
@@ -78,13 +79,25 @@ class ClientUsage:
         due_s: The time until which its requests have used up its rate.
         canceled_due_s: The same for the requests that it has canceled, which have a rate of their own.
         downloads: Held by each request with a large response, or None if there is no limit.
+        turns: The same for each request that is connecting to a replica.
+        stalled: The connections of its other streamed responses whose buffers are full, the earliest first.
     """
 
-    __slots__ = ("active", "authenticated_until_s", "canceled_due_s", "downloads", "due_s")
+    __slots__ = (
+        "active",
+        "authenticated_until_s",
+        "canceled_due_s",
+        "downloads",
+        "due_s",
+        "stalled",
+        "turns",
+    )
 
     def __init__(self, downloads_max: int) -> None:
         self.active = 0
+        self.stalled: dict[asyncio.WriteTransport, None] = {}
         self.downloads = asyncio.Semaphore(downloads_max) if downloads_max else None
+        self.turns = asyncio.Semaphore(downloads_max) if downloads_max else None
         self.due_s = self.canceled_due_s = self.authenticated_until_s = float("-inf")
 
 
@@ -105,6 +118,7 @@ class LoadController:
         self.is_overloaded = False
         self._interval_s = 1 / settings.client_requests_per_s if settings.client_requests_per_s else 0.0
         self._burst_s = max(1, settings.client_burst) * self._interval_s
+        self._downloads_max = math.ceil(settings.client_connections / DOWNLOADS_DIVISOR)
         self._clients: OrderedDict[str, ClientUsage] = OrderedDict()
         self._recent: deque[ClientUsage] = deque(maxlen=RECENT_REQUESTS)
         self._waiting: deque[tuple[float, Callable[[], object]]] = deque()
@@ -123,8 +137,7 @@ class LoadController:
             return client
         if len(self._clients) >= CLIENTS_MAX:
             self._clients.popitem(last=False)
-        downloads_max = math.ceil(self.settings.client_connections / DOWNLOADS_DIVISOR)
-        client = self._clients[name] = ClientUsage(downloads_max)
+        client = self._clients[name] = ClientUsage(self._downloads_max)
         return client
 
     def admit(
@@ -155,6 +168,17 @@ class LoadController:
         counts = Counter(self._recent)
         largest = max(counts.values())
         return largest < HEAVY_REQUESTS or 2 * counts[client] >= largest
+
+    def record_stall(self, client: ClientUsage, transport: asyncio.WriteTransport) -> None:
+        """Add a connection to `client.stalled`, and abort the earliest one if there are too many.
+
+        There is no grace period, because a replica fills a tunnel's receive window within milliseconds.
+        """
+        client.stalled[transport] = None
+        if 0 < self._downloads_max < len(client.stalled):
+            earliest = next(iter(client.stalled))
+            del client.stalled[earliest]
+            earliest.abort()
 
     def charge_canceled(self, client: ClientUsage, count: int, now: float) -> None:
         """Count requests that `client` has canceled before their responses began."""

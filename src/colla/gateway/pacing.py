@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Hashable
+from contextlib import ExitStack
 from typing import Final
 from weakref import WeakValueDictionary
 
@@ -25,18 +26,16 @@ class RequestPacer:
     def __init__(self) -> None:
         self._queues: WeakValueDictionary[Hashable, asyncio.Semaphore] = WeakValueDictionary()
 
-    async def wait_for_turn(self, key: Hashable) -> Callable[[], None]:
-        """Wait until a request may connect. Return the function that ends its turn, which is idempotent."""
-        queue = self._queues.setdefault(key, asyncio.Semaphore(CONNECTING_MAX))
-        await queue.acquire()
-        ended = False
+    async def wait_for_turn(self, key: Hashable, own: asyncio.Semaphore | None = None) -> Callable[[], None]:
+        """Wait until a request may connect. Return the function that ends its turn, which is idempotent.
 
-        def end_turn() -> None:
-            nonlocal ended
-            if not ended:
-                ended = True
-                timer.cancel()
-                queue.release()
-
-        timer = asyncio.get_running_loop().call_later(TURN_S, end_turn)
-        return end_turn
+        Args:
+            own: The queue of the request's client, which comes first, so that others can overtake its burst.
+        """
+        with ExitStack() as acquired:
+            for queue in filter(None, (own, self._queues.setdefault(key, asyncio.Semaphore(CONNECTING_MAX)))):
+                await queue.acquire()
+                acquired.callback(queue.release)
+            turn = acquired.pop_all()
+        turn.callback(asyncio.get_running_loop().call_later(TURN_S, turn.close).cancel)
+        return turn.close

@@ -770,9 +770,9 @@ async def relay_response(
     assert head is not None
     page = rewriter.rewrite_body if rewriter and rewriter.rewrites_body(head) else None
     if attempt.phase is AttemptPhase.COMPLETE:
+        body = page(attempt.body, last=True) if page else attempt.body
         # Release the replica first, so that a slow client cannot occupy it.
         attempt.close()
-        body = page(attempt.body, last=True) if page else attempt.body
         return web.Response(status=head.status, reason=head.reason, headers=headers, body=body)
     if head.status == 101:
         return await _relay_websocket(request, attempt, headers)
@@ -1250,8 +1250,10 @@ class Gateway:
         first: UpstreamAttempt | None,
     ) -> UpstreamAttempt:
         """Return the attempt that has a response. A large one waits until its client may receive it."""
+        if (connection := GatewayConnection.find(request)) is not None and connection.client is not None:
+            upstream_request.client_turns = connection.client.turns
         attempt = await self._upstream.send(upstream_request, route.located, route.session, first)
-        if not attempt.is_large or (connection := GatewayConnection.find(request)) is None:
+        if not attempt.is_large or connection is None:
             return attempt
         if not connection.must_wait_for_download:
             await connection.begin_download()

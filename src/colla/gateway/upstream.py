@@ -197,7 +197,9 @@ class UpstreamClient:
     async def _wait_for_turn(self, request: UpstreamRequest, located: ResolvedService) -> ResolvedService:
         """Wait until the request may connect, and return the service with its current replicas."""
         arrived_s = asyncio.get_running_loop().time()
-        request.on_sent = await self._pacer.wait_for_turn((located.service, type(request.caller)))
+        request.on_sent = await self._pacer.wait_for_turn(
+            (located.service, type(request.caller)), request.client_turns
+        )
         waited = asyncio.get_running_loop().time() - arrived_s > REPLACEMENT_POLL_S
         if waited and (current := self.resolver.locate(request.name)) and current.service == located.service:
             located = current  # The replicas may have moved while the request waited.

@@ -64,12 +64,14 @@ class UpstreamRequest:
         replayable: Whether the request may be sent to several replicas: it is idempotent and fully buffered.
         upgrade: Whether the request is a WebSocket upgrade.
         caller: The identity on whose behalf the request is sent.
+        client_turns: Limits how many requests of a public client connect at a time (`pacing`).
         rewriter: Translates between the client's URLs and those that the program expects, if they differ.
     """
 
     __slots__ = (
         "body",
         "caller",
+        "client_turns",
         "head",
         "method",
         "name",
@@ -96,6 +98,7 @@ class UpstreamRequest:
         rewriter: UrlRewriter | None = None,
     ) -> None:
         self.caller = caller
+        self.client_turns: asyncio.Semaphore | None = None
         self.method = method
         self.on_sent: Callable[[], None] = do_nothing
         self.port: int | None = None
@@ -122,7 +125,7 @@ class UpstreamRequest:
         request.head, request.body, request.method = head, body, self.method
         request.caller, request.name, request.port = self.caller, self.name, self.port
         request.replayable, request.upgrade, request.on_sent = self.replayable, False, do_nothing
-        request.rewriter = request.upload = None
+        request.rewriter = request.upload = request.client_turns = None
         return request
 
 
@@ -233,7 +236,7 @@ class UpstreamAttempt:
 
     @property
     def body(self) -> bytes:
-        """The buffered response body, in the phase `COMPLETE`."""
+        """The buffered response body, in the phase `COMPLETE` and until `close`."""
         return self._chunks[0] if len(self._chunks) == 1 else b"".join(self._chunks)
 
     def commit(self) -> None:
@@ -291,6 +294,7 @@ class UpstreamAttempt:
         """
         if self._stall_timer is not None:
             self._stall_timer.cancel()
+        self._chunks.clear()  # The attempt is in a reference cycle with its owner, so it is freed late.
         sending, connection = self._sending, self._connection
         self._sending = self._connection = None
         if sending is not None:

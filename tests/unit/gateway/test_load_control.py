@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import re
 import socket
+import tracemalloc
 from collections import Counter
 
 import aiohttp
@@ -151,6 +153,70 @@ async def test_a_clients_large_responses_take_turns(open_access, group, method: 
     assert (await waiting)[0] == status and ((await waiting)[1] == 300_000) == (method == "GET")
     assert paths.count("/large") == (3 if method == "GET" else 2), "only a GET is sent again"
     assert (await download())[0] == 200
+
+
+async def test_only_a_few_streams_of_a_client_may_be_stalled(open_access, group):
+    async def send_events(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        running.append(path := (await reader.readuntil(b"\r\n\r\n")).split()[1].decode())
+        writer.write(b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\n\r\n")
+        writer.write(bytes(10 if path == "/quiet" else 16 << 20))
+        with contextlib.suppress(ConnectionError):
+            await reader.read()
+        running.remove(path)
+
+    running, writers = [], []
+    group.locate_only(await group.add_raw(send_events), public=True)
+    public = PublicTraffic(LoadController(PublicGatewaySettings(client_connections=DOWNLOADS_DIVISOR)))
+    access = await open_access(public=public, public_only=True, proxies=("127.0.0.1",))
+    for path, client in (("/quiet", 1), ("/read", 1), ("/other", 2), ("/first", 1), ("/second", 1)):
+        head = f"GET {path} HTTP/1.1\r\nHost: blog.localhost\r\nX-Forwarded-For: 203.0.113.{client}\r\n\r\n"
+        reader, writer = await access.raw(head.encode())
+        writers.append(writer)
+        await asyncio.sleep(2)
+        assert path in running
+        if path == "/read":
+            await reader.readexactly(16 << 20)
+    assert running == ["/quiet", "/read", "/other", "/second"]
+    for writer in writers:
+        writer.close()
+
+
+async def test_idle_connections_keep_no_page_in_memory(open_access, group):
+    async def send_page(_: web.Request) -> web.Response:
+        return web.Response(body=page, headers={"Connection": "close"})
+
+    page, writers = bytes(200_000), []
+    group.locate_only(await group.add(send_page), public=True)
+    access = await open_access(public_only=True)
+    tracemalloc.start()
+    try:
+        for _ in range(10):
+            reader, writer = await access.raw(b"GET / HTTP/1.1\r\nHost: blog.localhost\r\n\r\n")
+            writers.append(writer)
+            await reader.readexactly(len(page))
+        await asyncio.sleep(1)
+        assert tracemalloc.get_traced_memory()[0] < 5 * len(page)
+    finally:
+        tracemalloc.stop()
+    for writer in writers:
+        writer.close()
+
+
+async def test_a_visitor_overtakes_the_requests_of_a_client_that_wait_to_connect(
+    open_public, group, monkeypatch
+):
+    async def open_slowly(*arguments):
+        await asyncio.sleep(0.5)
+        return await open_tunnel(*arguments)
+
+    access, open_tunnel = await open_public(client_connections=DOWNLOADS_DIVISOR), group.open
+    monkeypatch.setattr(group, "open", open_slowly)
+    monkeypatch.setattr("colla.gateway.pacing.CONNECTING_MAX", 2)
+    burst = asyncio.gather(*(visit(access, "203.0.113.1", "/slow") for _ in range(10)))
+    await asyncio.sleep(0.1)
+    started_s = now_s()
+    assert await visit(access, "203.0.113.2") == (200, "") and now_s() - started_s < 1
+    assert set(await burst) == {(200, "")}
 
 
 def test_the_table_of_clients_is_bounded(monkeypatch):

@@ -37,6 +37,8 @@ FILES_DIVISOR: Final = 8
 """Each connection has two file descriptors, so they use a quarter of the node's."""
 HTTP2_DIVISOR: Final = 256
 """Caddy allows almost this many requests on an HTTP/2 connection."""
+HTTP1_READ_BYTES, HTTP2_READ_BYTES = 32 << 10, 256 << 10
+"""One read from Caddy, which is all that the node holds for a connection whose visitor does not read."""
 KEEPALIVE_S: Final = 15
 """The interval of TCP's probes, which end the connection of a visitor who has vanished."""
 
@@ -61,6 +63,7 @@ class HttpsFront:
         self._by_client: dict[str, dict[_VisitorSide, str]] = {}
         """The connections of each client, each with its socket of Caddy."""
         self._servers: list[asyncio.Server] = []
+        self._buffer = memoryview(bytearray(HTTP2_READ_BYTES))
 
     async def listen(self, listeners: Sequence[socket.socket]) -> None:
         """Take over the listening sockets for HTTP and HTTPS."""
@@ -112,6 +115,10 @@ class HttpsFront:
         self._by_client.setdefault(client, connections)[connection] = path
         return path, delay_s
 
+    def get_buffer(self, path: str) -> memoryview:
+        """Return the buffer for reads from a socket of Caddy. All connections share it."""
+        return self._buffer if path == self._sockets.http2 else self._buffer[:HTTP1_READ_BYTES]
+
     def record_canceled(self, address: str, count: int) -> None:
         """Count requests that a visitor has canceled. If they are too many, end its HTTP/2 connections."""
         address, now = normalize_address(address), asyncio.get_running_loop().time()
@@ -146,6 +153,7 @@ class _VisitorSide(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         assert isinstance(transport, asyncio.Transport)
         self.transport = transport
+        transport.set_write_buffer_limits(0)
         if (peer := transport.get_extra_info("peername")) is not None:
             self.address = normalize_address(peer[0])
         if peer is None or (admitted := self._front.admit(self)) is None:
@@ -159,8 +167,9 @@ class _VisitorSide(asyncio.Protocol):
 
     async def _connect(self, path: str, delay_s: float) -> None:
         await asyncio.sleep(delay_s)
+        buffer = self._front.get_buffer(path)
         try:
-            await asyncio.get_running_loop().create_unix_connection(lambda: _CaddySide(self), path)
+            await asyncio.get_running_loop().create_unix_connection(lambda: _CaddySide(self, buffer), path)
         except OSError:  # Caddy has ended, which `HttpsService` reports.
             self.transport.abort()
 
@@ -203,19 +212,22 @@ class _VisitorSide(asyncio.Protocol):
             self._caddy.abort()
 
 
-class _CaddySide(asyncio.Protocol):
+class _CaddySide(asyncio.BufferedProtocol):
     """The connection to Caddy for one visitor."""
 
-    def __init__(self, visitor: _VisitorSide) -> None:
-        self._visitor = visitor
+    def __init__(self, visitor: _VisitorSide, buffer: memoryview) -> None:
+        self._visitor, self._buffer = visitor, buffer
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         assert isinstance(transport, asyncio.Transport)
         self._visitor.attach(transport)
 
-    def data_received(self, data: bytes) -> None:
-        self._visitor.pooled.record_output(len(data))
-        self._visitor.transport.write(data)
+    def get_buffer(self, sizehint: int) -> memoryview:
+        return self._buffer
+
+    def buffer_updated(self, nbytes: int) -> None:
+        self._visitor.pooled.record_output(nbytes)
+        self._visitor.transport.write(bytes(self._buffer[:nbytes]))
 
     def pause_writing(self) -> None:
         self._visitor.transport.pause_reading()
