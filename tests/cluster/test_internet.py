@@ -242,7 +242,11 @@ async def test_a_gateway_without_caddy_gets_it_from_an_accepted_release(tmp_path
         accepted = await internet.run_colla(vps, "upgrade", "--accept")
         assert accepted.returncode == 0, accepted.stderr
         await wait_for_finding(admin, "warning", "No service has a name")
-        assert await list_statuses(admin) == {"vps": "serving"}
+
+        async def is_serving() -> bool:
+            return await list_statuses(admin) == {"vps": "serving"}
+
+        await eventually(is_serving, "the gateway's certificate is known on the other node")
 
 
 LAN_DEVICE = "192.168.77.1"
