@@ -304,8 +304,10 @@ class CaddyProcess:
         process.stdin.write(self._encode_config(certificates))
         process.stdin.close()
         for _ in range(int(START_TIMEOUT_S / START_POLL_S)):
-            if reading.done() or (self.directory / ADMIN_SOCKET).exists():
-                break
+            with socket.socket(socket.AF_UNIX) as probe:  # The socket's file exists before Caddy listens.
+                probe.setblocking(False)
+                if reading.done() or probe.connect_ex(f"{self._short_path}/{ADMIN_SOCKET}") == 0:
+                    break
             await asyncio.sleep(START_POLL_S)
         # The admin socket opens first. It answers this request only when the configuration is in effect.
         await self._post("load", self._encode_config(certificates), START_TIMEOUT_S)
