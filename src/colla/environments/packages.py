@@ -19,6 +19,7 @@ import os
 import platform
 import subprocess
 import sys
+import threading
 import time
 import zipfile
 from contextlib import suppress
@@ -40,6 +41,7 @@ from colla.environments.sandbox import Bubblewrap
 from colla.host.uv_program import UV_HINT, find_uv
 from colla.model.ids import digest
 from colla.model.wheelhouse import DIRECTORY, LOCK_BYTES_MAX, LockedWheel, WheelTarget, read_lock
+from colla.tasks import spawn_awaited
 
 BUILD_S_MAX: Final = 300.0
 UNPACKED_BYTES_MAX: Final = 4 << 30
@@ -55,6 +57,7 @@ FILES_MAX: Final = 200_000
 UNUSED_CACHED_MAX: Final = 4
 """How many unused environments stay cached, so that a restarted service finds its packages installed."""
 ERROR_CHARS_MAX: Final = 600
+EVICTED_PREFIX: Final = "evicted-"
 LAYOUT_VERSION: Final = b"1"
 """Change this when environments are built differently, so that older ones are rebuilt."""
 
@@ -143,7 +146,10 @@ class VirtualenvCache:
     def __init__(self, directory: RuntimeDirectory, bubblewrap: Bubblewrap | None) -> None:
         self._directory = make_private_directory(directory.path / "python")
         self._bubblewrap = bubblewrap
-        self._locks: dict[str, asyncio.Lock] = {}
+        self._builds: dict[str, asyncio.Task[None]] = {}
+        self._evicting = threading.Lock()
+        self._choosing = threading.Lock()
+        """Is held to claim an environment, and briefly to choose and rename those that are evicted."""
         self._holders: dict[str, str] = {}
         """The cache key of the environment that each replica uses."""
 
@@ -169,16 +175,21 @@ class VirtualenvCache:
             EnvironmentCallError: uv is missing, the wheels are invalid or too large, or the installation
                 failed.
         """
-        async with self._locks.setdefault(bundle.key, asyncio.Lock()):
-            complete = self._directory / bundle.key / "complete"
-            if not complete.exists():
-                await asyncio.to_thread(self._build, bundle)
-            complete.touch()
+        with self._choosing:
+            if self.is_installed(bundle):
+                (self._directory / bundle.key / "complete").touch()
+            elif bundle.key not in self._builds:
+                self._builds[bundle.key] = spawn_awaited(asyncio.to_thread(self._build, bundle))
+                self._builds[bundle.key].add_done_callback(lambda _: self._builds.pop(bundle.key))
+        if bundle.key in self._builds:
+            # A thread cannot be canceled, so a build outlives its caller, and the next caller joins it.
+            await asyncio.shield(self._builds[bundle.key])
         return self.path(bundle)
 
     def pin(self, replica: str, bundle: WheelBundle) -> None:
         """Keep the virtual environment for `bundle` cached until `release` is called for this replica."""
-        self._holders[replica] = bundle.key
+        with self._choosing:
+            self._holders[replica] = bundle.key
 
     def release(self, replica: str) -> None:
         """Record that an exited replica no longer needs its virtual environment, and delete old unused ones.
@@ -191,13 +202,21 @@ class VirtualenvCache:
     def evict_unused(self) -> None:
         """Delete the cached virtual environments that no replica uses, except the four most recently used.
 
-        Environments that are being built are kept too.
+        Environments that are being built are kept too. Any thread may call this.
         """
-        held = set(self._holders.values()) | {key for key, lock in self._locks.items() if lock.locked()}
-        unused = [path for path in self._directory.iterdir() if path.name not in held]
-        for path in sorted(unused, key=_used_at, reverse=True)[UNUSED_CACHED_MAX:]:
-            self._locks.pop(path.name, None)
-            remove_tree(path)
+        with self._evicting:
+            with self._choosing:
+                held = {*self._holders.copy().values(), *self._builds.copy()}
+                unused = [
+                    path
+                    for path in self._directory.iterdir()
+                    if path.name not in held and not path.name.startswith(EVICTED_PREFIX)
+                ]
+                for path in sorted(unused, key=_used_at, reverse=True)[UNUSED_CACHED_MAX:]:
+                    # A partly deleted environment must never look complete.
+                    path.rename(path.with_name(EVICTED_PREFIX + os.urandom(8).hex()))
+            for path in list(self._directory.glob(f"{EVICTED_PREFIX}*")):
+                remove_tree(path)
 
     # --- building an environment ---
 

@@ -865,6 +865,8 @@ class EnvironmentServer:
                     yield line
             except EnvironmentCallError as error:
                 yield PrepareProgress(error=_make_error_response(error))
+            except OSError as error:
+                yield PrepareProgress(error=_describe_system_error(error))
 
         return await _stream(request, _with_keepalives(lines()))
 
@@ -1150,13 +1152,19 @@ async def _stream(
     first = await anext(lines, None) if may_fail else None
     response = web.StreamResponse(headers={"Content-Type": "application/x-ndjson"})
     await response.prepare(request)
-    # A client that disconnects is not an error. It reconnects and resumes where it stopped.
-    with suppress(ConnectionError):
+    try:
         if first is not None:
             await response.write(msgspec.json.encode(first) + b"\n")
         async for line in lines:
             await response.write((b"" if line is None else msgspec.json.encode(line)) + b"\n")
         await response.write_eof()
+    except ConnectionError:
+        pass  # A client that disconnects is not an error. It reconnects and resumes where it stopped.
+    except (EnvironmentCallError, OSError) as error:
+        # An error response would land inside this one's body, after which aiohttp's client waits forever.
+        log_warning(f"the response to {request.path} was cut short: {error}")
+        if request.transport is not None:
+            request.transport.close()
     return response
 
 
@@ -1188,15 +1196,16 @@ async def _convert_errors(
             error.status,
         )
     except OSError as error:
-        return _json(
-            ProtocolErrorResponse(
-                code="system_error",
-                message=f"A system call failed on this node: {error}.",
-                hint="Check the node's free disk space and memory, and try again.",
-                retryable=True,
-            ),
-            503,
-        )
+        return _json(_describe_system_error(error), 503)
+
+
+def _describe_system_error(error: OSError) -> ProtocolErrorResponse:
+    return ProtocolErrorResponse(
+        code="system_error",
+        message=f"A system call failed on this node: {error}.",
+        hint="Check the node's free disk space and memory, and try again.",
+        retryable=True,
+    )
 
 
 def take_lock(directory: RuntimeDirectory) -> int | None:

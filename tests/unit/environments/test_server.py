@@ -10,7 +10,9 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any, cast
 
+import aiohttp
 import pytest
+from aiohttp import test_utils, web
 
 from colla.environments import server
 from colla.environments.conformance.subject import make_replica_spec
@@ -110,3 +112,24 @@ async def test_replica_stops_on_a_full_disk(tmp_path: Path, monkeypatch: pytest.
     await replica.stop("SIGTERM", 1.0)
     assert replica.phase == "exited"
     assert isinstance(events.after(0)[-1], ReplicaExitedEvent)
+
+
+async def test_stream_that_fails_midway_ends_for_its_client() -> None:
+    is_reading = asyncio.Event()
+
+    async def lines() -> AsyncIterator[PrepareProgress]:
+        yield PrepareProgress(files=1)
+        await is_reading.wait()
+        raise FileNotFoundError("evicted")
+
+    async def handle(request: web.Request) -> web.StreamResponse:
+        return await server._stream(request, lines())
+
+    application = web.Application(middlewares=[server._convert_errors])
+    application.router.add_get("/", handle)
+    async with test_utils.TestClient(test_utils.TestServer(application)) as client:
+        response = await client.get("/", timeout=aiohttp.ClientTimeout(sock_read=20))
+        await response.content.readline()
+        is_reading.set()
+        with pytest.raises(aiohttp.ClientPayloadError):
+            await asyncio.wait_for(response.content.readline(), 30)

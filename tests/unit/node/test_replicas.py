@@ -271,3 +271,37 @@ async def test_replicas_are_recognized_by_labels_after_restart(tmp_path: Path) -
     await inner._forget(REPLICA)
     outcome = await replicas.survey(SurveyReplicas(2))
     assert isinstance(outcome, ReplicasSurveyed) and outcome.replicas[0].service == ServiceId(b"")
+
+
+LAUNCH = LaunchReplica(
+    1,
+    REPLICA,
+    ServiceId(b"s" * 16),
+    SignedSpecification(
+        name="web",
+        owner=MemberId(b"m" * 32),
+        version=1,
+        object=ObjectId(b"o" * 32),
+        object_bytes=1,
+        environment="process",
+    ),
+)
+
+
+def attach_mock(directory: Path) -> tuple[Any, AsyncMock]:
+    """Return a manager, and the mock that is its process environment."""
+    replicas: Any = ReplicaManager(directory, AsyncMock(), print, bool)
+    info = SimpleNamespace(capabilities=("prepare",), isolation="none", lacks_resource_limits=False)
+    client = replicas._clients["process"] = AsyncMock(info=info)
+    client.start.return_value.endpoint = ReplicaUnixEndpoint(path="/socket")
+    return replicas, client
+
+
+async def test_preparation_without_progress_ends(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def hang(*arguments: object, **options: object) -> None:
+        await asyncio.Future()
+
+    monkeypatch.setattr("colla.node.replicas.manager.PREPARE_IDLE_S_MAX", 0.01)
+    replicas, client = attach_mock(tmp_path)
+    client.prepare = hang
+    assert "no progress" in (await replicas.launch(LAUNCH)).why

@@ -68,6 +68,8 @@ IDLE_STOP_AFTER_S = 30.0
 """A built-in environment that is idle at two checks this far apart is stopped to free memory."""
 PREFETCH_INTERVAL_S, PREFETCH_BYTES_MIN, PREFETCH_KINDS = 3.0, 256 << 10, ("process",)
 """The prefetch interval and criteria. Other artifacts are prepared when their replica starts."""
+PREPARE_IDLE_S_MAX = 900.0
+"""How long an environment may prepare an artifact without progress. The core often gives up sooner."""
 RESPONSE_WAIT_S = 0.7
 """How long the node waits for an environment's response during shutdown."""
 CORRUPT_GRACE_S = 5.0
@@ -389,10 +391,7 @@ class ReplicaManager:
             artifact = await self._materialize_artifact(specification)
             await self._wake(client)
             client.allow_unsandboxed = self._unsandboxed()
-            if "prepare" in client.info.capabilities:
-                await client.prepare(
-                    artifact, PrepareProgressLogger(specification.name, on_progress).on_progress
-                )
+            await _prepare(client, specification, artifact, on_progress)
             spec = protocol.ReplicaSpec(
                 replica=effect.replica.hex(),
                 specification=specification.unsigned,
@@ -750,9 +749,7 @@ class ReplicaManager:
                 try:
                     self._prefetching = one.object.hex()
                     await self._wake(client)
-                    await client.prepare(
-                        await self._materialize_artifact(one), PrepareProgressLogger(one.name).on_progress
-                    )
+                    await _prepare(client, one, await self._materialize_artifact(one))
                     log.info("prefetched %s in case it has to run on this node", one.name)
                 except (CollaError, OSError) as error:
                     log.warning("could not prefetch %s: %s", one.name, error)
@@ -935,6 +932,29 @@ class ReplicaManager:
                 if not used and path.name != self._prefetching:
                     await self._store.remove_materialized(path)
         self._artifact_locks = {path: held for path, held in self._artifact_locks.items() if held.locked()}
+
+
+async def _prepare(
+    client: EnvironmentClient,
+    specification: SignedSpecification,
+    artifact: Path,
+    on_progress: Callable[[], None] = lambda: None,
+) -> protocol.PrepareProgress:
+    """Have an environment prepare an artifact, if it can. Raises `CollaError` if that fails or stalls."""
+    if "prepare" not in client.info.capabilities:
+        return protocol.PrepareProgress(done=True)
+
+    def on_advance() -> None:
+        deadline.reschedule(asyncio.get_running_loop().time() + PREPARE_IDLE_S_MAX)
+        on_progress()
+
+    logger = PrepareProgressLogger(specification.name, on_advance)
+    try:
+        async with asyncio.timeout(PREPARE_IDLE_S_MAX) as deadline:
+            return await client.prepare(artifact, logger.on_progress)
+    except TimeoutError:
+        message = f"Preparing the service's files made no progress for {PREPARE_IDLE_S_MAX:g} s."
+        raise CollaError("timeout", message, "Check whether the node is overloaded.") from None
 
 
 async def _shut_down(kind: str, client: EnvironmentClient, grace_s: float) -> None:

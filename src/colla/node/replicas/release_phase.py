@@ -57,6 +57,8 @@ log = logging.getLogger(__name__)
 POLL_S: Final = 0.2
 COMMANDS_MAX: Final = 2
 """How many release commands of stateless services run here at once. Further ones wait."""
+TRIAL_MARGIN_S = 3600.0
+"""How long the steps of a trial that have no limit of their own may take, such as its snapshot."""
 KEYS_WAIT_S: Final = 60.0
 REPORT_ATTEMPTS_MAX, REPORT_RETRY_S = 30, 1.0
 START_MARGIN_S: Final = 60.0
@@ -182,7 +184,7 @@ class ReleasePhaseRunner:
 
     async def _launch_on_trial(self, effect: LaunchReplica, release_id: int) -> CoreEvent:
         volume_replica = self._volumes.get_volume_replica(effect.service)
-        progress = spawn_linked(self._report_progress(effect.replica))
+        progress = spawn_linked(self._report_progress(effect))
         try:
             await self._report(effect.service, release_id, "pending")
             is_running = await self._run_trial(effect, release_id)
@@ -278,10 +280,11 @@ class ReleasePhaseRunner:
         await wait_at_gate(volume_replica, volume_replica.generation, is_committed)
         await self._report(service, release_id, "passed")
 
-    async def _report_progress(self, replica: ReplicaId) -> None:
-        """Keep the core from abandoning the launch. The command and the health check limit their time."""
-        while True:
-            self._post(ReplicaProgressed(replica))
+    async def _report_progress(self, launch: LaunchReplica) -> None:
+        """Keep the core from abandoning the launch, for as long as a trial that is not stuck may take."""
+        wanted = launch.specification
+        for _ in range(int(wanted.release_timeout_s + wanted.healthcheck.start_period_s + TRIAL_MARGIN_S)):
+            self._post(ReplicaProgressed(launch.replica))
             await asyncio.sleep(1.0)
 
     def _require_version(self, effect: LaunchReplica) -> Service:
