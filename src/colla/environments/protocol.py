@@ -607,6 +607,13 @@ class ReplicaStartedEvent(ReplicaEventBase, frozen=True, kw_only=True, tag="star
     recovered: bool = False
 
 
+class ReplicaStartingEvent(ReplicaEventBase, frozen=True, kw_only=True, tag="starting"):
+    """Reports that a replica is not ready yet, and that the server will end it when its time is up.
+
+    Without this event, the node gives up after a minute or after the service's own start period.
+    """
+
+
 class ReplicaReadyEvent(ReplicaEventBase, frozen=True, kw_only=True, tag="ready"):
     """Reports that a replica can serve requests, for the first time or again after being unhealthy.
 
@@ -641,6 +648,7 @@ class ReplicaExitedEvent(ReplicaEventBase, frozen=True, kw_only=True, tag="exite
 
 EnvironmentEvent = (
     ReplicaStartedEvent
+    | ReplicaStartingEvent
     | ReplicaReadyEvent
     | ReplicaUnhealthyEvent
     | UnpersistedWriteEvent

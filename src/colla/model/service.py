@@ -69,7 +69,10 @@ class HealthCheck(msgspec.Struct, frozen=True):
     interval_s: _Seconds = 2.0
     timeout_s: _Seconds = 2.0
     start_period_s: _Seconds = 10.0
-    """How long the program may take to become healthy after it starts, in seconds."""
+    """How long the program may take to become healthy after it starts, in seconds.
+
+    It is extended while the program is busy, and triples each time that it runs out on a node.
+    """
     tcp: bool = False
     """Whether to check that the endpoint accepts a TCP connection and keeps it open."""
     command: tuple[str, ...] = ()

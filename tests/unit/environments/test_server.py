@@ -5,18 +5,29 @@ from __future__ import annotations
 import asyncio
 import errno
 import io
+import itertools
 import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import AsyncMock
 
 import aiohttp
 import pytest
 from aiohttp import test_utils, web
+from virtual_time import VirtualTimeLoop
 
 from colla.environments import server
 from colla.environments.conformance.subject import make_replica_spec
-from colla.environments.protocol import PrepareProgress, ReplicaExit, ReplicaExitedEvent, ReplicaLogLine
+from colla.environments.protocol import (
+    PrepareProgress,
+    ReplicaExit,
+    ReplicaExitedEvent,
+    ReplicaLogLine,
+    ReplicaStartingEvent,
+    ReplicaStats,
+)
 from colla.environments.runtime import ReplicaPaths, ReplicaRecord, RuntimeDirectory
 from colla.environments.server import EnvironmentDriver, HealthProblem, ManagedReplica, ReplicaEventLog
 from colla.model.service import HealthCheck
@@ -133,3 +144,32 @@ async def test_stream_that_fails_midway_ends_for_its_client() -> None:
         is_reading.set()
         with pytest.raises(aiohttp.ClientPayloadError):
             await asyncio.wait_for(response.content.readline(), 30)
+
+
+@pytest.mark.parametrize(
+    ("cpu_share", "needed_s", "message"),
+    [(0.5, 25, ""), (0.01, 25, "within 10 s:"), (1.0, 9999, "within 10 s, plus 140 s in which it was busy:")],
+)
+def test_start_period_is_extended_while_the_program_works(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, cpu_share: float, needed_s: float, message: str
+) -> None:
+    monkeypatch.setattr(asyncio, "to_thread", AsyncMock(side_effect=lambda work: work()))
+    place = RuntimeDirectory(tmp_path / "runtime").replica_paths(SPEC.replica_id)
+    place.create(record := ReplicaRecord(spec=SPEC, started_at=1.0, handle="h"))
+    events, cpu_seconds = ReplicaEventLog("ef" * 16), itertools.count(0.0, cpu_share)
+
+    async def start() -> ManagedReplica:
+        driver, program = cast(Any, FakeDriver()), cast(Any, FakeProgram())
+        driver.info = SimpleNamespace(capabilities=("stats",))
+        program.wait_until_listening = lambda: asyncio.sleep(needed_s)
+        program.stats = lambda: ReplicaStats(replica=SPEC.replica, cpu_seconds=next(cpu_seconds))
+        replica = ManagedReplica(driver, place, record, program, events)
+        replica.start_monitoring(recovered=False)
+        await replica.wait_until_exited(200.0)
+        await replica.detach()
+        return replica
+
+    with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
+        status = runner.run(start()).status
+    assert (status.exit and message in status.exit.message) if message else status.phase == "ready"
+    assert any(isinstance(one, ReplicaStartingEvent) for one in events.after(0)) == (cpu_share > 0.1)

@@ -7,6 +7,7 @@ launched if its environment lacks a required capability.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import AsyncIterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
@@ -27,6 +28,7 @@ from colla.core.contract.events import (
     StopFailed,
     SurveyedReplica,
 )
+from colla.environments import protocol
 from colla.environments.protocol import ReplicaPhase, ReplicaStatus, ReplicaUnixEndpoint
 from colla.model.ids import MemberId, ObjectId, ReplicaId, ServiceId
 from colla.model.service import HealthCheck, SecretText, SignedSpecification
@@ -305,3 +307,20 @@ async def test_preparation_without_progress_ends(tmp_path: Path, monkeypatch: py
     replicas, client = attach_mock(tmp_path)
     client.prepare = hang
     assert "no progress" in (await replicas.launch(LAUNCH)).why
+
+
+async def test_start_period_grows_with_each_timeout_until_the_program_is_ready(tmp_path: Path) -> None:
+    replicas, client = attach_mock(tmp_path)
+
+    async def end_start(reason: Any) -> AsyncIterator[protocol.EnvironmentEvent]:
+        common: Any = {"replica": REPLICA.hex(), "instance": "i", "number": 1, "at": 0.0}
+        if reason:
+            yield protocol.ReplicaExitedEvent(exit=protocol.ReplicaExit(reason=reason), **common)
+        else:
+            yield protocol.ReplicaReadyEvent(start_to_ready_s=1.0, **common)
+
+    for reason in ("exited", *["never_listened"] * 5, None, None):
+        await replicas.launch(LAUNCH)
+        await replicas._handle_events(end_start(reason))
+    periods = [one.args[0].specification.healthcheck.start_period_s for one in client.start.call_args_list]
+    assert periods == [10, 10, 30, 90, 270, 810, 900, 10]

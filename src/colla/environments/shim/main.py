@@ -401,7 +401,8 @@ class Shim:
         due = time.monotonic()
         while self.program_status is None or (self.workers and self.workers.is_running):
             if pause is not None and (self.finder.has_new_response or time.monotonic() >= due):
-                if self.find_target() or time.monotonic() > search_deadline_s:
+                # The environment may extend the start period, so the search goes on until it finds a port.
+                if self.find_target() or (self.target and time.monotonic() > search_deadline_s):
                     pause = None
                 else:
                     pause = min(pause * POLL_GROWTH, POLL_MAX_S)

@@ -51,7 +51,7 @@ from colla.model.errors import CollaError
 from colla.model.failures import FailureCode
 from colla.model.ids import RANDOM_ID_BYTES, MemberId, ObjectId, ReplicaId, ServiceId, parse_hex, short_id
 from colla.model.kubernetes import KUBERNETES, choose_environment
-from colla.model.service import SignedSpecification
+from colla.model.service import SignedSpecification, Specification
 from colla.model.single_sign_on import OIDC_SIGNING_KEY
 from colla.node.objects import ObjectStore
 from colla.node.replicas.failures import PROGRAM_FAULTS, classify_exit, classify_launch_error
@@ -70,6 +70,8 @@ PREFETCH_INTERVAL_S, PREFETCH_BYTES_MIN, PREFETCH_KINDS = 3.0, 256 << 10, ("proc
 """The prefetch interval and criteria. Other artifacts are prepared when their replica starts."""
 PREPARE_IDLE_S_MAX = 900.0
 """How long an environment may prepare an artifact without progress. The core often gives up sooner."""
+START_PERIOD_GROWTH, GROWN_START_PERIOD_S_MAX = 3.0, 900.0
+"""How a start period grows each time that it runs out. A recovery after a crash can take that long."""
 RESPONSE_WAIT_S = 0.7
 """How long the node waits for an environment's response during shutdown."""
 CORRUPT_GRACE_S = 5.0
@@ -145,6 +147,26 @@ class ReplicaFailureRecord(msgspec.Struct, frozen=True):
     code: FailureCode = "failed"
 
 
+class StartAttempts(msgspec.Struct):
+    """The launches of one version of a service on this node since it was last ready here.
+
+    Attributes:
+        period_s: The start period of the next launch.
+    """
+
+    version: int
+    period_s: float
+
+    def apply(self, specification: Specification) -> Specification:
+        """Return `specification` with the grown start period."""
+        check = msgspec.structs.replace(specification.healthcheck, start_period_s=self.period_s)
+        return msgspec.structs.replace(specification, healthcheck=check)
+
+    def record_timeout(self) -> None:
+        """Give the next launch more time."""
+        self.period_s = max(self.period_s, min(self.period_s * START_PERIOD_GROWTH, GROWN_START_PERIOD_S_MAX))
+
+
 class PrepareProgressLogger:
     """Logs the progress of preparing a service's files for running, such as unpacking an image."""
 
@@ -216,6 +238,7 @@ class ReplicaManager:
         self._supervisors: dict[str, asyncio.Task[None]] = {}
         self._tracked: dict[ReplicaId, TrackedReplica] = {}
         self._failures: dict[ServiceId, tuple[ReplicaFailureRecord, ...]] = {}
+        self._attempts: dict[ServiceId, StartAttempts] = {}
         self._prefetching = ""
         """The object being prefetched. The next survey removes its artifact."""
         self._unsurveyed_kinds: dict[str, None] = {}
@@ -376,25 +399,21 @@ class ReplicaManager:
         try:
             if effect.specification.volume is not None and any((self.directory / HIDDEN_DIRECTORY).glob("*")):
                 await self._list_and_adopt(kind, client)
-            tracked = TrackedReplica(
-                kind,
-                effect.service,
-                specification.version,
-                specification.object.hex(),
-                specification.volume is not None,
-            )
+            files, has_volume = specification.object.hex(), specification.volume is not None
+            tracked = TrackedReplica(kind, effect.service, specification.version, files, has_volume)
             self._tracked[effect.replica] = tracked
             if hidden:
                 self._hidden[effect.replica] = None
                 (self.directory / HIDDEN_DIRECTORY).mkdir(exist_ok=True)
                 self._hidden_file(effect.replica).touch()
+            attempts = self._begin_attempt(effect, hidden)
             artifact = await self._materialize_artifact(specification)
             await self._wake(client)
             client.allow_unsandboxed = self._unsandboxed()
             await _prepare(client, specification, artifact, on_progress)
             spec = protocol.ReplicaSpec(
                 replica=effect.replica.hex(),
-                specification=specification.unsigned,
+                specification=attempts.apply(specification.unsigned),
                 artifact=str(artifact),
                 secrets={
                     name: value.text
@@ -423,6 +442,16 @@ class ReplicaManager:
         if not hidden:
             self._endpoints[effect.replica] = _endpoint(started.endpoint)
         return ReplicaLaunched(effect.id, effect.replica)
+
+    def _begin_attempt(self, effect: LaunchReplica, hidden: bool) -> StartAttempts:
+        first = StartAttempts(effect.specification.version, effect.specification.healthcheck.start_period_s)
+        if hidden:
+            return first  # A release phase has a single attempt.
+        earlier = self._attempts.pop(effect.service, first)
+        attempts = self._attempts[effect.service] = earlier if earlier.version == first.version else first
+        if len(self._attempts) > FAILED_SERVICES_MAX:
+            del self._attempts[next(iter(self._attempts))]
+        return attempts
 
     async def _check_registry(self, kind: str, effect: LaunchReplica) -> str:
         """Return why a cluster may not pull the service's image, as a predicate, or "" if it may."""
@@ -816,7 +845,10 @@ class ReplicaManager:
             match event:
                 case protocol.ReplicaStartedEvent():
                     pass
+                case protocol.ReplicaStartingEvent():
+                    self._post(ReplicaProgressed(replica))
                 case protocol.ReplicaReadyEvent():
+                    self._attempts.pop(self._tracked[replica].service, None)
                     if self._volumes:
                         self._volumes.on_replica_ready(replica)
                     self._post(ReplicaReady(replica))
@@ -833,6 +865,8 @@ class ReplicaManager:
         self._remove_endpoint(replica)
         tracked = self._tracked.get(replica)
         code = classify_exit(replica_exit, tracked.kind if tracked else "")
+        if replica_exit.reason == "never_listened" and tracked and tracked.service in self._attempts:
+            self._attempts[tracked.service].record_timeout()
         if replica_exit.reason != "stopped" and tracked is not None:
             await self._record_exit(replica, replica_exit, code)
         if self._volumes:
