@@ -136,6 +136,7 @@ CONTRIBUTION = {
         "`landlock`, `bubblewrap`, `container`, `webassembly` or `nothing-executed`. Empty allows any."
     ),
     "egress": "Whether services that use `network:internet` may reach the Internet from here. Default: no.",
+    "runtimes": "Ignored here. The node finds its runtimes itself, and announces them in this field.",
     "port_25": "Whether those services may also connect to port 25, to deliver mail directly. Default: no.",
     "awaits_sandbox": "Whether `process` is enabled automatically as soon as bubblewrap works on this node.",
     "exec": (
@@ -203,6 +204,10 @@ PROJECT = {
     "oidc_redirects": "The app's OpenID Connect callbacks, as paths or URIs. Any entry enables it.",
     "public": "Whether contributed gateways may serve the service to anyone.",
     "domains": "The domains under which contributed gateways serve the service.",
+    "runtimes": (
+        'The runtimes that a node needs for a program, such as `{ node = ">=20" }`. Default: those that its '
+        "commands run, in the versions that package.json, composer.json or pyproject.toml request."
+    ),
     "platforms": (
         "The platforms on which the service runs: `linux-x86_64`, `linux-aarch64` or `any`. Default: those "
         "for which it has wheels, images or native programs."

@@ -9,13 +9,14 @@ import pytest
 from msgspec.structs import replace
 
 from colla.api.services import FaultToleranceInfo
+from colla.core.contract.events import RuntimesChanged
 from colla.core.contract.views import ElectionKind
 from colla.core.services.fault_tolerance import (
     DomainAccess,
     GroupObservation,
     forecast_failure,
 )
-from colla.core.services.requests import CreateService
+from colla.core.services.requests import CreateService, ModifyService
 from colla.model.contribution import AgentKind, Contribution
 from colla.model.service import EGRESS_USE, VolumeSpec
 from colla.model.text import ELSEWHERE
@@ -221,3 +222,43 @@ def test_intermediary_between_two_nodes_is_critical() -> None:
 )
 def test_forecasts_hold_when_each_node_of_a_generated_group_is_killed(seed: int) -> None:
     check_each_failure(seed)
+
+
+async def describe(
+    group: SimGroup, observed: GroupObservation | None = None
+) -> tuple[FaultToleranceInfo, ...]:
+    local = SimpleNamespace(core=group[0].core)
+    return await describe_fault_tolerance(local, observed or observe_group(group, group[0]))
+
+
+async def test_standby_needs_the_runtime_in_the_requested_version() -> None:
+    group = make_group(DEFAULT_CONTRIBUTION, DEFAULT_CONTRIBUTION, runtimes={"node": ">=20"})
+    assert forecast(group, group[0]) == ["unknown unverified"]
+    group[1].post(RuntimesChanged((("node", "18.19.0"),)))
+    group[2].post(RuntimesChanged(()))
+    group.run(3.0)
+    assert forecast(group, group[0]) == ["stops runtime"]
+    (report,) = await describe(group)
+    assert "install Node.js >=20 (found 18.19.0) on n1, Node.js >=20 on n2." in report.findings[0].text
+    group[0].power_off()
+    group.run(20.0)
+    assert [group[at].environment.launches for at in (1, 2)] == [0, 0]
+    group[2].post(RuntimesChanged((("node", "22.1.0"),)))
+    group.run(15.0)
+    assert [group[at].environment.launches for at in (1, 2)] == [0, 1]
+
+
+async def test_service_survives_only_if_those_that_it_uses_do() -> None:
+    group = make_group(DEFAULT_CONTRIBUTION, names="abcde")
+    group[1].post(RuntimesChanged(()))
+    group.run(3.0)
+    for name, used in ("ab", "bc", "ca", "dx", "ee"):
+        service = group[0].core.catalog.by_name(name)
+        wanted = replace(service.specification, uses=(used,), runtimes={"php": "*"} if name == "c" else {})
+        group.call(group[0], ModifyService(service.id, wanted))
+    watch_active_services(group, renew=True)
+    group.run(15.0)
+    reports = await describe(group)
+    assert [one.outcome for one in reports] == ["stops", "stops", "stops", "unknown", "survives"]
+    assert reports[0].summary.startswith("a would stop if n0 failed: it depends on c (no other node")
+    assert reports[3].summary.endswith("it depends on x (no replica is running).")

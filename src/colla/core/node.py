@@ -54,6 +54,7 @@ from colla.core.contract.events import (
     RecordSetWritable,
     RecordsMerged,
     RequestReceived,
+    RuntimesChanged,
     SessionEnded,
     StopRequested,
     TimerDue,
@@ -109,6 +110,7 @@ from colla.model.errors import CollaError, InvariantViolationError, disk_full_er
 from colla.model.ids import MemberId, NodeId, ObjectId
 from colla.model.node_platform import UNKNOWN_PLATFORM, NodePlatform
 from colla.model.record import TOPIC_CATALOG, TOPIC_MEMBERSHIP
+from colla.model.runtimes import InstalledRuntimes
 from colla.model.service import Service
 
 START_ENTRY = "start"
@@ -622,6 +624,11 @@ class Core:
         before = self.own.contribution
         self.own.role = self.membership.role_of(self.identity.node)
         return [] if self.own.contribution == before else [ContributionChanged()]
+
+    @handles(RuntimesChanged)
+    def _on_runtimes_changed(self, runtimes: InstalledRuntimes, now: Instant) -> list[InternalEvent]:
+        self.own.runtimes = runtimes
+        return [ContributionChanged()]
 
     @handles(EnvironmentsChanged)
     def _on_environments_changed(

@@ -16,6 +16,7 @@ from msgspec import Meta
 from colla.model.errors import CollaError
 from colla.model.ids import KEY_BYTES, MemberId
 from colla.model.kubernetes import KUBERNETES
+from colla.model.runtimes import InstalledRuntimes
 from colla.model.service import BYTES_MAX, CPUS_MAX, SignedSpecification
 
 PORT_25_LABEL, PORT_25_VALUE = "colla.port-25", "yes"
@@ -143,6 +144,8 @@ class Contribution(msgspec.Struct, frozen=True):
     """Whether the node stores volumes and votes in their elections, also as a witness. Unset means yes."""
     port_25: bool | msgspec.UnsetType = msgspec.UNSET
     """Whether services with `egress` may connect to port 25, to deliver mail directly. Unset means no."""
+    runtimes: InstalledRuntimes | msgspec.UnsetType = msgspec.UNSET
+    """Only in an announcement: the name and version of each runtime that programs can use, if known."""
 
     @property
     def share(self) -> Contribution | None:

@@ -17,6 +17,7 @@ from colla.model.errors import CollaError
 from colla.model.ids import KEY, MemberId, NodeId, ObjectId, ServiceId
 from colla.model.node_platform import PLATFORMS_MAX, PlatformName
 from colla.model.release_phase import ReleasePhase
+from colla.model.runtimes import RUNTIMES_MAX, RuntimeName, VersionRange
 
 KIND_PATTERN = re.compile(r"[a-z0-9]([a-z0-9-]{0,30}[a-z0-9])?")
 """The valid names for a kind of execution environment."""
@@ -421,6 +422,10 @@ class Specification(msgspec.Struct, frozen=True):
 
     A deploy sets this. It is empty if there are several containers, or if the image was not pulled.
     """
+    runtimes: (
+        Annotated[dict[RuntimeName, VersionRange], Meta(max_length=RUNTIMES_MAX)] | msgspec.UnsetType
+    ) = msgspec.UNSET
+    """The runtimes that a node must have, with a range of versions for each, such as `node` and `>=20`."""
 
     def start_timeout_s(self, object_bytes: int) -> float:
         """Return how many seconds to allow for a replica of this service to start.
@@ -462,7 +467,7 @@ class SignedSpecification(Specification, frozen=True, kw_only=True):
     @property
     def unsigned(self) -> Specification:
         """The service's definition as the user wrote it, without its owner, version and file reference."""
-        return msgspec.convert(self, Specification, from_attributes=True)
+        return Specification(*(getattr(self, name) for name in Specification.__struct_fields__))
 
 
 class AppOrigin(msgspec.Struct, frozen=True, omit_defaults=True):

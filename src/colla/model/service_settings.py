@@ -112,7 +112,7 @@ def list_settings(specification: Specification) -> dict[str, Any]:
     found: dict[str, Any] = {}
     for name in Specification.__struct_fields__:
         value = getattr(specification, name)
-        if name in ("name", "runs_on") or (name == "volume" and value is None):
+        if name in ("name", "runs_on") or value is msgspec.UNSET or (name == "volume" and value is None):
             continue
         if isinstance(value, msgspec.Struct | dict):
             inner = value if isinstance(value, dict) else asdict(value)
@@ -136,6 +136,7 @@ def with_setting(specification: SpecificationT, path: str, value: Any) -> Specif
     name, nested, key = path.partition(".")
     if nested:
         outer = getattr(specification, name)
+        outer = {} if outer is msgspec.UNSET else outer
         if outer is None:
             return specification
         value = outer | {key: value} if isinstance(outer, dict) else replace(outer, **{key: value})

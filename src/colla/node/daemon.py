@@ -33,6 +33,7 @@ from colla.core.contract.events import (
     NodeInspected,
     ObjectCorrupted,
     PeerFound,
+    RuntimesChanged,
     StopRequested,
 )
 from colla.core.contract.views import NodeIdentity
@@ -119,6 +120,8 @@ from colla.version import build_version
 
 log = logging.getLogger(__name__)
 
+RUNTIMES_INTERVAL_S = 10.0
+"""How often the node looks for new or upgraded runtimes."""
 VOLUMES_DIRECTORY = VOLUMES_NAME
 OWN_OBJECTS_BYTES = 32 * 1024**3
 """Disk space for the member's own objects, in addition to the space contributed to the group."""
@@ -482,6 +485,7 @@ class NodeDaemon:
             )
             spawn(self.custom_environments.enable_process_when_sandboxed)
             spawn(self.custom_environments.follow_capacity)
+            spawn(self._watch_runtimes)
             spawn(self._dial_bootstrap_peers)
             spawn(self._discover)
             spawn(self.snapshot_service.run)
@@ -709,6 +713,20 @@ class NodeDaemon:
     def _list_needed_objects(self) -> list[str]:
         standby = self.core.executor.standby_services(now())
         return [*self.replicas.list_used_objects(), *(one.object.hex() for one in standby)]
+
+    async def _watch_runtimes(self) -> None:
+        """Announce the installed runtimes, so that installing one needs no restart."""
+        while True:
+            await self.replicas.wait_attached("process", RUNTIMES_INTERVAL_S)
+            if (info := self.replicas.get_environment_info("process")) is not None:
+                from colla.environments.host_programs import list_installed_runtimes
+
+                found = await asyncio.to_thread(
+                    list_installed_runtimes, is_sandboxed=info.isolation != "none"
+                )
+                if found != self.core.own.runtimes:
+                    self.runner.post(RuntimesChanged(found))
+                await asyncio.sleep(RUNTIMES_INTERVAL_S)
 
     async def _watch_addresses(self) -> None:
         while True:

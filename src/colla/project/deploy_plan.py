@@ -70,6 +70,7 @@ from colla.project.grants import GrantRequest, request_build, require_grants
 from colla.project.images import SUFFIXES as IMAGE_SUFFIXES
 from colla.project.images import read_image_volumes, read_pinned_reference, unpack_image
 from colla.project.php_router import ROUTER_NAME, SERVER_WITHOUT_ROUTER, render_router
+from colla.project.required_runtimes import check_runtimes, find_required_runtimes
 from colla.project.review import ProjectReview, review_project
 from colla.project.service_platforms import FilePlatforms, find_image_platforms, find_program_platforms
 from colla.project.volumes import VolumeSettings, apply_volume_options, build_volume_spec, format_volume_hint
@@ -377,6 +378,7 @@ class CollaTomlSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True)
     labels: dict[str, str] = {}
     runs_on: Annotated[tuple[str, ...], msgspec.Meta(min_length=1)] = ()
     platforms: tuple[Literal["any", "linux-x86_64", "linux-aarch64"], ...] = ()
+    runtimes: dict[str, str] | None = None
     limits: LimitsSettings = LimitsSettings()
     healthcheck: HealthSettings = HealthSettings()
     python: PythonSettings = PythonSettings()
@@ -629,7 +631,18 @@ def plan_deploy(path: Path, options: DeployOptions = DEFAULT_OPTIONS) -> DeployP
     )
     plan = _add_release(_complete_plan(plan, content, settings, recipe, options.memory_bytes), settings)
     require_grants(specification.name, request_privileges(plan), options.grants, _request_build(plan))
-    return plan
+    return _add_runtimes(plan, settings) if environment == PROCESS else plan
+
+
+def _add_runtimes(plan: DeployPlan, settings: CollaTomlSettings) -> DeployPlan:
+    """Add the runtimes of colla.toml, or else those that the project's commands and manifests name."""
+    runtimes, warnings = (
+        find_required_runtimes(plan.path, plan.specification, has_python_packages=plan.packages is not None)
+        if settings.runtimes is None
+        else (check_runtimes(settings.runtimes), [])
+    )
+    specification = msgspec.structs.replace(plan.specification, runtimes=runtimes or msgspec.UNSET)
+    return msgspec.structs.replace(plan, specification=specification, warnings=(*plan.warnings, *warnings))
 
 
 def _add_release(plan: DeployPlan, settings: CollaTomlSettings) -> DeployPlan:

@@ -18,6 +18,7 @@ from colla.api.services import NodePlacementInfo
 from colla.model.errors import CollaError
 from colla.model.failures import FailureCode
 from colla.model.processes import JOB_LOG_PREFIX, get_main_worker
+from colla.model.runtimes import explain_runtime_search
 from colla.model.service import Specification
 from colla.model.text import ELSEWHERE
 from colla.project.egress_diagnosis import NO_NETWORK_PATTERN, describe_egress, find_blocked_connection
@@ -575,6 +576,8 @@ def _suggest_node_change(specification: Specification, refusal: NodePlacementInf
         ),
         "platform": "Build the program or image for the platform of one of these nodes. If the "
         'files do run there, write platforms = ["any"] in colla.toml.',
+        "runtime": f"Install what is missing{where}. {explain_runtime_search(specification.runtimes or {})} "
+        "If the service runs without it, write runtimes = {} at the top of colla.toml.",
         "no_disk": f"Make the service smaller, or run `colla node contribute --disk +SIZE`{where}.",
         "environment_not_given": f"Run `colla node contribute --environments +{kind}`{where}.",
         "environment_missing": f"Run `colla doctor`{where} to see why {kind} does not work.",

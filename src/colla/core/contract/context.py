@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from random import Random
 from typing import Protocol
 
-from msgspec import UNSET
+from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
 from colla.core.contract.config import CoreConfig
@@ -27,6 +27,7 @@ from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId, ObjectId, ServiceId, short_id
 from colla.model.node_platform import UNKNOWN_PLATFORM, NodePlatform
 from colla.model.rendezvous import rank_nodes_across_members
+from colla.model.runtimes import InstalledRuntimes
 
 
 class LocalNodeState:
@@ -45,6 +46,7 @@ class LocalNodeState:
     ) -> None:
         self.disk_full = disk_full
         self.platform = platform
+        self.runtimes: InstalledRuntimes | UnsetType = UNSET
         self.leaving = False
         """Whether the node is about to stop or sleep and is handing over its volumes."""
         self.must_hurry = False
@@ -76,7 +78,7 @@ class LocalNodeState:
         draining, and does not offer to schedule services. A node with a full disk offers neither to schedule
         nor to run services, because both need disk writes.
         """
-        contribution = self.contribution
+        contribution = replace(self.contribution, runtimes=self.runtimes)
         if contribution.port_25 is True:
             contribution = replace(
                 contribution, labels=(*contribution.labels, (PORT_25_LABEL, PORT_25_VALUE))

@@ -14,6 +14,7 @@ from colla.core.contract.views import PresenceChange, RecordChange
 from colla.model.failures import FailureCode
 from colla.model.ids import NodeId, ObjectId, ReplicaId, ServiceId
 from colla.model.record import TOPIC_CATALOG
+from colla.model.runtimes import InstalledRuntimes
 from colla.model.volume import VolumeContents, VolumePosition
 
 
@@ -310,6 +311,12 @@ class EnvironmentsChanged(CoreEvent, frozen=True):
     isolation: tuple[tuple[str, str], ...] = ()
     unbounded: tuple[str, ...] = ()
     untracked: tuple[str, ...] = ()
+
+
+class RuntimesChanged(CoreEvent, frozen=True):
+    """The language runtimes that programs can use on this node have been listed, and differ from before."""
+
+    runtimes: InstalledRuntimes
 
 
 class ObjectFetched(EffectOutcome, frozen=True):

@@ -1130,7 +1130,13 @@ class Executor:
         contribution = self._context.own.contribution if member is not None else NO_CONTRIBUTION
         local = self._context.own
         return OwnerPolicy(
-            contribution, local.environments, member, local.isolation, local.unbounded, local.platform
+            contribution,
+            local.environments,
+            member,
+            local.isolation,
+            local.unbounded,
+            local.platform,
+            local.runtimes,
         )
 
     def _flush(self, now: Instant) -> None:

@@ -18,6 +18,7 @@ import msgspec
 from msgspec.structs import replace
 
 from colla.core.contract.context import Context
+from colla.core.contract.views import NodeAnnouncement
 from colla.core.services.placement import PlacementCandidate, unfit_reason
 from colla.core.services.readiness import ReadinessReport, ServiceReadiness
 from colla.core.volumes import quorum
@@ -25,6 +26,7 @@ from colla.core.volumes.messages import VoterSet
 from colla.model.contribution import LAN_ADDRESS, PORT_25_LABEL, PORT_25_VALUE, AgentKind, Contribution
 from colla.model.ids import NodeId, ServiceId
 from colla.model.node_platform import UNKNOWN_PLATFORM, NodePlatform
+from colla.model.runtimes import describe_missing_runtimes
 from colla.model.service import Service
 from colla.model.volume import NO_POSITION, VolumeReplicaStatus, VolumeStatus
 
@@ -36,6 +38,8 @@ NEGLIGIBLE_LAG_S = 2.0
 """A volume replica that lags by more than this would lose more than the last few writes."""
 
 Outcome = Literal["survives", "stops", "unknown"]
+OUTCOMES = ("survives", "unknown", "stops")
+"""From best to worst."""
 Blocker = Literal[
     "",
     "data",
@@ -44,6 +48,7 @@ Blocker = Literal[
     "master",
     "capacity",
     "platform",
+    "runtime",
     "files",
     "secrets",
     "links",
@@ -51,6 +56,7 @@ Blocker = Literal[
     "name_server",
     "dns",
     "unverified",
+    "not_running",
 ]
 DataLoss = Literal["", "none", "last_writes", "replication_lag"]
 
@@ -95,6 +101,7 @@ class ServiceForecast(msgspec.Struct, frozen=True):
             its lost replica would not be replaced.
         is_contended: Whether other services may use up the candidates' capacity first.
         data_loss: What its volume would lose, or "" if it has none or would stop.
+        dependency: The name of a service that this one uses, if `outcome` and `blocked_by` come from there.
     """
 
     service: ServiceId
@@ -104,6 +111,7 @@ class ServiceForecast(msgspec.Struct, frozen=True):
     blocked_by: Blocker = ""
     is_contended: bool = False
     data_loss: DataLoss = ""
+    dependency: str = ""
 
 
 class _Recovery(msgspec.Struct, frozen=True):
@@ -118,8 +126,32 @@ class _Recovery(msgspec.Struct, frozen=True):
 def forecast_failure(context: Context, observed: GroupObservation, failed: NodeId) -> list[ServiceForecast]:
     """Return what would happen to each service that is running now if the node `failed` failed.
 
-    Services that have no ready replica are left out.
+    Services that have no ready replica are left out. No service fares better than those that it uses.
     """
+    forecasts = {one.service: one for one in forecast_ignoring_uses(context, observed, failed)}
+    uses = [
+        (one.id, name, context.catalog.by_name(name))
+        for one in context.catalog.services()
+        if one.id in forecasts
+        for name in one.specification.services_used
+    ]
+    not_running, is_settled = ServiceForecast(ServiceId(b""), "unknown", blocked_by="not_running"), False
+    while not is_settled:  # Each change makes an outcome worse, so this also ends for a cycle.
+        is_settled = True
+        for user, name, used in uses:
+            cause = forecasts.get(used.id, not_running) if used else not_running
+            if OUTCOMES.index(cause.outcome) > OUTCOMES.index(forecasts[user].outcome):
+                is_settled, root = False, cause.dependency or name
+                forecasts[user] = ServiceForecast(
+                    user, cause.outcome, blocked_by=cause.blocked_by, dependency=root
+                )
+    return list(forecasts.values())
+
+
+def forecast_ignoring_uses(
+    context: Context, observed: GroupObservation, failed: NodeId
+) -> list[ServiceForecast]:
+    """Like `forecast_failure`, but judge each service as if it used no other."""
     certain, possible = (_SurvivingGroup(context, observed, (failed,), strict) for strict in (True, False))
     running = [one for one in context.catalog.services() if one.active and observed.locations.get(one.id)]
     best = {one.id: possible.evaluate(one) for one in running}
@@ -166,15 +198,35 @@ def forecast_without_unstable_nodes(context: Context, observed: GroupObservation
 
 def list_unsupported_nodes(context: Context, service: Service) -> list[tuple[NodeId, NodePlatform]]:
     """Return the nodes, online or not, that offer the service's environment but cannot run its files."""
-    specification = service.specification
+    platforms = service.specification.platforms
+    return [
+        (one.node, one.platform)
+        for one in _list_offers(context, service)
+        if one.platform.find_mismatch(platforms)
+    ]
+
+
+def list_missing_runtimes(context: Context, service: Service) -> list[tuple[NodeId, str]]:
+    """Return the nodes, online or not, that lack a runtime of the service, each with what it lacks."""
+    return [
+        (one.node, missing)
+        for one in _list_offers(context, service)
+        if (
+            missing := describe_missing_runtimes(
+                one.contribution.runtimes, service.specification.runtimes or {}
+            )
+        )
+    ]
+
+
+def _list_offers(context: Context, service: Service) -> list[NodeAnnouncement]:
     entries = (context.presence.entry(one.id) for one in context.membership.nodes())
     return [
-        (offer.node, offer.platform)
+        offer
         for offer in (entry.announcement for entry in entries if entry is not None)
         if offer.contribution.has_agent(AgentKind.EXECUTOR)
-        and specification.environment in offer.contribution.environments
+        and service.specification.environment in offer.contribution.environments
         and context.may_run(offer.node, service.id)
-        and offer.platform.find_mismatch(specification.platforms)
     ]
 
 
@@ -369,11 +421,16 @@ class _SurvivingGroup:
             return False
         # The master applies constraints that the executor does not check, such as labels.
         offer, owner = entry.announcement, context.membership.member(service.owner)
-        candidate = PlacementCandidate(node, member, offer.contribution, offer.environments, None, True, 0)
+        contribution = replace(offer.contribution, runtimes=msgspec.UNSET)
+        candidate = PlacementCandidate(node, member, contribution, offer.environments, None, True, 0)
         return not unfit_reason(candidate, service.specification, owner.name if owner else "")
 
     def _is_excluded(self, service: Service, node: NodeId) -> bool:
         return bool(self._platform(node).find_mismatch(service.specification.platforms))
+
+    def _has_runtimes(self, service: Service, node: NodeId) -> bool:
+        installed, required = self._contribution(node).runtimes, service.specification.runtimes or {}
+        return not describe_missing_runtimes((installed or ()) if self._strict else installed, required)
 
     def _accepts(self, service: Service, node: NodeId) -> bool:
         report = self._report(node, service)
@@ -439,6 +496,7 @@ class _SurvivingGroup:
         checks: tuple[tuple[Blocker, Callable[[Service, NodeId], bool]], ...] = (
             ("capacity", lambda service, node: node in executors and self._is_fit(service, node)),
             ("platform", lambda service, node: not self._is_excluded(service, node)),
+            ("runtime", self._has_runtimes),
             ("capacity", self._accepts),
             ("master", self._has_master),
             ("files", self._can_get_files),

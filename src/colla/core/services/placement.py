@@ -43,6 +43,7 @@ from colla.model.contribution import (
 from colla.model.ids import MemberId, NodeId
 from colla.model.kubernetes import KUBERNETES, choose_environment, find_kubernetes_obstacle
 from colla.model.node_platform import UNKNOWN_PLATFORM, NodePlatform
+from colla.model.runtimes import describe_missing_runtimes
 from colla.model.service import SignedSpecification
 
 SITE_LABEL = "site"
@@ -345,6 +346,8 @@ def unfit_reason(
         return PolicyRefusal("environment_missing", f"the environment {environment} is not available there")
     if mismatch := candidate.platform.find_mismatch(specification.platforms):
         return PolicyRefusal("platform", mismatch)
+    if missing := describe_missing_runtimes(contribution.runtimes, specification.runtimes or {}):
+        return PolicyRefusal("runtime", f"it lacks {missing}")
     if PORT_25_LABEL in specification.labels and not contribution.label(PORT_25_LABEL):
         return PolicyRefusal("port_25", "its owner has not opened port 25")
     if labels:

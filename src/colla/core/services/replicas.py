@@ -95,6 +95,7 @@ from colla.model.kubernetes import KUBERNETES, choose_environment, find_kubernet
 from colla.model.location import Replica, ReplicaPhase
 from colla.model.node_platform import UNKNOWN_PLATFORM, NodePlatform
 from colla.model.rendezvous import rank_nodes_by_hash
+from colla.model.runtimes import InstalledRuntimes, describe_missing_runtimes
 from colla.model.service import Service, SignedSpecification
 
 ENTRY_PREFIX = "replica/"
@@ -1280,6 +1281,7 @@ class OwnerPolicy(msgspec.Struct, frozen=True):
     unbounded: tuple[str, ...] = ()
     """The kinds of environment that cannot limit a program's memory or number of processes."""
     platform: NodePlatform = UNKNOWN_PLATFORM
+    runtimes: InstalledRuntimes | msgspec.UnsetType = msgspec.UNSET
 
     def get_environment(self, specification: SignedSpecification) -> str:
         """Return the kind of environment that runs the service on this node, if the owner contributes it."""
@@ -1351,6 +1353,8 @@ def check_capacity(
         return AdmissionRefusal("environment_missing", f"the environment {environment} is not available")
     if mismatch := owner.platform.find_mismatch(specification.platforms):
         return AdmissionRefusal("platform", mismatch)
+    if missing := describe_missing_runtimes(owner.runtimes, specification.runtimes or {}):
+        return AdmissionRefusal("runtime", f"it lacks {missing}")
     if capacity.replicas >= capacity.replicas_max:
         return AdmissionRefusal(
             "replicas_max", f"the owner's limit of {capacity.replicas_max} replicas is reached"

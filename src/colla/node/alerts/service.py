@@ -47,7 +47,7 @@ FILLING_SHARE, RECOVERED_SHARE = 0.90, 0.85
 """A disk is filling up from the first share of use, until it falls below the second."""
 AMPLE_BYTES: Final = 100 << 30
 """A disk with this much free space is not filling up, however large it is."""
-PLACEMENT_CODES: Final = ("platform_unsupported", "nodes_often_offline")
+PLACEMENT_CODES: Final = ("platform_unsupported", "runtime_missing", "nodes_often_offline")
 """The findings that an alert about fault tolerance includes."""
 FULLNESS_CODES: Final = ("volume_nearly_full", "over_limit")
 """The findings that cause an alert about a volume."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from colla.api.local_node import AbsenceQuery
 from colla.api.services import FailureForecastInfo, FaultToleranceInfo
-from colla.core.services.fault_tolerance import forecast_failure
+from colla.core.services.fault_tolerance import forecast_ignoring_uses
 from colla.model.findings import Finding, warn_about_service
 from colla.node.api.routes import ApiCall, RouteTable
 from colla.node.monitoring.fault_tolerance import assess_fault_tolerance, describe_absence, observe_group
@@ -30,7 +30,7 @@ async def _forecast_node_failure(call: ApiCall[None]) -> tuple[FailureForecastIn
 async def _describe_absence(call: ApiCall[AbsenceQuery]) -> tuple[Finding, ...]:
     """Say what stopping or pausing this node would do to the running services, one finding for each."""
     core, observed, findings = call.core, await observe_group(call.node), []
-    for one in forecast_failure(core.context, observed, core.identity.node):
+    for one in forecast_ignoring_uses(core.context, observed, core.identity.node):
         effect = describe_absence(core, one, observed.volumes.get(one.service), call.body.stays_online)
         if effect and (service := core.catalog.service(one.service)):
             name = core.display_name(service)

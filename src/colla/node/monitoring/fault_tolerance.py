@@ -9,6 +9,8 @@ import asyncio
 import contextlib
 from typing import Final, Protocol
 
+from msgspec.structs import replace
+
 from colla.api.services import FailureForecastInfo, FaultToleranceInfo
 from colla.core.domains.address_records import list_writers
 from colla.core.node import Core
@@ -21,6 +23,7 @@ from colla.core.services.fault_tolerance import (
     forecast_failure,
     forecast_without_unstable_nodes,
     is_current_replica,
+    list_missing_runtimes,
     list_nodes_without_egress,
     list_unstable_nodes,
     list_unsupported_nodes,
@@ -33,6 +36,7 @@ from colla.model.errors import CollaError
 from colla.model.findings import Finding, Fix, warn_about_service
 from colla.model.ids import NodeId, ServiceId
 from colla.model.node_platform import NodePlatform, format_platforms
+from colla.model.runtimes import explain_runtime_search
 from colla.model.service import Service
 from colla.model.text import ELSEWHERE
 from colla.model.volume import VolumeStatus
@@ -47,6 +51,7 @@ NODES_NAMED_MAX: Final = 3
 STOP_REASONS: Final = {
     "capacity": "no other node can run it",
     "platform": "its files are not built for the platform of any other node that could run it",
+    "runtime": "no other node that could run it has its runtime",
     "files": "no other online node has its files",
     "secrets": "no other online node has the keys to its secrets",
     "master": "no other node that is allowed to run it is a dispatcher",
@@ -63,9 +68,10 @@ DOUBT_REASONS: Final = {
     "links": "some of the remaining nodes may not reach each other",
     "unverified": "no other node has confirmed that it could take over. A node may be busy or still be "
     "copying data",
+    "not_running": "no replica is running",
     "": "other services may use up the remaining capacity first",
 }
-PAUSE_BLOCKERS: Final = ("capacity", "platform", "files", "secrets", "master")
+PAUSE_BLOCKERS: Final = ("capacity", "platform", "runtime", "files", "secrets", "master")
 """What can stop a service when a node only pauses, and so still votes and forwards requests."""
 
 
@@ -214,7 +220,8 @@ async def _describe_tolerance(
         nodes = " or ".join(at_risk[:NODES_NAMED_MAX]) + " or another node" * (len(at_risk) > NODES_NAMED_MAX)
         where = f"without {at_risk[0]}, " if len(at_risk) > 1 else ""
         summary = f"{name} {verb} if {nodes} failed: {where}{infos[at_risk[0]].reason}."
-        if infos[at_risk[0]].blocked_by in ("capacity", "data", "quorum", "disks"):
+        cause = next(one for node, one in forecasts.items() if node_name(node) == at_risk[0])
+        if cause.blocked_by in ("capacity", "data", "quorum", "disks") and not cause.dependency:
             summary += _describe_missing_egress(local.core, service)
     else:
         lossy = any(one.data_loss not in ("", "none") for one in infos.values())
@@ -223,6 +230,7 @@ async def _describe_tolerance(
     unstable = sorted(map(node_name, list_unstable_nodes(local.core.context))) if without_unstable else []
     findings = await _check_volume(local, service, volume) if volume else []
     findings += [_describe_unsupported(name, service, unsupported)] if unsupported else []
+    findings += _check_runtimes(local.core, service)
     findings += [_describe_unstable(name, unstable, without_unstable)] if unstable else []
     return FaultToleranceInfo(
         name,
@@ -306,7 +314,22 @@ def _describe_unsupported(display_name: str, service: Service, nodes: dict[str, 
     return warn_about_service(display_name, "platform_unsupported", text, Fix("redeploy"), hint=hint)
 
 
+def _check_runtimes(core: Core, service: Service) -> list[Finding]:
+    """Return a warning that says which runtime to install on which nodes, if any lack one."""
+    lacking = sorted(
+        (core.node_name(node), what) for node, what in list_missing_runtimes(core.context, service)
+    )
+    if not lacking:
+        return []
+    name, steps = core.display_name(service), [f"{what} on {node}" for node, what in lacking]
+    text = f"To let more nodes run {name}, install {', '.join(steps[:NODES_NAMED_MAX])}."
+    hint = explain_runtime_search(service.specification.runtimes or {})
+    return [warn_about_service(name, "runtime_missing", text, hint=hint)]
+
+
 def _explain(forecast: ServiceForecast) -> str:
+    if forecast.dependency:
+        return f"it depends on {forecast.dependency} ({_explain(replace(forecast, dependency=''))})"
     if forecast.outcome == "unknown" or forecast.blocked_by == "unverified":
         return DOUBT_REASONS[forecast.blocked_by]
     return STOP_REASONS[forecast.blocked_by] if forecast.blocked_by else ""
