@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 from msgspec.structs import replace
@@ -21,6 +22,7 @@ from colla.model.contribution import AgentKind, Contribution
 from colla.model.service import EGRESS_USE, VolumeSpec
 from colla.model.text import ELSEWHERE
 from colla.node.monitoring.fault_tolerance import describe_fault_tolerance
+from colla.node.replicas import standby
 from sim.consistency import watch_active_services
 from sim.fault_tolerance import check_each_failure, observe_group
 from sim.group import DEFAULT_CONTRIBUTION, SimGroup
@@ -262,3 +264,28 @@ async def test_service_survives_only_if_those_that_it_uses_do() -> None:
     assert [one.outcome for one in reports] == ["stops", "stops", "stops", "unknown", "survives"]
     assert reports[0].summary.startswith("a would stop if n0 failed: it depends on c (no other node")
     assert reports[3].summary.endswith("it depends on x (no replica is running).")
+
+
+async def test_standby_counts_only_while_it_is_prepared_within_its_contribution(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    group, replicas = make_group(DEFAULT_CONTRIBUTION), AsyncMock()
+    monkeypatch.setattr(standby, "PREPARED_KINDS", ("static",))  # The simulator has only this kind.
+    monkeypatch.setattr(standby, "now", group[1].clock.now)
+    preparer = standby.StandbyPreparer(lambda: group[1].core, replicas, AsyncMock(), lambda: 0)
+    size_bytes = DEFAULT_CONTRIBUTION.disk_bytes // 2
+    replicas.prepare_standby.side_effect = [OSError("It broke."), size_bytes]
+
+    async def summarize() -> str:
+        observed = with_report(group, group[1], services=preparer.report_readiness().services)
+        return (await describe(group, observed))[0].summary
+
+    assert (await summarize()).startswith("a may stop if n0 failed: its standbys are not ready yet.")
+    for expected in ("n1: It broke.", *["survives the failure of any one node."] * 2):
+        await preparer.prepare_due()
+        assert (await summarize()).endswith(expected) and preparer.list_pinned()
+        watch_active_services(group, renew=True)
+        group.run(standby.RETRY_FIRST_S + 1)
+    group[1].contribute(replace(DEFAULT_CONTRIBUTION, disk_bytes=size_bytes - 1))
+    group.run(1.0)
+    assert (await summarize()).endswith(standby.NO_SPACE) and not preparer.list_pinned()

@@ -50,7 +50,11 @@ PARTS = {
         "tests/cluster/test_dashboard_phone.py",
         "tests/cluster/test_proxies_and_vpns.py",
     ),
-    "monitoring": ("tests/cluster/test_alerts.py", "tests/cluster/test_metrics.py"),
+    "monitoring": (
+        "tests/cluster/test_alerts.py",
+        "tests/cluster/test_metrics.py",
+        "tests/cluster/test_standbys.py",
+    ),
     "processes": (
         "tests/cluster/test_release_command.py",
         "tests/cluster/test_jobs.py",

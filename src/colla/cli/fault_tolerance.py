@@ -9,7 +9,7 @@ from colla.model.errors import CollaError
 
 SETTLE_S, SETTLE_POLL_S = 5.0, 0.25
 """How long a deploy waits for other nodes to get what they need to take over, and how often it asks."""
-TRANSIENT_BLOCKERS = ("unverified", "data", "quorum", "disks", "files", "secrets")
+TRANSIENT_BLOCKERS = ("unverified", "unprepared", "data", "quorum", "disks", "files", "secrets")
 
 
 async def note_fault_tolerance(context: CommandContext, client: Client, service: str, *, wait: bool) -> None:

@@ -437,12 +437,17 @@ class EnvironmentClient:
         return await self._call("health", EnvironmentHealth)
 
     async def prepare(
-        self, artifact: Path, on_progress: Callable[[PrepareProgress], None] = lambda line: None
+        self,
+        artifact: Path,
+        on_progress: Callable[[PrepareProgress], None] = lambda line: None,
+        *,
+        repair: bool = False,
+        programs: tuple[str, ...] = (),
     ) -> PrepareProgress:
         """Prepare an artifact for running, pass each progress update to `on_progress`, and return the last.
 
         An artifact is the directory with a service's files. Preparing it, for example by loading its
-        images, makes later starts faster.
+        images, makes later starts faster. `PrepareRequest` describes the options.
 
         Raises:
             EnvironmentCallError: The preparation failed.
@@ -451,7 +456,7 @@ class EnvironmentClient:
         last = PrepareProgress()
         try:
             async for last in self._stream_lines(
-                "prepare", _PROGRESS, PrepareRequest(artifact=str(artifact))
+                "prepare", _PROGRESS, PrepareRequest(artifact=str(artifact), repair=repair, programs=programs)
             ):
                 on_progress(last)
                 if last.error is not None:

@@ -7,10 +7,12 @@ import os
 import re
 import subprocess
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
 from colla.environments import sandbox
+from colla.model.command_words import SCRIPT_BYTES_MAX, list_script_programs
 from colla.model.runtimes import RUNTIME_TITLES, InstalledRuntimes
 
 VERSION_TIMEOUT_S: Final = 30.0
@@ -25,6 +27,33 @@ def find_host_program(name: str, *, is_sandboxed: bool) -> Path | None:
         if is_program and (not is_sandboxed or any(map(path.resolve().is_relative_to, visible))):
             return path
     return None
+
+
+def find_missing_program(
+    programs: Sequence[str], artifact: Path, packages: Path | None, *, is_sandboxed: bool
+) -> str:
+    """Return one of `programs`, or of those that their scripts run, that the host would have to provide.
+
+    Args:
+        packages: The service's virtual environment, if it has one.
+    Returns:
+        The name, or "" if none is known to be missing. A path that may be in a volume is skipped.
+    """
+    names, tools = list(programs), artifact / "node_modules/.bin"
+    for name in programs:
+        script = Path(os.path.realpath((artifact if "/" in name else tools) / name))
+        if script.is_relative_to(artifact) and script.is_file():
+            with script.open("rb") as file:
+                names += list_script_programs(file.read(SCRIPT_BYTES_MAX))
+    shipped = [tools, packages / "bin"] if packages else [tools]
+    for name in names:
+        if "/" in name:
+            is_hosts = name.startswith(("/usr/", "/bin/", "/sbin/")) and ".." not in name
+        else:
+            is_hosts = not any(os.path.lexists(directory / name) for directory in shipped)
+        if is_hosts and not find_host_program(name, is_sandboxed=is_sandboxed):
+            return name
+    return ""
 
 
 def list_installed_runtimes(*, is_sandboxed: bool) -> InstalledRuntimes:

@@ -5,10 +5,11 @@ hash. It runs in the sandbox if there is one, so even a malformed wheel cannot t
 code runs outside the sandbox. There is one directory per lock file and interpreter:
 
     DIR/python/KEY/env/       the virtual environment, read-only for the program
-    DIR/python/KEY/complete   written last; without it the directory is rebuilt
+    DIR/python/KEY/complete   its size in bytes, written last; without it the directory is rebuilt
+    DIR/python-pins/KEY.HASH  a link to the wheels of an artifact for which it was prepared
 
-Invariant: an environment that a replica uses is never removed. Of the others, the newest `UNUSED_CACHED_MAX`
-are kept.
+Invariant: an environment is never removed while a replica uses it or such an artifact exists. Of the others,
+the newest `UNUSED_CACHED_MAX` are kept.
 """
 
 from __future__ import annotations
@@ -38,6 +39,7 @@ from colla.environments.runtime import (
     remove_tree,
 )
 from colla.environments.sandbox import Bubblewrap
+from colla.files.atomic_file import write_atomically
 from colla.host.uv_program import UV_HINT, find_uv
 from colla.model.ids import digest
 from colla.model.wheelhouse import DIRECTORY, LOCK_BYTES_MAX, LockedWheel, WheelTarget, read_lock
@@ -145,6 +147,7 @@ class VirtualenvCache:
 
     def __init__(self, directory: RuntimeDirectory, bubblewrap: Bubblewrap | None) -> None:
         self._directory = make_private_directory(directory.path / "python")
+        self._pins = make_private_directory(directory.path / "python-pins")
         self._bubblewrap = bubblewrap
         self._builds: dict[str, asyncio.Task[None]] = {}
         self._evicting = threading.Lock()
@@ -191,6 +194,17 @@ class VirtualenvCache:
         with self._choosing:
             self._holders[replica] = bundle.key
 
+    def pin_to_artifact(self, bundle: WheelBundle) -> None:
+        """Keep the virtual environment for `bundle` while its wheels exist, also across restarts."""
+        link = self._pins / f"{bundle.key}.{digest(os.fsencode(bundle.wheelhouse)).hex()[:16]}"
+        with self._choosing:
+            if not link.is_symlink():
+                link.symlink_to(bundle.wheelhouse)
+
+    def read_size_bytes(self, bundle: WheelBundle) -> int:
+        """Return the size of the files of an installed virtual environment."""
+        return int((self._directory / bundle.key / "complete").read_bytes() or 0)
+
     def release(self, replica: str) -> None:
         """Record that an exited replica no longer needs its virtual environment, and delete old unused ones.
 
@@ -200,13 +214,18 @@ class VirtualenvCache:
             self.evict_unused()
 
     def evict_unused(self) -> None:
-        """Delete the cached virtual environments that no replica uses, except the four most recently used.
+        """Delete the cached virtual environments that nothing pins, except the four most recently used.
 
         Environments that are being built are kept too. Any thread may call this.
         """
         with self._evicting:
             with self._choosing:
                 held = {*self._holders.copy().values(), *self._builds.copy()}
+                for link in list(self._pins.iterdir()):
+                    if link.exists():
+                        held.add(link.stem)
+                    else:
+                        link.unlink()
                 unused = [
                     path
                     for path in self._directory.iterdir()
@@ -240,7 +259,8 @@ class VirtualenvCache:
             raise
         for part in (directory / "home", directory / "tmp"):
             remove_tree(part)
-        (directory / "complete").touch()
+        files = (Path(parent, name) for parent, _, names in os.walk(directory) for name in names)
+        write_atomically(directory / "complete", b"%d" % sum(file.lstat().st_size for file in files))
 
     def _run_uv(self, uv: str, bundle: WheelBundle, directory: Path) -> None:
         """Run uv twice: to create an empty environment, and to install the wheels into it."""

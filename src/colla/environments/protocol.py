@@ -294,9 +294,15 @@ class PrepareRequest(ProtocolStruct, frozen=True, kw_only=True):
 
     The environment may compile modules, install packages or load images. The request can be repeated at any
     time. `artifact` is the absolute path of the directory with the service's files.
+
+    The result must stay cached for as long as that directory exists.
     """
 
     artifact: str
+    repair: bool = False
+    """Whether to check a cached result for damage, even if that is slow, and to replace it if necessary."""
+    programs: tuple[str, ...] = ()
+    """Programs that a replica would run. The request fails if the environment knows that one is missing."""
 
 
 class PrepareProgress(ProtocolStruct, frozen=True, kw_only=True):
@@ -315,6 +321,8 @@ class PrepareProgress(ProtocolStruct, frozen=True, kw_only=True):
     size_bytes: int = 0
     error: ProtocolErrorResponse | None = None
     activity: str = ""
+    cached_bytes: int = 0
+    """In the last update, the disk space that the result takes outside the artifact."""
 
 
 class StopReplicaRequest(ProtocolStruct, frozen=True, kw_only=True):

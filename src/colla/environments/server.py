@@ -222,6 +222,22 @@ class SupportsScratchScan(Protocol):
         """Wait until the program appears to store data outside its volume, and return that directory."""
 
 
+@runtime_checkable
+class SupportsRepair(Protocol):
+    """A driver that can detect damage in what it has prepared."""
+
+    async def repair(self, artifact: str) -> None:
+        """Replace what is damaged. Raises `EnvironmentCallError` if that fails."""
+
+
+@runtime_checkable
+class SupportsProgramCheck(Protocol):
+    """A driver whose replicas run programs of the host."""
+
+    def check_programs(self, artifact: str, programs: tuple[str, ...]) -> None:
+        """Raise `EnvironmentCallError` if a replica of the prepared artifact would not find a program."""
+
+
 make_builtin_info: Final = partial(
     EnvironmentInfo,
     protocol_versions=(PROTOCOL_VERSION,),
@@ -896,7 +912,11 @@ class EnvironmentServer:
 
         async def lines() -> AsyncIterator[PrepareProgress]:
             try:
+                if requested.repair and isinstance(self._driver, SupportsRepair):
+                    await self._driver.repair(requested.artifact)
                 async for line in self._driver.prepare(requested.artifact):
+                    if line.done and requested.programs and isinstance(self._driver, SupportsProgramCheck):
+                        self._driver.check_programs(requested.artifact, requested.programs)
                     yield line
             except EnvironmentCallError as error:
                 yield PrepareProgress(error=_make_error_response(error))

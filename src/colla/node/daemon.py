@@ -97,8 +97,9 @@ from colla.node.replicas.jobs.service import JobService
 from colla.node.replicas.manager import ReplicaManager
 from colla.node.replicas.release_phase import ReleasePhaseRunner
 from colla.node.replicas.rpc import ReplicaRpc
+from colla.node.replicas.standby import StandbyPreparer
 from colla.node.replicas.workload_api import EgressServer, WorkloadApiServer, build_workload_access
-from colla.node.runner import CoreClient, CoreRunner, now
+from colla.node.runner import CoreClient, CoreRunner
 from colla.node.shutdown import ShutdownTimer
 from colla.node.sleep_inhibitor import hand_over_on_sleep
 from colla.node.storage.durable_files import has_free_space, ignore_disk_full
@@ -304,6 +305,9 @@ class NodeDaemon:
         self.replica_rpc = ReplicaRpc(
             core, links, self.rpc, replicas, core_client.submit, self.jobs.start_now
         )
+        self.standby = StandbyPreparer(core, replicas, self.files.ensure_local, self.volumes.count_warm_bytes)
+        replicas.list_pinned = self.standby.list_pinned
+        self.replica_rpc.report_readiness = self.standby.report_readiness
         serve_terminals(self)
         self.workload_api = WorkloadApiServer(
             core, replicas, core_client, self.node_events, self.files, resolver, self.volumes
@@ -478,11 +482,7 @@ class NodeDaemon:
                 self.runner.run(self.core, self.performer, self._restart_core, self._on_core_failed)
             )
             spawn(partial(self.replicas.stop_idle_environments, self._needs_warm_environment))
-            spawn(
-                partial(
-                    self.replicas.prefetch_periodically, lambda: self.core.executor.standby_services(now())
-                )
-            )
+            spawn(self.standby.run)
             spawn(self.custom_environments.enable_process_when_sandboxed)
             spawn(self.custom_environments.follow_capacity)
             spawn(self._watch_runtimes)
@@ -711,8 +711,7 @@ class NodeDaemon:
         )
 
     def _list_needed_objects(self) -> list[str]:
-        standby = self.core.executor.standby_services(now())
-        return [*self.replicas.list_used_objects(), *(one.object.hex() for one in standby)]
+        return [*self.replicas.list_used_objects(), *self.standby.list_pinned()]
 
     async def _watch_runtimes(self) -> None:
         """Announce the installed runtimes, so that installing one needs no restart."""

@@ -199,3 +199,15 @@ async def test_probe_container_runs_once_and_leaves_nothing(
     assert not [one for one in engine.call("GET", "/containers/json?all=true") if "probe" in one["Names"][0]]
     monkeypatch.delattr(type(bench.driver), "launch")
     await bench.driver.probe()
+
+
+@pytest.mark.nightly
+async def test_damaged_image_is_loaded_again(bench: ContainerHarness) -> None:
+    spec = bench.make_spec(SITE, {"www/fragile.html": b"intact"})
+    assert [line async for line in bench.driver.prepare(spec.artifact)][-1].cached_bytes
+    (stored,) = bench.directory.rglob("fragile.html")
+    stored.write_bytes(b"broken")
+    await bench.driver.repair(spec.artifact)
+    replica, place = await bench.start_until_ready(spec)
+    assert await http_get(place, "/fragile.html") == (200, "intact")
+    await replica.stop("SIGTERM", 0.2)

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from colla.environments.host_programs import list_installed_runtimes
+from colla.environments.host_programs import find_missing_program, list_installed_runtimes
 
 
 def test_runtime_counts_only_if_it_runs_and_is_visible(
@@ -24,3 +24,14 @@ def test_runtime_counts_only_if_it_runs_and_is_visible(
     python, *others = list_installed_runtimes(is_sandboxed=False)
     assert others == [("node", "20.1.2"), ("java", "21.0.0")]
     assert list_installed_runtimes(is_sandboxed=True) == (python,)
+
+
+@pytest.mark.parametrize(
+    ("program", "missing"),
+    [("sh", ""), ("shipped", ""), ("/data/own", ""), ("no-db", "no-db"), ("./run", "/usr/lib/no-db")],
+)
+def test_missing_program_is_found(tmp_path: Path, program: str, missing: str) -> None:
+    (tmp_path / "run").write_text("#!/bin/sh\nexec /usr/lib/no-db --port $PORT")
+    (tmp_path / "env/bin").mkdir(parents=True)
+    (tmp_path / "env/bin/shipped").touch()
+    assert find_missing_program([program], tmp_path, tmp_path / "env", is_sandboxed=True) == missing

@@ -55,3 +55,18 @@ async def test_abandoned_build_is_neither_evicted_nor_repeated(
     asyncio.get_running_loop().call_soon(may_end.set)
     await cache.install(bundle)
     assert is_kept and cache.is_installed(bundle)
+
+
+def test_packages_stay_for_as_long_as_their_artifact(tmp_path: Path) -> None:
+    cache = VirtualenvCache(RuntimeDirectory(tmp_path), None)
+    bundles = fill(cache, tmp_path, UNUSED_CACHED_MAX + 2)
+    for bundle in bundles:
+        bundle.wheelhouse.mkdir(parents=True)
+        cache.pin_to_artifact(bundle)
+    restarted = VirtualenvCache(RuntimeDirectory(tmp_path), None)
+    restarted.evict_unused()
+    assert all(map(restarted.is_installed, bundles))
+    for bundle in bundles:
+        bundle.wheelhouse.rmdir()
+    restarted.evict_unused()
+    assert sum(map(restarted.is_installed, bundles)) == UNUSED_CACHED_MAX

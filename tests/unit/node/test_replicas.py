@@ -324,3 +324,4 @@ async def test_start_period_grows_with_each_timeout_until_the_program_is_ready(t
         await replicas._handle_events(end_start(reason))
     periods = [one.args[0].specification.healthcheck.start_period_s for one in client.start.call_args_list]
     assert periods == [10, 10, 30, 90, 270, 810, 900, 10]
+    assert [at for at, one in enumerate(client.prepare.call_args_list, 1) if one.kwargs["repair"]] == [2, 4]

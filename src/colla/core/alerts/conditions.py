@@ -97,7 +97,10 @@ def classify_tolerance(
     The result is `unverified` if the only doubt is a missing confirmation, as during a failover or a deploy.
     """
     doubts = [(outcome, blocker) for outcome, blocker in forecasts if outcome != "survives"]
-    if any(outcome == "stops" or blocker not in ("unverified", "not_running") for outcome, blocker in doubts):
+    if any(
+        outcome == "stops" or blocker not in ("unverified", "unprepared", "not_running")
+        for outcome, blocker in doubts
+    ):
         return "intolerant"
     return "unverified" if doubts else "tolerant"
 

@@ -86,7 +86,6 @@ from colla.model.location import NO_BALLOT, Ballot, Replica, first_ballot
 from colla.model.service import (
     EncryptedSecret,
     Service,
-    SignedSpecification,
     held_back_message,
     unset_secrets_message,
 )
@@ -335,6 +334,7 @@ class OrderHandler:
             if self._context.catalog.is_removed(service):
                 self._claimed.pop(service, None)
                 self._lifecycle.backoff.forget(service)
+                self._lifecycle.hinted.pop(service, None)
                 forgotten = self.floors.forget(service)
                 if forgotten is not None:
                     self._context.outbox.persist(forgotten)
@@ -815,21 +815,31 @@ class Executor:
             found.owner == policy.member or found.owner.hex() in policy.contribution.allowed_members
         )
 
-    def standby_services(self, now: Instant) -> list[SignedSpecification]:
-        """Return the active single-replica services that could fail over to this node without a download.
+    def standby_services(self, now: Instant) -> list[Service]:
+        """Return the active services that could fail over to this node, and whose files it has or should get.
 
-        The result holds their specifications. `now` is used to skip services in restart backoff.
+        A refusal that is only temporary, as after a restart, does not count.
         """
-        lifecycle = self._lifecycle
-        return [
-            one.specification
-            for one in self._context.catalog.services()
-            if one.active
-            and one.replicas == 1
-            and lifecycle.table.get(one.id) is None
-            and lifecycle.holds(one.specification.object)
-            and lifecycle.check_admission(one.id, one.specification, now) is None
-        ]
+        lifecycle, found = self._lifecycle, []
+        for one in self._context.catalog.services():
+            wanted = one.specification
+            is_chosen = lifecycle.holds(wanted.object) or lifecycle.hinted.get(one.id) == wanted.version
+            if one.active and is_chosen and lifecycle.table.get(one.id) is None:
+                refusal = lifecycle.check_admission(one.id, wanted, now)
+                if refusal is None or refusal.code in (*TEMPORARY_REFUSALS, "environment_missing"):
+                    found.append(one)
+            elif one.active and is_chosen:
+                found.append(one)  # What it has prepared must stay while its replica waits to start.
+        return found
+
+    def would_accept(self, service: Service, now: Instant) -> bool:
+        """Return whether this node has no replica of the service, and would accept one now."""
+        refusal = self._lifecycle.check_admission(service.id, service.specification, now)
+        return refusal is None and self.get_replica(service.id) is None
+
+    def capacity(self) -> ExecutorCapacity:
+        """Return the contributed resources and how much of them is in use."""
+        return self._lifecycle.capacity()
 
     def report_readiness(self, now: Instant) -> ReadinessReport:
         """Return this node's free capacity, and whether it runs or could take over each active service."""

@@ -57,6 +57,7 @@ Blocker = Literal[
     "dns",
     "unverified",
     "not_running",
+    "unprepared",
 ]
 DataLoss = Literal["", "none", "last_writes", "replication_lag"]
 
@@ -295,7 +296,7 @@ class _SurvivingGroup:
     def doubt(self, blocker: Blocker) -> Blocker:
         """Return how to explain to users that `blocker` could not be ruled out."""
         silent = any(node not in self._observed.reports for node in self._nodes)
-        is_certain = blocker == "dns" or (blocker in ("platform", "links") and not silent)
+        is_certain = blocker in ("dns", "unprepared") or (blocker in ("platform", "links") and not silent)
         return blocker if is_certain else "unverified"
 
     def _contribution(self, node: NodeId) -> Contribution:
@@ -479,6 +480,10 @@ class _SurvivingGroup:
         # The master asks only these nodes, and those that run a replica, to pass on a key.
         return all(any(reports.get(key.node) for key in secret.keys) for secret in service.secrets)
 
+    def _is_prepared(self, service: Service, node: NodeId) -> bool:
+        report = self._report(node, service)
+        return not self._strict or (report is not None and not report.unprepared)
+
     def _is_proven(self, service: Service) -> bool:
         """Return whether the current version is known to start, which it is not after a failed update."""
         reports = (self._report(node, service) for node in self._observed.locations[service.id])
@@ -503,6 +508,7 @@ class _SurvivingGroup:
             ("secrets", self._can_get_keys),
             ("platform", self._is_compatible),
             ("unverified", lambda service, node: not self._strict or self._is_proven(service)),
+            ("unprepared", self._is_prepared),
         )
         for blocker, passes in checks:
             hosts = [node for node in hosts if passes(service, node)]

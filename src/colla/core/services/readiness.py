@@ -15,6 +15,7 @@ from colla.model.ids import NodeId, ServiceId
 
 SERVICES_REPORTED_MAX = 512
 INDIRECT_LINKS_MAX = 256
+UNPREPARED_CHARS_MAX = 200
 
 
 class ServiceReadiness(msgspec.Struct, frozen=True, array_like=True):
@@ -29,6 +30,7 @@ class ServiceReadiness(msgspec.Struct, frozen=True, array_like=True):
         has_object: Whether it has the service's files.
         has_keys: Whether it can decrypt all of the service's secrets.
         accepts_volume: Whether its owner lets it store the service's volume, regardless of the size.
+        unprepared: A sentence that says why its files, packages or images are not ready there, or "".
     """
 
     service: ServiceId
@@ -40,6 +42,7 @@ class ServiceReadiness(msgspec.Struct, frozen=True, array_like=True):
     has_object: bool = False
     has_keys: bool = False
     accepts_volume: bool = False
+    unprepared: Annotated[str, Meta(max_length=UNPREPARED_CHARS_MAX)] = ""
 
 
 class ReadinessReport(msgspec.Struct, frozen=True):

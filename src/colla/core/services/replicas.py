@@ -464,6 +464,8 @@ class ReplicaLifecycle:
         self.progress_timer = DeadlineTimer(context.outbox, ProgressDue)
         self._strays: dict[ReplicaId, None] = {}
         self._prefetches: dict[ObjectId, None] = {}
+        self.hinted: dict[ServiceId, int] = {}
+        """The version of each service that this node was last advised to prefetch."""
         self._changes = ReplicaChanges()
 
     # Offers and orders.
@@ -626,7 +628,10 @@ class ReplicaLifecycle:
         downloads are in progress, or this node would not accept the replica.
         """
         service = self._context.catalog.service(message.service)
-        if service is None or not service.active or len(self._prefetches) >= PREFETCHES_MAX:
+        if service is None or not service.active:
+            return
+        self.hinted[service.id] = message.version
+        if len(self._prefetches) >= PREFETCHES_MAX:
             return
         specification = service.specification
         if self.holds(specification.object) or specification.object in self._prefetches:

@@ -410,6 +410,12 @@ def list_outbound_routes(spec: ReplicaSpec) -> list[tuple[str, dict[str, str]]]:
     return [(f"{spec.workload_api.token} {name}\n", variables) for name, variables in routes]
 
 
+def _list_images(artifact: Path) -> list[ContainerImage]:
+    found = (path.parent for depth in range(3) for path in artifact.glob("*/" * depth + MANIFEST))
+    directories = [one for one in found if (one / "blobs").is_dir() and one.resolve() == one]
+    return [read_image(directory) for directory in directories[:PROGRAMS_MAX] or [artifact]]
+
+
 class ContainerDriver:
     """Runs services that consist of containers, on behalf of the environment server.
 
@@ -567,17 +573,20 @@ class ContainerDriver:
         most two levels down. Images that the engine already has are skipped. Afterward, this yields counts of
         the directory's files as progress updates.
         """
-        root = check_artifact(artifact)
-        found = (path.parent for depth in range(3) for path in root.glob("*/" * depth + MANIFEST))
-        directories = [
-            directory
-            for directory in found
-            if (directory / "blobs").is_dir() and directory.resolve() == directory
-        ]
-        for directory in directories[:PROGRAMS_MAX] or [root]:
-            await self._load(read_image(directory), root)
+        root, cached_bytes = check_artifact(artifact), 0
+        for image in _list_images(root):
+            await self._load(image, root)
+            loaded = await asyncio.to_thread(self._engine.call, "GET", f"/images/{image.id}/json")
+            cached_bytes += loaded["Size"]
         async for progress in count_artifact(artifact):
-            yield progress
+            yield msgspec.structs.replace(progress, cached_bytes=cached_bytes)
+
+    async def repair(self, artifact: str) -> None:
+        root = check_artifact(artifact)
+        for image in _list_images(root):
+            name = build_image_name(self._directory.path, root, image.id)
+            # This does not take `_loading`, because a failover must not wait for the check of another image.
+            await asyncio.to_thread(self._engine.repair, image, self._directory.path, name)
 
     async def _load(self, image: ContainerImage, artifact: Path) -> None:
         name = build_image_name(self._directory.path, artifact, image.id)

@@ -144,9 +144,14 @@ class ContainerEngine:
             return data.decode(errors="replace").strip()
 
     def request(
-        self, method: str, path: str, body: object = None, archive: IO[bytes] | None = None
+        self,
+        method: str,
+        path: str,
+        body: object = None,
+        archive: IO[bytes] | None = None,
+        bytes_max: int | None = None,
     ) -> tuple[http.client.HTTPMessage, bytes]:
-        """Like `call`, but return the response's headers and undecoded body."""
+        """Like `call`, but return the response's headers and up to `bytes_max` of its undecoded body."""
         kind = "application/x-tar" if archive else "application/json"
         content = archive or (None if body is None else msgspec.json.encode(body))
         try:
@@ -156,7 +161,7 @@ class ContainerEngine:
                 connection.sock.connect(self.url.removeprefix(UNIX))
                 connection.request(method, path, content, {"Content-Type": kind})
                 response = connection.getresponse()
-                data = response.read()
+                data = response.read(bytes_max)
         except (OSError, http.client.HTTPException) as error:
             raise make_error(
                 "engine_failed",
@@ -255,6 +260,33 @@ class ContainerEngine:
         # After a power cut, Podman can list a recently loaded image whose programs no longer run. This user
         # may be unable to open the engine's storage, which rules out `syncfs`.
         os.sync()
+
+    def repair(self, image: ContainerImage, scratch: Path, name: str) -> None:
+        """Load an image again if the engine's copy is damaged. The arguments are those of `load`.
+
+        Raises:
+            EnvironmentCallError: It stays damaged, because a container or another image holds its layers.
+        """
+        present = self.get_or_none(f"/images/{image.id}/json")
+        if not present or not self._find_damage(image):
+            return
+        for tag in present.get("RepoTags") or ():
+            if tag.startswith(get_image_prefix()):
+                self.remove_tag(tag)
+        self.load(image, scratch, name)
+        if damage := self._find_damage(image):
+            hint = "Remove it, and the images that share its layers, with `podman rmi` or `docker rmi`."
+            raise make_error("image_not_loaded", f"The image {image.id[:19]} is damaged. {damage}", hint)
+
+    def _find_damage(self, image: ContainerImage) -> str:
+        """Return why the image cannot be exported, or "". An export checks each file before it responds."""
+        try:
+            self.request("GET", f"/images/{image.id}/get", bytes_max=4096)
+        except EnvironmentCallError as error:
+            if error.retryable:
+                raise
+            return error.message
+        return ""
 
     def remove_tag(self, name: str) -> None:
         """Remove one of colla's image tags if it exists, and the image unless it has another tag."""

@@ -68,10 +68,11 @@ DOUBT_REASONS: Final = {
     "links": "some of the remaining nodes may not reach each other",
     "unverified": "no other node has confirmed that it could take over. A node may be busy or still be "
     "copying data",
+    "unprepared": "its standbys are not ready yet",
     "not_running": "no replica is running",
     "": "other services may use up the remaining capacity first",
 }
-PAUSE_BLOCKERS: Final = ("capacity", "platform", "runtime", "files", "secrets", "master")
+PAUSE_BLOCKERS: Final = ("capacity", "platform", "runtime", "files", "secrets", "master", "unprepared")
 """What can stop a service when a node only pauses, and so still votes and forwards requests."""
 
 
@@ -223,6 +224,8 @@ async def _describe_tolerance(
         cause = next(one for node, one in forecasts.items() if node_name(node) == at_risk[0])
         if cause.blocked_by in ("capacity", "data", "quorum", "disks") and not cause.dependency:
             summary += _describe_missing_egress(local.core, service)
+        elif cause.blocked_by == "unprepared":
+            summary += _describe_unprepared(local.core, observed, service)
     else:
         lossy = any(one.data_loss not in ("", "none") for one in infos.values())
         summary = f"{name} survives the failure of any one node{', but may lose its latest writes' * lossy}."
@@ -285,6 +288,17 @@ def _describe_missing_egress(core: Core, service: Service) -> str:
     if PORT_25_LABEL in service.specification.labels:
         return f" It needs port 25, so run `colla node contribute --egress --port-25`{ELSEWHERE}on {where}."
     return f" It needs Internet access, so run `colla node contribute --egress`{ELSEWHERE}on {where}."
+
+
+def _describe_unprepared(core: Core, observed: GroupObservation, service: Service) -> str:
+    """Return sentences, each after a space, in which the first few standbys say why they are not ready."""
+    reasons = sorted(
+        (not one.has_object, core.node_name(node), "".join(filter(str.isprintable, one.unprepared)))
+        for node, report in observed.reports.items()
+        for one in report.services
+        if one.service == service.id and one.accepts and one.unprepared
+    )
+    return "".join(f" {node}: {text}" for _, node, text in reasons[:NODES_NAMED_MAX])
 
 
 def _describe_unstable(display_name: str, nodes: list[str], blocker: Blocker) -> Finding:

@@ -2,8 +2,8 @@
 
 This module owns the environment clients. Each replica carries labels that identify its service, so no state
 has to survive a restart of the node. An artifact (an object's files on disk) is materialized once per object
-and environment kind, and is shared by replicas. It is removed when no replica uses it, but only after the
-environment has reported what it runs.
+and environment kind, and is shared by replicas. It is removed when no replica uses it and it is not
+pinned (`standby.py`), but only after the environment has reported what it runs.
 
 A hidden replica belongs to a release phase (`release_phase.py`). It has no endpoint, the core hears nothing
 of it, and a node that restarts kills it.
@@ -47,6 +47,7 @@ from colla.environments.client import SHUT_DOWN_GRACE_S, EnvironmentClient
 from colla.gateway.interface import TunnelError
 from colla.gateway.tunnels import Endpoint, TcpEndpoint, UnixEndpoint
 from colla.http.destinations import is_internal_host
+from colla.model.command_words import list_service_programs
 from colla.model.errors import CollaError
 from colla.model.failures import FailureCode
 from colla.model.ids import RANDOM_ID_BYTES, MemberId, ObjectId, ReplicaId, ServiceId, parse_hex, short_id
@@ -66,8 +67,6 @@ REATTACH_MAX_S = 30.0
 """The bounds of the exponential backoff for restarting an environment."""
 IDLE_STOP_AFTER_S = 30.0
 """A built-in environment that is idle at two checks this far apart is stopped to free memory."""
-PREFETCH_INTERVAL_S, PREFETCH_BYTES_MIN, PREFETCH_KINDS = 3.0, 256 << 10, ("process",)
-"""The prefetch interval and criteria. Other artifacts are prepared when their replica starts."""
 PREPARE_IDLE_S_MAX = 900.0
 """How long an environment may prepare an artifact without progress. The core often gives up sooner."""
 START_PERIOD_GROWTH, GROWN_START_PERIOD_S_MAX = 3.0, 900.0
@@ -156,6 +155,12 @@ class StartAttempts(msgspec.Struct):
 
     version: int
     period_s: float
+    count: int = 0
+
+    @property
+    def needs_repair(self) -> bool:
+        """Whether to look for a damaged image. That is slow, so only the launches 2, 4, 8 and so on do."""
+        return self.count > 1 and self.count.bit_count() == 1
 
     def apply(self, specification: Specification) -> Specification:
         """Return `specification` with the grown start period."""
@@ -239,8 +244,8 @@ class ReplicaManager:
         self._tracked: dict[ReplicaId, TrackedReplica] = {}
         self._failures: dict[ServiceId, tuple[ReplicaFailureRecord, ...]] = {}
         self._attempts: dict[ServiceId, StartAttempts] = {}
-        self._prefetching = ""
-        """The object being prefetched. The next survey removes its artifact."""
+        self.list_pinned: Callable[[], list[str]] = list
+        """Returns the hexadecimal IDs of the objects whose artifacts a standby needs. The daemon sets it."""
         self._unsurveyed_kinds: dict[str, None] = {}
         """The kinds that have not listed their replicas since this node started."""
         self._endpoints: dict[ReplicaId, Endpoint] = {}
@@ -410,7 +415,7 @@ class ReplicaManager:
             artifact = await self._materialize_artifact(specification)
             await self._wake(client)
             client.allow_unsandboxed = self._unsandboxed()
-            await _prepare(client, specification, artifact, on_progress)
+            await _prepare(client, specification, artifact, on_progress, repair=attempts.needs_repair)
             spec = protocol.ReplicaSpec(
                 replica=effect.replica.hex(),
                 specification=attempts.apply(specification.unsigned),
@@ -449,6 +454,7 @@ class ReplicaManager:
             return first  # A release phase has a single attempt.
         earlier = self._attempts.pop(effect.service, first)
         attempts = self._attempts[effect.service] = earlier if earlier.version == first.version else first
+        attempts.count += 1
         if len(self._attempts) > FAILED_SERVICES_MAX:
             del self._attempts[next(iter(self._attempts))]
         return attempts
@@ -754,36 +760,27 @@ class ReplicaManager:
                 except CollaError as error:
                     log.warning("could not suspend or resume the environment %s: %s", kind, error)
 
-    async def prefetch_periodically(self, expected: Callable[[], list[SignedSpecification]]) -> None:
-        """Prepare services that may fail over to this node in advance, so that they would start faster.
-
-        Preparing means unpacking the files and installing dependencies or images. It is done once for each
-        version of at least 256 KiB that uses the `process` runtime or has a volume. Failures are only logged.
-        Runs until canceled.
+    async def prepare_standby(self, specification: SignedSpecification, *, repair: bool) -> int:
+        """Unpack a service's files, install its packages or images, and check that its programs exist.
 
         Args:
-            expected: Returns the specifications of the services that may fail over to this node.
+            repair: Whether to check for damage in what is there already, which is slow.
+        Returns:
+            The bytes of disk space that all this takes.
+        Raises:
+            CollaError, OSError: The node could not start the service.
         """
-        sightings: dict[ObjectId, int] = {}
-        while True:
-            await asyncio.sleep(PREFETCH_INTERVAL_S)
-            large = (one for one in expected() if one.object_bytes >= PREFETCH_BYTES_MIN)
-            # Images are large, so prefetch them only for stateful services.
-            wanted = {one.object: one for one in large if one.environment in PREFETCH_KINDS or one.volume}
-            sightings = {object_id: sightings.get(object_id, 0) + 1 for object_id in wanted}
-            # Prefetch once, on the second sighting, to skip versions that are replaced immediately.
-            for one in [wanted[object_id] for object_id, count in sightings.items() if count == 2]:
-                if (client := self._clients.get(one.environment)) is None or one not in expected():
-                    continue
-                try:
-                    self._prefetching = one.object.hex()
-                    await self._wake(client)
-                    await _prepare(client, one, await self._materialize_artifact(one))
-                    log.info("prefetched %s in case it has to run on this node", one.name)
-                except (CollaError, OSError) as error:
-                    log.warning("could not prefetch %s: %s", one.name, error)
-                finally:
-                    self._prefetching = ""
+        kind = choose_environment(specification, self._supervisors)
+        if (client := self._clients.get(kind)) is None:
+            hint = "It restarts automatically. Run `colla node logs` to see why it stopped."
+            raise CollaError("environment_gone", f"The environment {kind} is not running.", hint)
+        artifact = self._artifacts / kind / specification.object.hex()
+        if repair or not artifact.exists():
+            await self._materialize_artifact(specification)
+        await self._wake(client)
+        programs = tuple(list_service_programs(specification))
+        done = await _prepare(client, specification, artifact, repair=repair, programs=programs)
+        return specification.object_bytes + done.cached_bytes
 
     async def _wake(self, client: EnvironmentClient) -> None:
         """Resume an idle environment. Raises `CollaError` if its isolation changed since admission."""
@@ -919,6 +916,8 @@ class ReplicaManager:
                     corrupt.append(object_id)
                     for replica in replicas:
                         await self._stop_corrupt_replica(replica)
+                    if object_id.hex() not in self.list_used_objects():
+                        await self._store.remove_materialized(path)  # A pin must not preserve the damage.
             except CollaError as error:
                 log.warning("could not verify %s: %s", path, error)
         return corrupt
@@ -957,13 +956,13 @@ class ReplicaManager:
         directory = self._artifacts / kind
         if kind in self._unsurveyed_kinds or not directory.exists():
             return
-        # Names that start with a dot are still being materialized.
-        for path in [path for path in sorted(directory.iterdir()) if not path.name.startswith(".")]:
+        kept = (".", *self.list_pinned())  # Names that start with a dot are still being materialized.
+        for path in [path for path in sorted(directory.iterdir()) if not path.name.startswith(kept)]:
             async with self._artifact_locks.setdefault(path, asyncio.Lock()):
                 used = any(
                     (tracked.kind, tracked.object) == (kind, path.name) for tracked in self._tracked.values()
                 )
-                if not used and path.name != self._prefetching:
+                if not used and path.name not in self.list_pinned():
                     await self._store.remove_materialized(path)
         self._artifact_locks = {path: held for path, held in self._artifact_locks.items() if held.locked()}
 
@@ -973,6 +972,9 @@ async def _prepare(
     specification: SignedSpecification,
     artifact: Path,
     on_progress: Callable[[], None] = lambda: None,
+    *,
+    repair: bool,
+    programs: tuple[str, ...] = (),
 ) -> protocol.PrepareProgress:
     """Have an environment prepare an artifact, if it can. Raises `CollaError` if that fails or stalls."""
     if "prepare" not in client.info.capabilities:
@@ -985,7 +987,7 @@ async def _prepare(
     logger = PrepareProgressLogger(specification.name, on_advance)
     try:
         async with asyncio.timeout(PREPARE_IDLE_S_MAX) as deadline:
-            return await client.prepare(artifact, logger.on_progress)
+            return await client.prepare(artifact, logger.on_progress, repair=repair, programs=programs)
     except TimeoutError:
         message = f"Preparing the service's files made no progress for {PREPARE_IDLE_S_MAX:g} s."
         raise CollaError("timeout", message, "Check whether the node is overloaded.") from None

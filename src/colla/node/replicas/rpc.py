@@ -155,6 +155,8 @@ class ReplicaRpc:
         """The input of each `colla run` that a client of this node has started, by the client's ID for it."""
         self.read_release_output: Callable[[ServiceId, int], Sequence[ServiceLogLine]] = lambda *_: ()
         """Returns the stored output of a release phase. The daemon sets it."""
+        self.report_readiness: Callable[[], ReadinessReport] = lambda: core().executor.report_readiness(now())
+        """The daemon replaces this with the `StandbyPreparer`'s fuller report."""
         self._core = core
         self._links = links
         self._replicas = replicas
@@ -452,7 +454,7 @@ class ReplicaRpc:
             elif relay := relays.get(path.address.removeprefix(RELAY_PREFIX).rstrip("/")):
                 indirect.append((peer, relay))
         return msgspec.structs.replace(
-            core.executor.report_readiness(now()),
+            self.report_readiness(),
             platform=WheelTarget.from_platform(
                 sys.version_info[:2], sys.platform, platform.machine()
             ).platform,

@@ -333,9 +333,13 @@ class VolumeManager:
                 assert_never(effect)
         volume_replica.notify_waiters()
 
+    def count_warm_bytes(self) -> int:
+        """Return the disk space that the warm caches take."""
+        return sum(one.size_bytes for one in self._warm_caches.values())
+
     def _ensure_warm_cache(self, volume_replica: VolumeReplica) -> None:
         def free_bytes() -> int:
-            taken = self.disk_bytes() + sum(one.size_bytes for one in self._warm_caches.values())
+            taken = self.disk_bytes() + self.count_warm_bytes()
             return self._context.contributed_bytes() - taken
 
         def idle() -> bool:

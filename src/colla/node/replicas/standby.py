@@ -1,0 +1,152 @@
+"""Keeps this node ready to start the services that may fail over to it (decision 0126).
+
+A standby unpacks a service's files, and has its environment install the packages or load the images. The
+artifact is pinned, and the environment keeps its results for as long as the artifact exists.
+
+Invariants: the node reports a service as prepared only after that has succeeded for the current version. Pins
+use only contributed disk space that nothing else needs, and end when that space is needed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Awaitable, Callable
+from math import inf
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from colla.core.node import Core
+from colla.core.services.readiness import UNPREPARED_CHARS_MAX, ReadinessReport, ServiceReadiness
+from colla.model.errors import CollaError
+from colla.model.ids import NodeId, ObjectId, ServiceId
+from colla.model.kubernetes import choose_environment
+from colla.model.service import Service
+from colla.node.replicas.manager import ReplicaManager
+from colla.node.runner import now
+
+log = logging.getLogger(__name__)
+
+PREPARED_KINDS: Final = ("process", "container")
+"""The environments whose services need more than their files."""
+ROUND_INTERVAL_S: Final = 3.0
+RETRY_FIRST_S, RECHECK_INTERVAL_S, REPAIR_INTERVAL_S = 5.0, 300.0, 7 * 86400.0
+"""When a preparation is repeated: after a failure, in case something was deleted, and to look for damage."""
+IN_PROGRESS: Final = "It is still getting the service's files, packages or images."
+NO_SPACE: Final = "Its contributed disk space is too small to keep the service unpacked."
+
+
+class StandbyState(msgspec.Struct):
+    """How far one version of a service is prepared. Times are boot clock seconds.
+
+    Attributes:
+        size_bytes: The disk space that it takes, or the size of its files until that is known.
+        problem: A sentence that says why it is not prepared, or "".
+    """
+
+    version: int
+    size_bytes: int
+    problem: str = IN_PROGRESS
+    fits: bool = True
+    due_s: float = -inf
+    repair_due_s: float = -inf
+    retry_s: float = RETRY_FIRST_S
+
+
+class StandbyPreparer:
+    """Prepares services one at a time.
+
+    Args:
+        fetch: Downloads an object unless it is here, like `ObjectService.ensure_local`.
+        warm_bytes: Returns the size of the volumes' warm caches, which use the same spare space.
+    """
+
+    def __init__(
+        self,
+        core: Callable[[], Core],
+        replicas: ReplicaManager,
+        fetch: Callable[[ObjectId, NodeId], Awaitable[None]],
+        warm_bytes: Callable[[], int],
+    ) -> None:
+        self._core, self._replicas, self._fetch, self._warm_bytes = core, replicas, fetch, warm_bytes
+        self._states: dict[ServiceId, StandbyState] = {}
+        self._asked = asyncio.Event()
+
+    def list_pinned(self) -> list[str]:
+        """Return the hexadecimal IDs of the objects whose artifacts and images must stay."""
+        return [one.specification.object.hex() for one in self._allocate()]
+
+    def report_readiness(self) -> ReadinessReport:
+        """Return the executor's report with what is not prepared, and start on that without delay."""
+        self._allocate()
+        self._asked.set()
+
+        def complete(entry: ServiceReadiness) -> ServiceReadiness:
+            service, state = self._core().catalog.service(entry.service), self._states.get(entry.service)
+            if not service or not self._needs_preparation(service) or entry.serving_version == entry.version:
+                return entry
+            problem = IN_PROGRESS if state is None else state.problem if state.fits else NO_SPACE
+            return replace(entry, unprepared=problem[:UNPREPARED_CHARS_MAX])
+
+        report = self._core().executor.report_readiness(now())
+        return replace(report, services=tuple(map(complete, report.services)))
+
+    async def run(self) -> None:
+        """Prepare each service when it is due. Runs until canceled."""
+        while True:
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._asked.wait(), ROUND_INTERVAL_S)
+            self._asked.clear()
+            await self.prepare_due()
+
+    async def prepare_due(self) -> None:
+        """Prepare the services that are due and that this node would accept now, the smallest first."""
+        for _ in self._allocate():
+            due = [one for one in self._allocate() if self._states[one.id].due_s <= now().boot_s]
+            if not (due := [one for one in due if self._core().executor.would_accept(one, now())]):
+                return
+            await self._prepare(
+                min(due, key=lambda one: (self._states[one.id].due_s, one.specification.object_bytes))
+            )
+
+    def _needs_preparation(self, service: Service) -> bool:
+        kind = choose_environment(service.specification, self._core().contribution.environments)
+        return service.replicas == 1 and kind in PREPARED_KINDS
+
+    def _allocate(self) -> list[Service]:
+        """Update the states, and return the services that fit on the disk. Older ones keep their place."""
+        executor = self._core().executor
+        services = {one.id: one for one in executor.standby_services(now()) if self._needs_preparation(one)}
+        self._states = {key: state for key, state in self._states.items() if key in services}
+        for key, one in services.items():
+            if key not in self._states or self._states[key].version != one.specification.version:
+                self._states[key] = StandbyState(one.specification.version, one.specification.object_bytes)
+        free_bytes = executor.capacity().disk_free_bytes - self._warm_bytes() if services else 0
+        for state in self._states.values():
+            state.fits = state.size_bytes <= free_bytes
+            if state.fits:
+                free_bytes -= state.size_bytes
+            else:
+                state.problem, state.due_s = IN_PROGRESS, -inf
+        return [services[key] for key, state in self._states.items() if state.fits]
+
+    async def _prepare(self, service: Service) -> None:
+        state, specification = self._states[service.id], service.specification
+        repair = state.repair_due_s <= now().boot_s
+        try:
+            await self._fetch(specification.object, self._core().identity.node)
+            state.size_bytes = await self._replicas.prepare_standby(specification, repair=repair)
+        except (CollaError, OSError) as error:
+            if str(error) != state.problem:
+                log.warning("could not prefetch %s: %s", specification.name, error)
+            state.problem, state.due_s = str(error) or IN_PROGRESS, now().boot_s + state.retry_s
+            state.retry_s = min(2 * state.retry_s, RECHECK_INTERVAL_S)
+            return
+        if state.problem:
+            log.info("prefetched %s in case it has to run on this node", specification.name)
+        state.problem, state.due_s, state.retry_s = "", now().boot_s + RECHECK_INTERVAL_S, RETRY_FIRST_S
+        if repair:
+            state.repair_due_s = now().boot_s + REPAIR_INTERVAL_S
