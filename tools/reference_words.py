@@ -201,6 +201,7 @@ PROJECT = {
     "public_ports": (
         "Further ports that anyone may use once a domain [publishes](../how-to/publish-a-port.md) them."
     ),
+    "oidc_email_verified": "Whether OpenID Connect presents the generated e-mail addresses as verified.",
     "oidc_redirects": "The app's OpenID Connect callbacks, as paths or URIs. Any entry enables it.",
     "public": "Whether contributed gateways may serve the service to anyone.",
     "domains": "The domains under which contributed gateways serve the service.",

@@ -47,7 +47,7 @@ FIXED: dict[str, Any] = {
     "labels": {"a": "b"}, "volume": None, "runs_on": AllowedNodes(("0" * 64,)), "raw_tcp": True,
     "used_by": (), "allowed_origins": ("https://evil.example",), "base_url": "https://evil.example",
     "user_header": "Remote-User", "oidc_redirects": ("https://evil.example/cb",), "expose": ("22",),
-    "public_ports": ("22",),
+    "public_ports": ("22",), "oidc_email_verified": True,
 }  # fmt: skip
 
 

@@ -15,6 +15,7 @@ from colla.cli.deploy import (
     DomainOption,
     InternetOption,
     MemoryOption,
+    OidcEmailVerifiedOption,
     OidcRedirectOption,
     PublicOption,
     PublicPortOption,
@@ -150,6 +151,7 @@ async def install(
     domain: DomainOption = None,
     user_header: UserHeaderOption = "",
     oidc_redirect: OidcRedirectOption = None,
+    oidc_email_verified: OidcEmailVerifiedOption = False,
     public_port: PublicPortOption = None,
     unset: UnsetOption = None,
     yes: YesOption = False,
@@ -181,6 +183,7 @@ async def install(
         domains=tuple(domain or ()),
         user_header=user_header,
         oidc_redirects=tuple(oidc_redirect or ()),
+        oidc_email_verified=oidc_email_verified,
         public_ports=tuple(public_port or ()),
         unset=parse_unset(unset or ()),
     )

@@ -152,6 +152,12 @@ OidcRedirectOption = Annotated[
         help="Single sign-on by OpenID Connect: the app's callback, as a path or a whole URI. Repeatable.",
     ),
 ]
+OidcEmailVerifiedOption = Annotated[
+    bool,
+    typer.Option(
+        "--oidc-email-verified", help="Tell the app that the generated e-mail addresses are verified."
+    ),
+]
 ExposeOption = Annotated[
     list[str] | None,
     typer.Option(
@@ -230,6 +236,7 @@ async def deploy(
     domain: DomainOption = None,
     user_header: UserHeaderOption = "",
     oidc_redirect: OidcRedirectOption = None,
+    oidc_email_verified: OidcEmailVerifiedOption = False,
     expose: ExposeOption = None,
     public_port: PublicPortOption = None,
     health: HealthcheckOption = None,
@@ -279,6 +286,7 @@ async def deploy(
         domains=tuple(domain or ()),
         user_header=user_header,
         oidc_redirects=tuple(oidc_redirect or ()),
+        oidc_email_verified=oidc_email_verified,
         expose=tuple(expose or ()),
         public_ports=tuple(public_port or ()),
         env=parse_option(parse_pairs, env or [], "--env"),

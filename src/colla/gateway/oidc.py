@@ -64,6 +64,7 @@ class OidcContext(NamedTuple):
         user: Who sent the request, or None if the sender is anonymous or is the service's program.
         has_access: Returns whether a user who has signed in may still use the service.
         has_other_replicas: Whether another node may have issued a code that this one is asked to redeem.
+        email_verified: The value of the claim of that name.
     """
 
     issuer: str
@@ -73,6 +74,7 @@ class OidcContext(NamedTuple):
     user: SignedInUser | None
     has_access: Callable[[SignedInUser], bool]
     has_other_replicas: bool = False
+    email_verified: bool = False
 
 
 class _AuthorizationCode(msgspec.Struct, frozen=True, array_like=True):
@@ -198,7 +200,7 @@ class OidcProvider:
             and code.id not in self._replayed
             and context.has_access(code.user)
         ):
-            return _make_json(200, _list_claims(code.user))
+            return _make_json(200, _list_claims(code.user, context))
         refusal = _make_error(401, "invalid_token", "The access token is missing, expired or revoked.")
         refusal.headers.append(("WWW-Authenticate", 'Bearer error="invalid_token"'))
         return refusal
@@ -219,12 +221,12 @@ def _describe_provider(context: OidcContext) -> dict[str, Any]:
         "id_token_signing_alg_values_supported": ["RS256"],
         "token_endpoint_auth_methods_supported": _CodeGrant.TOKEN_ENDPOINT_AUTH_METHODS,
         "code_challenge_methods_supported": ["S256"],
-        "claims_supported": list(_list_claims(SignedInUser("", "", "", ""))),
+        "claims_supported": list(_list_claims(SignedInUser("", "", "", ""), context)),
         "request_uri_parameter_supported": False,
     }
 
 
-def _list_claims(user: SignedInUser) -> dict[str, Any]:
+def _list_claims(user: SignedInUser, context: OidcContext) -> dict[str, Any]:
     """Return all claims, whatever the scope, because the program also gets the user's name in headers."""
     return {
         "sub": user.subject,
@@ -233,6 +235,7 @@ def _list_claims(user: SignedInUser) -> dict[str, Any]:
         "name": user.full_name,
         # Most apps demand an address, and some find accounts by it, so it must never pass to someone else.
         "email": f"{user.name}@{digest(user.subject.encode())[:10].hex()}.invalid",
+        "email_verified": context.email_verified,
         "groups": [user.group],
     }
 
@@ -350,18 +353,18 @@ class _S256Challenge(CodeChallenge):
 
 
 class _IdTokenIssuer(OpenIDCode[Any, SignedInUser, Any]):
-    def __init__(self, issuer: str) -> None:
+    def __init__(self, context: OidcContext) -> None:
         super().__init__()
-        self._issuer = issuer
+        self._context = context
 
     def exists_nonce(self, nonce: str, request: Any) -> bool:
         return False  # The client checks its own nonce, and a code is used only once.
 
     def get_client_claims(self, client: Any) -> dict[str, Any]:
-        return {"iss": self._issuer}
+        return {"iss": self._context.issuer}
 
     def generate_user_info(self, user: SignedInUser, scope: str, claims: dict[str, Any] | None) -> UserInfo:
-        return UserInfo(_list_claims(user))
+        return UserInfo(_list_claims(user, self._context))
 
 
 class _AuthlibServer(AuthorizationServer[Any, SignedInUser, LocalResponse]):
@@ -370,7 +373,7 @@ class _AuthlibServer(AuthorizationServer[Any, SignedInUser, LocalResponse]):
     def __init__(self, provider: OidcProvider, context: OidcContext, now_s: float) -> None:
         super().__init__()
         self.provider, self.context, self.now_s = provider, context, now_s
-        self.register_grant(_CodeGrant, [_IdTokenIssuer(context.issuer), _S256Challenge()])
+        self.register_grant(_CodeGrant, [_IdTokenIssuer(context), _S256Challenge()])
         self.register_token_generator("default", self._issue_access_token)
 
     def authorize(self, request: _AuthlibRequest) -> LocalResponse:

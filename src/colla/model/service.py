@@ -426,6 +426,8 @@ class Specification(msgspec.Struct, frozen=True):
         Annotated[dict[RuntimeName, VersionRange], Meta(max_length=RUNTIMES_MAX)] | msgspec.UnsetType
     ) = msgspec.UNSET
     """The runtimes that a node must have, with a range of versions for each, such as `node` and `>=20`."""
+    oidc_email_verified: bool = False
+    """Whether its OpenID Connect provider presents the e-mail addresses that it generates as verified."""
 
     def start_timeout_s(self, object_bytes: int) -> float:
         """Return how many seconds to allow for a replica of this service to start.

@@ -373,6 +373,7 @@ class CollaTomlSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True)
     request_timeout_s: float = 0.0
     user_header: str = ""
     oidc_redirects: tuple[str, ...] = ()
+    oidc_email_verified: bool = False
     expose: tuple[int | str, ...] = ()
     public_ports: tuple[int | str, ...] = ()
     labels: dict[str, str] = {}
@@ -420,6 +421,7 @@ class DeployOptions(msgspec.Struct, frozen=True):
     request_timeout_s: float | None = None
     user_header: str = ""
     oidc_redirects: tuple[str, ...] = ()
+    oidc_email_verified: bool = False
     expose: tuple[str, ...] = ()
     public_ports: tuple[str, ...] = ()
     unset: tuple[str, ...] = ()
@@ -583,7 +585,6 @@ def plan_deploy(path: Path, options: DeployOptions = DEFAULT_OPTIONS) -> DeployP
         raise CollaError(
             "bad_replicas", f"{replicas} is not a valid number of replicas.", f"Choose 1 to {REPLICAS_MAX}."
         )
-    health = _read_healthcheck(settings, options)
     volume_settings = apply_volume_options(
         settings.volume, options.volume_paths, options.consistency, options.replicas
     )
@@ -604,13 +605,14 @@ def plan_deploy(path: Path, options: DeployOptions = DEFAULT_OPTIONS) -> DeployP
         allowed_origins=check_origins(settings.allowed_origins),
         secrets=_read_secret_names(settings, environment),
         limits=msgspec.convert(settings.limits, ResourceLimits, from_attributes=True),
-        healthcheck=health,
+        healthcheck=_read_healthcheck(settings, options),
         stop_grace_s=settings.stop_grace_s,
         request_timeout_s=check_request_timeout(settings.request_timeout_s),
         public=settings.public if options.public is None else options.public,
         domains=options.domains or settings.domains,
         user_header=options.user_header or settings.user_header,
         oidc_redirects=options.oidc_redirects or settings.oidc_redirects,
+        oidc_email_verified=options.oidc_email_verified or settings.oidc_email_verified,
         expose=options.expose or tuple(map(str, settings.expose)),
         public_ports=options.public_ports or tuple(map(str, settings.public_ports)),
         labels=settings.labels,

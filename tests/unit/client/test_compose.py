@@ -537,6 +537,9 @@ def test_an_app_gets_the_client_secret_of_its_openid_connect_provider(read: Read
         assert project.plan.specification.oidc_redirects == ("/callback",)
         assert resolved_env(project)["SECRET"] == project.secrets["OIDC_CLIENT_SECRET"]
     assert by_file.plan.specification.user_header == "Remote-User"
+    assert not by_file.plan.specification.oidc_email_verified
+    assert read(text + "x-colla: {oidc_email_verified: true}\n").plan.specification.oidc_email_verified
+    assert read(text, options=DeployOptions(oidc_email_verified=True)).plan.specification.oidc_email_verified
 
 
 def test_jobs_run_in_the_container_under_which_they_are_listed(read: Read) -> None:

@@ -77,6 +77,15 @@ def test_a_code_yields_a_signed_identity_once(provider: OidcProvider) -> None:
     assert get(provider, "/userinfo", authorization=bearer).status == 401
 
 
+@pytest.mark.parametrize("opted_in", [False, True])
+def test_an_address_is_verified_only_if_the_owner_opts_in(provider: OidcProvider, opted_in: bool) -> None:
+    context = CONTEXT._replace(email_verified=True) if opted_in else CONTEXT
+    tokens = redeem(provider, authorize(provider, context)["code"], context)
+    assert jwt.decode(tokens["id_token"], provider.keys, ["RS256"]).claims["email_verified"] is opted_in
+    info = get(provider, "/userinfo", context, authorization=f"Bearer {tokens['access_token']}")
+    assert json.loads(info.body)["email_verified"] is opted_in
+
+
 def test_the_client_may_authenticate_with_basic(provider: OidcProvider) -> None:
     body = urlencode(
         {"grant_type": "authorization_code", "code": authorize(provider)["code"], "redirect_uri": CALLBACK}

@@ -182,6 +182,7 @@ class OidcProviders:
             user,
             functools.partial(_has_access, core),
             has_other_replicas=service.replicas > 1,
+            email_verified=specification.oidc_email_verified,
         )
         return provider.respond(request, context, now().wall_s)
 

@@ -93,7 +93,7 @@ EXTENSION_KEYS: Final = (
     "port", "base_url", "protocol", "memory", "processes", "uses", "used_by", "allowed_origins", "public",
     "domains", "labels", "runs_on", "volume.paths", "volume.consistency", "volume.replicas", "volume.exclude",
     "volume.size", "volume.reads", "volume.background", "volume.min_replicas", "code", "request_timeout_s",
-    "user_header", "oidc_redirects", "public_ports", "jobs",
+    "user_header", "oidc_redirects", "oidc_email_verified", "public_ports", "jobs",
 )  # fmt: skip
 DEFAULT_CONTAINER_MEMORY_BYTES: Final = 256 << 20
 """The memory for each container without a limit, plus once for the pod.
@@ -456,6 +456,8 @@ class _ProjectReader:
             domains=requested.domains or as_texts(extension.get("domains")),
             user_header=requested.user_header or as_text(extension.get("user_header")),
             oidc_redirects=requested.oidc_redirects or as_texts(extension.get("oidc_redirects")),
+            oidc_email_verified=requested.oidc_email_verified
+            or parse_bool(extension.get("oidc_email_verified")),
             expose=requested.expose,
             public_ports=requested.public_ports or as_texts(extension.get("public_ports")),
             labels={name: as_text(value) for name, value in as_mapping(extension.get("labels")).items()},
