@@ -251,6 +251,13 @@ BROKEN = {
     "file": ({"app.py": "open('/home/me/settings.ini')"}, "settings.ini is missing"),
     "read-only": ({"app.py": "open('notes/a', 'w')", "notes/b": ""}, "--volume notes "),
     "database": ({"app.py": "import sqlite3; sqlite3.connect('a.db')"}, r"read-only.*--volume \. "),
+    "configured-database": (
+        {
+            "app.py": "import sqlite3; sqlite3.connect(open('isso.cfg').read().split()[-1])",
+            "isso.cfg": "[general]\ndbpath = /var/lib/isso/comments.db",
+        },
+        "--volume /var/lib/isso ",
+    ),
     "port-80": ({"app.py": GOOD.replace("5000", "80")}, r"not allowed to listen on that port.*\$PORT"),
     "address": ({"app.py": GOOD.replace('""', '"192.0.2.7"')}, r"\$HOST"),
     "internet": ({"app.py": "import urllib.request as u; u.urlopen('http://example.org')"}, "--internet"),

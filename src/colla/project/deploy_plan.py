@@ -73,7 +73,7 @@ from colla.project.php_router import ROUTER_NAME, SERVER_WITHOUT_ROUTER, render_
 from colla.project.required_runtimes import check_runtimes, find_required_runtimes
 from colla.project.review import ProjectReview, review_project
 from colla.project.service_platforms import FilePlatforms, find_image_platforms, find_program_platforms
-from colla.project.volumes import VolumeSettings, apply_volume_options, build_volume_spec, format_volume_hint
+from colla.project.volumes import VolumeSettings, apply_volume_options, build_volume_spec, suggest_volume
 from colla.project.wheels import (
     PackageRequirements,
     ProgressCallback,
@@ -825,7 +825,11 @@ def _is_large_executable(path: Path) -> bool:
 
 
 def _volume_hint(path: Path, content: DirectoryContent, specification: Specification) -> str:
-    if content.databases:
+    from colla.project.file_diagnosis import find_configured_database
+
+    if database := find_configured_database(path, specification):
+        reason, directory = f"SQLite: {database}", database.rpartition("/")[0] or "/"
+    elif content.databases:
         directories = {name.rpartition("/")[0] or "." for name in content.databases}
         reason, directory = (
             f"SQLite: {_format_names(content.databases)}",
@@ -835,9 +839,8 @@ def _volume_hint(path: Path, content: DirectoryContent, specification: Specifica
         reason, directory = sign
     else:
         return ""
-    return (
-        f"{reason}. Without a volume, the service's writes fail or are lost. {format_volume_hint(directory)}"
-    )
+    hint = suggest_volume(specification, directory)
+    return f"{reason}. Without a volume, the service's writes fail or are lost. {hint}"
 
 
 def _detect_file(

@@ -22,7 +22,7 @@ from colla.model.runtimes import explain_runtime_search
 from colla.model.service import Specification
 from colla.model.text import ELSEWHERE
 from colla.project.egress_diagnosis import NO_NETWORK_PATTERN, describe_egress, find_blocked_connection
-from colla.project.volumes import format_data_hint, suggest_volume
+from colla.project.volumes import APP_DIRECTORY, format_data_hint, is_in_volume, suggest_volume
 
 LINES_SHOWN: Final = 12
 LINE_CHARS_MAX: Final = 300
@@ -34,6 +34,10 @@ SET_VARIABLE_HINT: Final = (
     "Set it with --env {0}=… or, if it is a secret, with `colla secret set {name} {0}`."
 )
 VARIABLE_IS_SET_HINT: Final = "The service already has {0}, so check whether the program accepts its value."
+UNKNOWN_PATH_HINT: Final = (
+    "The error names no path. Deploy it with --volume . if it writes beside its code, or else name the "
+    "directory from its settings."
+)
 TOML_HINT: Final = "Set this at the top of colla.toml:"
 
 
@@ -484,11 +488,12 @@ def _line_with_context(lines: list[str], at: int) -> str:
 def _find_written_path(specification: Specification, line: str, log_lines: Sequence[str]) -> str:
     """Return the path that the error in `line` is about, or "" if it is unknown.
 
-    SQLite's errors name no path, so it is taken from the code that a traceback quotes or from a variable.
+    SQLite's errors name no path, so it is taken from the code that a traceback quotes, from the command or
+    from a variable.
     """
     if named := WRITTEN_PATH.findall(line):
         return posixpath.normpath("".join(named[-1]))
-    texts = (*reversed(log_lines[-3 * LINES_SHOWN :]), *specification.env.values())
+    texts = (*reversed(log_lines[-3 * LINES_SHOWN :]), *specification.command, *specification.env.values())
     return next((found[1] for text in texts if (found := DATABASE_PATH.search(text))), "")
 
 
@@ -497,6 +502,8 @@ def _volume_hint(specification: Specification, path: str) -> str:
     if specification.containers:
         return "List the directory that it writes to under its `volumes`, without `:ro`."
     if specification.environment != "container":
+        if not path and not is_in_volume(specification, APP_DIRECTORY):
+            return UNKNOWN_PATH_HINT
         path = path.removeprefix("/app/")
     elif not path.startswith("/"):
         return "Find the directory that it writes to, and deploy it with --volume /DIRECTORY."

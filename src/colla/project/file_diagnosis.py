@@ -1,4 +1,4 @@
-"""Diagnoses problems in the user's local files: programs that cannot run, and errors in colla.toml."""
+"""Diagnoses problems in the user's local files: programs that cannot run, databases, and colla.toml."""
 
 from __future__ import annotations
 
@@ -11,9 +11,14 @@ import msgspec
 from msgspec import inspect
 
 from colla.api.services import ReplicaFailureInfo
-from colla.project.diagnosis import NAME_PATTERN, extract_exec_error
+from colla.files.source_files import read_head
+from colla.model.service import Specification
+from colla.project.diagnosis import DATABASE_PATH, NAME_PATTERN, diagnose_failure, extract_exec_error
+from colla.project.volumes import is_in_volume
 
 HEAD_BYTES: Final = 256
+SETTINGS_FILES_MAX, SETTINGS_BYTES_MAX = 200, 64 << 10
+SETTINGS_NAME: Final = re.compile(r"\.(cfg|conf|ini|env)$|^(config|settings)\.\w+$")
 EXEC_FAILURE: Final = re.compile(
     rf"(?:^exec:|sh: (?:line )?\d+:(?: exec:)?) {NAME_PATTERN}: (?:No such file|not found|Exec "
     r"format|cannot execute)"
@@ -37,6 +42,45 @@ EXAMPLE_LINES: Final = {
 }
 """Example lines of colla.toml, each with the keys that users of flags or other tools might try instead."""
 EXAMPLE_VALUES: Final = {"int": "2", "float": "1.5", "bool": "true", "str": '"…"', "array": '["…"]'}
+
+
+def find_configured_database(directory: Path, specification: Specification) -> str:
+    """Return the absolute path of a SQLite database outside the volume that the project configures, or "".
+
+    The files that the command or a variable names are searched first, and then the usual settings files.
+
+    Raises:
+        CollaError: `unreadable`.
+    """
+    given = " ".join((*specification.command, *specification.env.values()))
+    words = set(re.findall(r"[\w.-]+", given))
+    files = [path for pattern in ("*", "*/*") for path in sorted(directory.glob(pattern))]
+    files = [
+        *(path for path in files if path.name in words),
+        *(path for path in files if SETTINGS_NAME.search(path.name)),
+    ]
+    texts = (
+        read_head(path, SETTINGS_BYTES_MAX).decode(errors="replace") for path in files[:SETTINGS_FILES_MAX]
+    )
+    for line in "\n".join((given, *texts)).splitlines():
+        found = DATABASE_PATH.search(line)
+        # The path may be in a comment, or be appended to another one.
+        is_whole = found and not re.search(r"^\s*(#|;|//)|\+| \. ", line[: found.start()])
+        if found and is_whole and not is_in_volume(specification, found[1]):
+            return found[1]
+    return ""
+
+
+def refine_write_failure(
+    failure: ReplicaFailureInfo, directory: Path, specification: Specification
+) -> ReplicaFailureInfo:
+    """Return `failure` with a hint that names the database's directory, if only the local files reveal it."""
+    lines = failure.log_lines
+    plain, informed = (
+        diagnose_failure(failure.exit_summary, one, specification, failure.code).hint
+        for one in (lines, (f" {find_configured_database(directory, specification)}", *lines))
+    )
+    return msgspec.structs.replace(failure, hint=informed) if lines and failure.hint == plain else failure
 
 
 def refine_exec_failure(failure: ReplicaFailureInfo, directory: Path) -> ReplicaFailureInfo:

@@ -118,6 +118,10 @@ def test_site_build_needs_its_tool(tmp_path: Path, monkeypatch: pytest.MonkeyPat
     [
         ({"app.py": "sqlite3.connect('notes.db')"}, "--volume . "),
         ({"app.py": "sqlite3.connect(os.environ['COLLA_DATA'])"}, "--volume /data "),
+        ({"app.py": "sqlite3.connect('/srv/notes/a.db')"}, "--volume /srv/notes "),
+        ({"app.py": "sqlite3.connect(HERE + '/notes/a.db')"}, "--volume . "),
+        ({"Procfile": "web: run --db /srv/notes/a.db"}, "--volume /srv/notes "),
+        ({"app.py": "", "a.cfg": "# db = /old/a.db\ndb = /var/lib/isso/a.db"}, "--volume /var/lib/isso "),
         (package(start="node-red"), "--volume '~' "),
         ({"app.py": "sqlite3.connect(':memory:')"}, ""),
     ],
