@@ -320,6 +320,24 @@ def test_failing_front_page_and_unpersisted_writes_are_reported(attic: RealNode,
     assert re.search(r"~/notes\.json.*--volume '~'", colla(attic, "why", "half").stderr)
 
 
+REFUSES_HOST = """import wsgiref.simple_server
+def answer(environ, begin):
+    if environ["PATH_INFO"] == "/":
+        begin("302 Found", [("Location", "/lab")])
+    else:
+        print("Blocking", environ["HTTP_HOST"], "without allow_remote_access")
+        begin("403 Forbidden", [])
+    return []
+wsgiref.simple_server.make_server("", 5000, answer).serve_forever()
+"""
+
+
+@pytest.mark.nightly
+def test_refused_host_name_is_explained(attic: RealNode, tmp_path: Path) -> None:
+    output = deploy(attic, tmp_path / "lab", {"app.py": REFUSES_HOST}).stderr
+    assert re.search(r"status 403.*host name lab\.localhost.*allow_remote_access", output, re.DOTALL)
+
+
 def test_bot_runs_with_suggested_settings(attic: RealNode, tmp_path: Path) -> None:
     files = {
         "Procfile": "web: sleep 999",

@@ -39,7 +39,6 @@ from colla.cli.output import (
 )
 from colla.cli.secret import read_secret_values
 from colla.client.client import Client
-from colla.http.head import probe
 from colla.model.errors import CollaError
 from colla.model.processes import get_main_worker
 from colla.model.service import REPLICAS_MAX
@@ -53,7 +52,6 @@ if TYPE_CHECKING:
 
 WATCH_S = 1.0
 """How long a program must stay up by default. Many programs open their port and fail a moment later."""
-HOME_PAGE_TIMEOUT_S = 3.0
 ReplicasOption = Annotated[
     int | None,
     typer.Option(
@@ -672,24 +670,24 @@ async def _watch_startup(
 
     Raises as `RolloutMonitor.check`.
     """
-    from colla.project.diagnosis import diagnose_failure
     from colla.project.egress_diagnosis import format_blocked_warning
+    from colla.project.home_page import diagnose_home_page, request_home_page
 
     monitor.was_ready, specification = True, report.specification
     has_pages = not specification.raw_tcp and (specification.ports or not specification.containers)
     has_pages = has_pages and not get_main_worker(specification)
-    fails = has_pages and await _is_home_page_failing(report.url)
+    page = await request_home_page(report.url) if has_pages else None
     while True:
         await asyncio.sleep(FAILURE_CHECK_INTERVAL_S)
         await monitor.check()
         if time.monotonic() >= until_s:
             break
     log_lines = [line.text async for line in client.stream_logs(report.name) if line.number]
-    if fails:
-        cause = diagnose_failure("", log_lines, specification)
-        context.out.warn(
-            f"{report.name} is running, but its home page returns an error. {cause.text} {cause.hint}"
-        )
+    if page and page.outcome == "unchecked":
+        why = f"it redirects to {page.url}" if page.status else "no response came from the program"
+        context.out.note_verbatim(f"The home page of {report.name} was not checked: {why}")
+    if page and (cause := diagnose_home_page(page, log_lines, specification)):
+        context.out.warn(f"{report.name} is running, but its home page {cause.text} {cause.hint}")
         for line in cause.lines:
             context.out.note_verbatim(f"  | {line}")
     elif warning := format_blocked_warning(specification, log_lines):
@@ -713,17 +711,6 @@ async def _warn_about_failing_workers(context: CommandContext, client: Client, r
             )
             for line in own[: exits[0] + 1][-6:]:
                 context.out.note_verbatim(f"  | {line}")
-
-
-async def _is_home_page_failing(url: str) -> bool:
-    """Return whether `/` responds with status 500 or 502. A slow response is not a failure."""
-    host = url.split("/")[2]
-    try:
-        async with asyncio.timeout(HOME_PAGE_TIMEOUT_S):
-            connect = asyncio.open_connection("127.0.0.1", int(host.rpartition(":")[2]))
-            return await probe(connect, "/", ("Host", host)) in (500, 502)
-    except OSError:
-        return False
 
 
 async def warn_about_unpersisted_files(context: CommandContext, client: Client, report: ServiceInfo) -> None:
