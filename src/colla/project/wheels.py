@@ -1,8 +1,8 @@
 """Downloads a service's Python packages as wheels at deploy time, so that executors need no package index.
 
-uv resolves the project's requirements once per target platform, to wheels where possible. Source-only
-packages are built locally if the caller allows their code to run. A project that lists no requirements gets
-the packages of its virtual environment.
+uv resolves the project's requirements once per target platform. Source-only versions are built here if the
+caller allows their code to run. Otherwise an older version with a wheel is used, with a remark. A project
+that lists no requirements gets the packages of its virtual environment.
 
 Each wheel is downloaded once and verified against its SHA-256. If the project's own file pins hashes, only
 those are accepted.
@@ -75,6 +75,7 @@ BUILD_HINT: Final = (
 _NEEDS_BUILD: Final = re.compile(
     rf"(?i)building .{{0,200}}disabled|no usable wheels|--no-build|{BUILD_BLOCKER}"
 )
+_UNBUILT_VERSION: Final = re.compile(r"build `([\w.-]{1,100})==([\w.!+]{1,100})`")
 _VERSION: Final = re.compile(r"3\.\d{1,2}(\.\d{1,3})?")
 _HASH: Final = re.compile(r"--hash[= ]sha256:([0-9a-f]{64})")
 
@@ -145,6 +146,16 @@ class _LockedPackage(msgspec.Struct, frozen=True):
     archive: _LockedFile | None = None
     directory: _LockedFile | None = None
     vcs: _LockedFile | None = None
+
+
+_AllowedPackage = tuple[_LockedPackage, frozenset[str]]
+"""A package and the hashes that its wheel may have."""
+
+
+class _CommandError(CollaError):
+    """A failure of uv or git. The message quotes only the end of `output`."""
+
+    output = ""
 
 
 class _PyLock(msgspec.Struct, frozen=True):
@@ -312,28 +323,30 @@ def bundle_wheels(
     require_grants("", request_settings(directory), requirements.grants)
     wheelhouse = destination / DIRECTORY
     wheelhouse.mkdir()
-    fetched: dict[str, int] = {}
+    fetched, remarks = dict[str, int](), list[str]()
     with tempfile.TemporaryDirectory(prefix="colla-resolve-") as temporary:
         source, hashes = _source(uv, directory, requirements.source, Path(temporary))
         require_grants("", request_sources(directory, source, requirements.grants), requirements.grants)
 
         def bundle_for(target: WheelTarget, requirements: PackageRequirements = requirements) -> str:
             report(f"resolving {requirements.source} for {target}")
-            wheels = []
             _pin_versions(wheelhouse, requirements, target, Path(temporary) / PINS_NAME)
-            for package in _resolve(uv, directory, source, requirements, target, Path(temporary)).packages:
+
+            def provide(package: _LockedPackage) -> _AllowedPackage:
                 _check_grants(package, requirements, directory, Path(temporary))
                 allowed = _list_allowed_hashes(package, requirements, source, hashes)
-                if not package.wheels and requirements.may_build:
-                    report(f"building {package.name}")
-                    package, allowed = (
-                        _build(uv, package, allowed, target.without_patch, directory, Path(temporary)),
-                        frozenset(),
-                    )
-                wheels.append(_fetch(package, allowed, wheelhouse, fetched, report))
-            return write_lock(wheels)
+                if package.wheels or not requirements.may_build:
+                    return package, allowed
+                report(f"building {package.name}")
+                return _build(
+                    uv, package, allowed, target.without_patch, directory, Path(temporary)
+                ), frozenset()
 
-        remarks = [_write_locks(target, bundle_for, wheelhouse) for target in requirements.targets]
+            resolve = partial(_resolve, uv, directory, source, requirements, target, Path(temporary))
+            packages = _choose_packages(resolve, provide, requirements, remarks.append)
+            return write_lock([_fetch(*one, wheelhouse, fetched, report) for one in packages])
+
+        remarks += [_write_locks(target, bundle_for, wheelhouse) for target in requirements.targets]
         # The user is not asked for a further grant only for the sake of an optional target.
         optional = msgspec.structs.replace(
             requirements, may_build=requirements.may_build and BUILD in requirements.grants
@@ -348,6 +361,49 @@ def bundle_wheels(
     megabytes = sum(fetched.values()) / 1e6
     summary = f"Bundled {len(fetched)} Python packages ({megabytes:.1f} MB){origin} for {where}."
     return summary + "".join(dict.fromkeys(remarks))
+
+
+def _choose_packages(
+    resolve: Callable[..., _PyLock],
+    provide: Callable[[_LockedPackage], _AllowedPackage],
+    requirements: PackageRequirements,
+    remark: Callable[[str], None],
+) -> list[_AllowedPackage]:
+    """Return the versions that pip would choose, or else older ones that have wheels, with a remark.
+
+    Args:
+        resolve: Runs uv with an environment and further options.
+        provide: Checks a package, and builds its wheel if it has none.
+    """
+    without_builds = make_resolver_environment(requirements.grants)
+    is_granted = requirements.may_build and BUILD in requirements.grants
+    try:
+        with_wheels = resolve(without_builds, "--no-build").packages
+    except CollaError as error:
+        if not (is_granted or (requirements.may_build and _NEEDS_BUILD.search(error.message))):
+            raise
+        require_grants("", [request_build("the build scripts of Python packages")], requirements.grants)
+        return list(map(provide, resolve(os.environ).packages))
+    try:
+        newer = {one.name: one.version for one in resolve(without_builds).packages if not one.wheels}
+    except _CommandError as error:  # uv has tried to build a version in order to learn its dependencies.
+        newer = dict(_UNBUILT_VERSION.findall(error.output))
+        if not newer:
+            remark(f" Newer versions without a wheel may exist: {error.message}")
+    older = [one for one in with_wheels if newer.get(one.name, one.version) != one.version]
+    advice = "To build it, deploy from the command line with --grant build."
+    if older and is_granted:
+        try:
+            return list(map(provide, resolve(os.environ).packages))
+        except CollaError as error:
+            if error.code != "packages_missing":
+                raise
+            advice = error.message
+    for one in older:
+        remark(
+            f" {one.name} {one.version} is used, because {newer[one.name]} has no suitable wheel. {advice}"
+        )
+    return list(map(provide, with_wheels))
 
 
 def _list_allowed_hashes(
@@ -463,6 +519,8 @@ def _resolve(
     requirements: PackageRequirements,
     target: WheelTarget,
     temporary: Path,
+    env: Mapping[str, str],
+    *options: str,
 ) -> _PyLock:
     lock = temporary / "pylock.toml"
     lock.unlink(missing_ok=True)
@@ -482,15 +540,7 @@ def _resolve(
     (temporary / "more.txt").write_text("\n".join(requirements.extra_packages))
     command += [str(source), str(temporary / "more.txt"), "--constraint", str(temporary / PINS_NAME)]
     what = f"resolve {requirements.source or 'packages'} for {target}"
-    try:
-        _run([*command, "--no-build"], directory, what, env=make_resolver_environment(requirements.grants))
-    except CollaError as error:
-        if not requirements.may_build or not (
-            BUILD in requirements.grants or _NEEDS_BUILD.search(error.message)
-        ):
-            raise
-        require_grants("", [request_build("the build scripts of Python packages")], requirements.grants)
-        _run(command, directory, what)
+    _run([*command, *options], directory, what, env=env)
     try:
         return msgspec.toml.decode(lock.read_bytes(), type=_PyLock)
     except (OSError, msgspec.DecodeError) as error:
@@ -505,7 +555,7 @@ def _run(
     what: str,
     hint: str = RESOLVE_HINT,
     env: Mapping[str, str] = os.environ,
-) -> None:
+) -> str:
     cannot = f"{Path(command[0]).name} cannot {what}"
     try:
         done = subprocess.run(
@@ -520,9 +570,11 @@ def _run(
     except (OSError, subprocess.TimeoutExpired) as error:
         raise CollaError("packages_missing", f"{cannot}: {error}.", hint) from None
     if done.returncode != 0:
-        raise CollaError(
-            "packages_missing", f"{cannot}: {' '.join(done.stderr.split())[-600:].rstrip('.')}.", hint
-        )
+        output = " ".join(done.stderr.split())
+        failure = _CommandError("packages_missing", f"{cannot}: {output[-600:].rstrip('.')}.", hint)
+        failure.output = output
+        raise failure
+    return done.stdout
 
 
 def _build(
@@ -535,21 +587,12 @@ def _build(
 ) -> _LockedPackage:
     """Build a wheel from the package's source, once for all targets, and return the updated package."""
     work_directory = temporary / f"{package.name}-{package.version}"
-    if not work_directory.exists():
+    if not any(work_directory.glob("*.whl")):
+        shutil.rmtree(work_directory, ignore_errors=True)  # The build for an earlier target may have failed.
         work_directory.mkdir()
         source = _fetch_source(package, hashes, directory, work_directory)
         if source.suffix != ".whl":
-            command = [
-                uv,
-                "build",
-                "--wheel",
-                "--python",
-                sys.executable,
-                "--out-dir",
-                str(work_directory),
-                str(source),
-            ]
-            _run(command, directory, f"build {package.name}", BUILD_HINT)
+            _build_or_reuse(uv, package, source, directory, work_directory)
     wheel = next(work_directory.glob("*.whl"))
     if not wheel.name.endswith("-none-any.whl") and target != _local_target():
         message = (
@@ -563,6 +606,26 @@ def _build(
         )
     made = _LockedFile({"sha256": hashlib.sha256(wheel.read_bytes()).hexdigest()}, wheel.as_uri())
     return _LockedPackage(package.name, wheel.name.split("-")[1], (made,))
+
+
+def _build_or_reuse(uv: str, package: _LockedPackage, source: Path, directory: Path, output: Path) -> None:
+    """Put the wheel of `source` into `output`. As in pip, that of an archive or a commit is cached.
+
+    The cache is inside that of uv, so that `uv cache clean` empties it.
+    """
+    content = source.read_bytes() if source.is_file() else msgspec.json.encode(package.vcs)
+    cache = Path(_run([uv, "cache", "dir", "--no-config", "--color=never"], output, "find its cache").strip())
+    entry = cache / "colla" / hashlib.sha256(_local_target().lock.encode() + content).hexdigest()
+    if cached := next(entry.glob("*.whl"), None):
+        shutil.copy(cached, output)
+        return
+    command = [uv, "build", "--wheel", "--python", sys.executable, "--out-dir", str(output), str(source)]
+    _run(command, directory, f"build {package.name}", BUILD_HINT)
+    if source.is_file() or package.vcs:
+        wheel = next(output.glob("*.whl"))
+        entry.mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryDirectory(dir=entry) as unfinished:
+            Path(shutil.copy(wheel, unfinished)).replace(entry / wheel.name)
 
 
 def _fetch_source(

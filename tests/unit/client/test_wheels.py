@@ -6,6 +6,7 @@ import hashlib
 import shutil
 import subprocess
 import sys
+import tempfile
 from contextlib import AbstractContextManager
 from pathlib import Path
 
@@ -33,6 +34,7 @@ def service(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     support.make_wheel(index, "words", {"words.py": "hello = 'hello'\n"})
     monkeypatch.setenv("UV_FIND_LINKS", str(index))
     monkeypatch.setenv("UV_OFFLINE", "1")
+    monkeypatch.setenv("UV_CACHE_DIR", str(tmp_path / "cache"))
     directory = tmp_path / "service"
     (directory / "pages").mkdir(parents=True)
     (directory / ".venv").mkdir()
@@ -216,3 +218,53 @@ def test_wheel_that_is_built_again_is_identical(service: Path) -> None:
         with staged(service, PackageRequirements("requirements.txt", TARGETS[:1], may_build=True)) as ready:
             locks.append((ready.directory / "wheelhouse" / TARGETS[0].lock).read_text())
     assert locks[0] == locks[1]
+
+
+def publish_source(base: Path, *, has_metadata: bool, step: str = "pass") -> Path:
+    """Add `words` 2.0 to the index without a wheel, and return the file that each of its builds extends."""
+    source, builds = base / "words-2.0", base / "builds"
+    wheel = support.make_wheel(source, "words", {"words.py": ""}, "2.0").name
+    (source / "pyproject.toml").write_text(
+        '[build-system]\nrequires = []\nbuild-backend = "make"\nbackend-path = ["."]\n'
+        + '[project]\nname = "words"\nversion = "2.0"' * has_metadata
+    )
+    (source / "make.py").write_text(
+        f"import shutil\nopen({str(builds)!r}, 'a').write('x')\n"
+        f"def build_wheel(to, *_, **__): {step}; shutil.copy({wheel!r}, to); return {wheel!r}"
+    )
+    shutil.make_archive(str(base / "index" / source.name), "gztar", base, source.name)
+    return builds
+
+
+def bundle_words(service: Path, *grants: str) -> tuple[str, str]:
+    """Return the bundled version of `words`, and the message for the user."""
+    wanted = PackageRequirements("requirements.txt", TARGETS[:1], may_build=True, grants=grants)
+    destination = Path(tempfile.mkdtemp(dir=service.parent))
+    message = wheels.bundle_wheels(service, wanted, destination, print)
+    return read_lock((destination / "wheelhouse" / TARGETS[0].lock).read_text())[-1].version, message
+
+
+@pytest.mark.parametrize("has_metadata", [False, True])
+def test_a_newer_version_without_a_wheel_is_built_or_named(service: Path, has_metadata: bool) -> None:
+    builds = publish_source(service.parent, has_metadata=has_metadata)
+    version, message = bundle_words(service)
+    assert version == "1.0" and not builds.exists()
+    assert "words 1.0 is used, because 2.0" in message and "--grant build" in message
+    version, message = bundle_words(service, "build")
+    assert version == "2.0" and "is used" not in message
+
+
+def test_a_failed_build_of_a_newer_version_is_reported(service: Path) -> None:
+    publish_source(service.parent, has_metadata=True, step="exit('no compiler')")
+    version, message = bundle_words(service, "build")
+    assert version == "1.0" and "words 1.0 is used" in message and "no compiler" in message
+
+
+def test_a_source_package_is_built_again_only_after_a_change(service: Path) -> None:
+    (service / "requirements.txt").write_text("words==2.0")
+    builds = publish_source(service.parent, has_metadata=True)
+    bundle_words(service, "build")
+    builds.unlink()
+    assert bundle_words(service, "build")[0] == "2.0" and not builds.exists()
+    publish_source(service.parent, has_metadata=True, step="print()")
+    assert bundle_words(service, "build")[0] == "2.0" and builds.exists()
