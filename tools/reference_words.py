@@ -222,6 +222,7 @@ PROJECT = {
         "Procfile's `release` line. See [Run migrations](../how-to/run-a-release-command.md)."
     ),
     "release_timeout_s": "The seconds that the release command may run, at most 3,600. Default: 900.",
+    "drain_timeout_s": "The seconds, at most 60, for which an update waits for requests in progress.",
     "stop_grace_s": "The seconds between SIGTERM and killing the whole process tree.",
     "labels": 'The labels that a node must have to run the service, such as `site = "home"`.',
     "runs_on": (

@@ -15,6 +15,7 @@ import sys
 import time
 import urllib.request
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from unittest.mock import AsyncMock
 
@@ -355,6 +356,41 @@ def test_status_reports_crash_after_restart(attic: RealNode, tmp_path: Path) -> 
         return "frail is running, but failed" in (await asyncio.to_thread(colla, attic, "status")).stderr
 
     asyncio.run(eventually(is_reported))
+
+
+SLOW_POST = """import http.server, os, time
+class Handler(http.server.SimpleHTTPRequestHandler):
+    def do_POST(self):
+        self.rfile.read(int(self.headers["Content-Length"]))
+        print("working")
+        time.sleep(20)
+        open(os.environ.get("COLLA_DATA", "/tmp") + "/saved", "w").write("yes")
+        self.send_response(204)
+        self.end_headers()
+http.server.ThreadingHTTPServer(("", 5000), Handler).serve_forever()
+"""
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("words", [(), ("--volume", ".")], ids=["stateless", "stateful"])
+async def test_update_lets_a_slow_post_finish(tmp_path: Path, words: tuple[str, ...]) -> None:
+    group = await make_group(tmp_path, "hashing", 2, ("process",))
+    update = partial(asyncio.to_thread, deploy, group[0], tmp_path / "slow")
+
+    async def is_working() -> bool:
+        return "working" in (await asyncio.to_thread(colla, group[0], "logs", "slow")).stdout
+
+    try:
+        url = (await update({"app.py": SLOW_POST}, *words)).stdout.strip()
+        async with aiohttp.ClientSession(headers={"Host": "slow.localhost"}) as session:
+            post = asyncio.ensure_future(session.post(url.replace("slow.localhost", "127.0.0.1"), data=b"x"))
+            await eventually(is_working)
+            assert (await update({"page": "new"})).exit_code == 0
+            assert (await post).status == 204
+        assert http_get(url, "page") == "new" and (not words or http_get(url, "saved") == "yes")
+    finally:
+        for node in group:
+            node.cut_power()
 
 
 def update_fails(node: RealNode, directory: Path, *words: str) -> str:

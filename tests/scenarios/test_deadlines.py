@@ -147,13 +147,29 @@ def test_primary_whose_program_cannot_be_stopped_gives_up_the_lease() -> None:
     )
 
 
+@pytest.mark.nightly
+@pytest.mark.parametrize(("cause", "timeout_s"), [("update", 30.0), ("draining", 30.0), ("paused", 0.0)])
+def test_only_a_planned_stop_waits_for_requests(cause: str, timeout_s: float) -> None:
+    wiki = SimulatedWiki("consistent")
+    host, stops = wiki.primary, []
+    host.environment.stop = lambda effect, done: stops.append(effect)  # type: ignore[method-assign]
+    if cause == "update":
+        wiki.apply(acts.Modify(at_s=0, service="wiki"))
+    else:
+        host.contribute(acts.ContributionOverrides(**{cause: True}).apply_to(host.contribution))
+    wiki.group.run_until(lambda: bool(stops), 20.0, "the program is stopped")
+    assert stops[0].drain_timeout_s == timeout_s
+    wiki.group.run(timeout_s + stops[0].grace_s)
+    assert wiki.clients.get_open_hosts() == [host]
+
+
 def test_capture_of_large_last_writes_extends_the_stop_deadline_within_a_limit() -> None:
     wiki = SimulatedWiki("consistent")
     slow = wiki.primary
     slow.environment.stop = lambda effect, done: None  # type: ignore[method-assign]
     wiki.apply(acts.Modify(at_s=0, service="wiki"))
     was_primary = []
-    for _ in range(36):
+    for _ in range(42):
         slow.post(VolumeTransferProgressed(wiki.service, slow.node))
         wiki.group.run(5.0)
         was_primary.append(wiki.clients.get_open_hosts() == [slow])

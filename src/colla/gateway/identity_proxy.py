@@ -67,6 +67,7 @@ _IRREGULAR_SPACING = re.compile(rb"\r\n[^:\r]++:(?! [^ ])")
 _HEADER_LINE = re.compile(r"\r\n([^:\r]++): ([^\r]*+)")
 _LENGTH = re.compile(rb"[0-9]{1,18}")
 _FRAMING_LINE = re.compile(rb"\r\n(?:transfer-encoding:|content-length:[ \t]*+([0-9]{1,18}))", re.IGNORECASE)
+_EVENT_STREAM = re.compile(rb"\r\ncontent-type:[ \t]*+text/event-stream", re.IGNORECASE)
 _CLOSE = re.compile(rb"\r\nconnection:[ \t]*close[ \t]*(?=\r\n)", re.IGNORECASE)
 
 SIGNED_HEADERS = ("Group", "Member", "Member-Id", "Service", "Service-Id", "Token-Name", "Token-Id")
@@ -298,6 +299,8 @@ class IdentityProxyStream:
 
     trusted_header = ""
     """A further header that the replica believes. No body or WebSocket message may have a line like it."""
+    is_draining = False
+    """Whether the stream ends instead of being reused, because the replica is about to stop."""
 
     def __init__(
         self,
@@ -320,12 +323,18 @@ class IdentityProxyStream:
         """Whether the upstream connection must not be used for another request."""
         self._has_carrier = False
         """Whether the upstream came from `prepare`, and so may still be delivering a complete body."""
-        self._finished = self._closed = False
+        self._finished = self._closed = self._is_event_stream = False
         self._changed = asyncio.Event()
         self._idle_deadline_s = 0.0
         self._idle_timer: asyncio.TimerHandle | None = None
 
     # -- requests
+
+    def has_request_in_progress(self, *, writes_only: bool) -> bool:
+        """Return whether a response is outstanding. WebSockets and event streams do not count."""
+        if self._closed or self._request is None or (writes_only and self._request.method in SAFE_METHODS):
+            return False
+        return not (self._is_event_stream or self._phase in (_ResponsePhase.IDLE, _ResponsePhase.UPGRADED))
 
     async def write(self, data: bytes) -> None:
         try:
@@ -353,6 +362,10 @@ class IdentityProxyStream:
 
     async def _start_request(self, data: bytes) -> bytes:
         """Forward the request at the start of `data` once its head is complete, and return the rest."""
+        if self.is_draining and self._request is not None:
+            self._end_between_requests()
+            await self._upstream.abort()
+            return b""
         raw, is_complete, rest = data.lstrip(b"\r\n").partition(HEAD_END)
         if len(raw) > HEAD_BYTES_MAX:
             raise RequestRejectedError(
@@ -383,7 +396,7 @@ class IdentityProxyStream:
             head += b"\r\nConnection: Upgrade\r\nUpgrade: websocket"
         elif request.last or self._upstream_exhausted:
             head += b"\r\nConnection: close"
-        self._request, self._partial_request = request, b""
+        self._request, self._partial_request, self._is_event_stream = request, b"", False
         self._set_phase(_ResponsePhase.UNTIL_CLOSE if request.last else _ResponsePhase.HEAD)
         await self._upstream.write(head + HEAD_END + piece)
         return rest
@@ -508,6 +521,7 @@ class IdentityProxyStream:
         if status == 101:
             self._set_phase(_ResponsePhase.UPGRADED if request.upgrade else _ResponsePhase.UNTIL_CLOSE)
         elif status >= 200:
+            self._is_event_stream = _EVENT_STREAM.search(head) is not None
             self._set_phase(self._get_next_phase(request, status, head))
             if self._upstream_exhausted:
                 closing = b"Connection: close\r\n" if self._phase is _ResponsePhase.UNTIL_CLOSE else b""

@@ -31,6 +31,7 @@ PROCESSES_MAX = 2**22
 """Upper limits for resource values. No node can provide more, and sums over a whole group cannot overflow."""
 UNPACKED_BYTES_PER_S = 200_000
 """The slowest expected rate, in bytes per second, of installing and compiling wheels or loading images."""
+DRAIN_TIMEOUT_S = 30.0
 RELEASE_TIMEOUT_S, RELEASE_TIMEOUT_S_MAX = 900.0, 3600.0
 """The default and the highest time limit of a release command."""
 EGRESS_USE = "network:internet"
@@ -428,6 +429,8 @@ class Specification(msgspec.Struct, frozen=True):
     """The runtimes that a node must have, with a range of versions for each, such as `node` and `>=20`."""
     oidc_email_verified: bool = False
     """Whether its OpenID Connect provider presents the e-mail addresses that it generates as verified."""
+    drain_timeout_s: _Seconds = DRAIN_TIMEOUT_S
+    """How long requests in progress may delay an update or a planned move of a replica, in seconds."""
 
     def start_timeout_s(self, object_bytes: int) -> float:
         """Return how many seconds to allow for a replica of this service to start.

@@ -296,7 +296,7 @@ class NodeDaemon:
         self.releases = ReleaseStore(self.directory, core, self.objects, self.files, core_client)
         resolver = NodeResolver(core, links, core_client)
         self.tunnels = tunnels = NodeTunnels(
-            core, links, replicas.endpoint_of, self.volumes, replicas.derive_token
+            core, links, replicas.endpoint_of, self.volumes, replicas.derive_token, replicas.drainer
         )
         self.forwards = PortForwardManager(resolver, tunnels, SystemRandom())
         self._create_gateway(resolver, tunnels)

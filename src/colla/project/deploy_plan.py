@@ -35,6 +35,7 @@ from colla.model.manifest import EMPTY_DIRECTORY_MARKER
 from colla.model.node_platform import NodePlatform, format_platforms
 from colla.model.processes import check_processes, get_main_worker, split_command
 from colla.model.service import (
+    DRAIN_TIMEOUT_S,
     EGRESS_USE,
     JOB_TIMEOUT_S,
     RELEASE_TIMEOUT_S,
@@ -370,6 +371,7 @@ class CollaTomlSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True)
     public: bool = False
     domains: tuple[str, ...] = ()
     stop_grace_s: float = 5.0
+    drain_timeout_s: Annotated[float, msgspec.Meta(ge=0, le=SECONDS_MAX)] = DRAIN_TIMEOUT_S
     request_timeout_s: float = 0.0
     user_header: str = ""
     oidc_redirects: tuple[str, ...] = ()
@@ -607,6 +609,7 @@ def plan_deploy(path: Path, options: DeployOptions = DEFAULT_OPTIONS) -> DeployP
         limits=msgspec.convert(settings.limits, ResourceLimits, from_attributes=True),
         healthcheck=_read_healthcheck(settings, options),
         stop_grace_s=settings.stop_grace_s,
+        drain_timeout_s=settings.drain_timeout_s,
         request_timeout_s=check_request_timeout(settings.request_timeout_s),
         public=settings.public if options.public is None else options.public,
         domains=options.domains or settings.domains,

@@ -24,7 +24,7 @@ async def test_only_the_tunnels_to_an_offline_node_fail(pair):
     presence = SimpleNamespace(is_present=online.__contains__)
     core: Any = SimpleNamespace(identity=SimpleNamespace(node=b"me"), presence=presence)
     links: Any = SimpleNamespace(open_stream=open_stream)
-    tunnels = NodeTunnels(lambda: core, links, None, None, str)
+    tunnels = NodeTunnels(lambda: core, links, None, None, str, None)
     streams = [
         await tunnels.open(node, b"s", b"r", MEMBER_CALLER) for node in (b"attic", b"attic", b"cellar")
     ]

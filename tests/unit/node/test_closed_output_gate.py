@@ -18,7 +18,7 @@ async def test_service_call_waits_for_output_gate_to_open(monkeypatch):
     located = Mock(locations=[Mock(node=core.identity.node, near=0.0)])
     resolver = Mock(locate=lambda _: located, locate_fresh=AsyncMock(return_value=located))
     forwards = PortForwardManager(
-        resolver, service_access.NodeTunnels(lambda: core, None, None, volumes, str), Random(1)
+        resolver, service_access.NodeTunnels(lambda: core, None, None, volumes, str, AsyncMock()), Random(1)
     )
     await (await forwards.connect("notes", ServiceCaller(b"other"))).abort()
     assert (volumes.gate_closed_reason.call_count, connect.await_count) == (2, 1)

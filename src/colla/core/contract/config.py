@@ -513,7 +513,7 @@ class SupervisionConfig(msgspec.Struct, frozen=True):
     backoffs_max: int = 1024
     """The most restart delays that a node remembers."""
     stop_grace_max_s: float = 60.0
-    """The upper limit, in seconds, of a service's `stop_grace_s`."""
+    """The upper limit, in seconds, of a service's `stop_grace_s` and of its `drain_timeout_s`."""
     stop_retries_max: int = 5
     """How many times a failed attempt to stop a replica is retried."""
     stop_retry_s: float = 2.0

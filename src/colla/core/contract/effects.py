@@ -126,12 +126,14 @@ class StopReplica(Effect, frozen=True):
     The program gets `grace_s` seconds to exit before it is killed. The outcome is a `ReplicaStopped` or
     `StopFailed` event with the same `id`, and an unknown replica counts as stopped. If the program writes to
     a volume, its last writes are stored in this node's copy of the volume before its end is reported.
-    A launch of the replica that is still in progress is aborted.
+    A launch of the replica that is still in progress is aborted. Before the program is signaled, its requests
+    in progress get up to `drain_timeout_s` seconds to finish.
     """
 
     id: int
     replica: ReplicaId
     grace_s: float
+    drain_timeout_s: float = 0.0
 
 
 class SurveyReplicas(Effect, frozen=True):

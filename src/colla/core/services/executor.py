@@ -907,15 +907,15 @@ class Executor:
         """
         self._lifecycle.prefetch(PrefetchHint(service.id, service.specification.version, (primary,)), now)
 
-    def stop_program(self, service: ServiceId, why: str, now: Instant) -> None:
-        """Stop the local replica of a stateful service at once, for example when the primary lease is lost.
+    def stop_program(self, service: ServiceId, why: str, now: Instant, drain_s: float = 0.0) -> None:
+        """Stop the local replica of a stateful service, for example when the primary lease is lost.
 
         `why` is the reason for users. Nothing happens if there is no replica, it has no volume, or it is
-        already stopping.
+        already stopping. `drain_s` is as for `ReplicaLifecycle.stop`.
         """
         local = self._lifecycle.table.get(service)
         if local is not None and local.specification.volume is not None and not local.is_stopping:
-            self._lifecycle.stop(local, 0.0, why, now)
+            self._lifecycle.stop(local, drain_s, why, now)
             self._flush(now)
 
     def update_primary_wait(self, service: ServiceId, why: str, now: Instant) -> None:

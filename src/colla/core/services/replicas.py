@@ -241,6 +241,7 @@ class LocalReplica(msgspec.Struct):
         detail: Its status as text for users.
         why: The reason why it is being stopped.
         stop_due: Whether it has drained and should stop as soon as possible.
+        drain_timeout_s: How long its stop waits for requests in progress.
         keys_requested_s: Since when it has lacked keys of its secrets, or None.
         key_requests: How many times it has requested those keys.
         timed_stage: The stage to which `progress_s` refers.
@@ -266,6 +267,7 @@ class LocalReplica(msgspec.Struct):
     why: str = ""
     stop_attempts: int = 0
     stop_due: bool = False
+    drain_timeout_s: float = 0.0
     keys_requested_s: float | None = None
     key_requests: int = 0
     timed_stage: ReplicaStage | None = None
@@ -602,9 +604,10 @@ class ReplicaLifecycle:
         self._context.outbox.persist(*also, stored, then=self.wrap_callback(durable))
 
     def stop(self, local: LocalReplica, drain_s: float, why: str, now: Instant) -> None:
-        """Stop a replica after letting it finish its requests for `drain_s` seconds. `why` is shown to users.
+        """Stop a replica after gateways had `drain_s` seconds to turn to others. `why` is shown to users.
 
-        A replica with a volume stops without that delay, and one that was never launched is simply removed.
+        Unless `drain_s` is 0, a ready replica may then finish its requests in progress (decision 0128).
+        A replica with a volume skips the first delay, and one that was never launched is simply removed.
         Nothing happens if the replica is already stopping.
         """
         if local.is_stopping:
@@ -613,9 +616,11 @@ class ReplicaLifecycle:
         if local.stage in UNLAUNCHED:
             self._remove(local, now)
             return
+        if drain_s > 0 and local.stage is ReplicaStage.READY:
+            local.drain_timeout_s = min(local.specification.drain_timeout_s, self._config.stop_grace_max_s)
         local.stage = ReplicaStage.LEAVING
         self._mark_changed(local.service)
-        # A service with a volume has no other replica to take its requests, so draining is pointless.
+        # A service with a volume has no other replica to take its requests, so the delay is pointless.
         if drain_s > 0 and local.specification.volume is None:
             self._context.outbox.wake_in(drain_s, DrainDue(local.id), now)
         else:
@@ -714,7 +719,7 @@ class ReplicaLifecycle:
             ):
                 continue
             if self.holds(wanted.object) or local.stage in UNLAUNCHED or local.specification.volume is None:
-                self.stop(local, 0.0, "replaced", now)
+                self.stop(local, self._config.drain_s, "replaced", now)
             elif wanted.object_bytes > self.capacity().disk_free_bytes:
                 self.stop(local, 0.0, "this node has no capacity for its new version", now)
             elif now.boot_s >= local.renew_s and wanted.object not in self._prefetches:
@@ -1153,8 +1158,9 @@ class ReplicaLifecycle:
         grace_s = min(local.specification.stop_grace_s, self._config.stop_grace_max_s)
         if self._context.own.must_hurry:
             grace_s = min(grace_s, self._context.config.volumes.hand_over_s / 2)
+            local.drain_timeout_s = 0.0
         self._mark_changed(local.service)
-        self._context.outbox.put(StopReplica(request, local.id, grace_s))
+        self._context.outbox.put(StopReplica(request, local.id, grace_s, local.drain_timeout_s))
 
     def _fail(
         self,

@@ -110,7 +110,7 @@ class LocalPrograms(Protocol):
     """
 
     def program_phase(self, service: ServiceId) -> ProgramPhase: ...
-    def stop_program(self, service: ServiceId, why: str, now: Instant) -> None: ...
+    def stop_program(self, service: ServiceId, why: str, now: Instant, drain_s: float = 0.0) -> None: ...
     def lacks_keys(self, service: ServiceId) -> bool: ...
     def prefetch(self, service: Service, primary: NodeId, now: Instant) -> None: ...
     def update_primary_wait(self, service: ServiceId, why: str, now: Instant) -> None: ...
@@ -331,7 +331,10 @@ class VolumeController:
                 and primary_state.is_accepted
             ):
                 self._programs.stop_program(
-                    self.service, f"it is moving to {self._context.node_name(primary_state.successor)}", now
+                    self.service,
+                    f"it is moving to {self._context.node_name(primary_state.successor)}",
+                    now,
+                    self._context.config.supervision.drain_s,
                 )
             return
         if primary_state.is_sending(now) and not self._context.own.must_hurry:

@@ -25,6 +25,7 @@ from colla.core.services.discovery import LocateService
 from colla.environments.protocol import PORTS_SUFFIX
 from colla.gateway.access_log import ACCESS_LOG_NAME, AccessLog
 from colla.gateway.browser_state import OriginHistory
+from colla.gateway.draining import RequestDrainer
 from colla.gateway.identity_proxy import (
     IdentityProxyStream,
     RequestRejectedError,
@@ -257,8 +258,10 @@ class NodeTunnels:
         endpoint_of: EndpointLookup,
         volumes: VolumeManager,
         token_of: Callable[[ReplicaId], str],
+        drainer: RequestDrainer,
     ) -> None:
         self._token_of = token_of
+        self._drainer = drainer
         self._monitor = TunnelMonitor(lambda node: core().presence.is_present(node))
         self._core = core
         self._links = links
@@ -370,6 +373,7 @@ class NodeTunnels:
         )
         if (deployed := self._core().catalog.service(header.service)) is not None:
             stream.trusted_header = deployed.specification.user_header
+        await self._drainer.admit(header.replica, stream)
         return stream
 
     def _verify_caller(self, peer: NodeId, header: TunnelHeader) -> tuple[Service, str]:

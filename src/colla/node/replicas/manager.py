@@ -44,6 +44,7 @@ from colla.core.contract.events import (
 )
 from colla.environments import protocol
 from colla.environments.client import SHUT_DOWN_GRACE_S, EnvironmentClient
+from colla.gateway.draining import RequestDrainer
 from colla.gateway.interface import TunnelError
 from colla.gateway.tunnels import Endpoint, TcpEndpoint, UnixEndpoint
 from colla.http.destinations import is_internal_host
@@ -256,6 +257,7 @@ class ReplicaManager:
         self._kinds_changed = asyncio.Event()
         """Set whenever an environment is attached or detached."""
         self._empty = asyncio.Event()
+        self.drainer = RequestDrainer()
         self._hidden: dict[ReplicaId, None] = {}
         self.launch_stateful: Callable[[LaunchReplica], Awaitable[CoreEvent]] = self.start
         self.run_release_command: Callable[[RunReleaseCommand], None] = lambda effect: None
@@ -508,6 +510,11 @@ class ReplicaManager:
                 reason = f"the environment {tracked.kind!r} is not available on this node"
                 return StopFailed(effect.id, effect.replica, reason)
             clients = [self._clients[tracked.kind]]
+            if effect.drain_timeout_s:
+                # A service with a volume is down meanwhile, which a download or a long poll does not justify.
+                await self.drainer.drain(
+                    effect.replica, effect.drain_timeout_s, writes_only=tracked.has_volume
+                )
         self._remove_endpoint(effect.replica)
         for client in clients:
             try:

@@ -29,6 +29,7 @@ from colla.model.node_platform import NodePlatform
 from colla.model.processes import check_processes, split_command
 from colla.model.service import (
     APP_DIGESTS_MAX,
+    DRAIN_TIMEOUT_S,
     EGRESS_USE,
     PROGRAMS_MAX,
     SECRET_PLACEHOLDER,
@@ -93,7 +94,7 @@ EXTENSION_KEYS: Final = (
     "port", "base_url", "protocol", "memory", "processes", "uses", "used_by", "allowed_origins", "public",
     "domains", "labels", "runs_on", "volume.paths", "volume.consistency", "volume.replicas", "volume.exclude",
     "volume.size", "volume.reads", "volume.background", "volume.min_replicas", "code", "request_timeout_s",
-    "user_header", "oidc_redirects", "oidc_email_verified", "public_ports", "jobs",
+    "user_header", "oidc_redirects", "oidc_email_verified", "public_ports", "jobs", "drain_timeout_s",
 )  # fmt: skip
 DEFAULT_CONTAINER_MEMORY_BYTES: Final = 256 << 20
 """The memory for each container without a limit, plus once for the pod.
@@ -446,6 +447,7 @@ class _ProjectReader:
                 parse_seconds(one.get("stop_grace_period"), 10.0) for one in self.services.values()
             ),
             request_timeout_s=self._read_request_timeout(),
+            drain_timeout_s=self._read_seconds("drain_timeout_s", DRAIN_TIMEOUT_S),
             uses=self._read_uses(),
             used_by=as_texts(extension["used_by"]) if "used_by" in extension else None,
             allowed_origins=(
@@ -493,9 +495,12 @@ class _ProjectReader:
     def _read_request_timeout(self) -> float:
         seconds = self.inputs.options.request_timeout_s
         if seconds is None:
-            text = as_text(self.extension.get("request_timeout_s"))
-            seconds = parse_seconds(f"{text}s" if text[-1:].isdigit() else text, 0.0)
+            seconds = self._read_seconds("request_timeout_s", 0.0)
         return check_request_timeout(seconds)
+
+    def _read_seconds(self, key: str, default_s: float) -> float:
+        text = as_text(self.extension.get(key))
+        return parse_seconds(f"{text}s" if text[-1:].isdigit() else text, 0.0) if text else default_s
 
     def _read_uses(self) -> tuple[str, ...]:
         uses, internet = as_texts(self.extension.get("uses")), self.inputs.options.internet
