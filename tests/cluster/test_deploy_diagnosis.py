@@ -226,6 +226,19 @@ def test_php_does_not_serve_private_files(attic: RealNode, tmp_path: Path) -> No
         refused.value.close()
 
 
+@pytest.mark.nightly
+@pytest.mark.skipif(shutil.which("php") is None, reason="php is not installed")
+def test_php_sessions_are_private_and_survive_an_update(attic: RealNode, tmp_path: Path) -> None:
+    page = "<?php session_id('a'); session_start(); echo @++$_SESSION['n'], ini_get('precision');"
+    for number in "12":
+        files = {"index.php": "", "a.php": page, ".user.ini": f"precision = {number}"}
+        url = deploy(attic, tmp_path / "visits", files, "--volume", ".").stdout
+        assert http_get(url, "a.php") == 2 * number
+    with pytest.raises(OSError, match="404") as refused:
+        http_get(url, ".php-sessions/sess_a")
+    refused.value.close()
+
+
 # -- failures
 
 SOON = {"colla.toml": "healthcheck.start_period_s = 8"}

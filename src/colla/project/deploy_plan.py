@@ -70,7 +70,14 @@ from colla.project.frameworks import (
 from colla.project.grants import GrantRequest, request_build, require_grants
 from colla.project.images import SUFFIXES as IMAGE_SUFFIXES
 from colla.project.images import read_image_volumes, read_pinned_reference, unpack_image
-from colla.project.php_router import ROUTER_NAME, SERVER_WITHOUT_ROUTER, render_router
+from colla.project.php_router import (
+    ROUTER_NAME,
+    SERVER_VARIABLES,
+    SERVER_WITHOUT_ROUTER,
+    find_document_root,
+    render_ini,
+    render_router,
+)
 from colla.project.required_runtimes import check_runtimes, find_required_runtimes
 from colla.project.review import ProjectReview, review_project
 from colla.project.service_platforms import FilePlatforms, find_image_platforms, find_program_platforms
@@ -751,6 +758,9 @@ def _complete_plan(
     """Add the recipe's packages and build, and its limits and start period where colla.toml sets none."""
     replace, path, specification = msgspec.structs.replace, plan.path, plan.specification
     program, packages = specification.environment == PROCESS, None
+    if program and (root := find_document_root(path, specification.command)):
+        specification = replace(specification, env=SERVER_VARIABLES | specification.env)
+        recipe = replace(recipe, extra_files=recipe.extra_files | render_ini(root), memory_bytes=256 * MIB)
     if program and not content.has_vendored_packages:
         packages = find_package_requirements(
             path, content.top_level, settings.python, recipe.framework, recipe.server

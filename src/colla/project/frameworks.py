@@ -391,7 +391,7 @@ def _list_dependencies(package: dict[str, Any]) -> list[str]:
 
 # -- PHP
 
-PHP: Final = "php -d display_errors=0 -d log_errors=1 -d session.save_path=$TMPDIR -S $HOST:$PORT"
+PHP: Final = "php -S $HOST:$PORT"
 
 
 def _detect_php(directory: Path, top_level: frozenset[str]) -> Iterator[RunRecipe]:
@@ -451,6 +451,7 @@ WRITE_SIGNATURES: Final = (
         "It writes files",
         ".",
     ),
+    (r"\bsession_start\(", "It stores PHP sessions", "/data"),
 )
 """For each: a regex for the command, dependencies or sources, an explanation, and a directory to persist."""
 

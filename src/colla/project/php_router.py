@@ -1,4 +1,4 @@
-"""The router script with which PHP's built-in server runs an app.
+"""The router script and the settings with which PHP's built-in server runs an app.
 
 That server would hand out every file. The router hides dotfiles and databases, and applies the deny-all rules
 of `.htaccess` files as `colla.files.htaccess` defines them. It reads the rules for each request, so it also
@@ -8,15 +8,28 @@ honors those that the app writes later. It is deployed with the app, so it works
 from __future__ import annotations
 
 import re
+from pathlib import Path
 from typing import Final
 
+from colla.files.source_files import read_head
+
 ROUTER_NAME: Final = ".colla-router.php"
+INI_NAME: Final = ".colla-php.ini"
+USER_INI_NAME: Final = ".user.ini"
+USER_INI_BYTES_MAX: Final = 1 << 20
+SERVER_VARIABLES: Final = {"PHP_CLI_SERVER_WORKERS": "8", "PHPRC": INI_NAME}
+_INI: Final = """; Added by colla: its defaults, followed by the .user.ini of the document root.
+display_errors = 0
+log_errors = 1
+upload_max_filesize = 64M
+post_max_size = 64M
+"""
 SERVER_WITHOUT_ROUTER: Final = re.compile(r"php[\d.]*(?: -[cdt] \S+)* -S \S+(?: -[cdt] \S+)*")
 """Matches a command line that starts PHP's built-in server without a router script."""
 _ROUTER: Final = r"""<?php
-// Added by colla: hides private files, applies the deny-all rules of .htaccess, and finds the first page.
+// Added by colla: hides private files, applies the deny-all rules of .htaccess, and finds the page to run.
 // The app runs in the same request, so this defines no global names.
-return (static function () {
+switch ((static function () {
     // A scope is '' for the whole directory, '~' and a regular expression, or '=' and a wildcard pattern.
     $enter = static function ($line, $outer) {
         preg_match('~^<\s*([^\s>]*)\s*(.*?)\s*>?$~s', $line, $parts);
@@ -97,12 +110,51 @@ return (static function () {
     } elseif ($script === '/' && 'FIRST' !== '') {
         header('Location: /FIRST');
     } else {
-        return false;
+        if (getenv('COLLA_DATA') && ini_get('session.save_path') === '') {
+            $sessions = getenv('COLLA_DATA') . '/.php-sessions';
+            is_dir($sessions) || @mkdir($sessions, 0700);
+            ini_set('session.save_path', $sessions);
+        }
+        // Before PHP 8.4, the server looks for the nearest index.php only if the path has no dot.
+        for ($index = $above = $script; !is_file($root . $index) && strlen($above) > 1;) {
+            $index = rtrim($above = dirname($above), '/') . '/index.php';
+        }
+        if ($index === $script || !is_file($root . $index)) {
+            return 'serve';
+        }
+        if (!$denies($index) && !$denies(substr(realpath($root . $index), strlen($root)))) {
+            $_SERVER['PATH_INFO'] = substr($script, strlen(rtrim($above, '/')));
+            $_SERVER['PHP_SELF'] = ($_SERVER['SCRIPT_NAME'] = $index) . $_SERVER['PATH_INFO'];
+            chdir(dirname($_SERVER['SCRIPT_FILENAME'] = $root . $index));
+            return 'run';
+        }
+        http_response_code(403);
     }
-})();
+})()) {
+    case 'serve':
+        return false;
+    case 'run':
+        require $_SERVER['SCRIPT_FILENAME'];
+}
 """
 
 
 def render_router(first_page: str = "") -> dict[str, str]:
     """Return the router as file name -> content. `/` redirects to `first_page`, unless that is empty."""
     return {ROUTER_NAME: _ROUTER.replace("FIRST", first_page)}
+
+
+def find_document_root(directory: Path, command: tuple[str, ...]) -> Path | None:
+    """Return the directory that `command` serves, or None unless it starts PHP's server with the router."""
+    line = " ".join(command)
+    if not line.endswith(f" {ROUTER_NAME}"):
+        return None
+    root = (directory / [".", *re.findall(r" -t ?(\S+)", line)][-1]).resolve()
+    return root if root.is_relative_to(directory.resolve()) else directory.resolve()
+
+
+def render_ini(root: Path) -> dict[str, str]:
+    """Return PHP's settings as file name -> content. The built-in server itself reads no `.user.ini`."""
+    path = root / USER_INI_NAME
+    own = read_head(path, USER_INI_BYTES_MAX) if path.exists() else b""
+    return {INI_NAME: _INI + own.decode("utf-8-sig", "replace")}

@@ -25,7 +25,7 @@ from colla.platforms import quote_argument
 from colla.project.build import is_left_out
 from colla.project.compose import COMPOSE_NAMES
 from colla.project.frameworks import PHP
-from colla.project.php_router import ROUTER_NAME
+from colla.project.php_router import INI_NAME, ROUTER_NAME, USER_INI_NAME, find_document_root
 
 SERVER_CONFIGURATION: Final = re.compile(
     r"(?i)(nginx|httpd|apache2?|lighttpd)\.conf(\.erb)?|web\.config|Caddyfile|\.user\.ini|php\.ini"
@@ -67,6 +67,10 @@ def review_project(
     notes = [f"Not uploaded: {format_names(skipped)}."] if skipped else []
     warnings, report = list[str](), htaccess.HtaccessReport(frozenset(), {})
     root = _find_document_root(deployed, specification)
+    line = " ".join(specification.command).removeprefix("/bin/sh -c")
+    uses_ini = specification.env.get("PHPRC") == INI_NAME and " -c " not in line
+    if root is not None and uses_ini and not (root / USER_INI_NAME).is_symlink():
+        foreign = [one for one in foreign if deployed.resolve() / one != root / USER_INI_NAME]
     foreign += [
         one for one in rule_files if root is None or not (deployed.resolve() / one).is_relative_to(root)
     ]
@@ -121,11 +125,11 @@ def _find_document_root(deployed: Path, specification: Specification) -> Path | 
     """Return the directory that colla's static server or PHP router serves, or None if neither is used."""
     if specification.environment == "static":
         return deployed.resolve()
-    line = " ".join(specification.command)
-    if not line.endswith(f" {ROUTER_NAME}") or os.path.lexists(deployed / ROUTER_NAME):
-        return None
-    root = (deployed / [".", *re.findall(r" -t ?(\S+)", line)][-1]).resolve()
-    return root if root.is_relative_to(deployed.resolve()) else deployed.resolve()
+    return (
+        None
+        if os.path.lexists(deployed / ROUTER_NAME)
+        else find_document_root(deployed, specification.command)
+    )
 
 
 def _scan_rules(root: Path) -> htaccess.HtaccessReport:
