@@ -88,6 +88,7 @@ SOCKET_VARIABLE: Final = "COLLA_GROUP_SOCKET"
 URL_VARIABLE: Final = "COLLA_GROUP_URL"
 """The loopback TCP URL of the workload API, for a program that cannot use Unix sockets."""
 TOKEN_VARIABLE: Final = "COLLA_GROUP_TOKEN"
+SELF_DESTINATION: Final = "colla:self"
 DNS_DESTINATION: Final = "network:dns"
 """What a replica names on the egress socket to reach its DNS resolver."""
 USES_VARIABLE: Final = "COLLA_USES_"
@@ -216,6 +217,9 @@ class ReplicaSpec(ReplicaScopedStruct, frozen=True, kw_only=True):
             a time. The caller never reads it, but talks to the capture sidecar (the `capture` call); the
             program starts only after that. `COLLA_DATA` tells the program where its first volume path is.
         labels: The caller's own key-value pairs, which are returned unchanged in the replica's status.
+        own_hosts: The host names of the service's local URL. If the replica has a network of its own, they
+            resolve to 127.0.0.1 there.
+        own_ports: The ports of 127.0.0.1 in that network that lead to the egress destination `colla:self`.
     """
 
     specification: Specification
@@ -226,6 +230,8 @@ class ReplicaSpec(ReplicaScopedStruct, frozen=True, kw_only=True):
     workload_api: WorkloadApiAccess | None = None
     volume_dir: str = ""
     labels: dict[str, str] = {}
+    own_hosts: tuple[str, ...] = ()
+    own_ports: tuple[int, ...] = ()
 
     @property
     def variables(self) -> dict[str, str]:

@@ -100,7 +100,7 @@ Never expose all of /etc or /etc/ssl: a program started by root could read their
 ETC_GENERATED: Final = {
     "passwd": "app:x:65534:65534:app:/scratch/home:/bin/sh\n",
     "group": "app:x:65534:\n",
-    "hosts": "127.0.0.1 localhost\n::1 localhost\n",
+    "hosts": "127.0.0.1 localhost colla\n::1 localhost\n",
     "nsswitch.conf": "passwd: files\ngroup: files\nhosts: files dns\n",
     "resolv.conf": f"nameserver {interception.RESOLVER}\n",
 }

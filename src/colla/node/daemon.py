@@ -232,6 +232,7 @@ class NodeDaemon:
             volumes=self.volumes,
             contributed_cpus=lambda member: self.core.executor.cpus_for(member),
             is_trusted=lambda service: self.core.executor.is_trusted(service),
+            own_address=lambda service: self.tunnels.find_own_address(service),
         )
         self.core = self._make_core()
         self.fetches = ObjectFetcher(
@@ -331,6 +332,7 @@ class NodeDaemon:
             links.list_own_hosts,
             self.volumes,
             tunnels.oidc.open_back_channel,
+            tunnels.open_to_self,
         )
         self.installer_server = InstallerServer(core, self.rpc, self.settings, self.releases)
         self.custom_environments = CustomEnvironments(self.settings, replicas, self.contribute)

@@ -7,6 +7,7 @@ import io
 import os
 import subprocess
 import tarfile
+import tempfile
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -21,6 +22,7 @@ from waiting import eventually
 from colla.environments.conformance.capture_receiver import InMemoryCaptureReceiver
 from colla.environments.container.engine import container_name
 from colla.environments.container.plan import get_secrets_dir
+from colla.environments.protocol import WorkloadApiAccess
 from colla.environments.runtime import ReplicaPaths
 from colla.model.service import (
     ContainerMount,
@@ -322,3 +324,20 @@ async def test_full_volume_fails_a_write_and_a_kill_for_disk_use_drops_excluded_
     await replica.stop("SIGTERM", 0)
     node.close()
     place.clear_scratch()
+
+
+@pytest.mark.nightly
+async def test_the_services_own_url_leads_to_the_node(bench: ContainerHarness) -> None:
+    async def echo(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writer.write(b"HTTP/1.0 200 OK\r\n\r\n" + await reader.readuntil(b"\r\n\r\n"))
+        writer.close()
+
+    with tempfile.TemporaryDirectory(prefix="colla-test-", dir="/tmp") as base:
+        access = WorkloadApiAccess(socket=f"{base}/a.sock", token="tok", egress_socket=f"{base}/a.sock")
+        async with await asyncio.start_unix_server(echo, access.egress_socket):
+            client = ContainerSpec(
+                "web", command=shell(f"busybox wget -qO- http://garden.localhost:8642/; {SERVE}")
+            )
+            own = {"own_hosts": ("garden.localhost",), "own_ports": (8642,), "workload_api": access}
+            _, place = await bench.start_until_ready(bench.pod_spec(image(), client, **own))
+            await bench.wait_for_log(place, "tok colla:self")

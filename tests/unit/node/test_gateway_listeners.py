@@ -212,6 +212,7 @@ async def open_socket() -> AsyncIterator[Any]:
             tuple,
             SimpleNamespace(has_hosted_replica=lambda service: False),
             None,
+            None,
         )
         listeners.append(listener)
         await listener.open()

@@ -57,8 +57,8 @@ class PodAddressTable:
     a container that shares another's network namespace must come after that container.
     """
 
-    def __init__(self, programs: Sequence[ContainerSpec]) -> None:
-        self._programs = programs
+    def __init__(self, programs: Sequence[ContainerSpec], own_hosts: Sequence[str]) -> None:
+        self._programs, self._own_hosts = programs, dict.fromkeys(own_hosts, "127.0.0.1")
         self.networks = sorted({name for program in programs for name in program.networks})
         self.by_container: dict[str, dict[int, str]] = {}
         """Container name -> network index -> IP address."""
@@ -71,7 +71,8 @@ class PodAddressTable:
     def resolvable_hosts(self, program: ContainerSpec) -> dict[str, str]:
         """Return the host names that the container `program` can resolve, mapped to their IP addresses.
 
-        They are its own names, those of the containers on a network with it, and its `extra_hosts`.
+        They are its own names, those of the service and of the containers on a network with it, and
+        its `extra_hosts`.
         """
         own = self.by_container[program.name]
         known = dict.fromkeys(list_hostnames(program), next(iter(own.values()), "127.0.0.1"))
@@ -79,7 +80,7 @@ class PodAddressTable:
             for address in (address for at, address in self.by_container[other.name].items() if at in own):
                 for name in list_hostnames(other):
                     known.setdefault(name, address)
-        return known | program.extra_hosts
+        return self._own_hosts | known | program.extra_hosts
 
     def render_etc_files(self, program: ContainerSpec) -> dict[str, str]:
         """Return the content of a container's `hosts` and `resolv.conf`, keyed by file name."""

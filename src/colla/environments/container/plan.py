@@ -23,7 +23,7 @@ from colla.capture.protocol import to_volume_path
 from colla.environments.cgroups import CPU_PERIOD_US
 from colla.environments.container.engine import LABEL, EngineCapabilities, container_name
 from colla.environments.container.image import ContainerImage, is_kernel_path, normalize_path, read_image
-from colla.environments.protocol import DATA_VARIABLE, ReplicaExit, ReplicaSpec
+from colla.environments.protocol import DATA_VARIABLE, SELF_DESTINATION, ReplicaExit, ReplicaSpec
 from colla.environments.runtime import check_artifact, make_error
 from colla.model.formats import prepare_for_threads
 from colla.model.service import (
@@ -402,6 +402,13 @@ def effective_limits(plan: PodPlan, program: ContainerSpec) -> dict[LimitName, f
         for name in plan.capabilities.limits
     }
     return {name: min(values) for name, values in specified.items() if values}
+
+
+def list_outbound_ports(plan: PodPlan) -> list[tuple[int, str]]:
+    """Return each loopback port of a container that leads to the node, with the first line to send there."""
+    access = plan.spec.workload_api
+    own = [(port, f"{access.token} {SELF_DESTINATION}\n") for port in plan.spec.own_ports if access]
+    return [*enumerate(plan.outbound_preambles, FIRST_OUTBOUND_PORT), *own]
 
 
 def get_hostname(program: ContainerSpec) -> str:

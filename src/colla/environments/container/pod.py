@@ -217,7 +217,7 @@ class PodContainer:
                 )
             elif self.program.networks and not has_own_dns:
                 self.network.serve_dns(known)
-            for port, handler in enumerate(pod.outbound_handlers, plan.FIRST_OUTBOUND_PORT):
+            for port, handler in pod.outbound_handlers:
                 await self.network.serve(port, handler)
 
     def _make_start_error(self, error: EnvironmentCallError) -> EnvironmentCallError:
@@ -558,14 +558,14 @@ class Pod:
         self.containers = {
             program.name: PodContainer(self, program, image) for program, image in self._programs
         }
-        self.addresses = network.PodAddressTable([program for program, _ in self._programs])
+        self.addresses = network.PodAddressTable([one for one, _ in self._programs], self.spec.own_hosts)
         self.ports, self._primary_port = plan.list_ports(pod_plan.spec), plan.get_primary_port(pod_plan.spec)
         self.primary_container = self.containers[self._primary_port.container] if self._primary_port else None
         self._inbound = network.PodConnectionLimiter(network.INBOUND_CONNECTIONS_MAX)
         self.outbound = network.PodConnectionLimiter(network.OUTBOUND_CONNECTIONS_MAX)
         self.outbound_handlers = [
-            self.outbound.proxy_to(pod_plan.spec.workload_api.egress_socket, line)
-            for line in pod_plan.outbound_preambles
+            (port, self.outbound.proxy_to(pod_plan.spec.workload_api.egress_socket, line))
+            for port, line in plan.list_outbound_ports(pod_plan)
             if pod_plan.spec.workload_api
         ]
         self.has_direct_egress = False

@@ -1141,6 +1141,7 @@ class OutboundPort:
 
     def __init__(self, shim: Shim, config: dict[str, Any]) -> None:
         self.shim, self.socket_path, self.preamble = shim, config["socket"], config["first"].encode()
+        self.needs_target: bool = config.get("needs_target", False)
         self.listener = socket.create_server(("127.0.0.1", config.get("port", 0)), backlog=BACKLOG)
         self.listener.setblocking(False)
         self.port: int = self.listener.getsockname()[1]
@@ -1156,6 +1157,10 @@ class OutboundPort:
         try:
             client, _ = self.listener.accept()
         except OSError:
+            return
+        if self.needs_target and self.shim.target is None:
+            # The port leads back to the program. Waiting would deadlock if it is answering the first probe.
+            client.close()
             return
         upstream = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         try:

@@ -71,6 +71,7 @@ from colla.model.processes import get_main_worker
 from colla.model.service import ContainerPort, Service
 from colla.model.service_ports import list_extra_ports, list_public_ports
 from colla.node.ingress.lan_gateway import LanGatewayManager
+from colla.node.ingress.own_url import check_own_host, list_own_hosts, list_own_ports
 from colla.node.ingress.single_sign_on import OidcProviders, apply_trusted_header, is_oidc_request
 from colla.node.ingress.token_lookup import NodeAccessTokens
 from colla.node.ingress.tunnel_monitor import TunnelMonitor
@@ -297,6 +298,18 @@ class NodeTunnels:
         connect = functools.partial(self._open_remote, node, header)
         return await self._pool.open(node, header, connect, serving=False)
 
+    def find_own_address(self, service_id: ServiceId) -> tuple[tuple[str, ...], tuple[int, ...]]:
+        """Return the host names and the ports at which a local replica of the service reaches itself."""
+        if (service := self._core().catalog.service(service_id)) is None:
+            return (), ()
+        return list_own_hosts(self._core(), service), list_own_ports(
+            service.specification, self.oidc.gateway_port
+        )
+
+    async def open_to_self(self, service: ServiceId, replica: ReplicaId) -> ByteStream:
+        """Open a stream from a local replica to itself, in the service's own name. Raises `TunnelError`."""
+        return await self.open(self._core().identity.node, service, replica, ServiceCaller(service))
+
     async def _open_remote(self, node: NodeId, header: TunnelHeader) -> ByteStream:
         try:
             stream: ByteStream = await self._links.open_stream(node, TUNNEL_STREAM)
@@ -342,6 +355,7 @@ class NodeTunnels:
         key, subject = self._token_of(header.replica), (peer, header)
 
         policy, is_for_oidc = None, False
+        is_own = _is_own_request(self._core(), peer, header)
 
         def add_identity(head: bytes) -> bytes:
             nonlocal is_for_oidc
@@ -350,6 +364,8 @@ class NodeTunnels:
                 raise RequestRejectedError(
                     404, "no_web_process", "This service has only workers, and no pages."
                 )
+            if is_own and service.name not in service.specification.uses:
+                check_own_host(self._core(), service, head)
             is_for_oidc = is_oidc_request(service, head)
             head = apply_trusted_header(self._core(), service, head, identity)
             return head + sign_identity_headers(identity, key).encode()
@@ -373,7 +389,8 @@ class NodeTunnels:
         )
         if (deployed := self._core().catalog.service(header.service)) is not None:
             stream.trusted_header = deployed.specification.user_header
-        await self._drainer.admit(header.replica, stream)
+        if not is_own:  # A request in progress may need this one in order to finish.
+            await self._drainer.admit(header.replica, stream)
         return stream
 
     def _verify_caller(self, peer: NodeId, header: TunnelHeader) -> tuple[Service, str]:
@@ -484,13 +501,13 @@ def build_identity_headers(core: Core, peer: NodeId, header: TunnelHeader) -> st
                 + _format_header("Member-Id", member.hex())
             )
         case ServiceCaller(service):
-            caller = core.catalog.service(service)
-            if caller is None or not _may_act_for(core, peer, caller, target):
+            caller, is_own = core.catalog.service(service), _is_own_request(core, peer, header)
+            if caller is None or not (is_own or _may_act_for(core, peer, caller, target)):
                 reason = (
                     f"No service that this node may run lists {target.name} in `uses`. If it was just "
                     "deployed, try again."
                 )
-            elif target.allows_caller(caller):
+            elif is_own or target.allows_caller(caller):
                 return (
                     group
                     + _format_header("Service", core.display_name(caller))
@@ -521,6 +538,11 @@ def build_identity_headers(core: Core, peer: NodeId, header: TunnelHeader) -> st
     if not target.specification.public:
         raise RequestRejectedError(403, "not_allowed", reason)
     return group
+
+
+def _is_own_request(core: Core, peer: NodeId, header: TunnelHeader) -> bool:
+    """Return whether a program on this node is calling its own service."""
+    return header.caller == ServiceCaller(header.service) and peer == core.identity.node
 
 
 def _may_act_for(core: Core, peer: NodeId, caller: Service, target: Service) -> bool:

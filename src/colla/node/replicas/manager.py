@@ -217,12 +217,14 @@ class ReplicaManager:
         contributed_cpus: Callable[[MemberId], float] = lambda member: 0.0,
         volumes: VolumeManager | None = None,
         is_trusted: Callable[[ServiceId], bool] = lambda service: False,
+        own_address: Callable[[ServiceId], tuple[tuple[str, ...], tuple[int, ...]]] = lambda _: ((), ()),
     ) -> None:
         """Create the manager.
 
         Args:
             post: Delivers an event to the core (the node's state machine).
             unsandboxed: Returns whether the owner allows replicas to run without a sandbox.
+            own_address: Returns the `own_hosts` and `own_ports` of a service's `ReplicaSpec`.
             command_for_kind: Returns the command of a custom environment, or () for a built-in one.
             workload_access: Returns the workload API details for a replica's token.
             secret: The key from which the replicas' tokens are derived.
@@ -258,6 +260,7 @@ class ReplicaManager:
         """Set whenever an environment is attached or detached."""
         self._empty = asyncio.Event()
         self.drainer = RequestDrainer()
+        self._own_address = own_address
         self._hidden: dict[ReplicaId, None] = {}
         self.launch_stateful: Callable[[LaunchReplica], Awaitable[CoreEvent]] = self.start
         self.run_release_command: Callable[[RunReleaseCommand], None] = lambda effect: None
@@ -418,6 +421,7 @@ class ReplicaManager:
             await self._wake(client)
             client.allow_unsandboxed = self._unsandboxed()
             await _prepare(client, specification, artifact, on_progress, repair=attempts.needs_repair)
+            own_hosts, own_ports = self._own_address(effect.service)
             spec = protocol.ReplicaSpec(
                 replica=effect.replica.hex(),
                 specification=attempts.apply(specification.unsigned),
@@ -434,6 +438,8 @@ class ReplicaManager:
                 else "",
                 listen="fds" if specification.socket_activation else "auto",
                 contributed_cpus=self._contributed_cpus(specification.owner),
+                own_hosts=own_hosts,
+                own_ports=own_ports,
             )
             started = await client.start(spec)
         except CollaError as error:

@@ -35,6 +35,7 @@ from colla.environments import workload_api as protocol
 from colla.environments.protocol import (
     BODY_BYTES_MAX,
     DNS_DESTINATION,
+    SELF_DESTINATION,
     EmptyProtocolResponse,
     ProtocolErrorResponse,
     ProtocolStruct,
@@ -445,6 +446,7 @@ class EgressServer:
         own_hosts: Callable[[], Sequence[str]],
         volumes: VolumeManager,
         open_oidc: Callable[[ServiceId], ByteStream],
+        open_to_self: Callable[[ServiceId, ReplicaId], Awaitable[ByteStream]],
     ) -> None:
         """Create the server.
 
@@ -452,8 +454,9 @@ class EgressServer:
             connect: Opens a stream to a replica of the named service, or raises `TunnelError`.
             own_hosts: Returns the addresses and host names of this node.
             open_oidc: Returns a stream to a service's OpenID Connect provider.
+            open_to_self: Opens a stream from a replica to itself, or raises `TunnelError`.
         """
-        self._open_oidc = open_oidc
+        self._open_oidc, self._open_to_self = open_oidc, open_to_self
         self._core = core
         self._replicas = replicas
         self._connect = connect
@@ -498,6 +501,8 @@ class EgressServer:
             await self._serve_internet(service.id, destination, workload, slot)
         elif destination == OIDC_DESTINATION and specification.oidc_redirects:
             await pump(workload, self._open_oidc(service.id), slot=slot)
+        elif destination == SELF_DESTINATION:
+            await pump(workload, await self._open_to_self(service.id, found[0]), slot=slot)
         elif destination in specification.services_used:
             await pump(
                 wrap_in_output_gate(self._volumes, service.id, found[0], workload),
