@@ -79,8 +79,9 @@ from colla.project.php_router import (
     render_router,
 )
 from colla.project.required_runtimes import check_runtimes, find_required_runtimes
-from colla.project.review import ProjectReview, review_project
+from colla.project.review import HOSTING_CONFIGURATION, ProjectReview, review_project
 from colla.project.service_platforms import FilePlatforms, find_image_platforms, find_program_platforms
+from colla.project.unmet_requests import list_unmet_requests
 from colla.project.volumes import VolumeSettings, apply_volume_options, build_volume_spec, suggest_volume
 from colla.project.wheels import (
     PackageRequirements,
@@ -247,6 +248,7 @@ def stage_plan(
         # private.
         directory, notes, warnings = Path(temporary) / "files", list(review.notes), list(review.warnings)
         directory.mkdir()
+        warnings += list_unmet_requests(plan.path, plan.specification, plan.build)
         if plan.from_dockerfile or plan.options.pulled_image:
             warnings += _fetch_images(plan, directory, report, group)
         elif environment == CONTAINER:
@@ -795,7 +797,9 @@ def _complete_plan(
         specification = replace(specification, base_url=f"http://{specification.name}.localhost")
     sources_stay_local = recipe is IMAGE_RECIPE or (recipe.build is not None and not program)
     warnings = [] if sources_stay_local else list(_find_warnings(content, specification.environment))
-    unused = [name for name in ("Procfile", *COMPOSE_NAMES) if name in content.top_level]
+    unused = [
+        name for name in ("Procfile", *COMPOSE_NAMES, *HOSTING_CONFIGURATION) if name in content.top_level
+    ]
     if recipe is IMAGE_RECIPE and unused:
         warnings.append(f"The Dockerfile is deployed, so colla does not apply {', '.join(unused)}.")
         warnings += _warn_about_procfile_lines(path, settings)

@@ -39,6 +39,8 @@ PLATFORM_CONFIGURATION: Final = (
 )  # fmt: skip
 """The top-level configuration files of hosting platforms."""
 START_FILES: Final = ("Procfile", "Dockerfile", "Containerfile", *COMPOSE_NAMES)
+HOSTING_CONFIGURATION: Final = ("fly.toml", "render.yaml", "heroku.yml", "railway.json", "railway.toml")
+"""The files in which platforms that build a Dockerfile find its volumes, variables and commands."""
 THIRD_PARTY_DIRECTORIES: Final = ("node_modules", "vendor")
 NAMES_SHOWN: Final = 8
 

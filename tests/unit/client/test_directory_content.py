@@ -106,6 +106,34 @@ def test_what_is_not_honored_is_reported(tmp_path: Path, files: dict[str, str], 
         assert words in "\n".join((*plan.warnings, *ready.warnings, *ready.notes))
 
 
+@pytest.mark.parametrize(
+    ("files", "words"),
+    [
+        ({"app.json": '{"name": "a", "addons": ["heroku-postgresql"]}'}, "`addons` in app.json"),
+        ({"crontab": ""}, "jobs in crontab"),
+        ({"bin/post_compile": ""}, "run bin/post_compile"),
+        ({"Pipfile": ""}, "read Pipfile"),
+        ({"package.json": '{"dependencies": {"a": "1"}}'}, "node_modules"),
+        ({"package.json": '{"scripts": {"build": "a", "prestart": "b"}}'}, "build, prestart"),
+        ({"package.json": '{"scripts": {"prestart": "b"}}', "Procfile": "web: npm start"}, ""),
+        ({"app.json": "[1]", "composer.json": '{"require": {"php": "*"}}'}, ""),
+        ({"Pipfile": "", "requirements.txt": ""}, ""),
+    ],
+)
+def test_a_step_that_colla_does_not_take_is_reported(
+    tmp_path: Path, files: dict[str, str], words: str
+) -> None:
+    write(tmp_path, {"Procfile": "web: run"} | files)
+    with stage_plan(plan_deploy(tmp_path, DeployOptions(name="it"))) as ready:
+        assert [words in one for one in ready.warnings] == ([True] if words else [])
+
+
+def test_platform_settings_beside_a_dockerfile_are_reported(tmp_path: Path) -> None:
+    assert "apply fly.toml" in "".join(
+        plan_deploy(write(tmp_path, {"Dockerfile": "", "fly.toml": ""})).warnings
+    )
+
+
 def test_ignored_files_of_container_projects_are_reported(tmp_path: Path) -> None:
     write(tmp_path, {"colla.toml": "", "Dockerfile": "", "Procfile": "", "compose.yaml": "a: {image: a}"})
     assert "Procfile, compose.yaml" in plan_deploy(tmp_path).warnings[0]
