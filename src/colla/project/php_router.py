@@ -21,6 +21,8 @@ SERVER_VARIABLES: Final = {"PHP_CLI_SERVER_WORKERS": "8", "PHPRC": INI_NAME}
 _INI: Final = """; Added by colla: its defaults, followed by the .user.ini of the document root.
 display_errors = 0
 log_errors = 1
+; Debian compiles in a directory that a sandbox lacks. Empty means $TMPDIR, or the volume (see the router).
+session.save_path = ""
 upload_max_filesize = 64M
 post_max_size = 64M
 """
