@@ -81,5 +81,5 @@ async def test_a_session_survives_a_restart(tmp_path: Path) -> None:
     for visits in "12":
         async with serve(tmp_path, {"index.php": "<?php session_start(); echo @++$_SESSION['n'];"}) as site:
             assert await (await site.get("/")).text() == visits
-    assert list(tmp_path.glob(".php-sessions/sess_*"))
+    assert (tmp_path / ".php-sessions/sess_abc").exists()
     assert "--volume /data " in plan_deploy(tmp_path / "app").proposal
