@@ -42,7 +42,7 @@ from colla.files.atomic_file import write_atomically
 from colla.host.container_files import remove_container_files
 from colla.model.ids import ReplicaId, digest
 from colla.platforms import get_user_id
-from colla.platforms.files import is_own_directory, make_private
+from colla.platforms.files import get_allocated_bytes, is_own_directory, make_private
 from colla.platforms.local_sockets import fits_socket_address, has_listener, listen_on
 from colla.platforms.process_identity import ProcessIdentity
 from colla.platforms.processes import KILL_SIGNAL
@@ -305,7 +305,7 @@ def measure_disk_usage(directories: Iterable[Path], bytes_max: int) -> int:
             with os.scandir(pending.pop()) as entries:
                 for entry in entries:
                     with suppress(FileNotFoundError):
-                        total += max(entry.stat(follow_symlinks=False).st_blocks * 512, FILE_BYTES_MIN)
+                        total += max(get_allocated_bytes(entry.stat(follow_symlinks=False)), FILE_BYTES_MIN)
                         if entry.is_dir(follow_symlinks=False):
                             pending.append(entry.path)
                     if total > bytes_max:
