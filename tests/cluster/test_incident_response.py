@@ -29,6 +29,7 @@ from colla.version import build_version
 CADDY = Path(sys.prefix) / "caddy" / "bin" / "caddy"
 """`.ci/common.sh` installs Caddy into the virtual environment."""
 NO_AUTHORITY = ("--acme-directory", "https://authority.invalid/directory")
+WEB_SERVER = ("sh", "-c", "exec python3 -m http.server --bind 127.0.0.1 $PORT")
 
 pytestmark = [
     pytest.mark.cluster,
@@ -104,7 +105,9 @@ async def incident(tmp_path: Path) -> AsyncIterator[Incident]:
     try:
         with socket.create_server(("", 0)) as plain, socket.create_server(("", 0)) as secure:
             ports = plain.getsockname()[1], secure.getsockname()[1]
-        found.attic.create_group("circle", "hashing", replace(everything(), https=True, https_ports=ports))
+        found.attic.create_group(
+            "circle", "hashing", replace(everything(("static", "process")), https=True, https_ports=ports)
+        )
         await found.attic.up()
         (site := tmp_path / "site").mkdir()
         (site / "index.html").write_text("private")
@@ -202,7 +205,8 @@ async def remove_thief(incident: Incident) -> None:
     await incident.run(attic, "token", "create", "copied", "--no-lan-gateway")
     laptop = await incident.add("laptop", attic, InviteRequest(own_node=True))
     honest = await incident.add("tablet", laptop, InviteRequest(own_node=True))
-    await incident.run(attic, "secret", "set", "diary", "PASSWORD", stdin="old")
+    await deploy(attic, incident.base / "site", "vault", 1, environment="process", command=WEB_SERVER)
+    await incident.run(attic, "secret", "set", "vault", "PASSWORD", stdin="old")
     second = await incident.add("thiefs-pc", laptop, InviteRequest(own_node=True))
     friend = await incident.add("friends-pc", laptop, InviteRequest(role="administrator"), "friend")
     await eventually(lambda: fetch_front_page(second, "diary"), "the thief reads the service")
@@ -255,7 +259,7 @@ async def remove_thief(incident: Incident) -> None:
 
 
 async def rotate_secrets(incident: Incident) -> None:
-    command = "secret set diary PASSWORD"
+    command = "secret set vault PASSWORD"
     assert command in await incident.follow("status")
     await incident.run(incident.attic, *command.split(), stdin="new")
     assert command not in await incident.follow("status")
