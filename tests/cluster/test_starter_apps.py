@@ -118,6 +118,8 @@ async def use_wiki(browser: DashboardBrowser, attic: RealNode) -> None:
 
     await tab.goto(await link.get_attribute("href"))
     await tab.get_by_role("link", name="Edit").first.click()
+    # The editor's script moves the text area, which would lose the focus while it is being filled.
+    await tab.locator(".markItUpContainer").wait_for()
     await tab.locator("textarea[name=content]").fill("The picnic is on **Sunday**.")
     await tab.get_by_role("button", name="Save changes").first.click()
     await tab.locator("strong", has_text="Sunday").wait_for()
