@@ -93,7 +93,8 @@ def diagnose_home_page(
         case "refused":
             host = urlsplit(specification.base_url or page.url).hostname or ""
             hint = (
-                "Unless it asks for a login in this way, the program probably does not accept the host name "
+                "That can be normal for an API or before a login. "
+                "Otherwise the program probably does not accept the host name "
                 f"{host}. Allow that name and the service's domains in the program's settings."
             )
             lines = [line[:LINE_CHARS_MAX] for line in log_lines if host in line]
