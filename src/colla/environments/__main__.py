@@ -81,9 +81,13 @@ async def probe_driver(driver: EnvironmentDriver) -> None:
     if (probe := getattr(driver, "probe", None)) is None:
         return
     probing = spawn_awaited(probe())
-    while not (await asyncio.wait([probing], timeout=KEEPALIVE_S))[0]:
-        print(flush=True)
-    await probing
+    try:
+        while not (await asyncio.wait([probing], timeout=KEEPALIVE_S))[0]:
+            print(flush=True)
+    finally:
+        # A node that has switched the environment off closes the pipe, and starts no server that could clean
+        # up later. The probe must therefore end by itself, and remove its container and its mount.
+        await probing
 
 
 async def run(kind: str, runtime: Path, isolation: str, only_probe: bool = False) -> int:

@@ -8,6 +8,7 @@ import io
 import itertools
 import sys
 from collections.abc import AsyncIterator
+from contextlib import redirect_stdout
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
@@ -19,6 +20,7 @@ from aiohttp import test_utils, web
 from virtual_time import VirtualTimeLoop
 
 from colla.environments import server
+from colla.environments.__main__ import probe_driver
 from colla.environments.conformance.subject import make_replica_spec
 from colla.environments.protocol import (
     PrepareProgress,
@@ -31,6 +33,27 @@ from colla.environments.protocol import (
 from colla.environments.runtime import ReplicaPaths, ReplicaRecord, RuntimeDirectory
 from colla.environments.server import EnvironmentDriver, HealthProblem, ManagedReplica, ReplicaEventLog
 from colla.model.service import HealthCheck
+
+
+def test_probe_cleans_up_after_the_node_has_stopped_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
+    is_closed, steps = asyncio.Event(), []
+
+    def write_to_closed_pipe(text: str) -> None:
+        is_closed.set()
+        raise BrokenPipeError
+
+    async def probe() -> None:
+        await is_closed.wait()
+        await asyncio.to_thread(steps.append, "removed the container")
+        await asyncio.to_thread(steps.append, "removed the mount")
+
+    monkeypatch.setattr("colla.environments.__main__.KEEPALIVE_S", 0)
+    with (
+        redirect_stdout(cast(Any, SimpleNamespace(write=write_to_closed_pipe))),
+        pytest.raises(BrokenPipeError),
+    ):
+        asyncio.run(probe_driver(cast(EnvironmentDriver, SimpleNamespace(probe=probe))))
+    assert steps == ["removed the container", "removed the mount"]
 
 
 async def test_slow_preparation_sends_keepalives(monkeypatch: pytest.MonkeyPatch) -> None:
