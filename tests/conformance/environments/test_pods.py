@@ -315,6 +315,11 @@ async def test_full_volume_fails_a_write_and_a_kill_for_disk_use_drops_excluded_
     for name in "rows", "cache.tmp":
         assert "No space left" in await run_in(replica, "db", f"dd if=/dev/zero of=/seeded/{name} bs=64k")
     assert await asyncio.to_thread(node.flush) == "" and node.status.code == "no_room"
+    if not bench.engine.is_podman:
+        await replica.stop("SIGTERM", 0)
+        node.close()
+        place.clear_scratch()
+        pytest.skip("on Docker, this user cannot write to a pod's files behind the mount")
     (cache := live / "volumes/shared/cache.tmp").write_bytes(bytes(20 << 20))  # This stands for a mapping.
     assert "its volumes exceed" in (await replica.wait_for_exit()).message
     node.close()
