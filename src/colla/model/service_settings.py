@@ -316,8 +316,13 @@ def list_changes(before: ServiceSettings, after: ServiceSettings) -> list[Settin
         elif path in ("files", "ports") or path.startswith((ENV_PREFIX, JOB_PREFIX, "containers.")):
             changes.append(SettingChange(path, action))
         else:
-            values = (_format_value(path, one.get(path)) for one in (old, new))
-            changes.append(SettingChange(format_setting(path), values=" -> ".join(values)))
+            was, becomes = (_format_value(path, one.get(path)) for one in (old, new))
+            # A new volume brings all its settings along, most of which nobody chose.
+            is_implied = path == "volume.consistency_source" or new.get(path) == DEFAULT_SETTINGS.get(
+                path, ...
+            )
+            if action == "changed" or path == "volume.paths" or (was != becomes and not is_implied):
+                changes.append(SettingChange(format_setting(path), values=f"{was} -> {becomes}"))
     return list({one.setting: one for one in changes}.values())
 
 

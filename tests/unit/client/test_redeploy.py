@@ -283,6 +283,15 @@ def test_changes_name_variables_without_their_values(shop: DeployedProject) -> N
     assert described == {"env.A": "changed", "env.B": "removed", "memory": "128M -> 1G"}
 
 
+def test_changes_leave_out_the_defaults_of_a_new_volume(shop: DeployedProject) -> None:
+    shop.deploy()
+    before = ServiceSettings.from_service(shop.service)
+    shop.deploy('[volume]\npaths = ["/data"]\nreplicas = 2')
+    changes = list_changes(before, ServiceSettings.from_service(shop.service))
+    described = {one.setting: one.values for one in changes if one.setting.startswith("volume")}
+    assert described == {"volume": "none -> /data", "volume.replicas": "none -> 2"}
+
+
 def test_kept_php_command_still_gets_its_router(shop: DeployedProject) -> None:
     first = plan_redeploy(shop.directory, DeployOptions(command="php -S 0.0.0.0:$PORT"), None)
     shop.submit(first.build_request("00" * 32, 1))
