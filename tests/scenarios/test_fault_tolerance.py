@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from colla.api.services import FaultToleranceInfo
-from colla.core.contract.events import RuntimesChanged
+from colla.core.contract.events import RuntimesChanged, StandbysChanged
 from colla.core.contract.views import ElectionKind
 from colla.core.services.fault_tolerance import (
     DomainAccess,
@@ -272,7 +272,7 @@ async def test_standby_counts_only_while_it_is_prepared_within_its_contribution(
     group, replicas = make_group(DEFAULT_CONTRIBUTION), AsyncMock()
     monkeypatch.setattr(standby, "PREPARED_KINDS", ("static",))  # The simulator has only this kind.
     monkeypatch.setattr(standby, "now", group[1].clock.now)
-    preparer = standby.StandbyPreparer(lambda: group[1].core, replicas, AsyncMock(), lambda: 0)
+    preparer = standby.StandbyPreparer(lambda: group[1].core, replicas, AsyncMock(), lambda: 0, group[1].post)
     size_bytes = DEFAULT_CONTRIBUTION.disk_bytes // 2
     replicas.prepare_standby.side_effect = [OSError("It broke."), size_bytes]
 
@@ -289,3 +289,24 @@ async def test_standby_counts_only_while_it_is_prepared_within_its_contribution(
     group[1].contribute(replace(DEFAULT_CONTRIBUTION, disk_bytes=size_bytes - 1))
     group.run(1.0)
     assert (await summarize()).endswith(standby.NO_SPACE) and not preparer.list_pinned()
+
+
+@pytest.mark.parametrize("volume", [None, VolumeSpec()])
+@pytest.mark.parametrize("ready", [1, 2])
+def test_failover_prefers_the_standby_that_is_ready(volume: VolumeSpec | None, ready: int) -> None:
+    group = make_group(DEFAULT_CONTRIBUTION, DEFAULT_CONTRIBUTION, volume=volume)
+    service = group[0].core.catalog.by_name("a")
+    group[ready].post(StandbysChanged({service.id: service.specification.version}))
+    group.run(10.0)
+    group[0].power_off()
+    group.run(20.0)
+    assert group.get_serving_hosts(service.id) == [group[ready]]
+
+
+def test_update_does_not_move_a_volume_to_a_standby_that_is_ready_first() -> None:
+    group = make_group(DEFAULT_CONTRIBUTION, DEFAULT_CONTRIBUTION, volume=VolumeSpec())
+    service = group[0].core.catalog.by_name("a")
+    group[1].post(StandbysChanged({service.id: service.specification.version + 1}))
+    group.call(group[0], ModifyService(service.id, service.specification))
+    group.run(20.0)
+    assert [one.environment.launches for one in group.hosts] == [2, 0, 0]

@@ -306,7 +306,9 @@ class NodeDaemon:
         self.replica_rpc = ReplicaRpc(
             core, links, self.rpc, replicas, core_client.submit, self.jobs.start_now
         )
-        self.standby = StandbyPreparer(core, replicas, self.files.ensure_local, self.volumes.count_warm_bytes)
+        self.standby = StandbyPreparer(
+            core, replicas, self.files.ensure_local, self.volumes.count_warm_bytes, self.runner.post
+        )
         replicas.list_pinned = self.standby.list_pinned
         self.replica_rpc.report_readiness = self.standby.report_readiness
         serve_terminals(self)

@@ -47,6 +47,8 @@ class LocalNodeState:
         self.disk_full = disk_full
         self.platform = platform
         self.runtimes: InstalledRuntimes | UnsetType = UNSET
+        self.standby_versions: dict[ServiceId, int] = {}
+        """See `StandbyReport`."""
         self.leaving = False
         """Whether the node is about to stop or sleep and is handing over its volumes."""
         self.must_hurry = False

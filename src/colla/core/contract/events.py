@@ -319,6 +319,12 @@ class RuntimesChanged(CoreEvent, frozen=True):
     runtimes: InstalledRuntimes
 
 
+class StandbysChanged(CoreEvent, frozen=True):
+    """This node's preparation for taking over services has changed. `versions` is as in `StandbyReport`."""
+
+    versions: dict[ServiceId, int]
+
+
 class ObjectFetched(EffectOutcome, frozen=True):
     """The object (an immutable file or directory) that `FetchObject` asked for is verified and on disk."""
 

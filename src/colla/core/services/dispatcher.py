@@ -55,6 +55,7 @@ from colla.core.services.messages import (
     OfferResponse,
     ReplicaInventory,
     ReplicaReport,
+    StandbyReport,
     StopResponse,
 )
 from colla.core.services.node_selection import VolumeView
@@ -380,6 +381,10 @@ class Dispatcher:
         if result.touched:
             self._supervisor.evaluate_all(now)
         self._flush(now)
+
+    @handles(StandbyReport)
+    def on_standby_report(self, peer: NodeId, report: StandbyReport, now: Instant) -> None:
+        self._supervisor.executors.standby_versions[peer] = report.versions
 
     def _check_executor_ballots(self, result: ExecutorUpdate, now: Instant) -> None:
         for service, ballot in result.ballots:

@@ -33,6 +33,7 @@ from colla.core.contract.events import (
     ReplicaReady,
     ReplicaUnhealthy,
     ReplicaWroteOutsideVolume,
+    StandbysChanged,
     VolumeTransferProgressed,
 )
 from colla.core.contract.time import Instant, IterationSchedule
@@ -40,6 +41,7 @@ from colla.core.contract.views import PresenceChange
 from colla.core.services.ballots import BallotFloors, is_void, report_excessive_ballot
 from colla.core.services.messages import (
     NO_REPLICA,
+    SERVICES_REPORTED_MAX,
     ExecutorCapacity,
     InventoryEntry,
     InventoryQuery,
@@ -51,6 +53,7 @@ from colla.core.services.messages import (
     ReplicaInventory,
     ReplicaReport,
     ReportEntry,
+    StandbyReport,
     StopOrder,
     StopResponse,
     StrandedQuery,
@@ -60,7 +63,7 @@ from colla.core.services.messages import (
     digest_of,
     digest_of_reports,
 )
-from colla.core.services.readiness import SERVICES_REPORTED_MAX, ReadinessReport, ServiceReadiness
+from colla.core.services.readiness import ReadinessReport, ServiceReadiness
 from colla.core.services.replicas import (
     SHORT_RETRY_S,
     AdmissionRefusal,
@@ -397,6 +400,8 @@ class OrderHandler:
                     replica=self._lifecycle.to_report(local) if local is not None else None,
                 )
             )
+        if versions := self._context.own.standby_versions:
+            self._context.outbox.send(peer, StandbyReport(versions))
         ready, capacity = self._lifecycle.surveyed, self._lifecycle.capacity()
         self._context.outbox.send(peer, ReplicaInventory(tuple(entries), capacity, ready))
 
@@ -1002,6 +1007,12 @@ class Executor:
         if self._context.may_master(message.service, peer):
             self._lifecycle.prefetch(message, now)
         self._flush(now)
+
+    @handles(StandbysChanged)
+    def on_standbys_changed(self, versions: dict[ServiceId, int], now: Instant) -> None:
+        self._context.own.standby_versions = versions
+        for node in self._context.dispatchers():
+            self._context.outbox.send(node, StandbyReport(versions))
 
     @handles(KeysResponse)
     def on_keys_response(self, peer: NodeId, message: KeysResponse, now: Instant) -> None:

@@ -30,6 +30,8 @@ class KnownExecutors:
         self._context = context
         self._config = context.config.supervision
         self.capacities: dict[NodeId, ExecutorCapacity] = {}
+        self.standby_versions: dict[NodeId, dict[ServiceId, int]] = {}
+        """Each node's last `StandbyReport`."""
         self._queried_s: dict[NodeId, float] = {}
         """When each node was last asked for its inventory."""
         self._contact_s: dict[NodeId, float] = {}
@@ -53,11 +55,13 @@ class KnownExecutors:
     def forget(self, node: NodeId) -> None:
         """Drop the capacity and the contact times of a node that went offline."""
         self.capacities.pop(node, None)
+        self.standby_versions.pop(node, None)
         self._contact_s.pop(node, None)
         self._unanswered_s.pop(node, None)
 
     def clear(self) -> None:
         self.capacities.clear()
+        self.standby_versions.clear()
         self._queried_s.clear()
         self._contact_s.clear()
         self._unanswered_s.clear()

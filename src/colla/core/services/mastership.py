@@ -140,6 +140,8 @@ class Mastership(msgspec.Struct):
     """Since when all serving replicas have been on nodes with missing links."""
     vacated_node: NodeId | None = None
     """The node whose replica is being moved to a node without missing links."""
+    last_host: NodeId | None = None
+    """The node on which a replica was last reported as serving."""
     failed: dict[NodeId, tuple[Replica, float]] = {}
     """The last failed replica on each of a few nodes, and when it failed (boot clock)."""
     failed_starts: FailedStarts = msgspec.field(default_factory=FailedStarts)

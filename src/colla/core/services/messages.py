@@ -20,6 +20,7 @@ from colla.model.service import SECRETS_MAX
 NO_REPLICA = ReplicaId(b"")
 DIGEST_BYTES = 8
 FAILURES_MAX = 8
+SERVICES_REPORTED_MAX = 512
 NODE_NOT_ALLOWED = "the service's owner does not allow this node to run it"
 SecretIds = Annotated[tuple[bytes, ...], Meta(max_length=SECRETS_MAX)]
 
@@ -417,6 +418,16 @@ class PrefetchHint(PeerMessage, frozen=True, tag="seed"):
     holders: tuple[NodeId, ...]
 
 
+class StandbyReport(PeerMessage, frozen=True, tag="standby"):
+    """A node's report of the services that it is ready to take over, sent on a change and with an inventory.
+
+    `versions` holds the version whose packages or images it has, or 0 while it has none. Services that need
+    no preparation are left out.
+    """
+
+    versions: Annotated[dict[ServiceId, int], Meta(max_length=SERVICES_REPORTED_MAX)]
+
+
 def digest_of(entries: Iterable[MastershipEntry] | Iterable[SupervisionEntry]) -> bytes:
     """Return a short hash of a list of services and their schedulers' fencing tokens, in any order.
 
@@ -617,7 +628,7 @@ _FROM_DISPATCHERS: tuple[type[PeerMessage], ...] = (
     *(LocateResponse, PlacementExplanation, KeyDeliveryOrder),
 )
 _FROM_EXECUTORS: tuple[type[PeerMessage], ...] = (
-    *(ReplicaInventory, OfferResponse, StopResponse, ReplicaReport, KeysQuery),
+    *(ReplicaInventory, OfferResponse, StopResponse, ReplicaReport, KeysQuery, StandbyReport),
 )
 REQUIRED_SENDER_AGENT: dict[type[PeerMessage], AgentKind] = {
     **dict.fromkeys(_FROM_DISPATCHERS, AgentKind.DISPATCHER),

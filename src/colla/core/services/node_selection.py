@@ -32,6 +32,7 @@ from colla.core.services.outages import describe_shortage, find_blocking_failure
 from colla.core.services.placement import (
     PlacementCandidate,
     PlacementVerdict,
+    best_spread,
     choose_executor,
     rank_candidates,
     unfit_reason,
@@ -138,6 +139,8 @@ class NodeSelector:
             available = self._prefer_data_nodes(mastership, service, verdicts, available, now)
         else:
             available = self._without_failed(mastership, available, stalled_only=True) or available
+            prepared = self._list_prepared(service, best_spread(available))
+            available = self._without_failed(mastership, prepared) or available
         chosen = choose_executor(available, self._context.rng, self._config.best_choices)
         return None if chosen is None else chosen.node
 
@@ -158,6 +161,9 @@ class NodeSelector:
         since_s = mastership.short_since_s or now.boot_s
         fit = {verdict.node: verdict for verdict in verdicts if verdict.fit}
         data_nodes = [fit[node] for node in self._volumes.rank_nodes(service, now) or () if node in fit]
+        if prepared := self._list_prepared(service, data_nodes):
+            # The last host counts as prepared, so that an update or a crash does not move the service.
+            data_nodes.sort(key=lambda one: one not in prepared and one.node != mastership.last_host)
         data_nodes.sort(
             key=lambda one: (mastership.failed_starts.failed_s(one.node, since_s), one.missing_links)
         )
@@ -178,6 +184,11 @@ class NodeSelector:
         if self._without_failed(mastership, hopeful, stalled_only=True) or (hopeful and not untried):
             return free[:1]
         return untried or available
+
+    def _list_prepared(self, service: Service, verdicts: list[PlacementVerdict]) -> list[PlacementVerdict]:
+        """Return the `verdicts` of the standbys that have the packages or images of the current version."""
+        known, version = self._executors.standby_versions, service.specification.version
+        return [one for one in verdicts if known.get(one.node, {}).get(service.id) == version]
 
     def _without_failed(
         self, mastership: Mastership, verdicts: list[PlacementVerdict], *, stalled_only: bool = False

@@ -10,10 +10,9 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
-from colla.core.services.messages import ExecutorCapacity
+from colla.core.services.messages import SERVICES_REPORTED_MAX, ExecutorCapacity
 from colla.model.ids import NodeId, ServiceId
 
-SERVICES_REPORTED_MAX = 512
 INDIRECT_LINKS_MAX = 256
 UNPREPARED_CHARS_MAX = 200
 

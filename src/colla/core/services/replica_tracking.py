@@ -213,6 +213,7 @@ class ReplicaTracker:
         reported = mastership.replicas.get(replica.node)
         if replica.phase in SERVING:
             mastership.failed_starts.by_node.pop(replica.node, None)
+            mastership.last_host = replica.node
         if reported is None or reported.replica.id != replica.id:
             mastership.replicas[replica.node] = ReportedReplica(replica, ballot, now.boot_s)
             return

@@ -19,7 +19,9 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from colla.core.contract.events import StandbysChanged
 from colla.core.node import Core
+from colla.core.services.messages import SERVICES_REPORTED_MAX
 from colla.core.services.readiness import UNPREPARED_CHARS_MAX, ReadinessReport, ServiceReadiness
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ObjectId, ServiceId
@@ -62,6 +64,7 @@ class StandbyPreparer:
     Args:
         fetch: Downloads an object unless it is here, like `ObjectService.ensure_local`.
         warm_bytes: Returns the size of the volumes' warm caches, which use the same spare space.
+        post: Sends an event to the core.
     """
 
     def __init__(
@@ -70,10 +73,11 @@ class StandbyPreparer:
         replicas: ReplicaManager,
         fetch: Callable[[ObjectId, NodeId], Awaitable[None]],
         warm_bytes: Callable[[], int],
+        post: Callable[[StandbysChanged], object],
     ) -> None:
         self._core, self._replicas, self._fetch, self._warm_bytes = core, replicas, fetch, warm_bytes
         self._states: dict[ServiceId, StandbyState] = {}
-        self._asked = asyncio.Event()
+        self._asked, self._post = asyncio.Event(), post
 
     def list_pinned(self) -> list[str]:
         """Return the hexadecimal IDs of the objects whose artifacts and images must stay."""
@@ -101,10 +105,18 @@ class StandbyPreparer:
                 await asyncio.wait_for(self._asked.wait(), ROUND_INTERVAL_S)
             self._asked.clear()
             await self.prepare_due()
+            self._publish()
+
+    def _publish(self) -> None:
+        states = list(self._states.items())[:SERVICES_REPORTED_MAX]
+        versions = {service: 0 if one.problem else one.version for service, one in states}
+        if versions != self._core().own.standby_versions:
+            self._post(StandbysChanged(versions))
 
     async def prepare_due(self) -> None:
         """Prepare the services that are due and that this node would accept now, the smallest first."""
         for _ in self._allocate():
+            self._publish()
             due = [one for one in self._allocate() if self._states[one.id].due_s <= now().boot_s]
             if not (due := [one for one in due if self._core().executor.would_accept(one, now())]):
                 return
