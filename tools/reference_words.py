@@ -410,6 +410,7 @@ NODE_EVENTS = {
     "replica_stopped": "A replica on this node was stopped.",
     "spare_started": "A node stopped responding, so a spare replica was offered to another node.",
     "master_stepped_down": "This node is no longer the master of a service.",
+    "return_failed": "A service could not return to this node, which is its preferred node.",
     "stop_failed": "A replica on this node could not be stopped.",
     "unpersisted_write": "A replica writes outside any volume. The message says what to add to colla.toml.",
     "upgrading": "This node is draining in order to restart with a release.",

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 import inspect
+import json
 import shutil
+import signal
+import sys
 from pathlib import Path
 
 import pytest
-from real_nodes import deploy
+from real_nodes import RealNode, deploy
 from waiting import eventually
 from wheels import make_wheel
 from wiki_cluster import WikiCluster, fail_power, wiki_cluster
@@ -28,6 +32,24 @@ while time.monotonic() < end_s:
     {step}
 exec({program!r})
 """
+
+
+async def start_colla(node: RealNode, *words: str) -> asyncio.subprocess.Process:
+    command, pipe = (
+        [*node.prefix, sys.executable, "-m", "colla", *words, "--home", node.home],
+        asyncio.subprocess.PIPE,
+    )
+    return await asyncio.create_subprocess_exec(
+        *command, stdin=asyncio.subprocess.DEVNULL, stdout=pipe, stderr=pipe
+    )
+
+
+async def run_colla(node: RealNode, *words: str, code: int = 0) -> str:
+    process = await start_colla(node, *words)
+    text = " ".join(b"".join(await process.communicate()).decode().split())
+    print(words, text)
+    assert process.returncode == code, text
+    return text
 
 
 async def wait_for_summaries(cluster: WikiCluster, text: str, count: int = 1) -> None:
@@ -87,3 +109,67 @@ async def test_program_that_recovers_slowly_comes_back(tmp_path: Path, step: str
         survivor = cluster.running_nodes[0]
         await eventually(lambda: cluster.write(survivor), "the wiki is back", 240.0)
         assert not await cluster.find_lost_notes(survivor)
+
+
+async def test_drill_proves_each_standby_while_clients_write(tmp_path: Path) -> None:
+    async with wiki_cluster(tmp_path, 3, track_unsynced=False) as cluster:
+        await cluster.deploy_wiki(VolumeSpec())
+        await cluster.deploy_wiki(None, "notes")
+        await wait_for_summaries(cluster, "survives", 2)
+        home, at = await cluster.wait_for_primary(3), cluster.nodes[0]
+        first, second = cluster.running_except(home)
+        assert f"{first.name} has not run this version yet" in await run_colla(at, "why", "wiki")
+        assert "Nothing was moved" in await run_colla(at, "drill", code=1)
+        async with cluster.background_writes(cluster.nodes):
+            await cluster.wait_for_more_notes(10)
+            steps = json.loads(await run_colla(at, "drill", "--yes", "--json"))
+            assert [one["node"] for one in steps if one["service"] == "wiki"] == [
+                first.name,
+                second.name,
+                home.name,
+            ]
+            assert len(steps) > 4 and all("status 200" in one["detail"] for one in steps)
+            assert await cluster.wait_for_primary(3) is home
+
+            drill = await start_colla(at, "drill", "wiki", "--yes")
+            assert drill.stdout is not None and b"passed" in await drill.stdout.readline()
+            drill.send_signal(signal.SIGINT)
+            print(text := (await drill.communicate())[1].decode())
+            assert f"colla service move wiki {home.name}" in " ".join(text.split())
+            await cluster.wait_for_more_notes(10)
+            await eventually(
+                lambda: at.ask(lambda client: client.move_service("wiki", second.name)), "it is free"
+            )
+            assert f"Moved wiki to {home.name}" in await run_colla(at, "service", "move", "wiki", home.name)
+            await cluster.wait_for_more_notes(10)
+        assert not await cluster.find_lost_notes(at)
+        await run_colla(at, "service", "prefer", "wiki", first.name)
+        assert f"preferred node {first.name}" in await run_colla(at, "inspect", "wiki")
+        await first.stop()
+        await first.up()
+
+        async def is_remembered() -> bool:
+            return f"{first.name} last ran this version on" in await run_colla(second, "why", "wiki")
+
+        await eventually(is_remembered, "the report has the run from before the restart")
+
+
+async def test_drill_reports_a_standby_that_cannot_start_the_program(tmp_path: Path) -> None:
+    program = tmp_path / "picky.py"
+    check = "import resource\nassert resource.getrlimit(resource.RLIMIT_MSGQUEUE)[1] != 1\n"
+    program.write_text(f"{check}exec({inspect.getsource(wiki)!r})")
+    async with wiki_cluster(tmp_path, 2, track_unsynced=False) as cluster:
+        at, broken = cluster.nodes[0], await cluster.add()
+        broken.prefix = [*broken.prefix, "prlimit", "--msgqueue=1"]  # Its programs inherit this mark.
+        await broken.up()
+        await cluster.wait_until_connected()
+        await cluster.deploy_wiki(VolumeSpec(), program=str(program))
+        await wait_for_summaries(cluster, "survives")
+        home = await cluster.wait_for_primary(3)
+        async with cluster.background_writes(cluster.nodes):
+            text = await run_colla(at, "service", "move", "wiki", broken.name, code=1)
+            assert f"wiki was not moved to {broken.name}: " in text and f"It runs on {home.name}." in text
+            text = await run_colla(at, "drill", "wiki", "--yes", code=1)
+            assert f"The drill failed for wiki on {broken.name}." in text and text.count("passed") == 2
+            await cluster.wait_for_more_notes(10)
+        assert await cluster.wait_for_primary(3) is home and not await cluster.find_lost_notes(at)

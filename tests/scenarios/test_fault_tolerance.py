@@ -277,7 +277,7 @@ async def test_standby_counts_only_while_it_is_prepared_within_its_contribution(
     replicas.prepare_standby.side_effect = [OSError("It broke."), size_bytes]
 
     async def summarize() -> str:
-        observed = with_report(group, group[1], services=preparer.report_readiness().services)
+        observed = with_report(group, group[1], services=preparer.report_readiness({}).services)
         return (await describe(group, observed))[0].summary
 
     assert (await summarize()).startswith("a may stop if n0 failed: its standbys are not ready yet.")
@@ -286,6 +286,7 @@ async def test_standby_counts_only_while_it_is_prepared_within_its_contribution(
         assert (await summarize()).endswith(expected) and preparer.list_pinned()
         watch_active_services(group, renew=True)
         group.run(standby.RETRY_FIRST_S + 1)
+    assert list(group[1].core.own.standby_versions.values()) == [1]
     group[1].contribute(replace(DEFAULT_CONTRIBUTION, disk_bytes=size_bytes - 1))
     group.run(1.0)
     assert (await summarize()).endswith(standby.NO_SPACE) and not preparer.list_pinned()

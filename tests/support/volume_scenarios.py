@@ -34,6 +34,7 @@ class SimulatedWiki:
         habit: VolumeWorkload = DEFAULT_WORKLOAD,
         laptops: tuple[str, ...] = (),
         min_replicas: Literal[1, 2] | None = None,
+        election: ElectionKind | None = None,
     ) -> None:
         service = InitialService(
             name="wiki", consistency=writes, volume_replicas=2 if witness else 3, min_replicas=min_replicas
@@ -41,7 +42,7 @@ class SimulatedWiki:
         scenario = Scenario(
             nodes=nodes,
             laptops=laptops,
-            election=list(ElectionKind)[SEED % 2],
+            election=election or list(ElectionKind)[SEED % 2],
             contributions=(
                 InitialContribution(node="n2", contribution=acts.ContributionOverrides(environments=())),
             )

@@ -79,6 +79,8 @@ class ServiceInfo(msgspec.Struct, frozen=True):
     """Whether the latest deploy had to pass a release command, or a trial with the volume."""
     release_notice: str = ""
     """A sentence about the latest deploy if its release phase is pending or has failed, and otherwise ""."""
+    preferred_node: str = ""
+    """The node to which it returns once that node is stable, or "" for none."""
 
 
 class NodePlacementInfo(msgspec.Struct, frozen=True):
@@ -210,6 +212,30 @@ class FailureForecastInfo(msgspec.Struct, frozen=True):
     """Why the service would or might stop, or why its replica would not be replaced, as a clause."""
 
 
+class StandbyInfo(msgspec.Struct, frozen=True):
+    """An online node that would take over a service with one replica.
+
+    `last_ran_s` is when the current version last served there (Unix time), or 0 if it never has.
+    """
+
+    node: str
+    last_ran_s: float = 0.0
+
+
+class ServiceNodeRequest(msgspec.Struct, frozen=True):
+    """A request that names a node for a service. As a preferred node, "" means none."""
+
+    node: str
+
+
+class MoveResult(msgspec.Struct, frozen=True):
+    """A completed move of a service to `node`, and the seconds from the request until it was ready there."""
+
+    service: str
+    node: str
+    duration_s: float
+
+
 class FaultToleranceInfo(msgspec.Struct, frozen=True):
     """Whether a running service would survive the failure of any one online node.
 
@@ -234,6 +260,9 @@ class FaultToleranceInfo(msgspec.Struct, frozen=True):
     """The nodes that offer the service's environment, but whose platform its files are not built for."""
     often_offline_nodes: tuple[str, ...] = ()
     """The nodes that are often offline, if the service would stop without all of them."""
+    standbys: tuple[StandbyInfo, ...] = ()
+    standby_summary: str = ""
+    """A sentence that says when each standby last ran this version, or "" if there is no standby."""
 
 
 class LogsQuery(msgspec.Struct, frozen=True):

@@ -85,6 +85,9 @@ COMMANDS = {
     "service transfer": "services.transfer_service",
     "service delegate": "services.delegate",
     "service allow": "services.allow",
+    "service move": "switchover.move_service",
+    "service prefer": "switchover.prefer_node",
+    "service drill": "switchover.drill",
     "volume ls": "volumes.list_volumes",
     "volume inspect": "volumes.inspect_volume",
     "volume scale": "volumes.scale_volume",
@@ -201,7 +204,7 @@ COMMANDS = {
 """Maps each command to the module in `colla.cli` and the function that implement it, in help order."""
 SERVICE_SHORTCUTS = (
     "deploy", "ls", "ps", "inspect", "logs", "exec", "stats", "scale", "activate", "deactivate", "restart",
-    "rollback", "rm", "why", "open", "port-forward", "run", "incidents",
+    "rollback", "rm", "why", "open", "port-forward", "run", "incidents", "drill",
 )  # fmt: skip
 ALIASES = {
     **{verb: f"service {verb}" for verb in SERVICE_SHORTCUTS},

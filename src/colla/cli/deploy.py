@@ -671,12 +671,10 @@ async def _watch_startup(
     Raises as `RolloutMonitor.check`.
     """
     from colla.project.egress_diagnosis import format_blocked_warning
-    from colla.project.home_page import diagnose_home_page, request_home_page
+    from colla.project.home_page import diagnose_home_page, has_home_page, request_home_page
 
     monitor.was_ready, specification = True, report.specification
-    has_pages = not specification.raw_tcp and (specification.ports or not specification.containers)
-    has_pages = has_pages and not get_main_worker(specification)
-    page = await request_home_page(report.url) if has_pages else None
+    page = await request_home_page(report.url) if has_home_page(specification) else None
     while True:
         await asyncio.sleep(FAILURE_CHECK_INTERVAL_S)
         await monitor.check()

@@ -80,6 +80,11 @@ CHANGES: Final = {
     f"POST {_SERVICE}/activate": ChangeTexts("start of {name}", "To undo it, run `colla stop {name}`."),
     f"POST {_SERVICE}/deactivate": ChangeTexts("stop of {name}", "To undo it, run `colla start {name}`."),
     f"POST {_SERVICE}/restart": ChangeTexts("restart of {name}", "`colla ps {name}` shows its progress."),
+    f"POST {_SERVICE}/move": ChangeTexts(
+        "move of {name}",
+        "It is abandoned unless it ends within seconds, and {name} stays wherever it then runs. "
+        "`colla ps {name}` shows where.",
+    ),
     f"POST {_SERVICE}/env": ChangeTexts(
         "change to the variables of {name}", "`colla env ls {name}` lists them."
     ),

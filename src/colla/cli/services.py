@@ -199,6 +199,7 @@ async def inspect_service(
             *((f"worker {key}", shlex.join(words)) for key, words in report.specification.workers.items()),
             *((f"job {key}", job.schedule) for key, job in report.specification.jobs.items()),
             ("allowed", _format_allowed(report)),
+            *((("preferred node", report.preferred_node),) if report.preferred_node else ()),
             *(() if plain else (("master", report.master or "–"),)),
             ("replicas", _format_replica_count(report)),
             *(
@@ -605,7 +606,7 @@ async def explain_service(
     if (tolerance := report.fault_tolerance) is not None:
         shown = {one.code for one in report.findings}
         others = [str(one) for one in tolerance.findings if one.code not in shown]
-        context.out.note(" ".join((tolerance.summary, *others)))
+        context.out.note(" ".join(filter(None, (tolerance.summary, tolerance.standby_summary, *others))))
     if not context.out.json:
         _show_missing_links(context, report)
         _show_failures(context, report)

@@ -16,6 +16,7 @@ import os
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
 from dataclasses import dataclass
+from math import inf
 from pathlib import Path
 from types import TracebackType
 from typing import Any, TypeVar
@@ -124,6 +125,7 @@ from colla.api.services import (
     DeployRequest,
     FailureForecastInfo,
     FaultToleranceInfo,
+    MoveResult,
     PlacementCheckRequest,
     PortForwardRequest,
     PortForwardResponse,
@@ -137,6 +139,7 @@ from colla.api.services import (
     ServiceExecRequest,
     ServiceInfo,
     ServiceLogLine,
+    ServiceNodeRequest,
     WhyResponse,
 )
 from colla.api.tokens import AccessTokenInfo, TokenCreateRequest, TokenCreateResponse, TokenRevokeResponse
@@ -529,6 +532,26 @@ class Client:
         """
         path = f"services/{_quote_segment(service)}/owner"
         return await self._call("POST", path, GroupChangeResponse, TransferServiceRequest(member))
+
+    async def move_service(self, service: str, node: str) -> MoveResult:
+        """Move one replica of a service to `node` in a planned switchover, and wait until it is ready there.
+
+        Canceling the call abandons the move, unless the old replica stops within the next few seconds.
+
+        Raises:
+            CollaError: `move_failed` with the reason, `not_owner`, `not_found` or `service_down`.
+        """
+        path = f"services/{_quote_segment(service)}/move"
+        return await self._call("POST", path, MoveResult, ServiceNodeRequest(node), timeout_s=inf)
+
+    async def set_preferred_node(self, service: str, node: str) -> ServiceChangeResponse:
+        """Set the node to which a service returns once that node is stable, or with "" remove it.
+
+        Raises:
+            CollaError: `not_owner` or `not_found`.
+        """
+        path = f"services/{_quote_segment(service)}/preferred-node"
+        return await self._call("POST", path, ServiceChangeResponse, ServiceNodeRequest(node))
 
     async def set_allowed_nodes(self, service: str, allowed: Sequence[str]) -> ServiceChangeResponse:
         """Set which nodes may run a service, in addition to the nodes of its owner, which always may.

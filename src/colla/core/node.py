@@ -103,6 +103,7 @@ from colla.core.services.messages import REQUIRED_SENDER_AGENT
 from colla.core.services.release_phase import ReleasePhaseCoordinator
 from colla.core.services.requests import ServiceRequests
 from colla.core.services.secrets import KeyDistributor, SecretKeyring
+from colla.core.services.switchover import MoveRequester
 from colla.core.volumes.controller import VolumeSubsystem
 from colla.core.volumes.status import VolumeStatusCollector
 from colla.model.contribution import AgentKind, Contribution
@@ -356,6 +357,7 @@ class Core:
         self.key_deployments = KeyDeployments(context, self.catalog_editor, self.writes)
         self.user = UserAgent(context)
         self.executor = Executor(context, shares, self.keyring, lambda: self.volumes)
+        self.moves = MoveRequester(context, self.catalog, self.user, self.executor)
         self.volume_status = VolumeStatusCollector(context)
         self.dispatcher = Dispatcher(context, self.volume_status)
         masters = (self.dispatcher.master_of, self.executor.master_of)
@@ -386,6 +388,7 @@ class Core:
             self.volumes,
             self.volume_status,
             self.dispatcher,
+            self.moves,
             key_distributor,
             self.release_phases,
             self.jobs,
@@ -440,6 +443,7 @@ class Core:
         self.executor.start(now)
         self.volumes.start(now)
         self.dispatcher.start(now)
+        self.moves.start(now)
         self.release_phases.start(now)
         self.jobs.start(now)
         self.repository.schedule_check(now)

@@ -572,6 +572,8 @@ class Service(msgspec.Struct, frozen=True):
     """The release phase of its latest deploy. If that has failed, `specification` is the version before."""
     job_origin: VolumeOrigin = VolumeOrigin()
     """The epoch and the first voter of its job ledger. The epoch is 0 if it has never had a job."""
+    preferred_node: NodeId | None = None
+    """The node to which it returns once that node is stable."""
 
     @property
     def is_held_back(self) -> bool:

@@ -94,6 +94,7 @@ from colla.node.objects.transfer import OBJECT_STREAM, ObjectFetcher
 from colla.node.operations import ApiOperation, OperationRegistry
 from colla.node.replicas.custom_environments import CustomEnvironments
 from colla.node.replicas.jobs.service import JobService
+from colla.node.replicas.last_runs import LastRuns
 from colla.node.replicas.manager import ReplicaManager
 from colla.node.replicas.release_phase import ReleasePhaseRunner
 from colla.node.replicas.rpc import ReplicaRpc
@@ -309,8 +310,9 @@ class NodeDaemon:
         self.standby = StandbyPreparer(
             core, replicas, self.files.ensure_local, self.volumes.count_warm_bytes, self.runner.post
         )
+        self.last_runs = LastRuns(core, self.directory)
         replicas.list_pinned = self.standby.list_pinned
-        self.replica_rpc.report_readiness = self.standby.report_readiness
+        self.replica_rpc.report_readiness = lambda: self.standby.report_readiness(self.last_runs.update())
         serve_terminals(self)
         self.workload_api = WorkloadApiServer(
             core, replicas, core_client, self.node_events, self.files, resolver, self.volumes
@@ -487,6 +489,7 @@ class NodeDaemon:
             )
             spawn(partial(self.replicas.stop_idle_environments, self._needs_warm_environment))
             spawn(self.standby.run)
+            spawn(self.last_runs.run)
             spawn(self.custom_environments.enable_process_when_sandboxed)
             spawn(self.custom_environments.follow_capacity)
             spawn(self._watch_runtimes)

@@ -13,6 +13,7 @@ from typing import Final, Literal, NamedTuple, assert_never
 from urllib.parse import quote, urljoin, urlsplit
 
 from colla.http.head import HEAD_END, encode_head, parse_status, split_head
+from colla.model.processes import get_main_worker
 from colla.model.service import Specification
 from colla.project.diagnosis import LINE_CHARS_MAX, FailureDiagnosis, diagnose_failure
 
@@ -37,6 +38,12 @@ class HomePage(NamedTuple):
     outcome: Literal["works", "unchecked", "refused", "failed", "missing", "misdirected", "loops"]
     url: str
     status: int = 0
+
+
+def has_home_page(specification: Specification) -> bool:
+    """Return whether a service responds to HTTP requests at its URL."""
+    has_port = bool(specification.ports or not specification.containers)
+    return has_port and not specification.raw_tcp and not get_main_worker(specification)
 
 
 async def request_home_page(url: str) -> HomePage:

@@ -492,6 +492,17 @@ class SupervisionConfig(msgspec.Struct, frozen=True):
 
     It then moves a replica to a node that all others reach, or hands over a service that it cannot start.
     """
+    move_lease_s: float = 10.0
+    """A move to a named node is abandoned if its requester has been silent for this many seconds."""
+    move_wait_s: float = 75.0
+    """How long, in seconds, such a move waits for other replicas to start or stop, and for its target."""
+    return_after_s: float = 300.0
+    """A service returns to its preferred node once that node has been ready for it for this many seconds.
+
+    The time is four times longer after each return that did not last.
+    """
+    return_lasts_s: float = 3600.0
+    """A return has lasted once the replica has run on the preferred node for this many seconds."""
     drain_s: float = 1.0
     """How long, in seconds, a replica gets no new requests before it is stopped."""
     starts_at_once: int = 2

@@ -63,6 +63,7 @@ from colla.core.services.requests import (
     SetActive,
     SetAllowedNodes,
     SetJob,
+    SetPreferredNode,
     SetReplicas,
     TransferService,
     UpdateService,
@@ -905,6 +906,9 @@ def _service_change_event(context: Context, me: MemberId, request: Any) -> Group
             return GroupEvent("forced_failover", text, service, node, me)
         case SetJob(service=service, name=name, job=job):
             text = f"{who} {'set' if job else 'removed'} the job {name} of {_service_name(context, service)}"
+            return GroupEvent("updated", text, service, member=me)
+        case SetPreferredNode(service=service):
+            text = f"{who} changed the preferred node of {_service_name(context, service)}"
             return GroupEvent("updated", text, service, member=me)
         case ForceJobFailover(service=service):
             text = f"{who} forced a failover of the jobs of {_service_name(context, service)}"

@@ -17,6 +17,7 @@
 - `outages`, `outage_state`: the master records when the service is up or down, and why.
 - `executor`: a node accepts offers and orders from the service's master.
 - `replicas`: the life cycle of each local replica, within the limits of the node's owner.
+- `switchover`, `move_coordinator`: a user or a preferred node has the master move a replica.
 - `discovery`: user agents find out where replicas run, and why.
 - `job_consensus`: nodes agree on which of them runs a scheduled job.
 

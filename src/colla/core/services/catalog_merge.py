@@ -21,6 +21,7 @@ from colla.core.services.authority import ServiceRecords
 from colla.core.services.catalog_records import (
     KIND_JOB_ORIGIN,
     KIND_ORIGIN,
+    KIND_PREFERRED,
     KIND_REPLICAS,
     KIND_RUNS_ON,
     KIND_SPEC,
@@ -51,7 +52,7 @@ from colla.core.services.release_records import (
 )
 from colla.model.deploy_keys import DeploymentMark, list_fixed_differences
 from colla.model.domains import list_valid_domains
-from colla.model.ids import MemberId, digest
+from colla.model.ids import MemberId, NodeId, digest
 from colla.model.record import Record, RecordKey, Stamp, encode_body
 from colla.model.release_phase import ReleasePhase
 from colla.model.service import (
@@ -182,6 +183,7 @@ def merge_service(
         frontiers=allowed_nodes.frontiers
         + (adopted.allowed_nodes.frontiers if adopted and owner_records else ()),
         origin=_merge_origin(records, KIND_ORIGIN),
+        preferred_node=next((NodeId(one.body) for one in records.valid(KIND_PREFERRED)), None) or None,
         job_origin=_merge_origin(records, KIND_JOB_ORIGIN),
         origins=msgspec.structs.replace(
             body.origins,

@@ -52,6 +52,7 @@ from colla.core.services.messages import (
     MastershipResponse,
     MasterState,
     MasterSummary,
+    MoveQuery,
     OfferResponse,
     ReplicaInventory,
     ReplicaReport,
@@ -381,6 +382,20 @@ class Dispatcher:
         if result.touched:
             self._supervisor.evaluate_all(now)
         self._flush(now)
+
+    @handles(MoveQuery)
+    def on_move_query(self, peer: NodeId, query: MoveQuery, now: Instant) -> None:
+        """Begin or continue a move and report its state, if this node is the service's acting master."""
+        mastership, service = (
+            self._masterships.mine.get(query.service),
+            self._context.catalog.service(query.service),
+        )
+        if mastership is not None and service is not None and mastership.phase is MastershipPhase.ACTING:
+            response = self._supervisor.moves.on_query(peer, query, mastership, service, now)
+            self._context.outbox.send(peer, response)
+            if response.state == "pending":
+                self._supervisor.evaluate_all(now)
+                self._flush(now)
 
     @handles(StandbyReport)
     def on_standby_report(self, peer: NodeId, report: StandbyReport, now: Instant) -> None:

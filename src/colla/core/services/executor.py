@@ -60,6 +60,7 @@ from colla.core.services.messages import (
     StrandedResponse,
     SupervisionEntry,
     SupervisionRequest,
+    SwitchoverOrder,
     digest_of,
     digest_of_reports,
 )
@@ -315,6 +316,12 @@ class OrderHandler:
                 self._on_supervision(peer, order, now)
             case _:
                 assert_never(order)
+
+    def on_switchover(self, peer: NodeId, order: SwitchoverOrder, now: Instant) -> None:
+        """Let the local replica make way for the successor that its master names."""
+        local = self._lifecycle.table.get(order.service)
+        if local is not None and not self._order_refusal_code(peer, order.service, order.ballot, now):
+            local.successor = (order.successor, now.boot_s + self._config.supervision.move_lease_s)
 
     def on_held_offer_due(self, timer: HeldOfferDue, now: Instant) -> None:
         """Refuse a request to run a replica, because the requested version did not reach the catalog in time.
@@ -785,6 +792,7 @@ class Executor:
         self.on_replicas_changed: Callable[[ReplicaChanges, Instant], None] = lambda changes, now: None
         """Receives each batch of changes to the local replicas. The core sets it."""
         self._partners: list[NodeId] = []
+        self._served: dict[ServiceId, int] = {}
         self._epoch = 0
         iterations = context.config.iterations
         self._schedule = IterationSchedule(iterations, iterations.orphans_at_s, context.rng)
@@ -841,6 +849,16 @@ class Executor:
         """Return whether this node has no replica of the service, and would accept one now."""
         refusal = self._lifecycle.check_admission(service.id, service.specification, now)
         return refusal is None and self.get_replica(service.id) is None
+
+    def take_served_versions(self) -> dict[ServiceId, int]:
+        """Return the version of each service whose local replica has been ready since the last call."""
+        served, self._served = self._served, self._list_ready_versions()
+        return served
+
+    def _list_ready_versions(self) -> dict[ServiceId, int]:
+        return {
+            one.service: one.version for one in self._lifecycle.table.all() if one.stage is ReplicaStage.READY
+        }
 
     def capacity(self) -> ExecutorCapacity:
         """Return the contributed resources and how much of them is in use."""
@@ -899,6 +917,11 @@ class Executor:
         restart of the node.
         """
         return self._lifecycle.program_phase(service)
+
+    def is_moving_to(self, service: ServiceId, node: NodeId, now: Instant) -> bool:
+        """Return whether the master has ordered that the service's local replica make way for `node`."""
+        order = local.successor if (local := self._lifecycle.table.get(service)) else None
+        return order is not None and order[0] == node and now.boot_s < order[1]
 
     def lacks_keys(self, service: ServiceId) -> bool:
         """Return whether this node lacks the key of any of the service's secrets."""
@@ -1007,6 +1030,10 @@ class Executor:
         if self._context.may_master(message.service, peer):
             self._lifecycle.prefetch(message, now)
         self._flush(now)
+
+    @handles(SwitchoverOrder)
+    def on_switchover(self, peer: NodeId, order: SwitchoverOrder, now: Instant) -> None:
+        self._orders.on_switchover(peer, order, now)
 
     @handles(StandbysChanged)
     def on_standbys_changed(self, versions: dict[ServiceId, int], now: Instant) -> None:
@@ -1165,6 +1192,8 @@ class Executor:
         self._lifecycle.upgrade_stateful(now)
         self._lifecycle.check_deadlines(now)
         changes = self._lifecycle.take_changes()
+        if changes.services:
+            self._served |= self._list_ready_versions()
         self._orders.report(changes, now)
         self.on_replicas_changed(changes, now)
         for service in changes.services:

@@ -44,7 +44,7 @@ from colla.core.contract.time import Instant
 from colla.core.contract.views import PresencePhase
 from colla.core.services.ballots import report_excessive_ballot
 from colla.core.services.deadlines import FailedStarts
-from colla.core.services.messages import InventoryEntry, MasterResponse, MasterState
+from colla.core.services.messages import InventoryEntry, MasterResponse, MasterState, MoveResponse
 from colla.core.services.outage_state import AvailabilityState
 from colla.model.ids import NodeId, ServiceId
 from colla.model.location import NO_BALLOT, Ballot, Replica, ReplicaLocation, ReplicaPhase, first_ballot
@@ -139,7 +139,8 @@ class Mastership(msgspec.Struct):
     off_hub_since_s: float = inf
     """Since when all serving replicas have been on nodes with missing links."""
     vacated_node: NodeId | None = None
-    """The node whose replica is being moved to a node without missing links."""
+    """The node whose replica is being moved to a named node, or to one without missing links."""
+    move: PlannedMove | None = None
     last_host: NodeId | None = None
     """The node on which a replica was last reported as serving."""
     failed: dict[NodeId, tuple[Replica, float]] = {}
@@ -383,6 +384,25 @@ class ReportedReplica(msgspec.Struct):
     resend_s: float = inf
     why: str = ""
     spare: bool = False
+
+
+class PlannedMove(msgspec.Struct):
+    """A master's record of the latest request to move a replica to `target`. Times are boot clock seconds.
+
+    Attributes:
+        version: The version of the service when the move began.
+        renewed_s: When the requester last asked about it.
+        source: The node whose replica makes way.
+        is_offered: Whether the target has been offered a replica.
+    """
+
+    target: NodeId
+    version: int
+    response: MoveResponse
+    began_s: float
+    renewed_s: float = -inf
+    source: NodeId | None = None
+    is_offered: bool = False
 
 
 class PendingOffer(msgspec.Struct):

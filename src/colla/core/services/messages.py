@@ -6,7 +6,7 @@ Mastership claims and orders count only if their sender has a liveness proof (`C
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Annotated
+from typing import Annotated, Literal
 
 import msgspec
 from msgspec import Meta
@@ -20,6 +20,7 @@ from colla.model.service import SECRETS_MAX
 NO_REPLICA = ReplicaId(b"")
 DIGEST_BYTES = 8
 FAILURES_MAX = 8
+MOVE_REASON_CHARS_MAX = 300
 SERVICES_REPORTED_MAX = 512
 NODE_NOT_ALLOWED = "the service's owner does not allow this node to run it"
 SecretIds = Annotated[tuple[bytes, ...], Meta(max_length=SECRETS_MAX)]
@@ -428,6 +429,36 @@ class StandbyReport(PeerMessage, frozen=True, tag="standby"):
     versions: Annotated[dict[ServiceId, int], Meta(max_length=SERVICES_REPORTED_MAX)]
 
 
+class MoveQuery(PeerMessage, frozen=True, tag="move?"):
+    """A request that the master move one replica of a service to `node`. Response: `MoveResponse`.
+
+    The sender repeats it, with the same number `move`, for as long as it wants the move.
+    """
+
+    service: ServiceId
+    move: int
+    node: NodeId
+
+
+class MoveResponse(PeerMessage, frozen=True, tag="move!"):
+    """The state of a move. It is `done` once the target serves in place of the source.
+
+    `reason` is a clause for users that says why it has failed.
+    """
+
+    move: int
+    state: Literal["pending", "done", "failed"]
+    reason: Annotated[str, Meta(max_length=MOVE_REASON_CHARS_MAX)] = ""
+
+
+class SwitchoverOrder(PeerMessage, frozen=True, tag="switch"):
+    """A master's order that a primary hand over to `successor` if that node asks within `move_lease_s`."""
+
+    service: ServiceId
+    ballot: Ballot
+    successor: NodeId
+
+
 def digest_of(entries: Iterable[MastershipEntry] | Iterable[SupervisionEntry]) -> bytes:
     """Return a short hash of a list of services and their schedulers' fencing tokens, in any order.
 
@@ -625,7 +656,7 @@ _FROM_DISPATCHERS: tuple[type[PeerMessage], ...] = (
         SupervisionRequest,
         PrefetchHint,
     ),
-    *(LocateResponse, PlacementExplanation, KeyDeliveryOrder),
+    *(LocateResponse, PlacementExplanation, KeyDeliveryOrder, MoveResponse, SwitchoverOrder),
 )
 _FROM_EXECUTORS: tuple[type[PeerMessage], ...] = (
     *(ReplicaInventory, OfferResponse, StopResponse, ReplicaReport, KeysQuery, StandbyReport),

@@ -135,6 +135,9 @@ class NodeSelector:
         if mastership.vacated_node is not None and len(mastership.occupied_nodes()) == mastership.wanted:
             verdicts = [verdict for verdict in verdicts if not verdict.missing_links]
         available = [v for v in verdicts if v.fit and not self.offer_blocker(mastership, v.node, now)]
+        source = move.source if (move := mastership.move) and move.response.state == "failed" else None
+        if any(one.node == source for one in self._without_failed(mastership, available)):
+            return source
         if service.specification.volume is not None:
             available = self._prefer_data_nodes(mastership, service, verdicts, available, now)
         else:

@@ -30,6 +30,7 @@ class ServiceReadiness(msgspec.Struct, frozen=True, array_like=True):
         has_keys: Whether it can decrypt all of the service's secrets.
         accepts_volume: Whether its owner lets it store the service's volume, regardless of the size.
         unprepared: A sentence that says why its files, packages or images are not ready there, or "".
+        ran_ms: When this version last served there (Unix time in milliseconds), or 0.
     """
 
     service: ServiceId
@@ -42,6 +43,7 @@ class ServiceReadiness(msgspec.Struct, frozen=True, array_like=True):
     has_keys: bool = False
     accepts_volume: bool = False
     unprepared: Annotated[str, Meta(max_length=UNPREPARED_CHARS_MAX)] = ""
+    ran_ms: Annotated[int, Meta(ge=0, le=2**47)] = 0
 
 
 class ReadinessReport(msgspec.Struct, frozen=True):

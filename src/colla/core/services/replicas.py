@@ -277,6 +277,8 @@ class LocalReplica(msgspec.Struct):
     fetched_bytes: int = 0
     materializing: bool = False
     is_deactivated: bool = False
+    successor: tuple[NodeId, float] | None = None
+    """The node to which the master is moving it, and until when (boot clock) that order holds."""
     renew_s: float = 0.0
     """The boot clock time before which the files of its next version are not requested again."""
 

@@ -20,6 +20,7 @@ from colla.core.services.catalog_editor import CatalogEditor
 from colla.core.services.catalog_records import (
     KIND_JOB_ORIGIN,
     KIND_ORIGIN,
+    KIND_PREFERRED,
     KIND_SPEC,
     RecordItems,
     SpecificationBody,
@@ -175,6 +176,13 @@ class SetAllowedNodes(WriteRequest, frozen=True):
     runs_on: AllowedNodes
 
 
+class SetPreferredNode(WriteRequest, frozen=True):
+    """A request to set or remove the node to which a service returns. Response: `ServiceWritten`."""
+
+    service: ServiceId
+    node: NodeId | None
+
+
 class ServiceWritten(msgspec.Struct, frozen=True):
     """The response to a service change: its records are durable on `copies` nodes, including this one."""
 
@@ -194,6 +202,7 @@ ServiceChangeRequest = (
     | TransferService
     | SetDelegates
     | SetAllowedNodes
+    | SetPreferredNode
     | ForceFailover
     | SetJob
     | ForceJobFailover
@@ -335,6 +344,9 @@ class ServiceRequests:
                 return self._editor.delegate(service, delegates, me)
             case SetAllowedNodes(runs_on=runs_on):
                 return self._editor.set_allowed_nodes(service, runs_on, me)
+            case SetPreferredNode(node=preferred):
+                self._catalog.require_changeable(service, me)
+                return [(RecordKey(KIND_PREFERRED, service), preferred or b"")]
             case _:
                 assert_never(request)
 

@@ -48,6 +48,7 @@ from colla.core.services.messages import (
     StopOrder,
     StopResponse,
 )
+from colla.core.services.move_coordinator import MoveCoordinator
 from colla.core.services.node_selection import NodeSelector, VolumeView
 from colla.core.services.outages import OutageObserver, find_blocking_failure
 from colla.core.services.placement import (
@@ -85,6 +86,7 @@ class ReplicaSupervisor:
         executors: What is known about each executor.
         selector: Chooses the nodes for new replicas.
         tracker: Keeps the known replicas up to date. It takes the executors' reports.
+        moves: Carries out the moves to named nodes.
     """
 
     def __init__(self, context: Context, masterships: MastershipTable, volumes: VolumeView) -> None:
@@ -96,6 +98,7 @@ class ReplicaSupervisor:
         self.selector = NodeSelector(context, masterships, self.executors, volumes)
         self._outages = OutageObserver(context, self.executors.suspect_at_s, self.selector.explain_shortage)
         self.tracker = ReplicaTracker(context, masterships, self.executors, self._outages)
+        self.moves = MoveCoordinator(context, self.selector, self._offer)
         self._timer = DeadlineTimer(context.outbox, ReconcileDue)
 
     def on_presence_changed(self, appeared: Sequence[NodeId], gone: Sequence[NodeId], now: Instant) -> None:
@@ -168,6 +171,7 @@ class ReplicaSupervisor:
             return
         self._outages.observe(mastership, now)
         self._expire(mastership, now)
+        source = self.moves.advance(mastership, service, now)
         if service.unset_secrets:
             # Start nothing, but keep existing replicas running. Notify users once.
             text = unset_secrets_message(service)
@@ -180,7 +184,7 @@ class ReplicaSupervisor:
             if (text := held_back_message(service)) not in mastership.history[-1:]:
                 mastership.add_history(self._config, text)
             return
-        mastership.vacated_node = self.selector.choose_vacated_node(mastership, service, now)
+        mastership.vacated_node = source or self.selector.choose_vacated_node(mastership, service, now)
         decision = self._decide(mastership, service, now)
         short_s = now.boot_s - (mastership.short_since_s or now.boot_s)
         mastership.is_stuck = not mastership.ready_count() and (
@@ -386,6 +390,12 @@ class ReplicaSupervisor:
         """Offer a replica to one of the best executors, and return False if none is available."""
         if (node := self.selector.choose_node(mastership, service, now)) is None:
             return False
+        self._offer(mastership, service, node, now, spare)
+        return True
+
+    def _offer(
+        self, mastership: Mastership, service: Service, node: NodeId, now: Instant, spare: bool = False
+    ) -> None:
         due_s = now.boot_s + self._config.offer_timeout_s
         holders = [one for one in mastership.replicas if one != node]
         holders += [one for one, holds in mastership.holders.items() if holds and one not in holders]
@@ -400,7 +410,6 @@ class ReplicaSupervisor:
                 f"replica to {self._context.node_name(node)}"
             )
             self._context.outbox.notify("spare_started", text, service=mastership.service, node=node)
-        return True
 
     def _apply_stops(self, mastership: Mastership, decision: ReconcilePlan, now: Instant) -> None:
         for node in decision.stops:

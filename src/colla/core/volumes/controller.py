@@ -2,8 +2,9 @@
 
 A node runs for primary when a master has placed the program on it. It also runs without a program if it must
 bootstrap a new volume or has seen no primary for a long time, so that the volumes of stopped services are
-repaired too. A primary without a program hands over to a node that has one. A primary that is leaving also
-hands over: it stops its program, sends the last writes while that makes progress, and steps down.
+repaired too. A primary without a program hands over to a node that has one. A primary that is leaving, or
+whose master orders it, also hands over: it stops its program, sends the last writes while that makes
+progress, and steps down.
 
 Invariants: a program is launched only while this node is primary and its output gate is open. The gate is
 closed before the local voter promises to another node. No program is running when this node becomes primary
@@ -111,6 +112,7 @@ class LocalPrograms(Protocol):
 
     def program_phase(self, service: ServiceId) -> ProgramPhase: ...
     def stop_program(self, service: ServiceId, why: str, now: Instant, drain_s: float = 0.0) -> None: ...
+    def is_moving_to(self, service: ServiceId, node: NodeId, now: Instant) -> bool: ...
     def lacks_keys(self, service: ServiceId) -> bool: ...
     def prefetch(self, service: Service, primary: NodeId, now: Instant) -> None: ...
     def update_primary_wait(self, service: ServiceId, why: str, now: Instant) -> None: ...
@@ -298,7 +300,8 @@ class VolumeController:
         idle = self._programs.program_phase(self.service) in (ProgramPhase.NONE, ProgramPhase.STOPPING)
         missing_links = partial(count_missing_links, self._context, self.service)
         to_hub = missing_links(self._context.me) > 0 and missing_links(successor) == 0
-        return idle or to_hub or self._context.own.contribution.draining
+        is_ordered = self._programs.is_moving_to(self.service, successor, now)
+        return idle or to_hub or is_ordered or self._context.own.contribution.draining
 
     def _may_block_successor(self, service: Service, primary_state: PrimaryState, now: Instant) -> bool:
         """Return whether this primary has long had no program, while a node that could run it cannot ask

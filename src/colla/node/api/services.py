@@ -191,6 +191,7 @@ def _describe_service(node: NodeComponents, service: Service) -> ServiceInfo:
         sign_in_page=find_sign_in_page(core, service),
         has_guarded_release=service.release.is_guarded,
         release_notice=service.release.notice,
+        preferred_node=core.node_name(service.preferred_node) if service.preferred_node else "",
     )
 
 

@@ -4,6 +4,7 @@
 - `history`: stores the availability timelines and exchanges them with other nodes.
 - `usage`: samples this node's resource usage and keeps a bounded history of it.
 - `fault_tolerance`: asks the nodes, and reports whether each service would survive a failure.
+- `standbys`: the part of that report that says when each standby last ran a service.
 
 These are imported only when they are used:
 

@@ -40,6 +40,7 @@ from colla.model.runtimes import explain_runtime_search
 from colla.model.service import Service
 from colla.model.text import ELSEWHERE
 from colla.model.volume import VolumeStatus
+from colla.node.monitoring.standbys import describe_standbys, list_standbys
 from colla.node.replicas.rpc import ReplicaRpc
 from colla.node.runner import CoreClient, now
 from colla.node.volumes.capture_report import check_capture, fetch_capture_report
@@ -235,6 +236,7 @@ async def _describe_tolerance(
     findings += [_describe_unsupported(name, service, unsupported)] if unsupported else []
     findings += _check_runtimes(local.core, service)
     findings += [_describe_unstable(name, unstable, without_unstable)] if unstable else []
+    standbys = list_standbys(local.core, observed, service)
     return FaultToleranceInfo(
         name,
         "stops" if critical else "unknown" if uncertain else "survives",
@@ -245,6 +247,8 @@ async def _describe_tolerance(
         tuple(findings),
         unsupported_nodes=tuple(sorted(unsupported)),
         often_offline_nodes=tuple(unstable),
+        standbys=standbys,
+        standby_summary=describe_standbys(name, standbys),
     )
 
 

@@ -27,6 +27,7 @@ from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ObjectId, ServiceId
 from colla.model.kubernetes import choose_environment
 from colla.model.service import Service
+from colla.node.replicas.last_runs import StoredRuns
 from colla.node.replicas.manager import ReplicaManager
 from colla.node.runner import now
 
@@ -83,12 +84,14 @@ class StandbyPreparer:
         """Return the hexadecimal IDs of the objects whose artifacts and images must stay."""
         return [one.specification.object.hex() for one in self._allocate()]
 
-    def report_readiness(self) -> ReadinessReport:
-        """Return the executor's report with what is not prepared, and start on that without delay."""
+    def report_readiness(self, runs: StoredRuns) -> ReadinessReport:
+        """Return the executor's report with `runs` and what is not prepared, and start on that at once."""
         self._allocate()
         self._asked.set()
 
         def complete(entry: ServiceReadiness) -> ServiceReadiness:
+            version, ran_ms = runs.get(entry.service, (0, 0))
+            entry = replace(entry, ran_ms=ran_ms if version == entry.version else 0)
             service, state = self._core().catalog.service(entry.service), self._states.get(entry.service)
             if not service or not self._needs_preparation(service) or entry.serving_version == entry.version:
                 return entry

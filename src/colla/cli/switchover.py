@@ -1,0 +1,258 @@
+"""`colla service move`, `prefer` and `drill`: commands that move a service in a planned switchover."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from typing import Annotated
+
+import msgspec
+import typer
+
+from colla.api.services import ServiceInfo
+from colla.cli.command import ServiceArgument, YesOption
+from colla.cli.completion import complete_nodes, complete_services
+from colla.cli.context import CommandContext, poll_until
+from colla.cli.deploy import format_node_names
+from colla.cli.output import format_duration, format_list
+from colla.cli.service_access import check_active
+from colla.client.client import Client
+from colla.model.errors import CollaError
+
+RECOVERY_WAIT_S = 120.0
+"""How long a command waits for a service to run again after a move has failed."""
+ANSWER_WAIT_S = 15.0
+
+
+class DrillStep(msgspec.Struct, frozen=True):
+    """One move of a drill, in the output of `colla drill`.
+
+    Attributes:
+        duration_s: The seconds from the request until the service answered on `node`, or until the failure.
+        detail: What was checked, or why the step failed.
+    """
+
+    service: str
+    node: str
+    passed: bool
+    duration_s: float
+    detail: str
+
+
+async def move_service(
+    context: CommandContext,
+    name: ServiceArgument,
+    node: Annotated[str, typer.Argument(help="The node to move it to.", autocompletion=complete_nodes)],
+) -> None:
+    """Move a service to another node, without losing a write.
+
+    A service with a volume pauses while its program stops and starts. A stateless one starts on the new node
+    first; if it has several replicas, one of them moves. If the node cannot run the service, it stays where
+    it was. The service is not tied to the node afterward.
+
+    Examples:
+        colla service move wiki attic
+    """
+    async with context.open_client() as client:
+        check_active(before := await client.get_service(name))
+        if any(node in (one.node, one.node_name) for one in before.locations):
+            context.out.print_result(before, f"{before.name} already runs on {node}.")
+            return
+        with context.out.show_progress(f"{before.name}: moving to {node}"):
+            try:
+                moved = await client.move_service(name, node)
+            except CollaError as error:
+                if error.code != "move_failed":
+                    raise
+                where = _describe_location(await _wait_until_running(client, name))
+                raise CollaError(error.code, f"{error.message} {where}", error.hint) from None
+        report = await client.get_service(name)
+    context.out.print_result(
+        report, f"Moved {moved.service} to {moved.node} in {format_duration(moved.duration_s)}."
+    )
+    if report.preferred_node not in ("", *(one.node_name for one in report.locations)):
+        context.out.note(
+            f"It will return to its preferred node, {report.preferred_node}. To prevent that, run "
+            f"`colla service prefer {report.name}`."
+        )
+
+
+async def prefer_node(
+    context: CommandContext,
+    name: ServiceArgument,
+    node: Annotated[
+        str, typer.Argument(help="The preferred node. Name none to remove it.", autocompletion=complete_nodes)
+    ] = "",
+) -> None:
+    """Choose the node to which a service returns, for example after a failover.
+
+    The service moves there once the node has been online and ready for five minutes. After each return that
+    does not last an hour, the next one waits four times as long. By default, a service stays where it is.
+
+    Examples:
+        colla service prefer wiki attic
+        colla service prefer wiki
+    """
+    async with context.open_client() as client:
+        report = await client.get_service((await client.set_preferred_node(name, node)).name)
+    name, node = report.name, report.preferred_node
+    context.out.print_result(
+        report, f"{name} prefers {node}." if node else f"{name} has no preferred node now."
+    )
+    if node and all(one.node_name != node for one in report.locations):
+        context.out.note(
+            f"It moves there once {node} has been ready for it for five minutes. To move it now, run "
+            f"`colla service move {name} {node}`."
+        )
+
+
+async def drill(
+    context: CommandContext,
+    name: Annotated[
+        str | None,
+        typer.Argument(
+            metavar="SERVICE",
+            help="The service. Default: all that you may change.",
+            autocompletion=complete_services,
+        ),
+    ] = None,
+    yes: YesOption = False,
+) -> None:
+    """Prove that a service can fail over, by moving it to each of its standbys and back.
+
+    After each move, the command requests the service's home page. A service with a volume pauses during each
+    move. A service with several replicas has no standbys, and is left out. A failure gives exit code 1.
+
+    Examples:
+        colla drill
+        colla drill wiki --yes
+    """
+    steps: list[DrillStep] = []
+    async with context.open_client() as client:
+        plan = await _plan_drill(context, client, name)
+        moves = "; ".join(f"{service} to {format_list(nodes)}" for service, nodes in plan.items())
+        context.confirm(
+            f"Move {moves} and back? Each move can cause a short pause.", yes, "Nothing was moved."
+        )
+        for service, standbys in plan.items():
+            steps += await _drill_service(context, client, service, standbys)
+    if context.out.json:
+        context.out.print_json(steps)
+    if failed := [one for one in steps if not one.passed]:
+        where = format_list([f"{one.service} on {one.node}" for one in failed])
+        raise CollaError(
+            "drill_failed",
+            f"The drill failed for {where}.",
+            f"Run `colla why {failed[0].service}` for details.",
+        )
+    context.out.note("The drill passed.")
+
+
+async def _plan_drill(context: CommandContext, client: Client, name: str | None) -> dict[str, list[str]]:
+    """Return the standbys of each service to drill, and say why any other is left out."""
+    services = (
+        [await client.get_service(name)]
+        if name
+        else [one for one in await client.list_services() if one.active]
+    )
+    standbys = {one.service: [at.node for at in one.standbys] for one in await client.get_fault_tolerance()}
+    plan = {}
+    for one in services:
+        if not one.can_modify:
+            why = f"it belongs to {one.owner}"
+        elif one.name not in standbys:
+            why = "it is not running"
+        elif one.desired_replicas > 1:
+            why = f"it runs {one.desired_replicas} replicas instead of having standbys"
+        elif not standbys[one.name]:
+            why = "it has no online standby that could run it"
+        else:
+            plan[one.name] = standbys[one.name]
+            continue
+        context.out.note(f"{one.name} is left out, because {why}.")
+    if not plan:
+        raise CollaError(
+            "nothing_to_drill", "No service can be drilled.", "Run `colla status` to see the services."
+        )
+    return plan
+
+
+async def _drill_service(
+    context: CommandContext, client: Client, name: str, standbys: list[str]
+) -> list[DrillStep]:
+    from colla.project.home_page import has_home_page, request_home_page
+
+    report, steps = await _wait_until_running(client, name), []
+    usual_status = (
+        (await request_home_page(report.url)).status if has_home_page(report.specification) else None
+    )
+    home = [one.node_name for one in report.locations[:1]]
+    try:
+        for node in [*(one for one in standbys if one not in home), *home]:
+            if [node] == home and [one.node_name for one in report.locations] == home:
+                break
+            with context.out.show_progress(f"{name}: moving {'back ' * (node in home)}to {node}"):
+                step = await _run_step(client, report, node, usual_status)
+                report = await _wait_until_running(client, name)
+            steps.append(step)
+            if not context.out.json:
+                verb = "passed in" if step.passed else "FAILED after"
+                context.out.print_text(
+                    f"{name} on {node}: {verb} {format_duration(step.duration_s)}. {step.detail}"
+                )
+    except asyncio.CancelledError:
+        for node in home:
+            context.out.warn(f"To put {name} back, run `colla service move {name} {node}`.")
+        raise
+    context.out.note(f"{name}: {_describe_location(report)}")
+    return steps
+
+
+async def _run_step(client: Client, report: ServiceInfo, node: str, usual_status: int | None) -> DrillStep:
+    """Move the service to `node`, and check that it answers there.
+
+    Args:
+        usual_status: The status of its home page before the drill, 0 if it gave none, or None without one.
+    """
+    from colla.project.home_page import request_home_page
+
+    began_s = time.monotonic()
+
+    def conclude(passed: bool, detail: str) -> DrillStep:
+        return DrillStep(report.name, node, passed, time.monotonic() - began_s, detail)
+
+    async def check() -> DrillStep:
+        # The lookup also makes the local gateway route the request to the new replica.
+        before = await client.get_service(report.name)
+        status = None if usual_status is None else (await request_home_page(report.url)).status
+        after = await client.get_service(report.name)
+        if before.locations != after.locations or [one.node_name for one in after.locations] != [node]:
+            return conclude(False, "It did not stay there.")
+        if status is None:
+            return conclude(True, "It is ready, and has no home page to request.")
+        if not status:
+            return conclude(False, "Its home page does not answer.")
+        # An API may refuse its home page or lack one, but it must do so on every node.
+        return conclude(
+            status < 400 or (status < 500 and status == usual_status),
+            f"Its home page answers with status {status}.",
+        )
+
+    try:
+        await client.move_service(report.name, node)
+    except CollaError as error:
+        if error.code not in ("move_failed", "service_down"):
+            raise
+        return conclude(False, error.message)
+    client.changes.clear()  # An interruption has nothing to report about a move that is over.
+    return await poll_until(check, lambda step: step.passed, ANSWER_WAIT_S)
+
+
+async def _wait_until_running(client: Client, name: str) -> ServiceInfo:
+    return await poll_until(
+        lambda: client.get_service(name), lambda one: bool(one.locations) or not one.active, RECOVERY_WAIT_S
+    )
+
+
+def _describe_location(report: ServiceInfo) -> str:
+    return f"It runs on {format_node_names(report)}." if report.locations else "It is not running."

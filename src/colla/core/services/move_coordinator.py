@@ -1,0 +1,140 @@
+"""The master's side of a planned switchover. `switchover` describes the protocol and its invariants."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from colla.core.contract.context import Context
+from colla.core.contract.time import Instant
+from colla.core.services.catalog import may_change
+from colla.core.services.connectivity import count_missing_links
+from colla.core.services.mastership import SERVING, UNREADY, Mastership, PlannedMove
+from colla.core.services.messages import MOVE_REASON_CHARS_MAX, MoveQuery, MoveResponse, SwitchoverOrder
+from colla.core.services.node_selection import NodeSelector
+from colla.model.contribution import TRANSIENT_REFUSALS
+from colla.model.ids import NodeId
+from colla.model.service import Service
+
+CAPACITY_CODES = ("replicas_max", "no_memory", "no_disk")
+"""The master's figures behind these verdicts may be old, so the target itself decides."""
+
+
+class MoveCoordinator:
+    """Carries out the requested moves of the services that this node masters, one per service at a time.
+
+    Args:
+        offer: Offers a replica of a service to a node.
+    """
+
+    def __init__(
+        self,
+        context: Context,
+        selector: NodeSelector,
+        offer: Callable[[Mastership, Service, NodeId, Instant], None],
+    ) -> None:
+        self._context, self._selector, self._offer = context, selector, offer
+        self._config = context.config.supervision
+
+    def on_query(
+        self, peer: NodeId, query: MoveQuery, mastership: Mastership, service: Service, now: Instant
+    ) -> MoveResponse:
+        """Begin the move or renew its lease, and return its state. `advance` must follow."""
+        context, move = self._context, mastership.move
+        member = context.membership.owner_of(peer)
+        is_editor = member is not None and may_change(
+            context.membership, member, service.owner, *service.delegates
+        )
+        if not (is_editor or peer == query.node == service.preferred_node):
+            return MoveResponse(query.move, "failed", "only those who may change the service may move it")
+        if move is not None and move.response.move != query.move and move.response.state == "pending":
+            return MoveResponse(
+                query.move, "failed", f"it is already moving to {context.node_name(move.target)}"
+            )
+        if move is None or move.response.move != query.move:
+            pending = MoveResponse(query.move, "pending")
+            move = mastership.move = PlannedMove(
+                query.node, service.specification.version, pending, now.boot_s
+            )
+            text = f"moving to {context.node_name(query.node)} at the request of {context.node_name(peer)}"
+            mastership.add_history(self._config, text)
+        move.renewed_s = now.boot_s
+        if move.response.state == "pending" and move.source is not None and service.specification.volume:
+            context.outbox.send(move.source, SwitchoverOrder(service.id, mastership.ballot, move.target))
+        return move.response
+
+    def advance(self, mastership: Mastership, service: Service, now: Instant) -> NodeId | None:
+        """Take the next step of the service's move, and return the node whose replica must make way."""
+        move = mastership.move
+        if move is None:
+            return None
+        has_expired = now.boot_s - move.renewed_s >= self._config.move_lease_s
+        if move.response.state != "pending":
+            if has_expired and mastership.ready_count():
+                mastership.move = None
+            return None
+        serving = [
+            node
+            for node, one in sorted(mastership.replicas.items())
+            if one.replica.phase in SERVING and one.stop_ordered_s is None
+        ]
+        if move.target in serving and len(serving) <= mastership.wanted:
+            move.response = MoveResponse(move.response.move, "done")
+            return None
+        others = [node for node in serving if node != move.target]
+        if others and (move.source is None or not move.is_offered):
+            move.source = min(others, key=lambda node: node == service.preferred_node)
+        why = "nobody waits for it anymore" if has_expired else self._pursue(mastership, move, service, now)
+        if why:
+            move.response = MoveResponse(move.response.move, "failed", why[:MOVE_REASON_CHARS_MAX])
+            mastership.add_history(
+                self._config, f"not moved to {self._context.node_name(move.target)}: {why}"
+            )
+            return None
+        return move.source if move.is_offered else None
+
+    def _pursue(self, mastership: Mastership, move: PlannedMove, service: Service, now: Instant) -> str:
+        """Return why the move has failed, or "" after offering a replica to the target if that is due."""
+        context, target = self._context, move.target
+        if service.specification.version != move.version or service.release.is_unresolved:
+            return "the service is being updated"
+        if not (context.presence.is_present(target) and context.can_reach(target)):
+            return "the node is offline or unreachable"
+        if (reported := mastership.replicas.get(target)) is not None:
+            if reported.stop_ordered_s is None and reported.replica.phase in (*UNREADY, *SERVING):
+                move.is_offered = True  # An earlier master may have made the offer.
+                return ""
+        elif target in mastership.offers:
+            return ""
+        if move.is_offered:
+            refusal = mastership.refusals.get(target)
+            if refusal is None or refusal.code == "failed" or refusal.code not in TRANSIENT_REFUSALS:
+                detail = refusal.reason if refusal else reported.replica.detail if reported else ""
+                return detail or "its replica there ended before it was ready"
+            move.is_offered = False
+        return self._offer_when_settled(mastership, move, service, now)
+
+    def _offer_when_settled(
+        self, mastership: Mastership, move: PlannedMove, service: Service, now: Instant
+    ) -> str:
+        context, target, refusal = self._context, move.target, mastership.refusals.get(move.target)
+        verdict = next(
+            (one for one in self._selector.verdicts(mastership, service, now) if one.node == target), None
+        )
+        if verdict is None or not (verdict.fit or verdict.code in CAPACITY_CODES):
+            return verdict.reason if verdict else "the node does not run services"
+        if move.source and verdict.missing_links > count_missing_links(context, service.id, move.source):
+            return "some nodes could not reach it there"
+        is_settled = mastership.ready_count() >= mastership.wanted and not mastership.offers
+        is_settled &= all(
+            one.replica.phase in SERVING
+            and one.stop_ordered_s is None
+            and one.replica.version == move.version
+            for one in mastership.replicas.values()
+        )
+        if is_settled and (refusal is None or now.boot_s >= refusal.retry_s):
+            mastership.refusals.pop(target, None)
+            self._offer(mastership, service, target, now)
+            move.is_offered = True
+        if move.is_offered or now.boot_s - move.began_s < self._config.move_wait_s:
+            return ""
+        return refusal.reason if refusal and is_settled else "its replicas are not all running and ready"

@@ -1,0 +1,38 @@
+"""The part of the fault-tolerance report that lists a service's standbys, and when each last ran it."""
+
+from __future__ import annotations
+
+from datetime import datetime
+
+from colla.api.services import StandbyInfo
+from colla.core.node import Core
+from colla.core.services.fault_tolerance import GroupObservation
+from colla.model.service import Service
+
+STANDBYS_NAMED_MAX = 3
+
+
+def list_standbys(core: Core, observed: GroupObservation, service: Service) -> tuple[StandbyInfo, ...]:
+    """Return the nodes that store the service's volume or else its files, and that offer to run it."""
+    volume, found = observed.volumes.get(service.id), []
+    stored = [one.node for one in volume.replicas if one.role in ("voter", "non_voter")] if volume else []
+    for node, report in observed.reports.items() if service.replicas == 1 else ():
+        for one in report.services:
+            if one.service != service.id or one.has_replica or not (one.accepts or one.is_doubtful):
+                continue
+            if node in stored if service.volume_replicas else one.has_object:
+                is_current = one.version == service.specification.version
+                found.append(StandbyInfo(core.node_name(node), one.ran_ms / 1000 * is_current))
+    return tuple(sorted(found, key=lambda one: one.node))
+
+
+def describe_standbys(name: str, standbys: tuple[StandbyInfo, ...]) -> str:
+    """Return when the standbys of the service `name` last ran its version, or "" if it has none."""
+    clauses = [
+        f"{one.node} last ran this version on {datetime.fromtimestamp(one.last_ran_s):%Y-%m-%d at %H:%M}"
+        if one.last_ran_s
+        else f"{one.node} has not run this version yet"
+        for one in sorted(standbys, key=lambda one: one.last_ran_s)[:STANDBYS_NAMED_MAX]
+    ]
+    advice = "" if all(one.last_ran_s for one in standbys) else f" To test them, run `colla drill {name}`."
+    return f"Of its standbys, {', and '.join(clauses)}.{advice}" if standbys else ""
