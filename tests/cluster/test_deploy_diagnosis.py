@@ -359,6 +359,7 @@ def test_bot_runs_with_suggested_settings(attic: RealNode, tmp_path: Path) -> No
     }
     result = deploy(attic, tmp_path / "bot", files)
     assert result.exit_code == 0 and "warning" not in result.stderr
+    assert "http://" not in result.output and "colla port-forward bot" in result.stderr
 
 
 def test_status_reports_crash_after_restart(attic: RealNode, tmp_path: Path) -> None:

@@ -577,7 +577,14 @@ def _print_deploy_result(
         )
     for url in report.https_urls:
         context.out.note(f"Its address is {url}. Test it with `colla domain check {urlsplit(url).hostname}`.")
-    if report.active and not get_main_worker(report.specification):
+    if not report.active or get_main_worker(report.specification):
+        return
+    if report.specification.raw_tcp:
+        context.out.note(
+            f"Connect to it with `colla port-forward {report.name}`, or list it under `uses` in the "
+            "colla.toml of another service."
+        )
+    else:
         context.out.print_text(report.url)
 
 
