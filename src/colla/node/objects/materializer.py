@@ -6,8 +6,8 @@ default.
 
 Syncing them would take seconds. Instead, a marker in the store's directory records the boot in which they
 were written. Within that boot, a target is reused if its file sizes match and no file has been touched. After
-a reboot, its contents are compared with the manifest. Markers of unfinished targets tell the next start what
-to clean up.
+a reboot, its contents are compared with the manifest once. Markers of unfinished targets tell the next start
+what to clean up.
 
 An encrypted object is one stream: the length of an index, the index of file names and sizes, and the
 concatenated files. The stream is split into chunk-sized segments that are encrypted separately
@@ -22,6 +22,7 @@ import errno
 import os
 import stat
 import threading
+import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Annotated
@@ -55,7 +56,7 @@ from colla.model.manifest import (
     is_directory_marker,
 )
 from colla.node.objects.chunk_store import ChunkStore
-from colla.node.storage.durable_files import remove_tree, translate_disk_errors, write_all
+from colla.node.storage.durable_files import ignore_disk_full, remove_tree, translate_disk_errors, write_all
 from colla.platforms.files import (
     HAS_MODE_BITS,
     check_storable,
@@ -150,7 +151,9 @@ class ObjectMaterializer:
                     "Deploy the service again, so that its declared size matches its files.",
                 )
             if _exists(target):
+                began_ns = time.time_ns()
                 if self._is_intact(object_id, target):
+                    self._record_comparison(object_id, target, began_ns)
                     return
                 if not replace:
                     raise _target_exists_error(target)
@@ -214,6 +217,20 @@ class ObjectMaterializer:
         with self._lock_for(target), translate_disk_errors(target):
             remove_tree(target)
             self._marker_path_for(target).unlink(missing_ok=True)
+
+    def _record_comparison(self, object_id: ObjectId, target: Path, began_ns: int) -> None:
+        """Trust the files of an intact target in this boot, except those touched since `began_ns`.
+
+        A standby compares its files when its node starts, so that a failover need not read them all.
+        """
+        if self._written_this_boot(object_id, target) is None:
+            marker, path = (
+                _TargetMarker(str(target), "", object_id, self._boot_id, True),
+                self._marker_path_for(target),
+            )
+            with ignore_disk_full():
+                path.write_bytes(msgspec.msgpack.encode(marker))
+                os.utime(path, ns=(began_ns, began_ns))
 
     def _lock_for(self, target: Path) -> threading.Lock:
         return self._locks[hash(target) % LOCKS]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import time
 from pathlib import Path
 from typing import Any
 
@@ -57,7 +58,7 @@ async def test_intact_target_is_reused(stores: Any, site: Path, tmp_path: Path) 
     assert inode(target / "index.html") == before
 
 
-async def test_target_is_reverified_only_after_reboot(
+async def test_target_is_reverified_once_after_reboot(
     stores: Any, site: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = await stores.open()
@@ -72,7 +73,31 @@ async def test_target_is_reverified_only_after_reboot(
     monkeypatch.setattr(materializer, "read_boot_id", lambda: "after a reboot")
     again = await stores.open()
     await again.materialize(stored.object, target)
+    await again.materialize(stored.object, target)
     assert len(compared) == 1
+
+
+async def test_change_during_the_comparison_is_found_later(
+    stores: Any, site: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store = await stores.open()
+    stored = await store.put(site)
+    target = await store.materialize(stored.object, tmp_path / "out")
+    await store.close()
+    monkeypatch.setattr(materializer, "read_boot_id", lambda: "after a reboot")
+    again, really = await stores.open(), materializer._same_bytes
+
+    def compare_then_change(*given: Any) -> bool:
+        is_same, now_ns = really(*given), time.time_ns()
+        while (target / "index.html").stat().st_ctime_ns <= now_ns:  # The file system's clock lags.
+            change(target)
+        return is_same
+
+    with monkeypatch.context() as patch:
+        patch.setattr(materializer, "_same_bytes", compare_then_change)
+        await again.materialize(stored.object, target)
+    await again.materialize(stored.object, target, replace=True)
+    assert (target / "index.html").read_bytes() == b"<h1>hello</h1>"
 
 
 def change(target: Path) -> None:
