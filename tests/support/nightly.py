@@ -16,6 +16,8 @@ PARTS = {
         "tests/cluster/test_last_writes.py",
         "tests/cluster/test_snapshots.py",
     ),
+    "programs-mariadb": ("tests/cluster/test_programs_with_mariadb.py",),
+    "programs-postgresql": ("tests/cluster/test_programs_with_postgresql.py",),
     # The tests that use tests/support/container_cluster.py share fixed user ids, so they must be in the same
     # part.
     "compose-apps": (
