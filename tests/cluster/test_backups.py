@@ -1,4 +1,4 @@
-"""Backups outside the group on real nodes, with real restic and a real S3 server.
+"""Backups on real nodes, with real restic and a real S3 server.
 
 Anna owns the wiki and the nodes `laptop` and `desk`. The node `attic` belongs to her friend Ben.
 """
@@ -15,11 +15,13 @@ import sqlite3
 import sys
 import time
 from collections.abc import AsyncIterator, Iterator
+from datetime import datetime
 from pathlib import Path
 from subprocess import PIPE, STDOUT
 
 import aiohttp
 import pytest
+from alert_servers import serve_alerts
 from real_nodes import RealNode, everything, sees_nodes
 from restic_repositories import install_dated_restic, list_packs
 from s3_server import CREDENTIALS, serve_s3
@@ -81,10 +83,10 @@ class BackupCluster:
         await node.up()
         return node
 
-    async def deploy(self, node: RealNode) -> None:
+    async def deploy(self, node: RealNode, options: str = "") -> None:
         (directory := self.base / "wiki").mkdir()
         shutil.copy(wiki.__file__, directory / "app.py")
-        await colla(node, f"deploy {directory} --volume /data --env MODE=club")
+        await colla(node, f"deploy {directory} --volume /data --env MODE=club {options}")
         await node.ask(lambda client: client.set_secrets("wiki", {"PASSWORD": SECRET}))
         await eventually(lambda: self.write(node))
 
@@ -353,3 +355,100 @@ async def test_a_standby_backs_up_every_acknowledged_row_and_a_restore_keeps_its
     assert "Your own nodes" in await colla(new, f"backup restore --from {disk} --key-file -", stdin=key)
     assert (await new.ask(lambda client: client.get_service("wiki"))).runs_on == ("carla",)
     assert set(before) <= set(await eventually(lambda: cluster.request(new, None)))
+
+
+async def list_codes(node: RealNode) -> list[str]:
+    return [one.code for one in (await node.ask(lambda client: client.get_status())).findings]
+
+
+async def back_up_at_bens(cluster: BackupCluster) -> tuple[RealNode, RealNode, str]:
+    """Return Ben's node, Anna's node that alone runs the wiki, and the key of its backups on Ben's node."""
+    attic = await cluster.found("attic", everything(("process",)), "ben")
+    desk = await cluster.join("desk", attic, everything(("process",)), "anna")
+    await eventually(lambda: sees_nodes(desk, 2))
+    await cluster.deploy(desk, "--allow mine")
+    assert "colla backup enable wiki --to member:ben" in await colla(desk, "status")
+    assert "no_backup" not in await list_codes(attic)
+    key = (await colla(desk, "backup enable wiki --to member:ben")).split()[-1]
+    await wait_for_schedule(desk, lambda one: one.last_backup_s and not one.running_on)
+    assert "no_backup" not in await list_codes(desk)
+    return attic, desk, key
+
+
+@pytest.mark.timeout(600)
+async def test_a_service_is_restored_from_a_friends_node_after_all_of_its_owners_nodes_are_destroyed(
+    cluster: BackupCluster,
+) -> None:
+    attic, desk, key = await back_up_at_bens(cluster)
+    assert await cluster.request(desk, private := "the-diary-of-anna")
+    await colla(desk, "snapshot create wiki")
+    backup, before = await cluster.back_up_under_load(desk)
+    assert not backup.findings and find_files_with(desk.home, private)
+    await colla(desk, "backup ls")
+    desk.cut_power()
+    shutil.rmtree(desk.home)
+    shutil.rmtree(cluster.base / "wiki")
+    assert not find_files_with(attic.home, private, SECRET, key)
+    await attic.stop()
+    await attic.up()
+    (hosted,) = await attic.ask(lambda client: client.list_hosted_repositories())
+    assert hosted.member == "anna" and hosted.last_backup_s and hosted.size_bytes
+    assert "hosted backups" in await colla(attic, "df")
+
+    await colla(attic, "member rm anna --yes")
+    await colla(attic, "rm wiki --purge --yes")
+    laptop = await cluster.join("laptop", attic, everything(("process",)), "anna2")
+    await eventually(lambda: sees_nodes(laptop, 2))
+    restore = "backup restore --from member:ben --key-file -"
+    assert "--transfer-to" in await colla(laptop, restore, code=1, stdin=key)
+    assert "anna (former)" in await colla(attic, "backup hosted")
+    await colla(attic, "backup hosted anna --transfer-to anna2")
+    assert "does not open" in await colla(laptop, restore, code=1, stdin="a wrong key")
+    await colla(laptop, restore, stdin=key)
+    rows = await eventually(lambda: cluster.request(laptop, None))
+    assert {private, *before} <= set(rows) and SECRET in await colla(laptop, "secret show wiki")
+    await colla(laptop, "backup enable wiki --to member:ben --key-file -", stdin=key)
+    assert "warning" not in await colla(laptop, "backup run wiki")
+    assert not find_files_with(attic.home, private, SECRET, key)
+
+    await colla(attic, "node pause --force")
+    assert "It is paused" in await colla(laptop, "backup run wiki", code=1)
+    (hosted,) = await attic.ask(lambda client: client.list_hosted_repositories())
+    await run("cp", "-r", hosted.path, disk := cluster.base / "disk")
+    plain = ("restic", "--no-cache", "-r", disk)
+    await run(*plain, "check", "--read-data", RESTIC_PASSWORD=key)
+    await run(*plain, "restore", "latest", "--target", cluster.base / "plain", RESTIC_PASSWORD=key)
+    assert read_rows(cluster.base / "plain" / "volume" / "data" / "wiki.db") == rows
+
+
+@pytest.mark.timeout(600)
+async def test_a_friend_returns_the_repository_to_an_earlier_time_and_ends_it(cluster: BackupCluster) -> None:
+    attic, desk, key = await back_up_at_bens(cluster)
+    assert "Your own nodes" in await colla(desk, "backup enable wiki --to node:desk", code=1)
+    first = await colla(desk, "backup ls wiki")
+    moment = datetime.now().replace(microsecond=0)
+    await eventually(lambda: time.time() > moment.timestamp() + 1)
+    assert await cluster.request(desk, "vandalized")
+    await colla(desk, "backup run wiki")
+    await colla(attic, f"backup hosted anna --rollback {moment.isoformat()}")
+    assert (await colla(desk, "backup ls wiki")).split()[:3] == first.split()[:3]
+    await colla(desk, "backup restore wiki --name earlier")
+    assert await eventually(lambda: cluster.request(desk, None, "earlier")) == cluster.acknowledged
+    assert "Earlier backups were removed" in await colla(desk, "backup run wiki")
+    assert "warning" not in await colla(desk, "backup run wiki")
+    assert "no_backup" in await list_codes(desk)
+    await colla(desk, "backup disable earlier")
+    assert "no_backup" not in await list_codes(desk)
+    assert (await colla(desk, "backup enable earlier --to node:attic")).split()[-1] == key
+    await colla(desk, "rm earlier --purge --yes")
+
+    assert "the backups of anna" in await colla(attic, "group leave --yes", code=1)
+    async with serve_alerts() as servers:
+        await colla(desk, f"alert add {servers.make_http_url()}")
+        await colla(attic, "backup hosted anna --remove --yes")
+        assert not await attic.ask(lambda client: client.list_hosted_repositories())
+        await eventually(lambda: servers.hooks, "an alert", 240)
+        assert "Alert: The backup of wiki failed" in str(servers.hooks)
+    assert "Your backups on node:attic are gone" in await colla(desk, "status")
+    await colla(attic, "node contribute --deny-member anna")
+    assert "does not contribute storage" in await colla(desk, "backup enable wiki --to member:ben", code=1)

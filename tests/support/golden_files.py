@@ -47,6 +47,7 @@ from colla.model.manifest import Manifest
 from colla.model.record import RecordPayload, SignedRecord
 from colla.model.service import VolumeOrigin
 from colla.node.api.terminals import OPEN_TERMINAL
+from colla.node.backups import host as backup_host
 from colla.node.backups.backup_tree import BackupManifest
 from colla.node.backups.schedule import BackupPlan, BackupRunStatus
 from colla.node.ingress.origin_file import StoredOrigins
@@ -127,6 +128,9 @@ _TYPES: dict[str, Any] = {
     "rpc/snapshot-request": rpc.SnapshotRequest,
     "rpc/snapshot-response": rpc.SnapshotResponse,
     "rpc/import-call": import_service.ImportCall,
+    "rpc/backup-file": backup_host.LIST_FILES.request,
+    "rpc/backup-file-range": backup_host.READ_FILE.request,
+    "rpc/backup-file-listing": backup_host.LIST_FILES.response,
     "rpc/frame": RpcFrame,
     "rpc/error": ApiError,
     "rpc/installer-query": InstallerQuery,

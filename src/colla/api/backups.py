@@ -11,16 +11,19 @@ from colla.model.findings import Finding
 
 BACKUP_CREDENTIALS = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN", "AWS_DEFAULT_REGION")
 BACKUP_INTERVAL_S_MIN, BACKUP_INTERVAL_S_MAX = 60.0, 365 * 86400.0
+HOSTED_RETENTION_DAYS = 30
+"""How long a node keeps the files that another member has deleted from a repository on it."""
 
 
 _Credential = Annotated[str, Meta(max_length=4096)]
 
 
 class BackupRepository(msgspec.Struct, frozen=True):
-    """A restic repository outside the group.
+    """A restic repository.
 
     Attributes:
-        address: An absolute path, `sftp:USER@HOST:/PATH` or `s3:https://HOST/BUCKET`.
+        address: `member:NAME` or `node:NAME` for the caller's repository on another member's node, an
+            absolute path, `sftp:USER@HOST:/PATH` or `s3:https://HOST/BUCKET`.
         recovery_key: Its password. When backups are enabled, empty means the previous key or a new one.
         credentials: For S3, the values of `AWS_ACCESS_KEY_ID` and the other `AWS_` variables, by name.
     """
@@ -148,3 +151,38 @@ class BackupRestoreResponse(msgspec.Struct, frozen=True):
     backup: BackupInfo
     durable_nodes: int
     findings: tuple[Finding, ...] = ()
+
+
+class HostedRepositoryInfo(msgspec.Struct, frozen=True):
+    """A repository that this node stores for another member, and cannot read.
+
+    Attributes:
+        member: The name of that member.
+        is_member: Whether the member still belongs to the group.
+        size_bytes: What it takes of the contributed disk space.
+        deleted_bytes: The part of that for deleted files, which are kept for 30 days.
+        last_backup_s: When its newest backup arrived, or 0 if it has none.
+        path: Its directory. Plain restic opens a copy of it.
+    """
+
+    member: str
+    member_id: str
+    is_member: bool
+    size_bytes: int
+    deleted_bytes: int
+    last_backup_s: float
+    path: str
+
+
+class HostedRepositoryChange(msgspec.Struct, frozen=True):
+    """A change to a repository that this node stores. The steps that are set happen in this order.
+
+    Attributes:
+        rollback_s: The Unix time to whose state the repository returns.
+        transfer_to: The name of the member who becomes its owner.
+        remove: Whether to destroy it.
+    """
+
+    rollback_s: Annotated[float, Meta(ge=0, le=2**36)] | None = None
+    transfer_to: str = ""
+    remove: bool = False

@@ -27,6 +27,7 @@ STOPPING_LOG_PREFIX = "[colla:stopping] "
 """The tag of the node's log messages that `colla down` and `colla group leave` show to the user."""
 ARCHIVE_DIRECTORY = "left"
 NODE_KEY_NAME = "node.key"
+HOSTED_BACKUPS_NAME = "hosted-backups"
 VOLUMES_NAME = "volumes"
 CONTAINER_RUNTIME_NAME = "run/container"
 CATALOGS_NAME = ".catalogs"
@@ -67,8 +68,9 @@ def is_node_directory(path: Path) -> bool:
 
 
 def has_stored_data(directory: Path) -> bool:
-    """Return whether a group directory or an archived one holds volumes or objects. This opens no store."""
-    return any((directory / VOLUMES_NAME).glob("*")) or any(directory.glob("objects/held/*"))
+    """Return whether a group directory or an archived one holds volumes, objects or others' backups."""
+    patterns = (f"{VOLUMES_NAME}/*", "objects/held/*", f"{HOSTED_BACKUPS_NAME}/*/repository")
+    return any(any(directory.glob(one)) for one in patterns)
 
 
 def list_archives(base: Path) -> list[Path]:

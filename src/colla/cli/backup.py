@@ -1,9 +1,10 @@
-"""`colla backup`: scheduled, encrypted backups outside the group, and the restore of a service from one."""
+"""`colla backup`: scheduled, encrypted backups, restoring from one, and the backups of other members."""
 
 from __future__ import annotations
 
 import os
 import sys
+import time
 from pathlib import Path
 from typing import Annotated
 
@@ -18,15 +19,23 @@ from colla.api.backups import (
     BackupRepository,
     BackupRestoreRequest,
     BackupScheduleInfo,
+    HostedRepositoryChange,
 )
-from colla.cli.command import ServiceArgument, parse_option
+from colla.cli.command import ServiceArgument, YesOption, parse_option
 from colla.cli.context import CommandContext
-from colla.cli.output import format_count, format_duration, format_size, format_time, parse_duration
-from colla.cli.snapshots import wait_until_serving
+from colla.cli.output import (
+    format_count,
+    format_duration,
+    format_size,
+    format_time,
+    parse_duration,
+    shorten_id,
+)
+from colla.cli.snapshots import parse_time, wait_until_serving
 from colla.model.errors import CollaError
 
 ID_CHARS = 8
-REPOSITORY_HELP = "A directory, sftp:USER@HOST:/PATH, or s3:https://HOST/BUCKET."
+REPOSITORY_HELP = "member:NAME, node:NAME, a directory, sftp:USER@HOST:/PATH, or s3:https://HOST/BUCKET."
 FromOption = Annotated[
     str, typer.Option("--from", metavar="REPOSITORY", help=f"{REPOSITORY_HELP} Default: that of SERVICE.")
 ]
@@ -87,11 +96,12 @@ async def enable_backups(
     """Schedule encrypted backups of a service, and print the recovery key.
 
     Each backup holds the volume, the program, the settings and the secrets. Your own nodes make them with
-    restic. For S3, set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. The repository is created if it does not
-    exist; pass the key of an existing one with --key-file. Repeat the command to change the settings or to
-    see the key again.
+    restic. With member:NAME, a node of that member stores them, and cannot read them. For S3, set
+    AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. The repository is created if it does not exist; pass the key
+    of an existing one with --key-file. Repeat the command to change the settings or to see the key again.
 
     Examples:
+        colla backup enable photos --to member:ben
         colla backup enable wiki --to /mnt/disk/wiki
         colla backup enable photos --to s3:https://s3.example.org/photos --every 12h
     """
@@ -106,14 +116,17 @@ async def enable_backups(
         return
     first = "" if enabled.schedule.last_backup_s else " The first backup starts now."
     context.out.note(
-        f"{name} is backed up to {repository.address} every {format_duration(interval_s)}.{first} Keep this "
-        "recovery key outside the group. If your nodes are lost, nobody can read the backups without it:"
+        f"{name} is backed up to {enabled.schedule.repository} every {format_duration(interval_s)}.{first} "
+        "Keep this recovery key outside the group. If your nodes are lost, nobody can read the backups "
+        "without it:"
     )
     context.out.print_verbatim(enabled.recovery_key)
 
 
 async def disable_backups(context: CommandContext, name: ServiceArgument) -> None:
     """Stop the backups of a service. The existing backups stay in the repository.
+
+    This also ends the warning that a service at one site has no backup.
 
     Examples:
         colla backup disable wiki
@@ -229,6 +242,7 @@ async def restore_backup(
     needed if the repository holds several services.
 
     Examples:
+        colla backup restore --from member:ben
         colla backup restore --from s3:https://s3.example.org/photos
         colla backup restore wiki --id 4f9a1c07 --name wiki-old
     """
@@ -245,3 +259,70 @@ async def restore_backup(
         f"`colla backup enable {service.name} --to REPOSITORY`."
     )
     context.out.print_result(restored, service.url)
+
+
+async def manage_hosted_repositories(
+    context: CommandContext,
+    member: Annotated[
+        str,
+        typer.Argument(metavar="[MEMBER]", help="The name or ID of the member whose repository to change."),
+    ] = "",
+    rollback: Annotated[
+        str, typer.Option("--rollback", metavar="TIME", help="Return it to a time in the last 30 days.")
+    ] = "",
+    transfer_to: Annotated[
+        str, typer.Option("--transfer-to", metavar="MEMBER", help="Give it to the owner's new membership.")
+    ] = "",
+    remove: Annotated[bool, typer.Option("--remove", help="Destroy it, which alerts its owner.")] = False,
+    yes: YesOption = False,
+) -> None:
+    """List the backups that this node stores for other members, or change one member's repository.
+
+    You cannot read them. They count against the disk space that you contribute, including deleted files,
+    which are kept for 30 days. To put a repository on a disk, copy its DIRECTORY while this node is paused.
+    Plain restic opens the copy with the owner's recovery key.
+
+    Examples:
+        colla backup hosted
+        colla backup hosted anna --rollback 2027-01-31
+        colla backup hosted anna --transfer-to anna2
+        colla backup hosted anna --remove
+    """
+    if bool(member) != bool(rollback or transfer_to or remove) or (remove and (rollback or transfer_to)):
+        hint = "Name a member, and pass --rollback, --transfer-to, or only --remove."
+        raise CollaError("bad_usage", "It is not clear what to change.", hint)
+    at_s = (
+        parse_option(lambda text: parse_time(text, time.time()), rollback, "--rollback") if rollback else None
+    )
+    async with context.open_client() as client:
+        if remove:
+            context.confirm(f"Destroy all backups of {member} on this node? They may be the only copy.", yes)
+        if member:
+            await client.change_hosted_repository(member, HostedRepositoryChange(at_s, transfer_to, remove))
+        found = await client.list_hosted_repositories()
+    if at_s is not None:
+        context.out.note(
+            f"Returned the repository to {format_time(at_s)}. To undo this, roll it back to a time just "
+            "before now."
+        )
+    if transfer_to:
+        context.out.note(f"The repository now belongs to {transfer_to}, who needs its recovery key.")
+    if remove:
+        context.out.note(
+            f"Removed the repository. If you want neither new backups nor services of {member} here, run "
+            f"`colla node contribute --deny-member {member}`."
+        )
+    elif not found:
+        context.out.note("This node stores no backups of other members.")
+    context.out.print_rows(
+        found,
+        ("MEMBER", "ID", "SIZE", "OF THAT DELETED", "LAST BACKUP", "DIRECTORY"),
+        lambda one: (
+            one.member if one.is_member else f"{one.member} (former)",
+            shorten_id(one.member_id),
+            format_size(one.size_bytes),
+            format_size(one.deleted_bytes),
+            format_time(one.last_backup_s) if one.last_backup_s else "none",
+            one.path,
+        ),
+    )

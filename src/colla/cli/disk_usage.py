@@ -18,7 +18,12 @@ from colla.host.installation import CURRENT, PREVIOUS, find_installation
 from colla.model.errors import CollaError
 from colla.platforms.files import get_allocated_bytes
 
-KINDS = {"objects": "objects", "run": "runtime", "backups": "backup cache"}
+KINDS = {
+    "objects": "objects",
+    "run": "runtime",
+    "backups": "backup cache",
+    paths.HOSTED_BACKUPS_NAME: "hosted backups",
+}
 """The kind that is shown for each large directory of a node, apart from its volumes."""
 
 

@@ -69,6 +69,9 @@ CHANGES: Final = {
     "(POST|DELETE) alerts(/[^/]+)?": ChangeTexts(
         "change to your alerts", "`colla alert ls` shows the result."
     ),
+    "POST hosted-repositories/.+": ChangeTexts(
+        "change to the repository", "`colla backup hosted` shows the result."
+    ),
     "POST backups/restore": ChangeTexts(
         "restore of the backup",
         "The service starts when it is complete. To undo it, run `colla rm SERVICE --purge`.",

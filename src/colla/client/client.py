@@ -34,6 +34,8 @@ from colla.api.backups import (
     BackupRestoreResponse,
     BackupRunResponse,
     BackupScheduleInfo,
+    HostedRepositoryChange,
+    HostedRepositoryInfo,
 )
 from colla.api.dashboard import LoginLinkResponse, QrCodeRequest, QrCodeResponse, RollbackPreview
 from colla.api.deploy_keys import DeployKeyCreateRequest, DeployKeyCreateResponse, DeployKeyInfo
@@ -1307,6 +1309,20 @@ class Client:
         """
         kind = BackupRestoreResponse
         return await self._call("POST", "backups/restore", kind, request, timeout_s=BACKUP_TIMEOUT_S)
+
+    async def list_hosted_repositories(self) -> tuple[HostedRepositoryInfo, ...]:
+        """Return the backup repositories that this node stores for other members."""
+        kind = tuple[HostedRepositoryInfo, ...]
+        return await self._call("GET", "hosted-repositories", kind, timeout_s=TRANSFER_TIMEOUT_S)
+
+    async def change_hosted_repository(self, member: str, change: HostedRepositoryChange) -> None:
+        """Roll back, transfer or remove the repository of the member with this name or start of an ID.
+
+        Raises:
+            CollaError: `not_found`, `bad_option` or `name_taken`, among others.
+        """
+        path = f"hosted-repositories/{_quote_segment(member)}"
+        await self._call("POST", path, EmptyResponse, change, timeout_s=TRANSFER_TIMEOUT_S)
 
     # -- messages, events and presence
 

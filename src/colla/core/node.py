@@ -365,7 +365,7 @@ class Core:
         self.volumes: VolumeSubsystem = VolumeSubsystem(
             context,
             self.executor,
-            lambda: sum(holdings.contributed_objects().values()),
+            holdings.count_bytes_besides_volumes,
             key_distributor.send_to_standby,
         )
         self.jobs = JobLedgers(context, self.executor.replicas)

@@ -67,9 +67,9 @@ class Contribution(msgspec.Struct, frozen=True):
     """The agents and resources that one node offers to the group. The default runs only the user agent.
 
     Resources: `cpus` is the most cores that one replica may use. `memory_bytes` and `disk_bytes` are totals
-    for all replicas and objects. Any one other member may use `share_percent` of the cores, memory, disk and
-    replicas. `environments` lists the kinds of execution environment that may run, and `unsandboxed` lets the
-    process environment run without a sandbox.
+    for all replicas, objects and backups. Any one other member may use `share_percent` of the cores, memory,
+    disk and replicas. `environments` lists the kinds of execution environment that may run, and `unsandboxed`
+    lets the process environment run without a sandbox.
 
     Admission: `allowed_members` lists, by hexadecimal id, the members whose services may run here; empty
     means everyone. `own_only` allows only the owner's services, and `denied_members` overrides any
@@ -212,6 +212,11 @@ class Contribution(msgspec.Struct, frozen=True):
     def has_agent(self, agent: AgentKind) -> bool:
         """Return whether the node offers the role `agent`, such as storing files or running replicas."""
         return agent in self.agents
+
+    def allows_member(self, member_id: str, name: str) -> bool:
+        """Return whether the node works for the other member who has this hexadecimal id and this name."""
+        is_denied = self.own_only or member_id in self.denied_members or name in self.denied_members
+        return not is_denied and (not self.allowed_members or member_id in self.allowed_members)
 
     def label(self, name: str) -> str:
         """Return the value of a label such as `site`, or "" if it is not set."""

@@ -20,7 +20,7 @@ from random import SystemRandom
 
 import msgspec
 
-from colla.api.paths import IDENTITY_NAME, PID_NAME, STOPPING_LOG_PREFIX, VOLUMES_NAME
+from colla.api.paths import HOSTED_BACKUPS_NAME, IDENTITY_NAME, PID_NAME, STOPPING_LOG_PREFIX, VOLUMES_NAME
 from colla.core.contract.codec import UnknownMessageError
 from colla.core.contract.config import CoreConfig
 from colla.core.contract.effects import LocalEvent
@@ -55,6 +55,8 @@ from colla.node.api.diagnostics import DISK_FULL, CorruptionMonitor
 from colla.node.api.routes import LocalApiServer
 from colla.node.api.terminals import serve_terminals
 from colla.node.backups.committed_state import CommittedStateReader
+from colla.node.backups.host import BackupHost
+from colla.node.backups.hosted_store import HostedRepositoryStore
 from colla.node.backups.service import BackupService
 from colla.node.dashboard.server import DashboardServer
 from colla.node.domains.service import HttpsService
@@ -103,7 +105,7 @@ from colla.node.replicas.workload_api import EgressServer, WorkloadApiServer, bu
 from colla.node.runner import CoreClient, CoreRunner
 from colla.node.shutdown import ShutdownTimer
 from colla.node.sleep_inhibitor import hand_over_on_sleep
-from colla.node.storage.durable_files import has_free_space, ignore_disk_full
+from colla.node.storage.durable_files import has_free_space, ignore_disk_full, translate_disk_errors
 from colla.node.storage.group_directory import GroupJoiner, reconcile_founding_records
 from colla.node.storage.record_store import DATABASE, RecordStore
 from colla.node.storage.settings import (
@@ -181,7 +183,7 @@ class NodeDaemon:
             await node._open_core(stack)
             node._create_monitoring_service(stack)
             node._create_servers(stack)
-            node._create_backup_service(stack)
+            await node._create_backup_services(stack)
             node._create_https_service(stack)
             node._create_release_phase_runner(stack)
             node.upgrader = NodeUpgrader(node)
@@ -272,9 +274,7 @@ class NodeDaemon:
             notify,
             boot_s,
             bytes_max,
-            lambda: (
-                self.core.contribution.disk_bytes - sum(self.core.holdings.contributed_objects().values())
-            ),
+            lambda: self.core.contribution.disk_bytes - self.core.holdings.count_bytes_besides_volumes(),
             upload,
         )
         return VolumeManager(self.directory / VOLUMES_DIRECTORY, dependencies, self.core_client.submit)
@@ -362,7 +362,7 @@ class NodeDaemon:
         self.gateway.remote_dashboard = dashboard.handle_remote_request
         self.gateway.deploy_handler = create_deploy_handler(self)
 
-    def _create_backup_service(self, stack: contextlib.AsyncExitStack) -> None:
+    async def _create_backup_services(self, stack: contextlib.AsyncExitStack) -> None:
         def core() -> Core:
             return self.core
 
@@ -371,6 +371,7 @@ class NodeDaemon:
             self.directory / "backups",
             core,
             reader,
+            self.rpc,
             self.objects,
             self.files,
             self.core_client,
@@ -378,6 +379,9 @@ class NodeDaemon:
             self.runner.post,
         )
         stack.push_async_callback(self.backups.close)
+        with translate_disk_errors(directory := self.directory / HOSTED_BACKUPS_NAME):
+            store = await asyncio.to_thread(HostedRepositoryStore, directory)
+        self.backup_host = BackupHost(store, core, self.rpc, self.runner.post)
 
     def _create_release_phase_runner(self, stack: contextlib.AsyncExitStack) -> None:
         runner = ReleasePhaseRunner(
@@ -455,6 +459,7 @@ class NodeDaemon:
             self.node_events.publish(LocalEvent("disk_full", f"{DISK_FULL.text} {DISK_FULL.hint}"))
         self.replicas.publish_kinds()
         self.runner.post(self._addresses)
+        self.backup_host.report_usage()
         return self.core
 
     # -- lifecycle ------------------------------------------------------------------------------------------
@@ -497,6 +502,7 @@ class NodeDaemon:
             spawn(self._discover)
             spawn(self.snapshot_service.run)
             spawn(self.backups.run)
+            spawn(self.backup_host.run)
             spawn(self.jobs.run)
             spawn(self._watch_disk_space)
             spawn(partial(hand_over_on_sleep, self._has_votes, self._hand_over))

@@ -231,9 +231,8 @@ class AlertNotifier:
         member = context.membership.member(subscription.member)
         if member is None or member.id == context.membership.owner_of(context.me):
             return None
-        offer, member_id = context.own.contribution, member.id.hex()
-        is_denied = member_id in offer.denied_members or member.name in offer.denied_members
-        if offer.own_only or is_denied or (offer.allowed_members and member_id not in offer.allowed_members):
+        offer = context.own.contribution
+        if not offer.allows_member(member.id.hex(), member.name):
             return PolicyRefusal("member_not_allowed", "its owner does not let it work for you")
         if offer.paused:
             return PolicyRefusal("paused", "it is paused")

@@ -101,6 +101,12 @@ class BackupOutcomeReported(CoreEvent, frozen=True):
     failure: str = ""
 
 
+class HostedBackupsMeasured(CoreEvent, frozen=True):
+    """The backups that this node stores for other members now take this much of its contributed disk."""
+
+    size_bytes: int
+
+
 class BackupScheduled(CoreEvent, frozen=True):
     """This node's view of when the next backup of one of its member's services is due. It may be repeated.
 

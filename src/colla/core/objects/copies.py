@@ -19,6 +19,7 @@ from colla.core.contract.events import (
     EffectOutcome,
     FetchFailed,
     FetchProgressed,
+    HostedBackupsMeasured,
     ObjectCorrupted,
     ObjectFetched,
     ObjectForgotten,
@@ -131,6 +132,8 @@ class LocalObjects:
         self._sizes: dict[ObjectId, int] = dict(stored)
         self.volume_bytes: Callable[[], int] = lambda: 0
         """Returns the bytes that volume replicas use of the same contributed disk space."""
+        self.backup_bytes = 0
+        """The bytes that other members' backups use of it."""
         self._remnants: dict[ObjectId, None] = dict.fromkeys(remnants)
         self._own: dict[ObjectId, None] = {}
 
@@ -147,13 +150,20 @@ class LocalObjects:
         return tuple(sorted(self._remnants))
 
     def bytes_given(self) -> int:
-        """Return how many bytes of the contributed disk space objects and volume replicas use.
+        """Return how many bytes of the contributed disk space objects, backups and volume replicas use.
 
         This is an upper bound, because a shared chunk counts once per object.
         """
-        return self.volume_bytes() + sum(
-            size for object_id, size in self._sizes.items() if object_id not in self._own
-        )
+        return self.volume_bytes() + self.count_bytes_besides_volumes()
+
+    def count_bytes_besides_volumes(self) -> int:
+        """Return how many bytes of the contributed disk space objects and backups use."""
+        objects_bytes = sum(size for object_id, size in self._sizes.items() if object_id not in self._own)
+        return objects_bytes + self.backup_bytes
+
+    @handles(HostedBackupsMeasured)
+    def on_backups_measured(self, size_bytes: int, now: Instant) -> None:
+        self.backup_bytes = size_bytes
 
     def contributed_objects(self) -> dict[ObjectId, int]:
         """Return the objects that count against the contributed disk space, with their sizes in bytes."""

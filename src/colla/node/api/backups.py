@@ -1,8 +1,10 @@
-"""API routes for backups outside the group: schedules, runs, listing and restore (decision 0073)."""
+"""API routes for backups: schedules, runs, restore, and those of other members (decisions 0073, 0137)."""
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -19,14 +21,22 @@ from colla.api.backups import (
     BackupRestoreResponse,
     BackupRunResponse,
     BackupScheduleInfo,
+    HostedRepositoryChange,
+    HostedRepositoryInfo,
 )
+from colla.api.protocol import EmptyResponse
 from colla.capture.protocol import FileEntry
+from colla.core.contract.roles import Permission
+from colla.core.services.placement import SITE_LABEL
 from colla.core.services.requests import CreateService, RemoveService, ServiceWritten, SetActive, SetSecrets
+from colla.core.volumes.requests import DescribeVolume
 from colla.model.errors import CollaError
 from colla.model.findings import Finding, Fix, warn_about_service
 from colla.model.ids import ServiceId, check_name
 from colla.model.service import AllowedNodes, SecretText, Service, SignedSpecification
-from colla.node.api.routes import WRITE_ERRORS, ApiCall, RouteTable
+from colla.model.volume import VolumeStatus
+from colla.node.api.deploy_settings import MEMBER_PREFIX, NODE_PREFIX
+from colla.node.api.routes import WRITE_ERRORS, ApiCall, ApiContext, RouteTable
 from colla.node.backups.backup_tree import (
     MANIFEST,
     BackupManifest,
@@ -35,17 +45,77 @@ from colla.node.backups.backup_tree import (
     read_restored_entries,
     read_restored_volume,
 )
+from colla.node.backups.host_client import make_hosted_address
 from colla.node.backups.restic import ResticRepository
 from colla.node.backups.schedule import BackupTarget
 from colla.node.objects.service import PutOptions
+from colla.node.runner import now
 from colla.node.volumes.snapshots.rpc import SnapshotRequest
 
+ID_CHARS_MIN = 8
+
 routes = RouteTable()
-_RESTIC_ERRORS = ("restic_missing", "no_repository", "wrong_key", "backup_failed", "bad_option", "not_found")
+_RESTIC_ERRORS = (
+    "restic_missing",
+    "no_repository",
+    "repository_lost",
+    "wrong_key",
+    "backup_failed",
+    "bad_option",
+    "not_found",
+)
 
 
-def _make_target(repository: BackupRepository) -> BackupTarget:
-    return BackupTarget(repository.address, repository.recovery_key, repository.credentials)
+async def _make_target(
+    call: ApiContext, repository: BackupRepository, *, create: bool = False
+) -> BackupTarget:
+    """Resolve the address of a member or a node. With `create`, it need not have a repository yet."""
+    address, core = repository.address, call.core
+    if address.startswith((MEMBER_PREFIX, NODE_PREFIX)):
+        name = address.partition(":")[2]
+        node = call.resolve_node(name) if address.startswith(NODE_PREFIX) else None
+        member = (node and core.membership.owner_of(node)) or call.resolve_member(name)
+        if create and member == core.context.require_member():
+            text = "Your own nodes have the recovery key, so they cannot protect the backups from each other."
+            raise CollaError("bad_option", text, "Choose another member, a directory, SFTP or S3.")
+        address = make_hosted_address(node or await call.node.backups.find_host(member, create=create))
+    return BackupTarget(address, repository.recovery_key, repository.credentials)
+
+
+async def list_missing_backup_warnings(call: ApiContext) -> list[Finding]:
+    """Return a warning for each of the member's volumes that is at one site and has no backup.
+
+    There is none once the owner has enabled or disabled its backups. Nodes without a site count as one site.
+    """
+    core, warnings = call.core, []
+    me = core.membership.owner_of(core.identity.node)
+    services = [
+        one
+        for one in core.catalog.services()
+        if one.owner == me and one.specification.volume and not one.trashed_ms
+        if not (
+            core.problems.find_backup_deadline(one, now()) or core.problems.find_stopped_backups(one, now())
+        )
+    ]
+    statuses: list[VolumeStatus] = await asyncio.gather(
+        *(call.submit(DescribeVolume(one.id)) for one in services)
+    )
+    friends = [
+        one.name for one in core.membership.members() if one.id != me and one.has_permission(Permission.OFFER)
+    ]
+    for service, status in zip(services, statuses, strict=True):
+        entries = [
+            core.presence.entry(one.node) for one in status.replicas if one.role in ("voter", "non_voter")
+        ]
+        if len({one.announcement.contribution.label(SITE_LABEL) if one else "" for one in entries}) == 1:
+            name = core.display_name(service)
+            text = f"All copies of the volume of {name} are at one site, and it has no backup."
+            fix = Fix(
+                "start_backups",
+                value=f"member:{friends[0] if len(friends) == 1 else 'NAME'}" if friends else "DIRECTORY",
+            )
+            warnings.append(warn_about_service(name, "no_backup", text, fix, Fix("disable_backups")))
+    return warnings
 
 
 @routes.get("backup-schedules", dashboard="write")
@@ -65,7 +135,8 @@ async def _list_schedules(call: ApiCall[None]) -> tuple[BackupScheduleInfo, ...]
 async def _enable_backups(call: ApiCall[BackupEnableRequest]) -> BackupEnableResponse:
     """Schedule backups of a service to a restic repository, which is created if it does not exist."""
     service, backups = call.resolve_service(), call.node.backups
-    plan = await backups.enable(service, _make_target(call.body.repository), call.body.interval_s)
+    target = await _make_target(call, call.body.repository, create=True)
+    plan = await backups.enable(service, target, call.body.interval_s)
     return BackupEnableResponse(backups.describe_schedule(service), plan.target.recovery_key)
 
 
@@ -96,7 +167,7 @@ async def _find_backups(
     """Return the repository and the selected backups, newest first, each with the ID of its snapshot."""
     backups = call.node.backups
     if query.repository is not None:
-        await (repository := backups.open_repository(_make_target(query.repository))).open()
+        await (repository := backups.open_repository(await _make_target(call, query.repository))).open()
         found = await repository.list_snapshots()
         return repository, {one.backup: one.id for one in found if query.service in ("", one.backup.service)}
     service = call.require_service(query.service)
@@ -210,7 +281,11 @@ async def _restore_backup(call: ApiCall[BackupRestoreRequest]) -> BackupRestoreR
     name = check_name("service", call.body.name or manifest.specification.name)
     if call.core.catalog.by_name(name) is not None:
         text = f"The group already has a service named {name}, possibly in the trash."
-        raise CollaError("name_taken", text, "Choose another name for the restored service with `--name`.")
+        hint = (
+            "Choose another name for the restored service with `--name`. If that service has lost all its "
+            f"data, remove it first with `colla rm {name} --purge`."
+        )
+        raise CollaError("name_taken", text, hint)
     async with call.node.backups.make_restore_directory() as files:
         with _explain_unreadable(backup):
             await call.operation.wait_unless_canceled(repository.restore(backups[backup], files))
@@ -246,3 +321,32 @@ async def _create_service(
         await call.submit(RemoveService(service.id))
         raise
     return service.id
+
+
+@routes.get("hosted-repositories")
+async def _list_hosted_repositories(call: ApiCall[None]) -> tuple[HostedRepositoryInfo, ...]:
+    """List the backup repositories that this node stores for other members."""
+    return tuple(await call.node.backup_host.list_repositories())
+
+
+@routes.post("hosted-repositories/{name}", "not_found", "bad_option", "name_taken")
+async def _change_hosted_repository(call: ApiCall[HostedRepositoryChange]) -> EmptyResponse:
+    """Roll back, transfer or remove the repository of the member with this name or start of an ID."""
+    host, name, change = call.node.backup_host, call.path["name"], call.body
+    owners = [
+        one
+        for one in host.store.used_bytes.copy()
+        if name == call.core.member_name(one) or (len(name) >= ID_CHARS_MIN and one.hex().startswith(name))
+    ]
+    if len(owners) != 1:
+        text = f"This node stores {len(owners) or 'no'} repositories of a member {name!r}."
+        raise CollaError("not_found", text, "Choose an ID from `colla backup hosted`.")
+    owner = owners[0]
+    receiver = call.resolve_member(change.transfer_to) if change.transfer_to else None
+    if change.rollback_s is not None:
+        await host.call_store(host.store.roll_back, owner, int(change.rollback_s * 1e9), time.time_ns())
+    if receiver:
+        await host.call_store(host.store.transfer, owner, receiver)
+    if change.remove:
+        await host.call_store(host.store.remove, receiver or owner)
+    return EmptyResponse()

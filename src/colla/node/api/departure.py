@@ -84,9 +84,18 @@ def list_last_branches(
     return [one.name for one in own if not one.until_ms and one.name not in elsewhere]
 
 
-def _make_refusal(last_copies: Sequence[str], branches: Sequence[str] = ()) -> CollaError:
-    """Return the `last_copy` error for descriptions of data, and for branches written as SERVICE@BRANCH."""
+def _make_refusal(
+    last_copies: Sequence[str], branches: Sequence[str] = (), hosted: Sequence[str] = ()
+) -> CollaError:
+    """Return the `last_copy` error.
+
+    Args:
+        last_copies: Descriptions of data that other nodes could take over.
+        branches: Branches, written as SERVICE@BRANCH.
+        hosted: The names of the members whose backups this node stores.
+    """
     listed, hints = [*last_copies, *(f"the branch {one}" for one in branches)], []
+    listed += [f"the backups of {one}" for one in hosted]
     more = f" and {len(listed) - LISTED_MAX} more" if len(listed) > LISTED_MAX else ""
     if last_copies:
         hints.append(
@@ -99,6 +108,8 @@ def _make_refusal(last_copies: Sequence[str], branches: Sequence[str] = ()) -> C
             f"A branch stays on its node. Save it with `colla volume export {service} --at {name}` if you "
             f"need it, and delete it with `colla snapshot rm {branches[0]}`."
         )
+    if hosted:
+        hints.append(f"Tell the owner of the backups, then run `colla backup hosted {hosted[0]} --remove`.")
     return CollaError(
         "last_copy",
         f"No other online node has a copy of {', '.join(listed[:LISTED_MAX])}{more}.",
@@ -136,17 +147,18 @@ class GroupDeparture:
         ):
             await asyncio.sleep(POLL_S)
         branches = await self._list_last_branches()
+        hosted = sorted(map(node.core.member_name, node.backup_host.store.used_bytes.copy()))
         try:
             self._check_administrators()
         except CollaError as error:
             # The user may answer with --force, and must know everything that it overrides.
-            if (last_copies := await self._list_last_copies(copy=False)) or branches:
-                text = f"{error.message} {_make_refusal(last_copies, branches).message}"
+            if (last_copies := await self._list_last_copies(copy=False)) or branches or hosted:
+                text = f"{error.message} {_make_refusal(last_copies, branches, hosted).message}"
                 raise CollaError(error.code, text, error.hint) from None
             raise
         last_copies = [] if self._has_receiver() else await self._list_last_copies(copy=False)
-        if last_copies or branches:
-            raise _make_refusal(last_copies, branches)
+        if last_copies or branches or hosted:
+            raise _make_refusal(last_copies, branches, hosted)
 
     def _check_administrators(self) -> None:
         """Raise `last_administrator` unless the other members verifiably keep an administrator's key."""

@@ -50,6 +50,7 @@ from colla.model.keys import SecretKey
 from colla.model.text import ELSEWHERE, escape_controls
 from colla.node.api.alerts import list_alert_warnings
 from colla.node.api.audit import secret_rotation_warnings
+from colla.node.api.backups import list_missing_backup_warnings
 from colla.node.api.diagnostics import diagnose_core, list_name_conflicts
 from colla.node.api.local_node import check_agents, get_local_node, warn_about_missing_links
 from colla.node.api.nat_traversal import add_reachability, check_invite_connectivity, prepare_invite
@@ -93,6 +94,7 @@ async def _get_group_status(call: ApiCall[None]) -> GroupStatusResponse:
         *secret_rotation_warnings(core),
         *list_name_conflicts(core),
         *(finding for one in node.backups.list_schedules() for finding in one.findings),
+        *await list_missing_backup_warnings(call),
         *_list_service_warnings(services, alone=len(core.membership.nodes()) == 1),
         *warn_about_missing_links(core),
         *list_upgrade_warnings(core, upgrade),

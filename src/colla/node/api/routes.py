@@ -49,6 +49,7 @@ from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.ids import KEY_BYTES, MemberId, NodeId, ObjectId, parse_hex
 from colla.model.service import Service
 from colla.node.api.diagnostics import CorruptionMonitor
+from colla.node.backups.host import BackupHost
 from colla.node.backups.service import BackupService
 from colla.node.domains.service import HttpsService
 from colla.node.ingress.service_access import GatewayListeners
@@ -150,6 +151,7 @@ class NodeComponents(Protocol):
     import_service: ImportService
     volumes: VolumeManager
     backups: BackupService
+    backup_host: BackupHost
     forwards: PortForwardManager
     gateway: GatewayListeners
     https: HttpsService

@@ -1,4 +1,4 @@
-"""Scheduled backups of stateful services to restic repositories outside the group (decision 0073).
+"""Scheduled backups of stateful services to restic repositories (decisions 0073 and 0137).
 
 | file | owns |
 | --- | --- |
@@ -9,4 +9,7 @@
 | `restic.py` | running restic |
 | `verification.py` | checking and repairing a repository, and finding the damaged backups |
 | `service.py` | `BackupService`: enabling, scheduling and running backups |
+| `hosted_store.py` | the repositories that this node stores for other members, with their deleted files |
+| `host.py` | `BackupHost`: serving those repositories by RPC, within this node's contribution |
+| `host_client.py` | finding the member's repository on another node, and restic's way to it |
 """

@@ -19,6 +19,7 @@ import signal
 import tempfile
 from collections.abc import Iterator, Sequence
 from datetime import datetime
+from functools import partial
 from pathlib import Path
 from subprocess import DEVNULL, PIPE
 from typing import Final
@@ -30,6 +31,8 @@ from colla.api.backups import BACKUP_CREDENTIALS, BackupInfo
 from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.ids import ServiceId
 from colla.model.text import SSH_LOGIN, SSH_PORT, escape_controls
+from colla.node.backups.host_client import HOSTED_ADDRESS, HostedRepository
+from colla.node.backups.hosted_store import HostedFile
 from colla.node.backups.schedule import BackupTarget
 from colla.node.storage.durable_files import translate_disk_errors
 from colla.platforms import require_linux
@@ -101,8 +104,8 @@ def generate_recovery_key() -> str:
 
 def check_target(target: BackupTarget) -> BackupTarget:
     """Return `target` if colla supports its address and credentials. Raises `CollaError` (`bad_option`)."""
-    if not ADDRESS_PATTERN.fullmatch(target.repository):
-        hint = "Use a directory, sftp:USER@HOST:/PATH or s3:https://HOST/BUCKET."
+    if not (ADDRESS_PATTERN.fullmatch(target.repository) or HOSTED_ADDRESS.fullmatch(target.repository)):
+        hint = "Use member:NAME, a directory, sftp:USER@HOST:/PATH or s3:https://HOST/BUCKET."
         raise CollaError("bad_option", f"{target.repository!r} is not the address of a repository.", hint)
     texts = (target.recovery_key, *target.credentials.values())
     if any(name not in BACKUP_CREDENTIALS for name in target.credentials) or "\0" in "".join(texts):
@@ -116,12 +119,19 @@ def check_target(target: BackupTarget) -> BackupTarget:
 class ResticRepository:
     """A restic repository.
 
-    Methods raise `CollaError`: `restic_missing`, `no_repository`, `wrong_key` or `backup_failed`.
+    Methods raise `CollaError`: `restic_missing`, `no_repository`, `repository_lost`, `wrong_key` or
+    `backup_failed`.
     """
 
-    def __init__(self, target: BackupTarget, cache: Path) -> None:
-        """`cache` is the directory for restic's temporary copies of the repository's metadata."""
-        self._target, self._cache = target, cache
+    def __init__(self, target: BackupTarget, cache: Path, hosted: HostedRepository | None = None) -> None:
+        """Describe a repository without contacting it.
+
+        Args:
+            cache: The directory for restic's temporary copies of the repository's metadata.
+            hosted: The way to the repository, if it is on another member's node.
+        """
+        self._target, self._cache, self._hosted = target, cache, hosted
+        self._address = hosted.address if hosted else target.repository
 
     async def open(self, *, create: bool = False) -> bool:
         """Verify that the key opens the repository. With `create`, create it if there is none.
@@ -129,6 +139,10 @@ class ResticRepository:
         Returns:
             Whether it was created.
         """
+        if self._hosted and not await self._hosted.exists() and not create:
+            text = f"Your backups on {self._address} are gone: that node has no repository of yours."
+            hint = "Ask its owner why, and run `colla backup enable SERVICE --to REPOSITORY` to start anew."
+            raise CollaError("repository_lost", text, hint)
         try:
             async with asyncio.timeout(OPEN_TIMEOUT_S):
                 try:
@@ -196,7 +210,7 @@ class ResticRepository:
         """Make the index list exactly what the repository has, so that the next backup stores the rest again.
 
         Before version 0.17, restic cannot remove a corrupt pack. Such a pack is then moved to `corrupt/` if
-        the repository is a directory, and otherwise stays.
+        the repository is a directory, is deleted if it is on a node, and otherwise stays.
 
         Source: https://restic.readthedocs.io/en/stable/077_troubleshooting.html
         """
@@ -211,6 +225,9 @@ class ResticRepository:
         for pack in corrupt_packs if root.is_absolute() else ():
             with translate_disk_errors(root):
                 await asyncio.to_thread(os.renames, root / "data" / pack[:2] / pack, root / "corrupt" / pack)
+        if self._hosted:
+            for pack in corrupt_packs:
+                await self._hosted.delete(HostedFile("data", bytes.fromhex(pack)))
         await self._run("rebuild-index")
 
     async def is_complete(self, snapshots: Sequence[ResticSnapshot]) -> bool:
@@ -268,7 +285,7 @@ class ResticRepository:
             code, output, errors = await self._execute(arguments, directory, inherited)
         if not code:
             return output
-        address = self._target.repository
+        address = self._address
         if "wrong password" in errors:
             hint = "Pass the key that was printed when its backups were enabled, with `--key-file`."
             raise CollaError("wrong_key", f"The recovery key does not open the repository {address}.", hint)
@@ -284,7 +301,7 @@ class ResticRepository:
         raise self._make_error(f"restic {arguments[0]}: {reason}")
 
     def _make_error(self, reason: str) -> CollaError:
-        text = f"The repository {self._target.repository} cannot be used ({reason})."
+        text = f"The repository {self._address} cannot be used ({reason})."
         return CollaError("backup_failed", text, "Check its address, credentials and free space.")
 
     @contextlib.contextmanager
@@ -302,17 +319,30 @@ class ResticRepository:
         require_linux("Backups work")
         # A lasting cache would hide what the repository has lost, and could become corrupt itself.
         with self._make_scratch() as cache:
-            return await self._execute_with_cache(arguments, directory, inherited, cache)
+            run = partial(self._execute_at, arguments, directory, inherited, cache)
+            if self._hosted is None:
+                return await run(self._target.repository)
+            async with self._hosted.serve() as server:
+                result = await run(server.url)
+                # A check that could not reach the repository says nothing about its content.
+                if result[0] and server.error:
+                    raise server.error
+                return result
 
-    async def _execute_with_cache(
-        self, arguments: Sequence[str], directory: Path | None, inherited: Sequence[int], cache: Path
+    async def _execute_at(
+        self,
+        arguments: Sequence[str],
+        directory: Path | None,
+        inherited: Sequence[int],
+        cache: Path,
+        url: str,
     ) -> tuple[int, bytes, str]:
         if (program := shutil.which("restic")) is None:
             hint = "Install restic 0.14 or newer, as with `apt install restic`, in the node's PATH."
             raise CollaError("restic_missing", "Backups need restic, which this node cannot find.", hint)
         environment = {name: os.environ[name] for name in INHERITED_VARIABLES if name in os.environ} | {
             **self._target.credentials,
-            "RESTIC_REPOSITORY": self._target.repository,
+            "RESTIC_REPOSITORY": url,
             "RESTIC_PASSWORD": self._target.recovery_key,
             "RESTIC_CACHE_DIR": str(cache),
         }

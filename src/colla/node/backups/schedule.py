@@ -11,10 +11,11 @@ from itertools import accumulate, pairwise
 from typing import Annotated, Final
 
 import msgspec
+from msgspec.structs import replace
 
 from colla.api.backups import BackupInfo
 from colla.model.encryption import CONTENT_KEY_BYTES
-from colla.model.ids import NodeId
+from colla.model.ids import NodeId, digest
 from colla.node.volumes.retention import DAY_S, WEEK_S, has_recent_clock_jump, select_retained
 
 PLAN_VERSION: Final = 2
@@ -26,6 +27,7 @@ CHECK_INTERVAL_S: Final = 7 * 86400.0
 CLOCK_SKEW_S: Final = 3600.0
 """A time that is further in the future came from a wrong clock, and must not put off the next run."""
 MISSED_RUNS_WARNED: Final = 2
+KEPT_DIGEST_BYTES: Final = 8
 GRACE_S_MIN, GRACE_S_MAX = 300.0, 86400.0
 RETENTION: Final = ((DAY_S, 7), (WEEK_S, 4), (30 * DAY_S, 12))
 """Pairs of (period, count). All backups of the last day are retained too."""
@@ -35,7 +37,8 @@ class BackupTarget(msgspec.Struct, frozen=True):
     """A restic repository and all that opens it. Its `repr` shows only the address.
 
     Attributes:
-        repository: An absolute path, or an address that starts with `s3:` or `sftp:`.
+        repository: An absolute path, an address that starts with `s3:` or `sftp:`, or `node:` and a node's
+            hexadecimal id.
         recovery_key: The repository's password.
         credentials: The environment variables with which restic logs in to the storage.
     """
@@ -76,9 +79,11 @@ class BackupRunStatus(msgspec.Struct, frozen=True, array_like=True):
         checked_s: When it last read a sample of the repository's data back.
         checks: How many checks all nodes had passed by then, which selects the data that the next one reads.
         problem: Why the latest run failed, or what was wrong after a successful one.
-        verified_s: When it last verified that the repository has all parts of a new backup.
+        verified_s: When a run last verified that the repository has all parts of a new backup.
         verified_sequence: The sequence number of that backup. The older ones were examined with it.
         number: The place of its latest run among the runs of all nodes.
+        kept_digest: The result of `digest_backups` for the backups that the retention policy kept then.
+        is_lost: Whether the node that stored the repository no longer has it, and no backup was made since.
     """
 
     is_running: bool = False
@@ -90,6 +95,8 @@ class BackupRunStatus(msgspec.Struct, frozen=True, array_like=True):
     verified_s: float = 0.0
     verified_sequence: int = 0
     number: int = 0
+    kept_digest: bytes = b""
+    is_lost: bool = False
 
 
 RunStatuses = Mapping[NodeId, BackupRunStatus]
@@ -159,9 +166,26 @@ def find_grace_s(plan: BackupPlan, *, has_stable_node: bool) -> float:
     return min(max(plan.interval_s, GRACE_S_MIN), GRACE_S_MAX) if has_stable_node else GRACE_S_MAX
 
 
-def next_run_number(runs: RunStatuses) -> int:
-    """Return the number that places a run after all of `runs`."""
-    return 1 + max((one.number for one in runs.values()), default=0)
+def _find_latest(runs: RunStatuses) -> BackupRunStatus:
+    return max(runs.values(), key=lambda one: (one.number, one.verified_s), default=BackupRunStatus())
+
+
+def make_next_status(runs: RunStatuses, me: NodeId) -> BackupRunStatus:
+    """Return the status of `me`, placed after all of `runs`, with what the latest knew of the repository."""
+    last = _find_latest(runs)
+    return replace(
+        runs.get(me, BackupRunStatus()),
+        number=last.number + 1,
+        verified_s=last.verified_s,
+        verified_sequence=last.verified_sequence,
+        kept_digest=last.kept_digest,
+        is_lost=last.is_lost,
+    )
+
+
+def is_repository_lost(runs: RunStatuses) -> bool:
+    """Return whether a run has found the repository gone from its node, and no backup was made since."""
+    return _find_latest(runs).is_lost
 
 
 def find_problem(runs: RunStatuses) -> tuple[NodeId, BackupRunStatus] | None:
@@ -186,3 +210,23 @@ def select_expired_backups(backups: Sequence[BackupInfo], interval_s: float) -> 
         recent = {index for index, age_s in enumerate(accumulate(steps_s), 1) if age_s < DAY_S}
         retained.update(history[index].id for index in recent | select_retained(times_s, RETENTION))
     return [one for one in backups if one.id not in retained]
+
+
+def digest_backups(backups: Sequence[BackupInfo], interval_s: float | None = None) -> bytes:
+    """Return a hash of a service's `backups`, sorted newest first. With `interval_s`, omit expired ones."""
+    expired = select_expired_backups(backups, interval_s) if interval_s else []
+    return digest("".join(sorted(one.id for one in backups if one not in expired)).encode())[
+        :KEPT_DIGEST_BYTES
+    ]
+
+
+def has_lost_backups(backups: Sequence[BackupInfo], runs: RunStatuses, interval_s: float) -> bool:
+    """Return whether a service's `backups`, sorted newest first, lack one that the latest run left there.
+
+    `restic check` passes when a whole snapshot is deleted, or an older state of the repository is served.
+    """
+    last = _find_latest(runs)
+    known = [one for one in backups if one.sequence <= last.verified_sequence]
+    # The expired backups are still there if that run could not remove them.
+    digests = (digest_backups(known), digest_backups(known, interval_s))
+    return bool(last.kept_digest) and last.kept_digest not in digests

@@ -4,7 +4,7 @@ Invariants:
 - A node backs up only services that its member owns, and only to a repository that this member chose.
 - Only `enable` creates a repository. A run on a disk that is not mounted fails.
 - A run counts as a backup only after restic has stored all of its files, and has no problem only if a
-  check afterward found the whole repository intact.
+  check afterward found the whole repository intact, with every backup that the run before had left there.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from colla.core.node import Core
 from colla.model.encryption import CONTENT_KEY_BYTES
 from colla.model.errors import CollaError
 from colla.model.findings import Finding, Fix, FixAction, warn_about_service
-from colla.model.ids import ServiceId
+from colla.model.ids import MemberId, NodeId, ServiceId
 from colla.model.service import Service
 from colla.node.backups import schedule
 from colla.node.backups.backup_tree import (
@@ -42,10 +42,12 @@ from colla.node.backups.backup_tree import (
     remove_directory,
 )
 from colla.node.backups.committed_state import CommittedStateReader
+from colla.node.backups.host_client import HOSTED_ADDRESS, HostedRepository, choose_host
 from colla.node.backups.plan_store import BackupPlanStore
 from colla.node.backups.restic import ResticRepository, ResticSummary, check_target, generate_recovery_key
 from colla.node.backups.schedule import BackupPlan, BackupRunStatus, BackupTarget
 from colla.node.backups.verification import RepositoryHealth, select_subset, verify_repository
+from colla.node.links.peer_rpc import PeerRpc
 from colla.node.objects import ObjectStore
 from colla.node.objects.service import ObjectService
 from colla.node.runner import CoreClient, now
@@ -59,9 +61,16 @@ SETTLE_TICKS: Final = 4
 """For each node before it, a node sees a run as due this many times before it starts. After a start or a
 sleep, it thereby first learns what the others have done."""
 SHARING_RETRY_TICKS: Final = 12
+PROBE_TICKS: Final = 12
+"""How often a node asks whether a repository on another member's node is still there."""
 RESTORE_PREFIX: Final = "restore-"
 ATTEMPTS_MAX: Final = 2
 """A backup that its check finds damaged is made again after the repair."""
+
+LOST_BACKUPS: Final = (
+    "Earlier backups were removed from the repository, and not by the retention policy. If you did not do "
+    "that, its storage or one of your nodes is faulty or compromised."
+)
 
 RunOutcome = BackupRunResponse | CollaError
 
@@ -78,6 +87,7 @@ class BackupService:
         directory: Path,
         core: Callable[[], Core],
         reader: CommittedStateReader,
+        rpc: PeerRpc,
         objects: ObjectStore,
         files: ObjectService,
         requests: CoreClient,
@@ -87,7 +97,7 @@ class BackupService:
         """`directory` holds restic's cache, and the plan and the plain files of each service."""
         self.reader, self._directory, self._core = reader, directory.absolute(), core
         self._objects, self._files, self._notify = objects, files, notify
-        self._report = report
+        self._report, self._rpc = report, rpc
         self._store = BackupPlanStore(self._directory, core, files, requests)
         self._background = BackgroundTasks()
         self._running: dict[ServiceId, tuple[BackupPlan, asyncio.Task[RunOutcome]]] = {}
@@ -103,7 +113,22 @@ class BackupService:
 
     def open_repository(self, target: BackupTarget) -> ResticRepository:
         """Return the repository that `target` describes, without contacting it."""
-        return ResticRepository(check_target(target), self._directory / "cache")
+        return ResticRepository(check_target(target), self._directory / "cache", self._find_hosted(target))
+
+    def _find_hosted(self, target: BackupTarget) -> HostedRepository | None:
+        found = HOSTED_ADDRESS.fullmatch(target.repository)
+        return HostedRepository(NodeId(bytes.fromhex(found[1])), self._core, self._rpc) if found else None
+
+    def _format_address(self, target: BackupTarget) -> str:
+        return hosted.address if (hosted := self._find_hosted(target)) else target.repository
+
+    async def find_host(self, member: MemberId, *, create: bool) -> NodeId:
+        """Return the node of `member` that is in use for backups, even if offline, or see `choose_host`."""
+        plans = sorted(self._store.plans.values(), key=lambda one: -one.changed_ms)
+        for hosted in (self._find_hosted(one.target) for one in plans if one.interval_s):
+            if hosted and self._core().membership.owner_of(hosted.node) == member:
+                return hosted.node
+        return await choose_host(member, self._core, self._rpc, create=create)
 
     @contextlib.asynccontextmanager
     async def make_restore_directory(self) -> AsyncIterator[Path]:
@@ -130,13 +155,16 @@ class BackupService:
         """Open or create the repository, and schedule backups to it.
 
         Args:
-            target: If its recovery key is empty, the service's previous key or a new one is used. If it has
-                no credentials and the repository is unchanged, the previous ones are used.
+            target: If its recovery key is empty, the key that another plan has for the repository is used, or
+                else the service's previous key or a new one. If it has no credentials and the repository is
+                unchanged, the previous ones are used.
         """
         self._require_owner(service)
         await self._synchronize(service.id)
         before = self._store.plans.get(service.id)
-        key = target.recovery_key or (before.target.recovery_key if before else generate_recovery_key())
+        same = [one for one in self._store.plans.values() if one.target.repository == target.repository]
+        known = max(same, key=lambda one: one.changed_ms, default=before)
+        key = target.recovery_key or (known.target.recovery_key if known else generate_recovery_key())
         target = replace(target, recovery_key=key)
         if before and before.target.repository == target.repository and not target.credentials:
             target = replace(target, credentials=before.target.credentials)
@@ -152,7 +180,8 @@ class BackupService:
         plan = self._make_plan(service.id, target, interval_s)
         # Earlier runs count only if their backups are still there, and were not followed by a pause.
         before = self._store.plans[service.id]
-        if not is_new and before.interval_s and before.target.repository == target.repository:
+        is_lost = is_new or schedule.is_repository_lost(self._store.list_runs(service.id))
+        if not is_lost and before.interval_s and before.target.repository == target.repository:
             plan = replace(plan, status_key=before.status_key)
         await self._set_plan(service.id, plan)
         return plan
@@ -160,9 +189,16 @@ class BackupService:
     async def disable(self, service: Service) -> None:
         """Stop the service's backups, and forget the credentials. The repository and the key are kept.
 
-        For a new owner without a plan, this ends the warning that the former owner's backups have stopped.
+        For an owner without a plan, this ends the warning that the service has no backups.
         """
-        if self._needs_new_plan(service):
+        await self._synchronize(service.id)
+        plan = self._store.plans.get(service.id)
+        if (
+            self._is_owned(service)
+            and not (plan and plan.changed_ms)
+            and service.id not in self._sharing_errors
+        ):
+            self._require_owner(service)
             self._report(BackupScheduled(service.id, 0, 0, 0, 0))
             return
         target = replace((await self.load_plan(service)).target, credentials={})
@@ -268,6 +304,23 @@ class BackupService:
         self._due_ticks[service_id] = self._due_ticks[service_id] + 1 if is_due else 0
         if self._due_ticks[service_id] > rank * SETTLE_TICKS:
             self._start_run(service, plan)
+        elif not self._ticks[service_id] % PROBE_TICKS and not service.trashed_ms:
+            self._background.spawn(self._probe(service, plan))
+
+    async def _probe(self, service: Service, plan: BackupPlan) -> None:
+        """Start a run if the repository's node no longer has it, so that the owner is alerted at once."""
+        hosted, core = self._find_hosted(plan.target), self._core()
+        if hosted is None or schedule.is_repository_lost(self._store.list_runs(service.id)):
+            return
+        if core.membership.node(hosted.node) and not core.presence.is_present(hosted.node):
+            return
+        try:
+            is_lost = not await hosted.exists()
+        except CollaError as error:
+            log.info("cannot ask for the backups of %s: %s", service.name, error)  # The next run reports it.
+            return
+        if is_lost and service.id not in self._running and self._store.plans.get(service.id) == plan:
+            self._start_run(service, plan)
 
     async def _stop_outdated_run(self, service_id: ServiceId) -> None:
         if service_id in self._running:
@@ -312,21 +365,23 @@ class BackupService:
     async def _run_and_record(self, service: Service, plan: BackupPlan) -> RunOutcome:
         record = partial(self._store.set_own_run, service.id, plan)
         runs = self._store.list_runs(service.id)
-        status = runs.get(self._core().identity.node, BackupRunStatus())
-        record(replace(status, is_running=True))
-        status, outcome = replace(status, failed_s=time.time(), problem="The run was interrupted."), None
-        status = replace(status, number=schedule.next_run_number(runs))
+        me, outcome = self._core().identity.node, None
+        record(replace(runs.get(me, BackupRunStatus()), is_running=True))
+        status = schedule.make_next_status(runs, me)
+        status = replace(status, failed_s=time.time(), problem="The run was interrupted.")
         try:
             await self._synchronize(service.id)
             repository = self.open_repository(plan.target)
             # Retention and checks lock the whole repository, which several services may share.
             async with self._repository_locks[plan.target.repository]:
-                summary, health, status = await self._back_up_and_verify(service, repository, status)
+                summary, health, status = await self._back_up_and_verify(service, plan, repository, status)
                 record(replace(status, is_running=True))
+                await self._synchronize(service.id)  # The next run must know which backups expire now.
                 self._flag_other_services(plan.target.repository, health)
                 status = await self._prune(service.id, plan, repository, health, status)
         except CollaError as error:
             status, outcome = replace(status, failed_s=time.time(), problem=str(error)), error
+            status = replace(status, is_lost=status.is_lost or error.code == "repository_lost")
         finally:
             record(status)
         if status.problem:
@@ -349,7 +404,7 @@ class BackupService:
         )
 
     async def _back_up_and_verify(
-        self, service: Service, repository: ResticRepository, status: BackupRunStatus
+        self, service: Service, plan: BackupPlan, repository: ResticRepository, status: BackupRunStatus
     ) -> tuple[ResticSummary, RepositoryHealth, BackupRunStatus]:
         """Make a backup between two checks. Return restic's summary, the last check, and the new status."""
         await repository.open()  # A node that cannot use the repository must not copy the volume in vain.
@@ -358,8 +413,11 @@ class BackupService:
         checks = max((one.checks for one in runs.values()), default=0)
         # restic does not store what its index lists, so the index must be true before the backup.
         health = await verify_repository(repository)
+        loss = LOST_BACKUPS * schedule.has_lost_backups(
+            health.list_backups(service.id), runs, plan.interval_s
+        )
         for _ in range(ATTEMPTS_MAX):
-            own = [one.backup for one in health.snapshots if one.backup.service_id == service.id.hex()]
+            own = health.list_backups(service.id)
             is_damaged = bool(own) and own[0].is_damaged
             if is_damaged and health.corrupt_packs:
                 break  # A new backup would refer to the same packs.
@@ -367,13 +425,17 @@ class BackupService:
             subset = select_subset(checks, summary.total_bytes_processed) if is_sample_due else ""
             after = await verify_repository(repository, subset)
             health = replace(after, had_errors=health.had_errors or after.had_errors)
-            for backup in (one.backup for one in health.snapshots):
+            own = health.list_backups(service.id)
+            loss = loss or LOST_BACKUPS * schedule.has_lost_backups(own, runs, plan.interval_s)
+            for backup in own:
                 if backup.id.startswith(summary.snapshot_id) and not backup.is_damaged:
-                    status = replace(status, succeeded_s=started_s, failed_s=0.0)
+                    status = replace(status, succeeded_s=started_s, failed_s=0.0, is_lost=False)
                     status = replace(status, verified_s=time.time(), verified_sequence=backup.sequence)
+                    status = replace(status, kept_digest=schedule.digest_backups(own, plan.interval_s))
                     if is_sample_due:
                         status = replace(status, checked_s=started_s, checks=checks + 1)
-                    return summary, health, replace(status, problem=f"{health.describe()} {problem}".strip())
+                    problems = filter(None, (loss, health.describe(), problem))
+                    return summary, health, replace(status, problem=" ".join(problems))
         hint = health.describe() or "The repository did not keep the new backup. Check its storage."
         raise CollaError("backup_failed", "No backup that can be restored was made.", hint)
 
@@ -425,11 +487,9 @@ class BackupService:
         for service, plan in self._store.plans.items():
             backup = newest.get(service.hex()) if plan.target.repository == repository else None
             if backup and backup.is_damaged and service not in self._running:
-                runs = self._store.list_runs(service)
-                status = runs.get(self._core().identity.node, BackupRunStatus())
+                status = schedule.make_next_status(self._store.list_runs(service), self._core().identity.node)
                 problem = "The repository has lost data of its newest backup. Make another one now."
-                status = replace(status, failed_s=0.0, problem=problem, number=schedule.next_run_number(runs))
-                self._store.set_own_run(service, plan, status)
+                self._store.set_own_run(service, plan, replace(status, failed_s=0.0, problem=problem))
 
     async def _prune(
         self,
@@ -476,7 +536,9 @@ class BackupService:
         sharing_error = self._sharing_errors.get(service.id)
         findings = warn("backup_plan_unshared", sharing_error) if sharing_error else ()
         if plan is None or not plan.interval_s:
-            return BackupScheduleInfo(name, plan.target.repository if plan else "", findings=findings)
+            return BackupScheduleInfo(
+                name, self._format_address(plan.target) if plan else "", findings=findings
+            )
         runs = self._store.list_runs(service.id)
         succeeded_s, node = schedule.find_last_success(runs, now_s)
         running = [one for one, status in runs.items() if status.is_running and core.presence.is_present(one)]
@@ -489,13 +551,13 @@ class BackupService:
             cause = f"One is running on {core.node_name(running[0])}." if running else error
             text = f"{missed} scheduled backups were missed. {cause}".strip()
             findings = warn("backups_missed", text, "show_backups" if cause else "run_backup")
-        elif problem and not (succeeded_s and problem[1].failed_s):
+        elif problem and (problem[1].is_lost or not (succeeded_s and problem[1].failed_s)):
             # A single failure can wait for the retry, unless there is no backup at all.
             text = f"Its backup {'failed' if problem[1].failed_s else 'has a problem'}. {error}"
             findings = warn("backup_problem", text)
         return BackupScheduleInfo(
             name,
-            plan.target.repository,
+            self._format_address(plan.target),
             plan.interval_s if is_owned else 0.0,
             succeeded_s,
             core.node_name(node) if succeeded_s else "",

@@ -12,7 +12,9 @@ from typing import Final
 
 import msgspec
 
+from colla.api.backups import BackupInfo
 from colla.model.errors import CollaError
+from colla.model.ids import ServiceId
 from colla.node.backups.restic import CORRUPT_PACK_TAG, DAMAGED_TAG, ResticRepository, ResticSnapshot
 
 ALL_DATA: Final = "1/1"
@@ -36,6 +38,10 @@ class RepositoryHealth(msgspec.Struct, frozen=True):
     had_errors: bool
     has_errors: bool
     corrupt_packs: list[str]
+
+    def list_backups(self, service: ServiceId) -> list[BackupInfo]:
+        """Return the backups of one service, newest first."""
+        return [one.backup for one in self.snapshots if one.backup.service_id == service.hex()]
 
     def describe(self) -> str:
         """Return what the owner must know and do about the repository, or "" if it was intact."""

@@ -49,7 +49,7 @@ class BackupNode:
         reader = Mock(wait_for_primary=AsyncMock(return_value=Mock(replicas=())), read_changes=self._read)
         objects = MagicMock(export=AsyncMock(side_effect=lambda _, path, replace: path.mkdir(exist_ok=True)))
         self.backups = BackupService(
-            base / "backups", lambda: core, reader, objects, AsyncMock(), Mock(), Mock(), Mock()
+            base / "backups", lambda: core, reader, Mock(), objects, AsyncMock(), Mock(), Mock(), Mock()
         )
         self.backups._synchronize = AsyncMock()
 
@@ -189,6 +189,16 @@ async def test_a_corrupt_pack_that_restic_cannot_remove_fails_backups_until_it_i
     pack.unlink()
     assert node.restore((await node.backups.back_up_now(wiki)).id) == node.files
     assert not any(one.is_damaged for one in await node.list_backups())
+
+
+async def test_a_deleted_backup_is_reported_once_although_the_check_passes(node: BackupNode) -> None:
+    first = await node.backups.back_up_now(wiki := node.enable())
+    assert not (await node.backups.back_up_now(wiki)).findings
+    next((node.repository / "snapshots").glob(f"{first.id}*")).unlink()
+    assert run_restic(node.repository, "check").returncode == 0
+    assert "Earlier backups were removed" in join_findings((await node.backups.back_up_now(wiki)).findings)
+    assert node.backups.describe_schedule(wiki).findings
+    assert not (await node.backups.back_up_now(wiki)).findings
 
 
 async def test_a_corrupt_snapshot_file_is_reported_and_backups_continue(node: BackupNode) -> None:

@@ -1,4 +1,4 @@
-// The Backups tab of a stateful service: its schedule, its backups outside the group, and restoring one.
+// The Backups tab of a stateful service: its schedule, its backups, and restoring one.
 
 import { request, servicePath } from './api.js'
 import {
@@ -11,11 +11,11 @@ import { describeFinding } from './warnings.js'
 const labels = {
   notOwner: owner => `Only ${owner} can see and change the backups of this service.`,
   schedule: 'Schedule',
-  off: 'Backups are off. Snapshots stay inside the group, so only a backup survives the loss of all its '
+  off: 'Backups are off. Snapshots are stored with the volume, so only a backup survives the loss of all its '
     + 'nodes.',
   repository: 'Repository',
-  repositoryHint: 'A restic repository: a directory on another disk, sftp:USER@HOST:/PATH or '
-    + 's3:https://HOST/BUCKET. It is created if it does not exist.',
+  repositoryHint: 'member:NAME for a node of that member, who cannot read the backups. Or a directory on '
+    + 'another disk, sftp:USER@HOST:/PATH or s3:https://HOST/BUCKET. It is created if it does not exist.',
   interval: 'How often',
   intervals: [[3600, 'Every hour'], [21600, 'Every 6 hours'], [86400, 'Every day'], [604800, 'Every week']],
   otherInterval: seconds => `Every ${count(Math.round(seconds / 60), 'minute')}`,

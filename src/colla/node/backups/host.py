@@ -1,0 +1,220 @@
+"""Serves the repositories that this node stores for other members to those members' nodes (decision 0137).
+
+Invariants:
+- The calling node's member selects the repository. No request can name another one.
+- A write needs the consent of this node's contribution, and reserves its space before a byte is read.
+- A stored file's name is the hash of its content, so a name that is added again has the same content.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import logging
+import os
+import shutil
+import time
+from collections import Counter
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from typing import Annotated, Final, ParamSpec, TypeVar
+
+import msgspec
+from msgspec import Meta
+
+from colla.api.backups import HostedRepositoryInfo
+from colla.core.contract.events import HostedBackupsMeasured
+from colla.core.contract.roles import Permission
+from colla.core.node import Core
+from colla.model.contribution import AgentKind
+from colla.model.errors import CollaError
+from colla.model.ids import KEY, MemberId, NodeId
+from colla.node.backups.hosted_store import FILE_OVERHEAD_BYTES, FILES_MAX, HostedFile, HostedRepositoryStore
+from colla.node.links.peer_rpc import PeerRpc, RpcMethod
+from colla.node.storage.durable_files import translate_disk_errors
+
+log = logging.getLogger(__name__)
+
+FILE_BYTES_MAX: Final = 256 << 20
+"""Twice the largest pack size that restic supports."""
+CHUNK_BYTES: Final = 128 << 10
+LISTED_PER_RESPONSE: Final = 2048
+CALLS_MAX: Final = 32
+IDLE_TIMEOUT_S: Final = 300.0
+RESERVE_SHARE: Final = 0.1
+"""The part of the contributed disk space that backups leave free, so that volumes can still grow."""
+FREE_BYTES_MIN: Final = 256 << 20
+"""What backups leave free on the disk itself, which may have less space than is contributed."""
+EXPIRY_INTERVAL_S: Final = 3600.0
+
+P = ParamSpec("P")
+T = TypeVar("T")
+HostedFileSize = Annotated[int, Meta(ge=0, le=FILE_BYTES_MAX)]
+
+
+class HostedFileRange(HostedFile, frozen=True):
+    """A part of a file, in bytes. For a write, it is the whole file."""
+
+    offset: HostedFileSize = 0
+    length: HostedFileSize = 0
+
+
+class HostedFileListing(msgspec.Struct, frozen=True):
+    """The names and the sizes in bytes of some files of a repository."""
+
+    files: Annotated[list[tuple[Annotated[bytes, KEY], HostedFileSize]], Meta(min_length=1)]
+
+
+LIST_FILES: Final = RpcMethod(
+    "list-backup-files", HostedFile, HostedFileListing, concurrent_max=4, idle_timeout_s=IDLE_TIMEOUT_S
+)
+READ_FILE: Final[RpcMethod[HostedFileRange, int | bytes]] = RpcMethod(
+    "read-backup-file", HostedFileRange, int | bytes, concurrent_max=CALLS_MAX, idle_timeout_s=IDLE_TIMEOUT_S
+)
+"""Responds with the size of the whole file, and then with the requested bytes that it has."""
+WRITE_FILE: Final = RpcMethod(
+    "write-backup-file",
+    HostedFileRange,
+    bool,
+    concurrent_max=CALLS_MAX,
+    inputs=bytes,
+    idle_timeout_s=IDLE_TIMEOUT_S,
+)
+DELETE_FILE: Final = RpcMethod("delete-backup-file", HostedFile, bool, concurrent_max=CALLS_MAX)
+
+
+class BackupHost:
+    """Stores other members' encrypted backups within this node's contribution. Methods raise `CollaError`."""
+
+    def __init__(
+        self,
+        store: HostedRepositoryStore,
+        core: Callable[[], Core],
+        rpc: PeerRpc,
+        report: Callable[[HostedBackupsMeasured], None],
+    ) -> None:
+        self.store, self._core, self._report = store, core, report
+        self._reserved_bytes: Counter[MemberId] = Counter()
+        rpc.register(LIST_FILES, self._list_files, authorize=rpc.require_member)
+        rpc.register(READ_FILE, self._read_file, authorize=rpc.require_member)
+        rpc.register(WRITE_FILE, self._write_file, authorize=self._authorize_change)
+        rpc.register(DELETE_FILE, self._delete_file, authorize=self._authorize_deletion)
+
+    def report_usage(self) -> None:
+        """Tell the core how much of the contributed disk space the repositories and their uploads take."""
+        self._report(HostedBackupsMeasured(self._count_bytes().total()))
+
+    def _count_bytes(self) -> Counter[MemberId]:
+        return Counter(self.store.used_bytes.copy()) + self._reserved_bytes
+
+    async def call_store(self, work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+        """Call a method of `store` on a thread, and report the usage afterward."""
+        try:
+            with translate_disk_errors(self.store.directory):
+                return await asyncio.to_thread(work, *args, **kwargs)
+        finally:
+            self.report_usage()
+
+    async def run(self) -> None:
+        """Destroy deleted files when their time is up. Runs until canceled."""
+        while True:
+            try:
+                await self.call_store(self.store.expire, time.time_ns())
+            except CollaError as error:
+                log.warning("cannot free the space of deleted backup files: %s", error)
+            await asyncio.sleep(EXPIRY_INTERVAL_S)
+
+    async def list_repositories(self) -> list[HostedRepositoryInfo]:
+        """Describe the repositories, sorted by the names of their owners."""
+        core, found = self._core(), []
+        for owner, size_bytes in self.store.used_bytes.copy().items():
+            deleted_bytes, added_s = await self.call_store(self.store.measure, owner)
+            name, is_member = core.member_name(owner), core.membership.member(owner) is not None
+            path = str(self.store.get_root(owner).absolute())
+            found.append(
+                HostedRepositoryInfo(name, owner.hex(), is_member, size_bytes, deleted_bytes, added_s, path)
+            )
+        return sorted(found, key=lambda one: one.member)
+
+    def _get_owner(self, caller: NodeId) -> MemberId:
+        if (owner := self._core().membership.owner_of(caller)) is None:
+            raise CollaError("not_allowed", "Only members can store backups.")
+        return owner
+
+    async def _authorize_change(self, caller: NodeId, request: HostedFile) -> None:
+        core = self._core()
+        offer, member = core.contribution, core.membership.member(self._get_owner(caller))
+        if not (member and member.has_permission(Permission.OFFER)):
+            raise CollaError("not_allowed", "Guests cannot store backups.")
+        if not offer.has_agent(AgentKind.REPOSITORY) or not offer.allows_member(member.id.hex(), member.name):
+            raise CollaError("not_allowed", "Its owner does not contribute storage to you.")
+        if offer.paused or offer.draining:
+            raise CollaError("not_allowed", "It is paused or draining.")
+
+    async def _authorize_deletion(self, caller: NodeId, request: HostedFile) -> None:
+        if request.kind == "locks":  # A backup that has just been refused must still release its lock.
+            self._get_owner(caller)
+        else:
+            await self._authorize_change(caller, request)
+
+    def _check_space(self, owner: MemberId, size_bytes: int) -> None:
+        core, used = self._core(), self._count_bytes()
+        offer, account = core.contribution, core.context.quota_member(owner)
+        taken_bytes = core.holdings.bytes_given() - core.holdings.backup_bytes + used.total()
+        own_bytes = sum(size for one, size in used.items() if core.context.quota_member(one) == account)
+        free_bytes = shutil.disk_usage(self.store.incoming).free - self._reserved_bytes.total()
+        if (
+            taken_bytes + size_bytes > offer.disk_bytes * (1 - RESERVE_SHARE)
+            or (offer.share and own_bytes + size_bytes > offer.share.disk_bytes)
+            or size_bytes > free_bytes - FREE_BYTES_MIN
+            or self.store.file_counts[owner] >= FILES_MAX
+        ):
+            raise CollaError("no_capacity", "The disk space that it contributes to you is full.")
+
+    async def _write_file(self, caller: NodeId, file: HostedFileRange, chunks: AsyncIterator[bytes]) -> bool:
+        owner, cost_bytes = self._get_owner(caller), file.length + FILE_OVERHEAD_BYTES
+        upload, hashed, size_bytes = self.store.incoming / os.urandom(8).hex(), hashlib.sha256(), 0
+        with translate_disk_errors(upload):
+            upload.parent.mkdir(parents=True, exist_ok=True)
+            self._check_space(owner, cost_bytes)
+            self._reserved_bytes[owner] += cost_bytes
+            try:
+                self.report_usage()
+                with upload.open("xb") as opened:
+                    async for chunk in chunks:
+                        if (size_bytes := size_bytes + len(chunk)) > file.length:
+                            break
+                        hashed.update(chunk)
+                        await asyncio.to_thread(opened.write, chunk)
+                if size_bytes != file.length or (file.kind != "config" and hashed.digest() != file.name):
+                    raise CollaError(
+                        "bad_request", "A file does not have the size and the hash that it claims."
+                    )
+                await self.call_store(self.store.add, owner, file, upload, time.time_ns())
+            finally:
+                self._reserved_bytes[owner] -= cost_bytes
+                self.report_usage()
+                upload.unlink(missing_ok=True)
+        return True
+
+    async def _delete_file(self, caller: NodeId, file: HostedFile) -> bool:
+        await self.call_store(self.store.delete, self._get_owner(caller), file, time.time_ns())
+        return True
+
+    async def _list_files(self, caller: NodeId, file: HostedFile) -> AsyncGenerator[HostedFileListing, None]:
+        files = await self.call_store(self.store.list_files, self._get_owner(caller), file.kind)
+        for first in range(0, len(files), LISTED_PER_RESPONSE):
+            yield HostedFileListing(files[first : first + LISTED_PER_RESPONSE])
+
+    async def _read_file(self, caller: NodeId, file: HostedFileRange) -> AsyncGenerator[int | bytes, None]:
+        path, left_bytes = self.store.get_path(self._get_owner(caller), file), file.length
+        with translate_disk_errors(path):
+            try:
+                opened = await asyncio.to_thread(path.open, "rb")
+            except FileNotFoundError:
+                raise CollaError("not_found", "The repository has no such file.") from None
+            with opened:
+                yield opened.seek(0, os.SEEK_END)
+                opened.seek(file.offset)
+                while chunk := await asyncio.to_thread(opened.read, min(left_bytes, CHUNK_BYTES)):
+                    left_bytes -= len(chunk)
+                    yield chunk

@@ -1,0 +1,268 @@
+"""Finds the local member's repository on another member's node, and lets restic reach it (decision 0137).
+
+For each restic process, this node serves restic's REST protocol on loopback and forwards it by RPC.
+
+Invariants:
+- The listener serves only the process that has its random password, and ends with that process.
+- The host is not trusted. Its responses are bounded, and restic authenticates their content.
+
+Source: https://restic.readthedocs.io/en/stable/100_references.html#rest-backend
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import contextlib
+import json
+import re
+import secrets
+from collections.abc import AsyncIterator, Callable
+from typing import Final
+
+import msgspec
+from aiohttp import web
+
+from colla.core.contract.views import PresenceEntry
+from colla.core.node import Core
+from colla.http.server import RedactingServer
+from colla.model.contribution import AgentKind
+from colla.model.errors import CollaError
+from colla.model.ids import MemberId, NodeId
+from colla.model.text import escape_controls
+from colla.node.backups.host import (
+    CHUNK_BYTES,
+    DELETE_FILE,
+    FILE_BYTES_MAX,
+    IDLE_TIMEOUT_S,
+    LIST_FILES,
+    READ_FILE,
+    WRITE_FILE,
+    HostedFileRange,
+)
+from colla.node.backups.hosted_store import FILES_MAX, HostedFile, HostedFileKind
+from colla.node.links.peer_rpc import PeerRpc
+
+HOSTED_ADDRESS: Final = re.compile("node:([0-9a-f]{64})")
+"""How a plan names a repository on another node. Unlike a name, the node's id never changes."""
+PROBE_TIMEOUT_S: Final = 15.0
+LISTING_TYPE: Final = "application/vnd.x.restic.rest.v2"
+KEY_BYTES_MAX: Final = 4096
+SCRYPT_MAX: Final = {"n": 1 << 18, "r": 8, "p": 256}
+"""restic derives a key with the costs in a key file before it can authenticate it. These take 256 MiB."""
+RETRIED_ERRORS: Final = ("unreachable", "busy")
+
+
+def make_hosted_address(node: NodeId) -> str:
+    """Return the address of the local member's repository on `node`."""
+    return f"node:{node.hex()}"
+
+
+def _has_bounded_cost(key_file: bytes) -> bool:
+    """Return whether a key file is safe for restic, which ignores the case of fields and allows repeats."""
+    try:
+        fields = json.loads(key_file, object_pairs_hook=tuple)
+        return all(value <= SCRYPT_MAX[name.lower()] for name, value in fields if name.lower() in SCRYPT_MAX)
+    except (ValueError, TypeError, AttributeError, RecursionError):
+        return False
+
+
+class HostedRepository:
+    """The local member's repository on the node `node`, which may not exist. Methods raise `CollaError`."""
+
+    def __init__(self, node: NodeId, core: Callable[[], Core], rpc: PeerRpc) -> None:
+        self.node, self.rpc, self._core = node, rpc, core
+
+    @property
+    def address(self) -> str:
+        """The address as users write it."""
+        return f"node:{self._core().node_name(self.node)}"
+
+    def explain(self, error: CollaError) -> CollaError:
+        """Return the error for a failed call, whose code and text the host may have chosen."""
+        text = f"The repository {self.address} cannot be used. {escape_controls(error.message)[:200]}"
+        hint = "Ask its owner to check that it is online, and what `colla node contribute` shows."
+        return CollaError("backup_failed", text, hint)
+
+    async def exists(self) -> bool:
+        """Return whether the node is in the group and has the repository."""
+        if self._core().membership.node(self.node) is None:
+            return False
+        try:
+            await self.rpc.call(self.node, READ_FILE, HostedFileRange("config"), PROBE_TIMEOUT_S)
+        except CollaError as error:
+            if error.code == "not_found":
+                return False
+            raise self.explain(error) from None
+        return True
+
+    async def delete(self, file: HostedFile) -> None:
+        """Delete a file. The host keeps it for 30 days."""
+        try:
+            await self.rpc.call(self.node, DELETE_FILE, file, IDLE_TIMEOUT_S)
+        except CollaError as error:
+            raise self.explain(error) from None
+
+    @contextlib.asynccontextmanager
+    async def serve(self) -> AsyncIterator[ResticRestServer]:
+        """Serve the repository to one restic process. A refusal cancels the block, and is raised."""
+        try:
+            async with asyncio.timeout(None) as scope:
+                server = ResticRestServer(self, scope)
+                runner = web.ServerRunner(
+                    RedactingServer(server.handle, access_log=None), shutdown_timeout=0.1
+                )
+                await runner.setup()
+                try:
+                    await web.TCPSite(runner, "127.0.0.1", 0).start()
+                    server.port = runner.addresses[0][1]
+                    yield server
+                finally:
+                    server.scope = None
+                    await runner.cleanup()
+        except TimeoutError:
+            if server.error is None:
+                raise
+            raise server.error from None
+
+
+async def choose_host(member: MemberId, core: Callable[[], Core], rpc: PeerRpc, *, create: bool) -> NodeId:
+    """Return the node of `member` that has the local member's repository.
+
+    Args:
+        create: If no online node has it, choose the one that is best for a new repository.
+
+    Raises:
+        CollaError: `no_repository` if there is no such node, or `bad_option` if there are several.
+    """
+    view, name = core(), core().member_name(member)
+    nodes = [one.id for one in view.membership.nodes() if one.member == member]
+    online = [entry for one in nodes if view.presence.is_present(one) and (entry := view.presence.entry(one))]
+    found = [one.node for one in online if await HostedRepository(one.node, core, rpc).exists()]
+    if len(found) > 1:
+        hint = f"Choose one of {', '.join(f'node:{view.node_name(one)}' for one in found)}."
+        raise CollaError("bad_option", f"You have repositories on several nodes of {name}.", hint)
+    if found:
+        return found[0]
+
+    def rank(entry: PresenceEntry) -> tuple[bool, int]:
+        return entry.announcement.stable, entry.announcement.contribution.disk_bytes
+
+    storing = [one for one in online if one.announcement.contribution.has_agent(AgentKind.REPOSITORY)]
+    if create and storing:
+        return max(storing, key=rank).node
+    text = f"No online node of {name} {'contributes storage' if create else 'has a repository of yours'}."
+    hint = "Check the nodes with `colla node ls`." + (not create) * (
+        f" If you have joined as a new member, ask {name} to run "
+        "`colla backup hosted FORMER_NAME --transfer-to MEMBER`."
+    )
+    raise CollaError("no_repository", text, hint)
+
+
+class ResticRestServer:
+    """Translates the requests of one restic process into calls to the host.
+
+    Attributes:
+        error: Why a call has failed, unless a later one succeeded. It says more than restic's own message.
+        scope: Expires when the host refuses a call, because restic would retry that for minutes.
+    """
+
+    def __init__(self, repository: HostedRepository, scope: asyncio.Timeout) -> None:
+        self._repository, self._node, self._rpc = repository, repository.node, repository.rpc
+        self._login = f"colla:{secrets.token_hex(16)}"
+        self.scope: asyncio.Timeout | None = scope
+        self.error: CollaError | None = None
+        self.port, self._is_refused = 0, False
+
+    @property
+    def url(self) -> str:
+        """The address for restic. It holds the password, so it must not be on a command line."""
+        return f"rest:http://{self._login}@127.0.0.1:{self.port}/"
+
+    async def handle(self, request: web.BaseRequest) -> web.StreamResponse:
+        """Respond to one request of restic's."""
+        presented = request.headers.get("Authorization", "").encode(errors="replace")
+        if not secrets.compare_digest(presented, b"Basic " + base64.b64encode(self._login.encode())):
+            raise web.HTTPUnauthorized
+        try:
+            response = await self._forward(request)
+        except ConnectionError:
+            raise web.HTTPBadRequest from None  # restic has gone, and nobody reads this.
+        except CollaError as error:
+            if (
+                error.code == "not_found"
+                and request.method in ("GET", "HEAD")
+                and not request.writer.output_size
+            ):
+                raise web.HTTPNotFound from None
+            if not self._is_refused:
+                self.error = self._repository.explain(error)
+                self._is_refused = error.code not in RETRIED_ERRORS
+                if self._is_refused and self.scope:
+                    self.scope.reschedule(0)
+            if request.writer.output_size and request.transport:
+                request.transport.abort()  # A response has begun, and must not look complete.
+            raise web.HTTPServiceUnavailable from None
+        self.error = self.error if self._is_refused else None
+        return response
+
+    async def _forward(self, request: web.BaseRequest) -> web.StreamResponse:
+        directory, _, name = request.path.removeprefix("/").partition("/")
+        if not directory:
+            return web.Response()  # This creates the repository, which the host does with its first key.
+        kind = msgspec.convert(directory, HostedFileKind)
+        file = HostedFile(kind, bytes.fromhex(name) if name else bytes(32))
+        if kind != "config" and not name:
+            return await self._list(file)
+        if request.method == "POST":
+            whole = HostedFileRange(kind, file.name, 0, request.content_length or 0)
+            chunks = request.content.iter_chunked(CHUNK_BYTES)
+            await self._rpc.call(self._node, WRITE_FILE, whole, IDLE_TIMEOUT_S, chunks)
+        elif request.method == "DELETE":
+            await self._rpc.call(self._node, DELETE_FILE, file, IDLE_TIMEOUT_S)
+        else:
+            return await self._read(request, file)
+        return web.Response()
+
+    async def _list(self, file: HostedFile) -> web.Response:
+        files: list[tuple[bytes, int]] = []
+        async with contextlib.aclosing(
+            self._rpc.stream(self._node, LIST_FILES, file, IDLE_TIMEOUT_S)
+        ) as parts:
+            async for part in parts:
+                if len(files := files + part.files) > 2 * FILES_MAX:
+                    raise CollaError("bad_backup", "Its node lists too many files.")
+        body = msgspec.json.encode([{"name": name.hex(), "size": size} for name, size in files])
+        return web.Response(body=body, content_type=LISTING_TYPE)
+
+    async def _read(self, request: web.BaseRequest, file: HostedFile) -> web.StreamResponse:
+        first, stop = request.http_range.start or 0, request.http_range.stop or FILE_BYTES_MAX
+        wanted = HostedFileRange(file.kind, file.name, first, 0 if request.method == "HEAD" else stop - first)
+        async with contextlib.aclosing(
+            self._rpc.stream(self._node, READ_FILE, wanted, IDLE_TIMEOUT_S)
+        ) as parts:
+            size_bytes, is_key = await anext(parts, None), file.kind == "keys" and wanted.length > 0
+            if not isinstance(size_bytes, int) or not 0 <= size_bytes <= (
+                KEY_BYTES_MAX if is_key else FILE_BYTES_MAX
+            ):
+                raise CollaError("bad_backup", "Its node reports an invalid size of a file.")
+            if first and first >= size_bytes:
+                raise web.HTTPRequestRangeNotSatisfiable
+            response, held = web.StreamResponse(), b""
+            response.content_length = left_bytes = min(stop, size_bytes) - first
+            left_bytes = min(left_bytes, wanted.length)
+            while left_bytes:
+                if (
+                    not isinstance(chunk := await anext(parts, None), bytes)
+                    or not 0 < len(chunk) <= left_bytes
+                ):
+                    raise CollaError("bad_backup", "Its node sends a file that does not have its size.")
+                left_bytes, held = left_bytes - len(chunk), held + chunk
+                if is_key and left_bytes:
+                    continue
+                if is_key and not _has_bounded_cost(held):
+                    raise CollaError("bad_backup", "One of its key files is corrupt or forged.")
+                await response.prepare(request)
+                await response.write(held)
+                held = b""
+        return response

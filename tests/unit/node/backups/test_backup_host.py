@@ -1,0 +1,344 @@
+"""Repositories on another member's node: a hostile owner, a hostile host, and real restic between them.
+
+Anna owns the node `desk` and the repository. Ben owns the node `attic`, which stores it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import json
+import shutil
+import tempfile
+import time
+from collections.abc import AsyncIterator
+from pathlib import Path
+from random import Random
+from unittest.mock import Mock
+
+import aiohttp
+import pytest
+from msgspec.structs import replace
+from restic_repositories import KEY, create_fast_repository, list_packs, run_restic
+from rpc_network import RpcNetwork
+from waiting import eventually
+
+from colla.core.contract.views import MemberInfo
+from colla.core.objects.copies import LocalObjects
+from colla.model.contribution import full_contribution
+from colla.model.errors import CollaError
+from colla.node.backups import host
+from colla.node.backups.host import DELETE_FILE, READ_FILE, WRITE_FILE, BackupHost, HostedFileRange
+from colla.node.backups.host_client import HostedRepository, make_hosted_address
+from colla.node.backups.hosted_store import (
+    FILE_OVERHEAD_BYTES,
+    RETENTION_NS,
+    HostedFile,
+    HostedRepositoryStore,
+)
+from colla.node.backups.restic import ResticRepository
+from colla.node.backups.schedule import BackupTarget
+from colla.node.backups.verification import ALL_DATA, verify_repository
+
+ANNA, BEN, CARLA = (bytes([number]) * 32 for number in range(3))
+"""Each is the id of a member, and of that member's node."""
+MB = 10**6
+PHOTO = Random(1).randbytes(MB)
+needs_restic = pytest.mark.skipif(not shutil.which("restic"), reason="restic is not installed")
+
+
+async def stream(*chunks: bytes) -> AsyncIterator[bytes]:
+    for chunk in chunks:
+        yield chunk
+
+
+def name_file(kind: str, content: bytes) -> HostedFileRange:
+    return HostedFileRange(kind, hashlib.sha256(content).digest(), 0, len(content))
+
+
+class HostingGroup:
+    """Ben's real `BackupHost`, and the RPC clients of Anna and Carla."""
+
+    def __init__(self, base: Path) -> None:
+        self.base, self.network, self.role = base, RpcNetwork(), "member"
+        core = self.core = self._make_core(BEN)
+        core.holdings, core.context.quota_member = LocalObjects([]), lambda member: member
+        core.contribution = full_contribution(1, MB, 10 * MB, ())
+        self.store = HostedRepositoryStore(base / "hosted")
+        self.host = BackupHost(self.store, lambda: core, self.network.add(core), self._report)
+        self.clients = {one: self.network.add(self._make_core(one)) for one in (ANNA, CARLA)}
+        self.hosted = HostedRepository(BEN, lambda: self._make_core(ANNA), self.clients[ANNA])
+        self.restic = ResticRepository(
+            BackupTarget(make_hosted_address(BEN), KEY), base / "cache", self.hosted
+        )
+
+    def _make_core(self, node: bytes) -> Mock:
+        core = Mock(identity=Mock(node=node), node_name=lambda _: "attic")
+        core.membership = Mock(owner_of=lambda one: one, member=lambda one: MemberInfo(one, "", self.role, 0))
+        return core
+
+    def _report(self, event) -> None:
+        self.core.holdings.on_backups_measured(event.size_bytes, None)
+
+    def contribute(self, **changes: object) -> None:
+        self.core.contribution = replace(self.core.contribution, **changes)
+
+    async def write(self, kind: str, content: bytes, caller: bytes = ANNA) -> HostedFileRange:
+        chunks = (content[at : at + host.CHUNK_BYTES] for at in range(0, len(content), host.CHUNK_BYTES))
+        await self.clients[caller].call(
+            BEN, WRITE_FILE, file := name_file(kind, content), None, stream(*chunks)
+        )
+        return file
+
+    async def delete(self, file: HostedFile, caller: bytes = ANNA) -> None:
+        await self.clients[caller].call(BEN, DELETE_FILE, file, None)
+
+    async def read(self, file: HostedFileRange, caller: bytes = ANNA) -> bytes:
+        return b"".join([one async for one in self.clients[caller].stream(BEN, READ_FILE, file, None)][1:])
+
+    def list_contents(self) -> set[bytes]:
+        return {one.read_bytes() for one in self.store.get_root(ANNA).rglob("*") if one.is_file()}
+
+    def check_usage(self) -> None:
+        """Check that the counted usage is what a restart finds, and what the core knows."""
+        assert not list(self.store.incoming.glob("*"))
+        found = HostedRepositoryStore(self.store.directory)
+        assert (found.used_bytes, found.file_counts) == (self.store.used_bytes, self.store.file_counts)
+        assert self.core.holdings.bytes_given() == sum(found.used_bytes.values())
+
+    async def back_up(self, content: bytes) -> str:
+        (files := self.base / "files").mkdir(exist_ok=True)
+        (files / "photo").write_bytes(content)
+        with tempfile.TemporaryFile() as lock:
+            return (await self.restic.back_up(b"wiki", "wiki", files, ["photo"], lock.fileno())).snapshot_id
+
+
+@pytest.fixture
+async def group(tmp_path: Path) -> HostingGroup:
+    await (made := HostingGroup(tmp_path)).write("keys", b"key")
+    return made
+
+
+async def expect_error(code: str, call) -> None:
+    with pytest.raises(CollaError) as caught:
+        await call
+    assert caught.value.code == code
+
+
+async def test_no_file_is_overwritten(group: HostingGroup) -> None:
+    pack, rpc = await group.write("data", b"pack"), group.clients[ANNA]
+    await group.write("config", b"config")
+    await expect_error("not_allowed", group.write("config", b"forged"))
+    await expect_error("not_allowed", group.delete(HostedFile("config")))
+    for is_deleted in (False, True):
+        if is_deleted:
+            await group.delete(pack)
+        for chunks in ([b"junk"], [b"pack", b"more"], [b"pac"]):
+            await expect_error("bad_request", rpc.call(BEN, WRITE_FILE, pack, None, stream(*chunks)))
+        await group.write("data", b"pack")
+        assert group.list_contents() == {b"key", b"config", b"pack"}
+    group.check_usage()
+
+
+@pytest.mark.parametrize("file", [HostedFileRange("../..", bytes(32)), HostedFileRange("keys", b"../../x")])
+async def test_a_request_cannot_name_a_path(group: HostingGroup, file: HostedFileRange) -> None:
+    await expect_error("unreachable", group.read(file))
+    await expect_error("unreachable", group.delete(file))
+
+
+async def test_a_member_reaches_only_their_own_repository_until_it_is_transferred(
+    group: HostingGroup,
+) -> None:
+    pack = await group.write("data", b"pack")
+    await expect_error("not_found", group.read(pack, CARLA))
+    await group.delete(pack, CARLA)
+    await expect_error("no_repository", group.write("data", b"other", CARLA))
+    await group.host.call_store(group.store.transfer, ANNA, CARLA)
+    assert await group.read(pack, CARLA) == b"pack"
+    await expect_error("not_found", group.read(pack))
+    await group.write("keys", b"new")
+    await expect_error("name_taken", group.host.call_store(group.store.transfer, ANNA, CARLA))
+    group.check_usage()
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"own_only": True},
+        {"denied_members": (ANNA.hex(),)},
+        {"allowed_members": (CARLA.hex(),)},
+        {"paused": True},
+        {"draining": True},
+        {"agents": ()},
+        {},
+    ],
+)
+async def test_without_the_hosts_consent_the_owner_can_only_read_and_unlock(
+    group: HostingGroup, changes
+) -> None:
+    pack, lock = await group.write("data", b"pack"), await group.write("locks", b"lock")
+    group.contribute(**changes)
+    group.role = "member" if changes else "guest"
+    await expect_error("not_allowed", group.write("data", b"more"))
+    await expect_error("not_allowed", group.delete(pack))
+    await group.delete(lock)
+    assert await group.read(pack) == b"pack" and group.list_contents() == {b"key", b"pack"}
+
+
+async def test_a_full_quota_forces_out_no_deleted_file(group: HostingGroup) -> None:
+    await group.write("snapshots", b"snapshot")
+    pack, before_ns = await group.write("data", PHOTO * 5), time.time_ns()
+    await group.delete(pack)
+    await expect_error("no_capacity", group.write("data", PHOTO * 4))
+    await group.write("data", PHOTO * 3)
+    await group.host.call_store(group.store.expire, before_ns + RETENTION_NS)
+    await group.host.call_store(group.store.roll_back, ANNA, before_ns, time.time_ns())
+    assert group.list_contents() == {b"key", b"snapshot", PHOTO * 5}
+    await group.host.call_store(group.store.expire, time.time_ns() + RETENTION_NS)
+    await group.write("data", PHOTO * 3 + b"now it fits")
+    group.check_usage()
+
+
+@pytest.mark.parametrize("limit", ["share", "objects", "disk", "files", "empty files"])
+async def test_each_limit_holds(group: HostingGroup, limit: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    await group.write("data", PHOTO)
+    if limit == "share":
+        group.contribute(share_percent=10)
+        await group.write("keys", b"key", CARLA)
+    elif limit == "objects":
+        group.core.holdings.add(b"object", 8 * MB)
+    elif limit == "disk":
+        monkeypatch.setattr(host, "FREE_BYTES_MIN", 2**60)
+    elif limit == "files":
+        monkeypatch.setattr(host, "FILES_MAX", 2)
+    else:
+        group.contribute(disk_bytes=int((MB + 2.5 * FILE_OVERHEAD_BYTES) / 0.9))
+    await expect_error("no_capacity", group.write("locks", b""))
+
+
+async def test_an_upload_reserves_its_space_and_does_not_outlive_a_removal(group: HostingGroup) -> None:
+    async def send_late() -> AsyncIterator[bytes]:
+        await removed.wait()
+        yield PHOTO[:100_000] * 2
+
+    group.contribute(disk_bytes=400_000)
+    removed, file = asyncio.Event(), name_file("data", PHOTO[:100_000] * 2)
+    upload = asyncio.create_task(group.clients[ANNA].call(BEN, WRITE_FILE, file, None, send_late()))
+    await eventually(lambda: group.core.holdings.bytes_given() > 200_000)
+    await expect_error("no_capacity", group.write("data", PHOTO[:200_000]))
+    await group.host.call_store(group.store.remove, ANNA)
+    removed.set()
+    await expect_error("no_repository", upload)
+    assert not group.store.used_bytes
+    group.check_usage()
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_a_rollback_restores_every_earlier_state_whatever_came_after(tmp_path: Path, seed: int) -> None:
+    random, store, states = Random(seed), HostedRepositoryStore(tmp_path / "hosted"), {}
+    is_exact = True
+
+    def add(kind: str, content: bytes, now_ns: int) -> None:
+        (tmp_path / "upload").write_bytes(content)
+        store.add(ANNA, name_file(kind, content), tmp_path / "upload", now_ns)
+
+    def read_state() -> set[bytes]:
+        return {name for name, _ in store.list_files(ANNA, "data")}
+
+    add("keys", b"key", 0)
+    add("snapshots", b"snapshot", 0)
+    for now_ns in range(10**9, 40 * 10**9, 10**9):
+        content, choice = b"%d" % random.randrange(4), random.random()
+        if choice < 0.2 and len(states) > 10:
+            store.roll_back(ANNA, at_ns := random.choice(list(states)), now_ns)
+            # A file that an earlier rollback has revived counts as never deleted.
+            assert read_state() == states[at_ns] if is_exact else read_state() >= states[at_ns]
+            is_exact = False
+        elif choice < 0.6:
+            add("data", content, now_ns)
+        else:
+            store.delete(ANNA, name_file("data", content), now_ns)
+        states[now_ns] = read_state()
+    assert not is_exact and HostedRepositoryStore(store.directory).used_bytes == store.used_bytes
+    for at_ns, now_ns in ((-1, 10**11), (10**9, 10**9 + RETENTION_NS + 1), (10**12, 10**11)):
+        with pytest.raises(CollaError):
+            store.roll_back(ANNA, at_ns, now_ns)
+
+
+async def test_the_listener_refuses_other_local_users_and_ends_with_its_process(group: HostingGroup) -> None:
+    async with aiohttp.ClientSession() as session:
+        async with group.hosted.serve() as server:
+            bare, key = f"127.0.0.1:{server.port}", name_file("keys", b"key").name.hex()
+            for login in ("", "colla:guess@"):
+                async with session.delete(f"http://{login}{bare}/keys/{key}") as response:
+                    assert response.status == 401
+            async with session.get(url := f"{server.url.removeprefix('rest:')}keys/") as response:
+                assert await response.json(content_type=None) == [{"name": key, "size": 3}]
+        with pytest.raises(aiohttp.ClientConnectionError):
+            await session.get(url)
+
+
+@pytest.fixture
+async def repository(tmp_path: Path) -> HostingGroup:
+    """A group in which Anna has a real repository."""
+    made = HostingGroup(tmp_path)
+    create_fast_repository(tmp_path / "fast")
+    await made.write("keys", next((tmp_path / "fast" / "keys").iterdir()).read_bytes())
+    await made.write("config", (tmp_path / "fast" / "config").read_bytes())
+    return made
+
+
+@needs_restic
+@pytest.mark.extended
+async def test_a_backup_is_restored_after_a_compromised_node_has_deleted_everything(tmp_path: Path) -> None:
+    group = HostingGroup(tmp_path)
+    await expect_error("repository_lost", group.restic.open())
+    assert await group.restic.open(create=True)
+    backup, before_ns = await group.back_up(PHOTO), time.time_ns()
+    for kind in ("keys", "data", "index", "snapshots"):
+        for name, _ in group.store.list_files(ANNA, kind):
+            await group.delete(HostedFile(kind, name))
+        await group.write(kind, b"junk")
+    await group.write("locks", b"junk")
+    await expect_error("backup_failed", group.restic.open())
+    await group.host.call_store(group.store.roll_back, ANNA, before_ns, time.time_ns())
+    await group.restic.restore(backup, tmp_path / "restored")
+    assert (tmp_path / "restored" / "photo").read_bytes() == PHOTO
+    copy = shutil.copytree(group.store.get_root(ANNA), tmp_path / "disk")
+    assert run_restic(copy, "check", "--read-data").returncode == 0
+    group.check_usage()
+
+
+@needs_restic
+@pytest.mark.extended
+async def test_a_changed_pack_is_reported_and_the_next_backup_is_intact(repository: HostingGroup) -> None:
+    await repository.back_up(PHOTO)
+    pack = max(list_packs(repository.store.get_root(ANNA)), key=lambda one: one.stat().st_size)
+    pack.write_bytes(b"forged" + pack.read_bytes()[6:])
+    health = await verify_repository(repository.restic, ALL_DATA)
+    assert [one.backup.is_damaged for one in health.snapshots] == [True] and not health.corrupt_packs
+    (repository.base / "files" / "photo").unlink()
+    backup = await repository.back_up(PHOTO)
+    await repository.restic.prune()
+    assert await repository.restic.read_file(backup, "photo") == PHOTO
+
+
+@needs_restic
+@pytest.mark.extended
+async def test_a_full_host_stops_restic_at_once_with_the_reason(repository: HostingGroup) -> None:
+    repository.contribute(disk_bytes=MB)
+    with pytest.raises(CollaError, match=r"node:attic cannot be used\. The disk space .* is full"):
+        await repository.back_up(PHOTO)
+    await repository.network.wait_until_idle()
+    repository.check_usage()
+
+
+@needs_restic
+@pytest.mark.extended
+async def test_a_key_file_that_would_exhaust_the_owners_memory_is_refused(repository: HostingGroup) -> None:
+    (key,) = (repository.store.get_root(ANNA) / "keys").iterdir()
+    forged = json.dumps(json.loads(key.read_text()) | {"n": 1 << 19}).encode()
+    key.unlink()
+    await repository.write("keys", forged)
+    with pytest.raises(CollaError, match="forged"):
+        await repository.restic.open()
