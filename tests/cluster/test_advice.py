@@ -471,7 +471,7 @@ WITHOUT_CASE = {
     "The problem needs systemd. `test_machine.py` runs this command.": ("node autostart",),
     "The problem needs restic and a schedule. `test_backups.py` runs these commands.": (
         "backup disable", "backup enable --to", "backup run", "backup hosted", "backup hosted --remove",
-        "backup hosted --transfer-to",
+        "backup hosted --rollback", "backup hosted --transfer-to",
     ),
     "The problem needs a scheduled job. `test_jobs.py` runs these commands.": (
         "job add", "job failover --force",

@@ -376,8 +376,9 @@ async def back_up_at_bens(cluster: BackupCluster) -> tuple[RealNode, RealNode, s
 
 
 @pytest.mark.timeout(600)
+@pytest.mark.parametrize("is_same_member", [True, False])
 async def test_a_service_is_restored_from_a_friends_node_after_all_of_its_owners_nodes_are_destroyed(
-    cluster: BackupCluster,
+    cluster: BackupCluster, is_same_member: bool
 ) -> None:
     attic, desk, key = await back_up_at_bens(cluster)
     assert await cluster.request(desk, private := "the-diary-of-anna")
@@ -395,14 +396,25 @@ async def test_a_service_is_restored_from_a_friends_node_after_all_of_its_owners
     assert hosted.member == "anna" and hosted.last_backup_s and hosted.size_bytes
     assert "hosted backups" in await colla(attic, "df")
 
-    await colla(attic, "member rm anna --yes")
-    await colla(attic, "rm wiki --purge --yes")
-    laptop = await cluster.join("laptop", attic, everything(("process",)), "anna2")
-    await eventually(lambda: sees_nodes(laptop, 2))
     restore = "backup restore --from member:ben --key-file -"
-    assert "--transfer-to" in await colla(laptop, restore, code=1, stdin=key)
-    assert "anna (former)" in await colla(attic, "backup hosted")
-    await colla(attic, "backup hosted anna --transfer-to anna2")
+    if is_same_member:
+        await colla(attic, "node rm desk --yes")
+        invited = await attic.ask(lambda client: client.create_invite(InviteRequest(member="anna")))
+        (laptop := cluster.add("laptop")).prepare_to_join(
+            invited.join_token, everything(("process",)), "anna"
+        )
+        await laptop.up()
+        await eventually(lambda: sees_nodes(laptop, 2))
+        assert "colla rm wiki --purge" in await colla(laptop, restore, code=1, stdin=key)
+        await colla(laptop, "rm wiki --purge --yes")
+    else:
+        await colla(attic, "member rm anna --yes")
+        await colla(attic, "rm wiki --purge --yes")
+        laptop = await cluster.join("laptop", attic, everything(("process",)), "anna2")
+        await eventually(lambda: sees_nodes(laptop, 2))
+        assert "--transfer-to" in await colla(laptop, restore, code=1, stdin=key)
+        assert "anna (former)" in await colla(attic, "backup hosted")
+        await colla(attic, "backup hosted anna --transfer-to anna2")
     assert "does not open" in await colla(laptop, restore, code=1, stdin="a wrong key")
     await colla(laptop, restore, stdin=key)
     rows = await eventually(lambda: cluster.request(laptop, None))
@@ -430,7 +442,10 @@ async def test_a_friend_returns_the_repository_to_an_earlier_time_and_ends_it(cl
     await eventually(lambda: time.time() > moment.timestamp() + 1)
     assert await cluster.request(desk, "vandalized")
     await colla(desk, "backup run wiki")
-    await colla(attic, f"backup hosted anna --rollback {moment.isoformat()}")
+    output = await colla(attic, rollback := f"backup hosted anna --rollback {moment.isoformat()}")
+    await colla(attic, output.split("`")[1].removeprefix("colla "))
+    assert len((await colla(desk, "backup ls wiki")).splitlines()) == 2
+    await colla(attic, rollback)
     assert (await colla(desk, "backup ls wiki")).split()[:3] == first.split()[:3]
     await colla(desk, "backup restore wiki --name earlier")
     assert await eventually(lambda: cluster.request(desk, None, "earlier")) == cluster.acknowledged

@@ -369,7 +369,7 @@ async def test_a_volume_is_backed_up_restored_and_rolled_back(club: DashboardGro
     await club.visit("service/diary")
     await club.button("Take a snapshot").click()
     await club.wait_for_text("manual")
-    await tab.get_by_role("link", name="Backups").click()
+    await tab.get_by_role("link", name="Backups", exact=True).click()
     await club.fill({"Repository": "not a repository"})
     await club.button("Turn on backups").click()
     await tab.get_by_role("alert").wait_for()
@@ -414,8 +414,12 @@ async def test_a_volume_is_backed_up_restored_and_rolled_back(club: DashboardGro
     await club.fill({"Repository": repository.address, "Recovery key": repository.recovery_key})
     await club.button("Turn on backups").click()
     await wait_for_api(club, schedules, lambda found: any(one.interval_s for one in found))
+    await tab.get_by_text("Change the schedule").click()
+    await club.fill({"Repository": "member:ben"})
+    await club.button("Save schedule").click()
+    await wait_for_api(club, schedules, lambda found: found[0].repository == "node:cellar")
     async with show_warnings(club, offer(Fix("disable_backups", "diary"))):
-        await club.confirm("Turn off its backups")
+        await club.confirm("Do without backups")
         await wait_for_api(club, schedules, lambda found: not any(one.interval_s for one in found))
 
     await deploy_guestbook(club, tmp_path / "second", "second", "diary", volume=VolumeSpec(replicas=1))

@@ -66,6 +66,7 @@ PARTS = {
     "sources": ("tests/cluster/test_deploy_sources.py", "tests/cluster/test_starter_apps.py"),
     "app-upgrades": ("tests/cluster/test_app_upgrade.py",),
     "dashboard": ("tests/cluster/test_dashboard_actions.py", "tests/cluster/test_dashboard_one_node.py"),
+    "backups": ("tests/cluster/test_backups.py", "tests/unit/node/backups/"),
     "kubernetes": ("tests/cluster/test_kubernetes.py",),
     "cluster": ("tests/cluster/",),
     "rest": ("",),

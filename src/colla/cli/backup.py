@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import sys
 import time
+from datetime import datetime
 from pathlib import Path
 from typing import Annotated
 
@@ -297,13 +298,14 @@ async def manage_hosted_repositories(
     async with context.open_client() as client:
         if remove:
             context.confirm(f"Destroy all backups of {member} on this node? They may be the only copy.", yes)
+        before = datetime.fromtimestamp(time.time() - 1)
         if member:
             await client.change_hosted_repository(member, HostedRepositoryChange(at_s, transfer_to, remove))
         found = await client.list_hosted_repositories()
     if at_s is not None:
         context.out.note(
-            f"Returned the repository to {format_time(at_s)}. To undo this, roll it back to a time just "
-            "before now."
+            f"Returned the repository to {format_time(at_s)}. To undo this, run `colla backup hosted "
+            f"{transfer_to or member} --rollback {before.isoformat(timespec='seconds')}`."
         )
     if transfer_to:
         context.out.note(f"The repository now belongs to {transfer_to}, who needs its recovery key.")

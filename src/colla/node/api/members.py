@@ -94,12 +94,12 @@ async def _get_group_status(call: ApiCall[None]) -> GroupStatusResponse:
         *secret_rotation_warnings(core),
         *list_name_conflicts(core),
         *(finding for one in node.backups.list_schedules() for finding in one.findings),
-        *await list_missing_backup_warnings(call),
         *_list_service_warnings(services, alone=len(core.membership.nodes()) == 1),
         *warn_about_missing_links(core),
         *list_upgrade_warnings(core, upgrade),
         *check_accepted_releases(node),
         *list_alert_warnings(core),
+        *await list_missing_backup_warnings(call),
     ]
     # The same event can be logged several times.
     unique = tuple(dict.fromkeys(findings))

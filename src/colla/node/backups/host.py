@@ -16,6 +16,7 @@ import shutil
 import time
 from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from concurrent.futures import ThreadPoolExecutor
 from typing import Annotated, Final, ParamSpec, TypeVar
 
 import msgspec
@@ -24,8 +25,9 @@ from msgspec import Meta
 from colla.api.backups import HostedRepositoryInfo
 from colla.core.contract.events import HostedBackupsMeasured
 from colla.core.contract.roles import Permission
+from colla.core.contract.views import MemberInfo
 from colla.core.node import Core
-from colla.model.contribution import AgentKind
+from colla.model.contribution import AgentKind, Contribution
 from colla.model.errors import CollaError
 from colla.model.ids import KEY, MemberId, NodeId
 from colla.node.backups.hosted_store import FILE_OVERHEAD_BYTES, FILES_MAX, HostedFile, HostedRepositoryStore
@@ -82,6 +84,15 @@ WRITE_FILE: Final = RpcMethod(
 DELETE_FILE: Final = RpcMethod("delete-backup-file", HostedFile, bool, concurrent_max=CALLS_MAX)
 
 
+def find_refusal(offer: Contribution, member: MemberInfo) -> str:
+    """Return why a node with this contribution takes no backups of another member now, or ""."""
+    if not member.has_permission(Permission.OFFER):
+        return "Guests cannot store backups."
+    if not offer.has_agent(AgentKind.REPOSITORY) or not offer.allows_member(member.id.hex(), member.name):
+        return "Its owner does not contribute storage to you."
+    return "It is paused or draining." if offer.paused or offer.draining else ""
+
+
 class BackupHost:
     """Stores other members' encrypted backups within this node's contribution. Methods raise `CollaError`."""
 
@@ -94,6 +105,8 @@ class BackupHost:
     ) -> None:
         self.store, self._core, self._report = store, core, report
         self._reserved_bytes: Counter[MemberId] = Counter()
+        # With a thread of its own, no caller can make the rest of the node wait for one.
+        self._thread = ThreadPoolExecutor(1, "hosted-backups")
         rpc.register(LIST_FILES, self._list_files, authorize=rpc.require_member)
         rpc.register(READ_FILE, self._read_file, authorize=rpc.require_member)
         rpc.register(WRITE_FILE, self._write_file, authorize=self._authorize_change)
@@ -107,10 +120,10 @@ class BackupHost:
         return Counter(self.store.used_bytes.copy()) + self._reserved_bytes
 
     async def call_store(self, work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-        """Call a method of `store` on a thread, and report the usage afterward."""
+        """Call a method of `store` on its thread, and report the usage afterward."""
         try:
             with translate_disk_errors(self.store.directory):
-                return await asyncio.to_thread(work, *args, **kwargs)
+                return await asyncio.wrap_future(self._thread.submit(work, *args, **kwargs))
         finally:
             self.report_usage()
 
@@ -141,14 +154,9 @@ class BackupHost:
         return owner
 
     async def _authorize_change(self, caller: NodeId, request: HostedFile) -> None:
-        core = self._core()
-        offer, member = core.contribution, core.membership.member(self._get_owner(caller))
-        if not (member and member.has_permission(Permission.OFFER)):
-            raise CollaError("not_allowed", "Guests cannot store backups.")
-        if not offer.has_agent(AgentKind.REPOSITORY) or not offer.allows_member(member.id.hex(), member.name):
-            raise CollaError("not_allowed", "Its owner does not contribute storage to you.")
-        if offer.paused or offer.draining:
-            raise CollaError("not_allowed", "It is paused or draining.")
+        member = self._core().membership.member(self._get_owner(caller))
+        if text := find_refusal(self._core().contribution, member) if member else "You are not a member.":
+            raise CollaError("not_allowed", text)
 
     async def _authorize_deletion(self, caller: NodeId, request: HostedFile) -> None:
         if request.kind == "locks":  # A backup that has just been refused must still release its lock.

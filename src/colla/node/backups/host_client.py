@@ -26,7 +26,6 @@ from aiohttp import web
 from colla.core.contract.views import PresenceEntry
 from colla.core.node import Core
 from colla.http.server import RedactingServer
-from colla.model.contribution import AgentKind
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId
 from colla.model.text import escape_controls
@@ -39,6 +38,7 @@ from colla.node.backups.host import (
     READ_FILE,
     WRITE_FILE,
     HostedFileRange,
+    find_refusal,
 )
 from colla.node.backups.hosted_store import FILES_MAX, HostedFile, HostedFileKind
 from colla.node.links.peer_rpc import PeerRpc
@@ -106,24 +106,19 @@ class HostedRepository:
     @contextlib.asynccontextmanager
     async def serve(self) -> AsyncIterator[ResticRestServer]:
         """Serve the repository to one restic process. A refusal cancels the block, and is raised."""
+        server = ResticRestServer(self)
+        runner = web.ServerRunner(RedactingServer(server.handle, access_log=None), shutdown_timeout=0.1)
+        await runner.setup()
         try:
-            async with asyncio.timeout(None) as scope:
-                server = ResticRestServer(self, scope)
-                runner = web.ServerRunner(
-                    RedactingServer(server.handle, access_log=None), shutdown_timeout=0.1
-                )
-                await runner.setup()
-                try:
-                    await web.TCPSite(runner, "127.0.0.1", 0).start()
-                    server.port = runner.addresses[0][1]
-                    yield server
-                finally:
-                    server.scope = None
-                    await runner.cleanup()
-        except TimeoutError:
-            if server.error is None:
-                raise
-            raise server.error from None
+            await web.TCPSite(runner, "127.0.0.1", 0).start()
+            server.port = runner.addresses[0][1]
+            async with asyncio.timeout(None) as server.scope:
+                yield server
+        except TimeoutError as error:
+            raise server.error or error from None
+        finally:
+            server.scope = None
+            await runner.cleanup()
 
 
 async def choose_host(member: MemberId, core: Callable[[], Core], rpc: PeerRpc, *, create: bool) -> NodeId:
@@ -148,10 +143,13 @@ async def choose_host(member: MemberId, core: Callable[[], Core], rpc: PeerRpc, 
     def rank(entry: PresenceEntry) -> tuple[bool, int]:
         return entry.announcement.stable, entry.announcement.contribution.disk_bytes
 
-    storing = [one for one in online if one.announcement.contribution.has_agent(AgentKind.REPOSITORY)]
+    me = view.membership.member(view.context.require_member())
+    storing = [one for one in online if me and not find_refusal(one.announcement.contribution, me)]
     if create and storing:
         return max(storing, key=rank).node
-    text = f"No online node of {name} {'contributes storage' if create else 'has a repository of yours'}."
+    text = (
+        f"No online node of {name} {'contributes storage to you' if create else 'has a repository of yours'}."
+    )
     hint = "Check the nodes with `colla node ls`." + (not create) * (
         f" If you have joined as a new member, ask {name} to run "
         "`colla backup hosted FORMER_NAME --transfer-to MEMBER`."
@@ -163,16 +161,16 @@ class ResticRestServer:
     """Translates the requests of one restic process into calls to the host.
 
     Attributes:
-        error: Why a call has failed, unless a later one succeeded. It says more than restic's own message.
-        scope: Expires when the host refuses a call, because restic would retry that for minutes.
+        error: Why a call has failed, if one has. It says more than restic's own message.
+        scope: Is made to expire when the host refuses a call, because restic would retry that for minutes.
     """
 
-    def __init__(self, repository: HostedRepository, scope: asyncio.Timeout) -> None:
+    def __init__(self, repository: HostedRepository) -> None:
         self._repository, self._node, self._rpc = repository, repository.node, repository.rpc
         self._login = f"colla:{secrets.token_hex(16)}"
-        self.scope: asyncio.Timeout | None = scope
+        self.scope: asyncio.Timeout | None = None
         self.error: CollaError | None = None
-        self.port, self._is_refused = 0, False
+        self.port = 0
 
     @property
     def url(self) -> str:
@@ -185,26 +183,20 @@ class ResticRestServer:
         if not secrets.compare_digest(presented, b"Basic " + base64.b64encode(self._login.encode())):
             raise web.HTTPUnauthorized
         try:
-            response = await self._forward(request)
+            return await self._forward(request)
         except ConnectionError:
             raise web.HTTPBadRequest from None  # restic has gone, and nobody reads this.
         except CollaError as error:
-            if (
-                error.code == "not_found"
-                and request.method in ("GET", "HEAD")
-                and not request.writer.output_size
-            ):
-                raise web.HTTPNotFound from None
-            if not self._is_refused:
-                self.error = self._repository.explain(error)
-                self._is_refused = error.code not in RETRIED_ERRORS
-                if self._is_refused and self.scope:
-                    self.scope.reschedule(0)
             if request.writer.output_size and request.transport:
                 request.transport.abort()  # A response has begun, and must not look complete.
+            elif error.code == "not_found" and request.method in ("GET", "HEAD"):
+                raise web.HTTPNotFound from None
+            if self.scope:
+                self.error = self._repository.explain(error)
+                if error.code not in RETRIED_ERRORS:
+                    self.scope.reschedule(0)
+                    self.scope = None
             raise web.HTTPServiceUnavailable from None
-        self.error = self.error if self._is_refused else None
-        return response
 
     async def _forward(self, request: web.BaseRequest) -> web.StreamResponse:
         directory, _, name = request.path.removeprefix("/").partition("/")
@@ -226,11 +218,11 @@ class ResticRestServer:
 
     async def _list(self, file: HostedFile) -> web.Response:
         files: list[tuple[bytes, int]] = []
-        async with contextlib.aclosing(
-            self._rpc.stream(self._node, LIST_FILES, file, IDLE_TIMEOUT_S)
-        ) as parts:
+        parts = self._rpc.stream(self._node, LIST_FILES, file, IDLE_TIMEOUT_S)
+        async with contextlib.aclosing(parts):
             async for part in parts:
-                if len(files := files + part.files) > 2 * FILES_MAX:
+                files += part.files
+                if len(files) > 2 * FILES_MAX:
                     raise CollaError("bad_backup", "Its node lists too many files.")
         body = msgspec.json.encode([{"name": name.hex(), "size": size} for name, size in files])
         return web.Response(body=body, content_type=LISTING_TYPE)
@@ -238,13 +230,12 @@ class ResticRestServer:
     async def _read(self, request: web.BaseRequest, file: HostedFile) -> web.StreamResponse:
         first, stop = request.http_range.start or 0, request.http_range.stop or FILE_BYTES_MAX
         wanted = HostedFileRange(file.kind, file.name, first, 0 if request.method == "HEAD" else stop - first)
-        async with contextlib.aclosing(
-            self._rpc.stream(self._node, READ_FILE, wanted, IDLE_TIMEOUT_S)
-        ) as parts:
-            size_bytes, is_key = await anext(parts, None), file.kind == "keys" and wanted.length > 0
-            if not isinstance(size_bytes, int) or not 0 <= size_bytes <= (
-                KEY_BYTES_MAX if is_key else FILE_BYTES_MAX
-            ):
+        is_key = file.kind == "keys" and wanted.length > 0
+        bytes_max = KEY_BYTES_MAX if is_key else FILE_BYTES_MAX
+        parts = self._rpc.stream(self._node, READ_FILE, wanted, IDLE_TIMEOUT_S)
+        async with contextlib.aclosing(parts):
+            size_bytes = await anext(parts, None)
+            if not isinstance(size_bytes, int) or not 0 <= size_bytes <= bytes_max:
                 raise CollaError("bad_backup", "Its node reports an invalid size of a file.")
             if first and first >= size_bytes:
                 raise web.HTTPRequestRangeNotSatisfiable
@@ -252,14 +243,12 @@ class ResticRestServer:
             response.content_length = left_bytes = min(stop, size_bytes) - first
             left_bytes = min(left_bytes, wanted.length)
             while left_bytes:
-                if (
-                    not isinstance(chunk := await anext(parts, None), bytes)
-                    or not 0 < len(chunk) <= left_bytes
-                ):
+                chunk = await anext(parts, None)
+                if not isinstance(chunk, bytes) or not 0 < len(chunk) <= left_bytes:
                     raise CollaError("bad_backup", "Its node sends a file that does not have its size.")
                 left_bytes, held = left_bytes - len(chunk), held + chunk
                 if is_key and left_bytes:
-                    continue
+                    continue  # restic must see no part of a key file that is refused.
                 if is_key and not _has_bounded_cost(held):
                     raise CollaError("bad_backup", "One of its key files is corrupt or forged.")
                 await response.prepare(request)

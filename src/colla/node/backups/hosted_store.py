@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import os
 import re
-import threading
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
@@ -51,7 +50,7 @@ def _is_dated_at_most(path: Path, at_ns: int) -> bool:
 
 
 class HostedRepositoryStore:
-    """The repositories below one directory. Methods may run on any thread, and raise `OSError`.
+    """The repositories below one directory. Methods must run one at a time, and raise `OSError`.
 
     Attributes:
         used_bytes: What each member's repository counts against the quota. Members without one are absent.
@@ -60,7 +59,7 @@ class HostedRepositoryStore:
     """
 
     def __init__(self, directory: Path) -> None:
-        self.directory, self.incoming, self._lock = directory, directory / "incoming", threading.Lock()
+        self.directory, self.incoming = directory, directory / "incoming"
         self.used_bytes: dict[MemberId, int] = {}
         self.file_counts: Counter[MemberId] = Counter()
         remove_tree(self.incoming)
@@ -95,8 +94,7 @@ class HostedRepositoryStore:
 
     def list_files(self, owner: MemberId, kind: HostedFileKind) -> list[tuple[bytes, int]]:
         """Return the name and the size in bytes of each file of one kind."""
-        with self._lock:
-            return [(bytes.fromhex(one.name), one.stat().st_size) for one in self._list_paths(owner, kind)]
+        return [(bytes.fromhex(one.name), one.stat().st_size) for one in self._list_paths(owner, kind)]
 
     def _list_paths(self, owner: MemberId, kind: HostedFileKind) -> list[Path]:
         return self._list_named(self.get_root(owner) / kind, "*/*" if kind == "data" else "*")
@@ -110,10 +108,9 @@ class HostedRepositoryStore:
 
     def measure(self, owner: MemberId) -> tuple[int, float]:
         """Return how much of `used_bytes` deleted files take, and when the newest backup was added, or 0."""
-        with self._lock:
-            sizes = (path.stat().st_size + FILE_OVERHEAD_BYTES for path, _, _ in self._list_deleted(owner))
-            times_s = (one.stat().st_mtime for one in self._list_paths(owner, "snapshots"))
-            return sum(sizes), max(times_s, default=0.0)
+        sizes = (path.stat().st_size + FILE_OVERHEAD_BYTES for path, _, _ in self._list_deleted(owner))
+        times_s = (one.stat().st_mtime for one in self._list_paths(owner, "snapshots"))
+        return sum(sizes), max(times_s, default=0.0)
 
     # -- requests of the repository's owner -----------------------------------------------------------------
 
@@ -125,35 +122,30 @@ class HostedRepositoryStore:
         """
         os.utime(upload, ns=(now_ns, now_ns))
         sync_path(upload)
-        with self._lock:
-            root, path = self.get_root(owner), self.get_path(owner, file)
-            if owner not in self.used_bytes:
-                # Only `restic init` writes a key, so a running backup cannot undo a removal.
-                if file.kind != "keys":
-                    raise CollaError("no_repository", "It stores no repository of yours.")
-                for directory in (root.with_name("deleted"), *(root / kind for kind in DIRECTORY_KINDS)):
-                    directory.mkdir(parents=True, exist_ok=True)
-                for directory in (root, root.parent, self.directory, self.directory.parent):
-                    sync_directory(directory)
-                self.used_bytes[owner] = 0
-            if not path.exists():
-                size_bytes = upload.stat().st_size
-                path.parent.mkdir(exist_ok=True)
-                rename_over(upload, path)
-                self._count(owner, size_bytes, 1)
-            elif file.kind == "config":
-                raise CollaError("not_allowed", "The repository exists already.")
-            for directory in (path.parent, path.parent.parent):
+        root, path = self.get_root(owner), self.get_path(owner, file)
+        if owner not in self.used_bytes:
+            # Only `restic init` writes a key, so a running backup cannot undo a removal.
+            if file.kind != "keys":
+                raise CollaError("no_repository", "It stores no repository of yours.")
+            for directory in (root.with_name("deleted"), *(root / kind for kind in DIRECTORY_KINDS)):
+                directory.mkdir(parents=True, exist_ok=True)
+            for directory in (root, root.parent, self.directory, self.directory.parent):
                 sync_directory(directory)
+            self.used_bytes[owner] = 0
+        if not path.exists():
+            size_bytes = upload.stat().st_size
+            path.parent.mkdir(exist_ok=True)
+            rename_over(upload, path)
+            self._count(owner, size_bytes, 1)
+        elif file.kind == "config":
+            raise CollaError("not_allowed", "The repository exists already.")
+        for directory in (path.parent, path.parent.parent):
+            sync_directory(directory)
 
     def delete(self, owner: MemberId, file: HostedFile, now_ns: int) -> None:
         """Take a file out of the repository, if it is there. Raises `not_allowed` for `config`."""
         if file.kind == "config":
             raise CollaError("not_allowed", "The repository's configuration cannot be deleted.")
-        with self._lock:
-            self._delete(owner, file, now_ns)
-
-    def _delete(self, owner: MemberId, file: HostedFile, now_ns: int) -> None:
         if not (path := self.get_path(owner, file)).exists():
             return
         if file.kind == "locks":
@@ -172,11 +164,10 @@ class HostedRepositoryStore:
 
     def expire(self, now_ns: int) -> None:
         """Destroy the files that were deleted more than 30 days ago."""
-        with self._lock:
-            for owner in self.used_bytes:
-                for path, _, deleted_ns in self._list_deleted(owner):
-                    if now_ns - deleted_ns > RETENTION_NS:
-                        self._destroy(owner, path)
+        for owner in self.used_bytes:
+            for path, _, deleted_ns in self._list_deleted(owner):
+                if now_ns - deleted_ns > RETENTION_NS:
+                    self._destroy(owner, path)
 
     def roll_back(self, owner: MemberId, at_ns: int, now_ns: int) -> None:
         """Return the repository to its state at `at_ns`. Later files count as deleted, so it can be undone.
@@ -189,42 +180,39 @@ class HostedRepositoryStore:
             raise CollaError(
                 "bad_option", "This node does not have the repository's state at that time.", hint
             )
-        with self._lock:
-            revived = {
-                file: path
-                for path, file, deleted_ns in self._list_deleted(owner)
-                if deleted_ns > at_ns and _is_dated_at_most(path, at_ns)
-            }
-            has_backup = any(_is_dated_at_most(one, at_ns) for one in self._list_paths(owner, "snapshots"))
-            if not has_backup and not any(file.kind == "snapshots" for file in revived):
-                raise CollaError("bad_option", "The repository had no backup at that time.", hint)
-            for kind in DIRECTORY_KINDS:
-                for path in self._list_paths(owner, kind):
-                    if kind == "locks" or not _is_dated_at_most(path, at_ns):
-                        self._delete(owner, HostedFile(kind, bytes.fromhex(path.name)), now_ns)
-            for file, path in revived.items():
-                if not (target := self.get_path(owner, file)).exists():
-                    target.parent.mkdir(exist_ok=True)
-                    rename_over(path, target)
-                    sync_directory(target.parent)
+        revived = {
+            file: path
+            for path, file, deleted_ns in self._list_deleted(owner)
+            if deleted_ns > at_ns and _is_dated_at_most(path, at_ns)
+        }
+        has_backup = any(_is_dated_at_most(one, at_ns) for one in self._list_paths(owner, "snapshots"))
+        if not has_backup and not any(file.kind == "snapshots" for file in revived):
+            raise CollaError("bad_option", "The repository had no backup at that time.", hint)
+        for kind in DIRECTORY_KINDS:
+            for path in self._list_paths(owner, kind):
+                if kind == "locks" or not _is_dated_at_most(path, at_ns):
+                    self.delete(owner, HostedFile(kind, bytes.fromhex(path.name)), now_ns)
+        for file, path in revived.items():
+            if not (target := self.get_path(owner, file)).exists():
+                target.parent.mkdir(exist_ok=True)
+                rename_over(path, target)
+                sync_directory(target.parent)
 
     def transfer(self, owner: MemberId, receiver: MemberId) -> None:
         """Make the repository that of `receiver`. Raises `name_taken` if that member has one."""
-        with self._lock:
-            if receiver in self.used_bytes:
-                hint = "If it is not needed, remove it first with `colla backup hosted MEMBER --remove`."
-                raise CollaError("name_taken", "That member has a repository on this node already.", hint)
-            rename_over(self.directory / owner.hex(), self.directory / receiver.hex())
-            self.used_bytes[receiver] = self.used_bytes.pop(owner)
-            self.file_counts[receiver] = self.file_counts.pop(owner, 0)
-            sync_directory(self.directory)
+        if receiver in self.used_bytes:
+            hint = "If it is not needed, remove it first with `colla backup hosted MEMBER --remove`."
+            raise CollaError("name_taken", "That member has a repository on this node already.", hint)
+        rename_over(self.directory / owner.hex(), self.directory / receiver.hex())
+        self.used_bytes[receiver] = self.used_bytes.pop(owner)
+        self.file_counts[receiver] = self.file_counts.pop(owner, 0)
+        sync_directory(self.directory)
 
     def remove(self, owner: MemberId) -> None:
         """Destroy the repository with its deleted files."""
-        with self._lock:
-            self.incoming.mkdir(exist_ok=True)
-            # The rename comes first, so that a crash leaves no part that looks like a repository.
-            rename_over(self.directory / owner.hex(), removed := self.incoming / os.urandom(8).hex())
-            del self.used_bytes[owner], self.file_counts[owner]
-            sync_directory(self.directory)
+        self.incoming.mkdir(exist_ok=True)
+        # The rename comes first, so that a crash leaves no part that looks like a repository.
+        rename_over(self.directory / owner.hex(), removed := self.incoming / os.urandom(8).hex())
+        del self.used_bytes[owner], self.file_counts[owner]
+        sync_directory(self.directory)
         remove_tree(removed)
