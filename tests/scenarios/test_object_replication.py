@@ -155,21 +155,6 @@ def test_only_unreferenced_objects_are_garbage_collected(new_scenario):
     scenario.settle(30.0)
 
 
-def test_dependencies_of_a_name_are_replicated_and_retained(new_scenario):
-    group = new_scenario(3, replicas=0, config=CoreConfig(copies=FAST_COPIES)).group
-    pack = ObjectId(digest(b"a pack"))
-    for one in (pack, FILM):
-        group[0].put_object(one, FILM_BYTES)
-    group.call(
-        group[0],
-        NameObject(ObjectNameBody("cut", FILM, FILM_BYTES, 1, 1, False, dependencies=((pack, FILM_BYTES),))),
-    )
-    group.run(200.0)
-    assert len(holders(group, pack)) == 3
-    group.call(group[0], RemoveName("cut"))
-    group.run_until(lambda: holders(group, pack) == [], 200.0, "nothing needs it")
-
-
 def test_previous_versions_files_are_retained_for_rollback(new_scenario):
     group = new_scenario(3, replicas=0, config=CoreConfig(copies=FAST_COPIES)).group
     service = group.deploy("site", 1)

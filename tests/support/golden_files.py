@@ -61,7 +61,8 @@ from colla.node.objects import materializer, transfer
 from colla.node.replicas import rpc as replica_rpc
 from colla.node.replicas.release_output import StoredReleaseOutput
 from colla.node.volumes import import_service, store, wire
-from colla.node.volumes.snapshots import packs, retention, rpc
+from colla.node.volumes.snapshots import retention, rpc
+from colla.node.volumes.snapshots.index import SnapshotIndex
 from colla.project.app_catalog import AppCatalog
 
 GOLDEN = Path(__file__).parents[1] / "golden"
@@ -118,7 +119,7 @@ _TYPES: dict[str, Any] = {
     "object/materialization-marker": materializer._TargetMarker,
     "volume/metadata": store.StoreMetadata,
     "volume/snapshots": store.SnapshotVersions,
-    "snapshot/index": packs.SnapshotIndex,
+    "snapshot/index": SnapshotIndex,
     "snapshot/metadata": retention.SnapshotMetadata,
     "stream/replication-span": store.PageSpan,
     "stream/replication-chunk": store.ChunkWrite,

@@ -62,7 +62,7 @@ class SnapshotInfo(msgspec.Struct, frozen=True):
         writes_since: The number of writes since the snapshot. Writes that were replicated together count as
             one.
         nodes: The online nodes whose volume replicas have just confirmed that they retain it. If it is empty,
-            only offline nodes may have it. It is None for a snapshot that is stored as encrypted objects.
+            only offline nodes may have it.
     """
 
     name: str
@@ -71,7 +71,7 @@ class SnapshotInfo(msgspec.Struct, frozen=True):
     version: int
     size_bytes: int
     writes_since: int
-    nodes: tuple[str, ...] | None = None
+    nodes: tuple[str, ...] = ()
 
 
 class SnapshotCreatedResponse(msgspec.Struct, frozen=True):

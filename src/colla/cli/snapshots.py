@@ -198,16 +198,10 @@ async def list_snapshots(context: CommandContext, name: ServiceArgument) -> None
                 SNAPSHOT_REASONS[item.trigger],
                 str(item.version),
                 format_size(item.size_bytes),
-                _format_holders(item),
+                format_list(item.nodes, "no online node"),
             ),
         )
     print_branches(context, report)
-
-
-def _format_holders(snapshot: SnapshotInfo) -> str:
-    if snapshot.nodes is None:
-        return "object store"
-    return format_list(snapshot.nodes) if snapshot.nodes else "no online node"
 
 
 def print_branches(context: CommandContext, report: VolumeStatusResponse) -> None:
@@ -235,7 +229,7 @@ async def create_snapshot(context: CommandContext, name: ServiceArgument) -> Non
     """Create a snapshot of a service's volume while the service keeps running.
 
     The five newest manual snapshots are kept for up to four weeks, as far as the size limit for snapshots
-    allows. Use `colla backup enable` for backups outside the group.
+    allows. Use `colla backup enable` for copies that outlive the volume.
 
     Examples:
         colla snapshot create wiki

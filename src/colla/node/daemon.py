@@ -319,7 +319,7 @@ class NodeDaemon:
         )
         self.import_service = ImportService(core, self.volumes, self.rpc)
         self.snapshot_service = SnapshotService(
-            self.directory / "packing",
+            self.directory / "snapshot-indexes",
             core,
             self.volumes,
             self.objects,

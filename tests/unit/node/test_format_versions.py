@@ -11,7 +11,6 @@ from pathlib import Path
 
 import msgspec
 import pytest
-import zstandard
 
 from colla.capture import protocol
 from colla.capture.file_tree import FileTree, VolumeScope
@@ -25,7 +24,7 @@ from colla.node.storage.group_directory import create_group
 from colla.node.storage.record_store import RecordStore
 from colla.node.storage.settings import read_settings
 from colla.node.storage.sqlite_salvage import WriteAheadLog
-from colla.node.volumes.snapshots import packs
+from colla.node.volumes.snapshots.index import SnapshotIndex, decode_index
 from colla.node.volumes.snapshots.tar import VolumeArchive, write_archive
 from colla.node.volumes.store import VolumeStore
 from colla.project.app_catalog import CATALOGS_DIRECTORY, AppCatalogStore
@@ -107,12 +106,9 @@ async def test_record_database_of_another_version_is_not_repaired(
 
 @other_versions
 def test_snapshot_of_another_version_is_refused(tmp_path: Path, version: int) -> None:
-    index = msgspec.msgpack.decode(zstandard.decompress(packs.encode_index(packs.SnapshotIndex())))
-    assert index["format_version"] == 3
+    assert SnapshotIndex().format_version == 4
     with refused(tmp_path, version):
-        packs.decode_index(
-            zstandard.compress(msgspec.msgpack.encode({"format_version": version, "packs": "other"}))
-        )
+        decode_index(msgspec.msgpack.encode({"format_version": version, "secrets": "other"}))
 
 
 def test_newer_encrypted_object_is_refused() -> None:

@@ -56,7 +56,6 @@ SERVICES_DIRECTORY = ".services/"
 SERVICE_PATTERN = re.compile(re.escape(SERVICES_DIRECTORY) + "([0-9a-f]{32})/")
 SNAPSHOTS_DIRECTORY = ".history/"
 """The directory for volume snapshots among a service's names. It is hidden from the service itself."""
-DEPENDENCIES_MAX = 1024
 NOTE_BYTES_MAX = 512
 ENCRYPTED_KEY_BYTES = CONTENT_KEY_BYTES + TAG_BYTES
 SUBJECT_BYTES = 16
@@ -67,7 +66,6 @@ SIZE_MAX = 2**60
 NO_OBJECT = ObjectId(b"")
 """As the value of `expected`, requires that the path does not exist."""
 
-ObjectDependency: TypeAlias = tuple[Annotated[ObjectId, KEY], Annotated[int, Meta(ge=0, le=SIZE_MAX)]]
 RecordItems: TypeAlias = list[tuple[RecordKey, bytes]]
 
 
@@ -93,18 +91,8 @@ class ObjectNameBody(msgspec.Struct, frozen=True, array_like=True, tag="named"):
     directory: bool
     encryption: ObjectEncryption | None = None
     service_key: EncryptedContentKey | None = None
-    dependencies: Annotated[tuple[ObjectDependency, ...], Meta(max_length=DEPENDENCIES_MAX)] = ()
-    """(id, size in bytes) of other objects that this one needs. They are retained as long as it is."""
     note: Annotated[bytes, Meta(max_length=NOTE_BYTES_MAX)] = b""
     """Unencrypted metadata that can be read without fetching the object."""
-
-    @property
-    def objects(self) -> dict[ObjectId, int]:
-        """The stored objects that this name keeps from being deleted, with their sizes in bytes.
-
-        They are the named object and the objects that it depends on.
-        """
-        return {self.object: self.stored_bytes, **dict(self.dependencies)}
 
 
 class EncryptedContentKey(msgspec.Struct, frozen=True, array_like=True):
@@ -211,14 +199,13 @@ class ObjectNames:
     def referenced(self) -> dict[ObjectId, int]:
         """Return every stored object that a name keeps from being deleted, with its size in bytes.
 
-        That includes the objects of concurrent writes to a name that lost, and the objects that named ones
-        depend on.
+        That includes the objects of concurrent writes to a name that lost.
         """
         found: dict[ObjectId, int] = {}
         for entry in self._entries.values():
             for version in (entry.current, *entry.conflicts):
                 if version.binding is not None:
-                    found.update(version.binding.objects)
+                    found[version.binding.object] = version.binding.stored_bytes
         return found
 
     def object_owners(self) -> Iterator[tuple[ObjectId, MemberId]]:
@@ -229,8 +216,8 @@ class ObjectNames:
         for key, entry in self._entries.items():
             service = self._catalog.service(ServiceId(key.subject[:-SUBJECT_BYTES]))
             for one in (entry.current, *entry.conflicts):
-                for object_id in one.binding.objects if one.binding is not None else ():
-                    yield object_id, one.member if service is None else service.specification.owner
+                if one.binding is not None:
+                    yield one.binding.object, one.member if service is None else service.specification.owner
 
     # Reading the names of a service.
 

@@ -322,7 +322,7 @@ class ObjectReferences:
         """
         services = [one for one in self._catalog.services() if one.specification.object == object_id]
         named = (entry.current.binding for entry in self._names.entries())
-        paths = [one.path for one in named if one is not None and object_id in one.objects]
+        paths = [one.path for one in named if one is not None and object_id == one.object]
         uses = [f"the service {one.name}" for one in services]
         uses += ["a release of colla"] * any(one == object_id for one, _, _ in self._release_objects())
         return uses + list(dict.fromkeys(map(self._describe_path, paths)))

@@ -66,7 +66,7 @@ from colla.node.api.objects import parse_absolute_path
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, ApiContext, RouteTable
 from colla.node.volumes.capture_report import check_capture, fetch_capture_report
 from colla.node.volumes.snapshots.placement import SnapshotHolders
-from colla.node.volumes.snapshots.retention import SnapshotTrigger, VolumeSnapshot, stored_bytes
+from colla.node.volumes.snapshots.retention import SnapshotTrigger, VolumeSnapshot
 from colla.node.volumes.snapshots.rpc import SnapshotRequest, authorize_request
 from colla.node.volumes.snapshots.service import purge_at_s
 from colla.node.volumes.snapshots.tree_stream import TreeStream
@@ -149,8 +149,6 @@ def _collect_branches(status: VolumeStatus) -> dict[str, tuple[list[NodeId], Vol
 
 
 async def _locate_snapshot(call: ApiCall[Any], service: Service, snapshot: VolumeSnapshot) -> VolumeSource:
-    if not snapshot.metadata.digest:
-        return VolumeSource(call.core.identity.node, snapshot.name, snapshot)
     status = await _fetch_volume_status(call, service)
     nodes = (await call.node.snapshot_service.find_holders(status)).get_nodes(snapshot.metadata.digest)
     if not nodes:
@@ -251,7 +249,6 @@ async def _get_volume(call: ApiCall[None]) -> VolumeStatusResponse:
     snapshots = call.node.snapshot_service.list_snapshots(service.id)
     holders = await call.node.snapshot_service.find_holders(volume_status)
     snapshots = [one for one in snapshots if not holders.is_lost(one.metadata.digest)]
-    is_any_retained = any(one.metadata.digest for one in snapshots)
     capture = await fetch_capture_report(call.node.snapshot_service, service.id, volume_status.primary)
     before, rollback_snapshot = (
         core.catalog.previous_specification(service.id, with_volume=True),
@@ -269,8 +266,7 @@ async def _get_volume(call: ApiCall[None]) -> VolumeStatusResponse:
             for volume_replica in volume_status.replicas
         ),
         snapshots=tuple(_describe_snapshot(call, snapshot, number, holders) for snapshot in snapshots),
-        snapshots_bytes=stored_bytes(snapshots)
-        + is_any_retained * max(0, newest.disk_bytes - newest.size_bytes),
+        snapshots_bytes=max(0, newest.disk_bytes - newest.size_bytes) if snapshots else 0,
         branches=tuple(
             BranchInfo(
                 name,
@@ -319,7 +315,7 @@ def _describe_snapshot(
 ) -> SnapshotInfo:
     note = snapshot.metadata
     since = max(0, number - note.position.number)
-    nodes = tuple(map(call.core.node_name, holders.get_nodes(note.digest))) if note.digest else None
+    nodes = tuple(map(call.core.node_name, holders.get_nodes(note.digest)))
     return SnapshotInfo(
         snapshot.name, note.at_s, note.trigger, note.version, snapshot.binding.size_bytes, since, nodes
     )
@@ -402,9 +398,7 @@ async def _replace_contents(call: ApiCall[Any], service: Service, source: Volume
     rpc = SnapshotRequest(service.id, "replace", version=version)
     if not isinstance(source, VolumeSource):
         reply = await snapshot_service.call(primary, rpc, source)
-    elif source.name and (
-        source.node == primary or (source.snapshot and not source.snapshot.metadata.digest)
-    ):
+    elif source.name and source.node == primary:
         reply = await snapshot_service.call(primary, replace(rpc, snapshot=source.name))
     else:
         reply = await snapshot_service.call(
@@ -580,7 +574,6 @@ async def _rollback(call: ApiCall[RollbackRequest]) -> RollbackResponse:
                 f"Roll back without `--with-volume`, then choose a snapshot from `colla snapshot ls {name}`."
             )
             raise CollaError("no_snapshot", f"{name} has no snapshot from just before its last update.", hint)
-        await call.node.snapshot_service.load_index(snapshot)
         await _wait_for_primary(call, service)
         await _locate_snapshot(call, service, snapshot)
     _, findings = (

@@ -124,7 +124,7 @@ class RetainedSnapshots:
         store = self.volume_replica.store
         is_partial = store.backfill.metadata.uncommitted is not None
         # An interrupted backfill is kept for the next offer, as long as a snapshot is missing.
-        if not (self._backfill_lock.locked() or (is_partial and set(self.named) - {b"", *self.digests})):
+        if not (self._backfill_lock.locked() or (is_partial and set(self.named) - set(self.digests))):
             async with self._backfill_lock:
                 await self.volume_replica.run(self._clear_unused_backfill)
 

@@ -63,11 +63,10 @@ class SnapshotGroup:
         await self.current[0].wait_replicated_to(*(one for one in self.current if one not in self.offline))
 
     async def take_snapshot(self) -> bytes:
-        """Return the digest of the new snapshot, or empty bytes if it would have to be stored as packs."""
+        """Return the digest of the new snapshot."""
         primary, tree = self.current[0], self.program.tree
         async with primary.data.read_view(SERVICE) as view:
-            if not await placement.retain_on_replicas(snapshots_of(primary), view.version, self.status):
-                return b""
+            await placement.retain_on_replicas(snapshots_of(primary), view.version, self.status)
         self.named[view.version.totals.digest] = tree
         return view.version.totals.digest
 
@@ -146,13 +145,27 @@ async def test_snapshot_costs_no_content_and_survives_collection_and_a_restart(g
     await group.check(*group.hosts)
 
 
-async def test_packs_are_needed_without_three_current_volume_replicas(group: SnapshotGroup) -> None:
+async def test_snapshot_without_a_standby_is_retained_and_sent_later(group: SnapshotGroup) -> None:
     a, b, c = group.hosts
     group.offline = [b, c]
-    assert not await group.take_snapshot()
-    group.offline, group.current = [], [a, b]
-    assert not await group.take_snapshot()
-    assert not any(snapshots_of(host).digests for host in group.hosts)
+    digest = await group.take_snapshot()
+    assert [snapshots_of(host).digests for host in group.hosts] == [(digest,), (), ()]
+    group.offline = []
+    await group.reconcile()
+    await group.check(a, b, c)
+
+
+async def test_snapshot_of_a_standby_outlives_the_next_primary(group: SnapshotGroup) -> None:
+    a, b, c = group.hosts
+    await b.do(FenceVolume, b"")
+    async with b.data.read_view(SERVICE) as view:
+        await placement.retain_on_replicas(snapshots_of(b), view.version, group.status)
+    group.named[view.version.totals.digest] = group.program.tree
+    await group.set_replicas(a, b, c)
+    await group.commit(PathDeletion(b"photo"))
+    await group.forget_old_versions()
+    await group.reconcile()
+    await group.check(a, b, c)
 
 
 async def test_returning_standby_receives_only_differences(group: SnapshotGroup) -> None:

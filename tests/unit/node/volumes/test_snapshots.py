@@ -1,4 +1,4 @@
-"""Volume snapshots: packs, tar export and import, retention, and the snapshot service."""
+"""Volume snapshots: the index, tar export and import, retention, and the snapshot service."""
 
 from __future__ import annotations
 
@@ -15,12 +15,10 @@ from unittest.mock import AsyncMock, Mock
 
 import msgspec
 import pytest
-import zstandard
 from msgspec.structs import replace
 from rpc_network import RpcNetwork
 
 from colla.capture.protocol import (
-    BLOCK_BYTES,
     DIRECTORY,
     FILE,
     PAGE_BYTES,
@@ -39,11 +37,10 @@ from colla.model.service import AllowedNodes, EncryptedSecret, Service, SignedSp
 from colla.model.volume import NO_POSITION, VolumePosition, VolumeReplicaStatus
 from colla.node.backups.committed_state import READ_CHANGES, CommittedStateReader
 from colla.node.links.peer_rpc import PeerRpc
-from colla.node.objects import ObjectStore
 from colla.node.volumes import import_service
 from colla.node.volumes.import_service import IMPORT_FILES, ImportCall, ImportService
 from colla.node.volumes.retention import DAY_S, HOUR_S, WEEK_S
-from colla.node.volumes.snapshots import packs
+from colla.node.volumes.snapshots.index import SnapshotIndex, decode_index
 from colla.node.volumes.snapshots.retention import (
     SnapshotMetadata,
     VolumeSnapshot,
@@ -103,105 +100,16 @@ async def collect_tree(tree) -> dict:
     return found
 
 
-@pytest.fixture
-async def store(tmp_path):
-    opened = await ObjectStore.open(tmp_path / "objects", 1 << 30, print)
-    yield opened
-    await opened.close()
-
-
-@pytest.fixture
-def pack(store, tmp_path, monkeypatch):
-    """Return a function that packs a tree incrementally and checks that it unpacks unchanged."""
-    monkeypatch.setattr(packs, "PACK_BYTES", 2 << 20)
-
-    async def put(path):
-        content = path.read_bytes()
-        assert b"my diary" not in content and NOISE[:32] not in content
-        return (await store.put(path)).object
-
-    async def packed(changes, before=None):
-        old = packs.reusable_blocks(
-            before or packs.SnapshotIndex(), [one.object for one in store.list_objects()]
-        )
-        index = await packs.SnapshotWriter(old, tmp_path / "scratch", put).run(as_stream(changes), 0)
-        index = packs.decode_index(packs.encode_index(index))
-        assert await collect_tree(packs.SnapshotReader(index, store).read_tree()) == await collect_tree(
-            as_stream(changes)
-        )
-        return index
-
-    return packed
-
-
-async def test_incremental_snapshot_stores_only_changes(pack):
-    first = await pack(EDGE_CASE_TREE)
-    second = await pack([*EDGE_CASE_TREE, *file(b"data/again", b"?" + NOISE[1:])], first)
-    (new,) = set(second.packs) - set(first.packs)
-    assert len(first.packs) == 2 and new.size_bytes < BLOCK_BYTES + 100
-
-
-async def test_lost_or_mostly_unused_packs_are_not_reused(pack, store):
-    first = await pack(EDGE_CASE_TREE)
-    await store.delete(first.packs[0].object)
-    little = [TOP, *file(b"data/large", NOISE[:BLOCK_BYTES])]
-    shrunk = await pack(little, await pack(EDGE_CASE_TREE, first))
-    assert (await pack(little, shrunk)).packs[0].size_bytes < 2 * BLOCK_BYTES < shrunk.packs[0].size_bytes
-
-
-async def test_small_packs_are_compacted(pack, monkeypatch):
-    monkeypatch.setattr(packs, "SMALL_MAX", 2)
-    index, changes, counts = None, [TOP], []
-    for number in range(5):
-        changes += file(b"data/%d" % number, b"%d" % number)
-        index = await pack(changes, index)
-        counts.append(len(index.packs))
-    assert counts == [1, 2, 3, 1, 2]
-
-
-@pytest.mark.parametrize(
-    "lie", [{"pack": 1}, {"offset": 99}, {"sequence": 2**40}, {"hash": bytes(packs.HASH_BYTES)}]
-)
-async def test_invalid_index_is_rejected(pack, store, lie):
-    index = await pack([TOP, *file(ODD, b"text")])
-    index.entries[1].blocks[0] = replace(index.entries[1].blocks[0], **lie)
-    with pytest.raises(CollaError, match="cannot be used"):
-        await collect_tree(
-            packs.SnapshotReader(packs.decode_index(packs.encode_index(index)), store).read_tree()
-        )
-
-
-def of_blocks(count: int) -> packs.SnapshotIndex:
-    blocks = dict.fromkeys(range(count), packs.PackedBlock(bytes(packs.HASH_BYTES), 0, 0, 0, 1))
-    return packs.SnapshotIndex(
-        (packs.SnapshotPack(bytes(32), 1, bytes(32)),), (packs.IndexedFile(b"", blocks),)
-    )
-
-
-@pytest.mark.parametrize("many", ["blocks", "entries", "secrets"])
-def test_index_bomb_is_rejected_with_bounded_memory(many):
-    if many == "blocks":
-        index = of_blocks(400_000)
-    elif many == "entries":
-        index = packs.SnapshotIndex(entries=(packs.IndexedFile(b"", {}),) * 1_000_000)
-    else:
-        index = packs.SnapshotIndex(
-            secrets=(EncryptedSecret("A", b"", (), b"", 0, b"", (b"ab",) * 2_000_000),)
-        )
-    plain = msgspec.msgpack.encode(index)
-    packed = zstandard.compress(plain)
+def test_index_bomb_is_rejected_with_bounded_memory():
+    secret = EncryptedSecret("A", b"", (), b"", 0, b"", (b"ab",) * 2_000_000)
+    encoded = msgspec.msgpack.encode(SnapshotIndex((secret,)))
     tracemalloc.start()
     try:
         with pytest.raises(CollaError, match="cannot be used"):
-            packs.decode_index(packed)
-        assert tracemalloc.get_traced_memory()[1] < 1.5 * len(plain)
+            decode_index(encoded)
+        assert tracemalloc.get_traced_memory()[1] < 1.5 * len(encoded)
     finally:
         tracemalloc.stop()
-
-
-def test_index_limit_scales_with_volume_size_limit():
-    index = of_blocks(400_000)
-    assert packs.decode_index(packs.encode_index(index), 400_000 * BLOCK_BYTES) == index
 
 
 async def test_export_is_readable_by_tar_and_round_trips(tmp_path):
@@ -310,14 +218,14 @@ def test_invalid_or_truncated_tar_is_rejected(tmp_path, name, length, why):
 
 
 def make_snapshot(at_s: int, trigger="hourly") -> VolumeSnapshot:
-    named = ObjectNameBody(str(at_s), at_s.to_bytes(32), 10, 0, 0, False, dependencies=((b"shared", 100),))
-    return VolumeSnapshot(named, b"", SnapshotMetadata(at_s, trigger, 1, NO_POSITION))
+    named = ObjectNameBody(str(at_s), at_s.to_bytes(32), 10, 0, 0, False)
+    return VolumeSnapshot(named, b"", SnapshotMetadata(at_s, trigger, 1, NO_POSITION, bytes(16)))
 
 
 def add_hourly_snapshots(snapshots: list[VolumeSnapshot], first_s: int, count: int) -> list[VolumeSnapshot]:
     for at_s in range(first_s, first_s + count * HOUR_S, HOUR_S):
         snapshots = [make_snapshot(at_s), *snapshots]
-        expired = select_expired(snapshots, 10**6)
+        expired = select_expired(snapshots)
         snapshots = [one for one in snapshots if one not in expired]
     return snapshots
 
@@ -331,13 +239,11 @@ def test_retention_keeps_hourly_daily_and_weekly_snapshots():
     assert len(snapshots) < 40 and max(ages) <= 5 * WEEK_S + HOUR_S
 
 
-def test_retention_keeps_pre_update_snapshots_for_some_weeks_and_obeys_the_size_limit():
+def test_retention_keeps_pre_update_snapshots_for_some_weeks():
     update = make_snapshot(10, "update")
     snapshots = add_hourly_snapshots([update], 30, 4 * 7 * 24)
     assert update in snapshots
     assert update not in add_hourly_snapshots(snapshots, 30 + 4 * WEEK_S, 3 * 7 * 24)
-    assert select_expired(snapshots, 130) == snapshots[3:]
-    assert select_expired(snapshots, 129) == select_expired(snapshots, 0) == snapshots[2:]
 
 
 @pytest.mark.parametrize("jump_s", [52 * WEEK_S, -52 * WEEK_S])

@@ -133,7 +133,7 @@ function Snapshots({ service, volume, refresh }) {
     </div>
     <ul class="list divided" aria-label=${labels.title}>
       ${snapshots.map(snapshot => renderRow(snapshot,
-        labels.triggers[snapshot.trigger] + (snapshot.nodes?.length === 0 ? ` · ${labels.offline}` : '')))}
+        labels.triggers[snapshot.trigger] + (snapshot.nodes.length === 0 ? ` · ${labels.offline}` : '')))}
     </ul>
     ${snapshots.length < volume.snapshots.length && html`
       <p><button type="button" onClick=${() => setShowAll(true)}>${labels.showOlder}</button></p>`}

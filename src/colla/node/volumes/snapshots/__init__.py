@@ -1,10 +1,10 @@
-"""Snapshots, export and restore of volumes (decisions 0050, 0051 and 0077).
+"""Snapshots, export and restore of volumes (decisions 0051, 0077 and 0138).
 
 | file | owns |
 | --- | --- |
 | `tree_stream.py` | a volume's full contents as a validated stream of changes |
 | `retention.py` | listing snapshots, and the retention policy |
-| `packs.py` | storing a snapshot as deduplicated, encrypted objects, and reading it back |
+| `index.py` | the small object that holds a snapshot's secrets |
 | `placement.py` | which volume replicas retain a snapshot, and reconciling them with the list of names |
 | `tar.py` | export to and import from plain tar archives |
 | `rpc.py` | requests to the node that has a volume |

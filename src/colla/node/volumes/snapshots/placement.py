@@ -1,10 +1,10 @@
-"""Decides whether the volume replicas retain a snapshot, finds those that do, and keeps them complete.
+"""Has the volume replicas retain a snapshot, finds those that do, and keeps them complete.
 
 The list of snapshots is the set of signed names. Where a snapshot is stored is recorded nowhere: the volume
 replicas are asked each time, so a report never counts a copy that is gone (decision 0077).
 
 Invariants:
-- A new snapshot counts as retained only when two volume replicas have synced it.
+- A new snapshot is synced on this node, and offered to the online standbys, before it gets its name.
 - A former volume replica keeps a named snapshot until every current one has it.
 """
 
@@ -25,8 +25,6 @@ from colla.tasks import BackgroundTasks
 
 log = logging.getLogger(__name__)
 
-VOLUME_REPLICAS_MIN: Final = 3
-"""A volume with fewer volume replicas stores its snapshots as packs, which other nodes can hold."""
 SIZE_LIMIT_FACTOR: Final = 2
 """A service's snapshots may use this many times its volume size limit."""
 QUERY_TIMEOUT_S: Final = 5.0
@@ -53,8 +51,8 @@ class SnapshotHolders:
         return [node for node, digests in self.digests.items() if digest in digests]
 
     def is_lost(self, digest: bytes) -> bool:
-        """Return whether all volume replicas deny having a snapshot. This is False for an empty digest."""
-        return bool(digest) and self.is_complete and not self.get_nodes(digest)
+        """Return whether all volume replicas deny having a snapshot."""
+        return self.is_complete and not self.get_nodes(digest)
 
 
 def _list_current_nodes(status: VolumeStatus) -> list[NodeId]:
@@ -90,34 +88,28 @@ async def _offer(local: RetainedSnapshots, node: NodeId, version: VolumeVersion)
         return False
 
 
-async def retain_on_replicas(local: RetainedSnapshots, version: VolumeVersion, status: VolumeStatus) -> bool:
-    """As the primary, have the volume replicas retain a pinned version as a snapshot.
+async def retain_on_replicas(local: RetainedSnapshots, version: VolumeVersion, status: VolumeStatus) -> None:
+    """Retain a pinned version as a snapshot. The primary also waits until a standby has it, if one can.
 
-    Returns:
-        Whether this node and at least one standby have synced it. Otherwise the caller must store the
-        snapshot as packs. That is also the case with fewer than three volume replicas.
+    `reconcile` sends it to the other volume replicas later.
 
     Raises:
-        CollaError: The local disk failed.
+        CollaError: The local disk failed, or `too_many`.
     """
-    volume_replica, current = local.volume_replica, _list_current_nodes(status)
-    if volume_replica.role != "writes" or len(current) < VOLUME_REPLICAS_MIN:
-        return False
+    volume_replica, tasks = local.volume_replica, BackgroundTasks()
+    await local.retain(version)
+    if volume_replica.role != "writes":
+        return
     holders = await find_holders(local, status)
     standbys = [node for node in holders.digests if node in volume_replica.authorized_peers]
-    was_retained, tasks = local.find(version.totals.digest), BackgroundTasks()
-    await local.retain(version)
     offers = [tasks.spawn(_offer(local, node, version)) for node in standbys]
     try:
         for offer in asyncio.as_completed(offers):
             if await offer:
                 await asyncio.wait(offers, timeout=FURTHER_COPIES_WAIT_S)
-                return True
+                return
     finally:
         await tasks.cancel_and_wait()
-    if not was_retained:
-        await local.release([version.totals.digest])
-    return False
 
 
 async def reconcile(

@@ -40,7 +40,7 @@ class SnapshotMetadata(msgspec.Struct, frozen=True, array_like=True):
         version: The version of the service's specification at that time.
         position: The last batch of writes that it contains, identified by the primary's term and a sequence
             number.
-        digest: The digest of the version that the volume replicas retain, or empty if packs hold the files.
+        digest: The digest of the version that the volume replicas retain.
         sequence: Its place in the order of the service's snapshots, which does not depend on any clock.
     """
 
@@ -48,7 +48,7 @@ class SnapshotMetadata(msgspec.Struct, frozen=True, array_like=True):
     trigger: SnapshotTrigger
     version: Count
     position: VolumePosition
-    digest: Annotated[bytes, msgspec.Meta(max_length=DIGEST_BYTES)] = b""
+    digest: Annotated[bytes, msgspec.Meta(max_length=DIGEST_BYTES)]
     sequence: Count = 0
 
 
@@ -56,7 +56,7 @@ class VolumeSnapshot(msgspec.Struct, frozen=True):
     """A stored point-in-time copy of a volume.
 
     Attributes:
-        binding: The entry in the group's object namespace that points to the snapshot's index and data.
+        binding: The entry in the group's object namespace that points to the snapshot's index.
         node: The node that took it.
     """
 
@@ -112,22 +112,12 @@ def next_snapshot_path(names: ObjectNames, service: ServiceId, node: NodeId) -> 
     return next(path for path in paths if names.find(path) is None)
 
 
-def stored_bytes(snapshots: Iterable[VolumeSnapshot]) -> int:
-    """Return the bytes that one copy of these snapshots uses. Data that they share is counted once."""
-    return sum(
-        {
-            object_id: size for snapshot in snapshots for object_id, size in snapshot.binding.objects.items()
-        }.values()
-    )
-
-
-def select_expired(snapshots: Sequence[VolumeSnapshot], bytes_max: int) -> list[VolumeSnapshot]:
+def select_expired(snapshots: Sequence[VolumeSnapshot]) -> list[VolumeSnapshot]:
     """Return which of a volume's `snapshots`, sorted newest first, the retention policy deletes.
 
     These are kept: the newest five; the last one of each recent hour, day and week that has a snapshot; and
     within those weeks, the newest five for each reason for taking one (hourly, manual and so on). After a
-    clock jump, all are kept until five more have been taken. While the kept ones use more than `bytes_max`,
-    the oldest are deleted too, until only two remain.
+    clock jump, all are kept until five more have been taken.
     """
     times_s = [one.metadata.at_s for one in snapshots]
     wanted = select_retained(times_s, RETENTION)
@@ -136,7 +126,4 @@ def select_expired(snapshots: Sequence[VolumeSnapshot], bytes_max: int) -> list[
         same_trigger = [index for index, one in enumerate(snapshots) if one.metadata.trigger == trigger]
         wanted.update(one for one in same_trigger[:RECENT_PER_TRIGGER] if times_s[one] // WEEK_S in weeks)
     is_postponed = has_recent_clock_jump(times_s, HOUR_S) and len(snapshots) <= POSTPONED_SNAPSHOTS_MAX
-    retained = [one for index, one in enumerate(snapshots) if is_postponed or index in wanted]
-    while len(retained) > 2 and stored_bytes(retained) > bytes_max:
-        retained.pop()
-    return [snapshot for snapshot in snapshots if snapshot not in retained]
+    return [one for index, one in enumerate(snapshots) if not is_postponed and index not in wanted]

@@ -1,8 +1,7 @@
 """Takes, prunes and restores volume snapshots, serves snapshot RPCs, and purges the trash.
 
 Invariants:
-- A snapshot gets its name only after each of its objects is stored by at least one repository,
-  and its files are in packs or on two volume replicas.
+- A snapshot gets its name only after a volume replica has synced it, and a repository stores its index.
 - A service's snapshots are stored one at a time, and each captures the state at the time of its request.
 - A node whose clock disagrees with the others neither prunes nor purges.
 """
@@ -25,23 +24,24 @@ from colla.capture.protocol import FileChange
 from colla.core.contract.effects import LocalEvent
 from colla.core.contract.events import CoreEvent, ObjectStored
 from colla.core.node import Core
-from colla.core.objects.names import ObjectNameBody, service_of
+from colla.core.objects.names import ObjectNameBody
 from colla.core.objects.requests import NameObject, ObjectPlaced, PlaceObject
 from colla.core.services.catalog import may_change
 from colla.core.services.requests import RemoveService
 from colla.core.volumes.requests import DescribeVolume
 from colla.model.errors import CollaError
-from colla.model.ids import NodeId, ObjectId, ServiceId
+from colla.model.ids import NodeId, ServiceId
 from colla.model.service import SecretText, Service
-from colla.model.volume import VolumeStatus, add_reserve
+from colla.model.volume import VolumeStatus
 from colla.node.links.peer_rpc import PeerRpc
-from colla.node.objects import ObjectStore, StoredObject
+from colla.node.objects import ObjectStore
 from colla.node.objects.service import PLACE_TIMEOUT_S, ObjectService, no_capacity_error
 from colla.node.runner import CoreClient, now
 from colla.node.storage.durable_files import remove_tree, translate_disk_errors
 from colla.node.volumes import ReadView, VolumeManager
 from colla.node.volumes.retention import DAY_S, HOUR_S
-from colla.node.volumes.snapshots import packs, placement
+from colla.node.volumes.snapshots import placement
+from colla.node.volumes.snapshots.index import INDEX_BYTES_MAX, SnapshotIndex, decode_index
 from colla.node.volumes.snapshots.retention import (
     SnapshotMetadata,
     SnapshotTrigger,
@@ -63,7 +63,7 @@ from colla.node.volumes.snapshots.rpc import (
     decode_tree,
     encode_tree,
 )
-from colla.node.volumes.snapshots.tree_stream import TreeStream, bad_data_error, validated_changes
+from colla.node.volumes.snapshots.tree_stream import TreeStream, validated_changes
 from colla.tasks import BackgroundTasks
 
 log = logging.getLogger(__name__)
@@ -108,7 +108,7 @@ class SnapshotService:
         post: Callable[[CoreEvent], None],
         notify: Callable[[LocalEvent], None],
     ) -> None:
-        """`directory` holds temporary files while a snapshot is being packed."""
+        """`directory` holds temporary files while a snapshot is being stored."""
         self._directory, self._core, self._volumes = directory, core, volumes
         self._objects, self._object_service, self._rpc = objects, object_service, rpc
         self._submit, self._post, self._notify = requests.submit, post, notify
@@ -211,11 +211,8 @@ class SnapshotService:
             await self._take_snapshot(service, "hourly")
 
     async def _prune(self, service: Service) -> None:
-        core, volume = self._core(), service.specification.volume
-        if volume is not None and not self._is_clock_suspect():
-            for snapshot in select_expired(
-                list_snapshots(core.names, service.id), placement.SIZE_LIMIT_FACTOR * volume.max_size_bytes
-            ):
+        if not self._is_clock_suspect():
+            for snapshot in select_expired(self.list_snapshots(service.id)):
                 await self._object_service.remove(snapshot.binding.path, replace=True)
 
     def _is_clock_suspect(self) -> bool:
@@ -273,7 +270,8 @@ class SnapshotService:
         await self._volumes.capture_pending_writes(service.id)
         view_scope = contextlib.AsyncExitStack()
         view = await view_scope.enter_async_context(self._volumes.read_view(service.id))
-        metadata = SnapshotMetadata(time.time(), trigger, service.specification.version, view.position)
+        version, digest = service.specification.version, view.version.totals.digest
+        metadata = SnapshotMetadata(time.time(), trigger, version, view.position, digest)
         self._pending[service.id] += 1
 
         async def store() -> VolumeSnapshot | CollaError:
@@ -299,10 +297,16 @@ class SnapshotService:
         return result.name if result else ""
 
     async def _store(self, service: Service, metadata: SnapshotMetadata, view: ReadView) -> VolumeSnapshot:
-        scratch, placed = self._directory / service.id.hex(), list[ObjectId]()
-
-        async def place(path: Path, *, encrypted: bool = False) -> StoredObject:
-            stored = await self._objects.put(path, encrypted=encrypted)
+        status: VolumeStatus = await self._submit(DescribeVolume(service.id))
+        await placement.retain_on_replicas(self._volumes.get_snapshots(service.id), view.version, status)
+        scratch = self._directory / service.id.hex()
+        with translate_disk_errors(scratch), contextlib.ExitStack() as stack:
+            self._directory.mkdir(mode=0o700, exist_ok=True)
+            stack.callback(scratch.unlink, missing_ok=True)
+            await asyncio.to_thread(
+                scratch.write_bytes, msgspec.msgpack.encode(SnapshotIndex(service.secrets))
+            )
+            stored = await self._objects.put(scratch, encrypted=True)
             stack.enter_context(self._objects.pinned(stored.object))
             self._post(ObjectStored(stored.object, stored.size))
             copies: ObjectPlaced = await self._submit(
@@ -310,30 +314,6 @@ class SnapshotService:
             )
             if not copies.copies:
                 raise no_capacity_error(copies)
-            # An unnamed object is garbage collected after an hour unless a node queries it.
-            await self._object_service.find_holders(placed)
-            placed.append(stored.object)
-            return stored
-
-        async def place_pack(path: Path) -> ObjectId:
-            return (await place(path)).object
-
-        with translate_disk_errors(scratch), contextlib.ExitStack() as stack:
-            self._directory.mkdir(mode=0o700, exist_ok=True)
-            stack.callback(scratch.unlink, missing_ok=True)
-            status: VolumeStatus = await self._submit(DescribeVolume(service.id))
-            if await placement.retain_on_replicas(
-                self._volumes.get_snapshots(service.id), view.version, status
-            ):
-                metadata = msgspec.structs.replace(metadata, digest=view.version.totals.digest)
-                index = packs.SnapshotIndex(is_retained=True)
-            else:
-                index = await packs.SnapshotWriter(
-                    await self._find_reusable_blocks(service), scratch, place_pack
-                ).run(view.changes(), view.size_bytes)
-            index = msgspec.structs.replace(index, secrets=service.secrets)
-            await asyncio.to_thread(lambda: scratch.write_bytes(packs.encode_index(index)))
-            stored = await place(scratch, encrypted=True)
             me = self._core().identity.node
             sequence = next_sequence(self.list_snapshots(service.id), view.position)
             metadata = msgspec.structs.replace(metadata, sequence=sequence)
@@ -344,29 +324,10 @@ class SnapshotService:
                 view.size_bytes,
                 view.version.totals.entries,
                 directory=False,
-                dependencies=tuple((pack.object, pack.size_bytes) for pack in index.packs),
                 note=msgspec.msgpack.encode(metadata),
             )
             await self._submit(NameObject(binding, replace=True, content_key=SecretText(stored.key.hex())))
         return VolumeSnapshot(binding, me, metadata)
-
-    async def _find_reusable_blocks(
-        self, service: Service
-    ) -> dict[bytes, tuple[packs.SnapshotPack, packs.PackedBlock]]:
-        snapshots = [one for one in self.list_snapshots(service.id) if not one.metadata.digest]
-        try:
-            before = await self.load_index(snapshots[0]) if snapshots else packs.SnapshotIndex()
-        except CollaError as error:
-            log.warning(
-                "storing a full snapshot of %s because the previous snapshot cannot be read: %s",
-                service.name,
-                error,
-            )
-            return {}
-        holders = await self._object_service.find_holders([pack.object for pack in before.packs])
-        return await asyncio.to_thread(
-            packs.reusable_blocks, before, {one for one, nodes in holders.items() if nodes}
-        )
 
     # -- reading snapshots ----------------------------------------------------------------------------------
 
@@ -375,45 +336,29 @@ class SnapshotService:
         return list_snapshots(self._core().names, service)
 
     async def find_holders(self, status: VolumeStatus) -> placement.SnapshotHolders:
-        """Ask the volume replicas in `status` which snapshots they retain, unless all are stored as packs."""
-        if not any(one.metadata.digest for one in self.list_snapshots(status.service)):
+        """Ask the volume replicas in `status` which snapshots they retain, unless there are none."""
+        if not self.list_snapshots(status.service):
             return placement.SnapshotHolders()
         return await placement.find_holders(self._volumes.get_snapshots(status.service), status)
 
-    async def load_index(self, snapshot: VolumeSnapshot) -> packs.SnapshotIndex:
-        """Fetch, decrypt and decode the snapshot's index, which lists its files and blocks."""
-        packed = bytearray()
+    async def load_index(self, snapshot: VolumeSnapshot) -> SnapshotIndex:
+        """Fetch, decrypt and decode the snapshot's index, which holds its secrets."""
+        encoded = b""
         async for piece in self._object_service.read(snapshot.binding.path, snapshot.binding.object):
-            packed += piece
-            if len(packed) > packs.INDEX_BYTES_MAX:
-                raise bad_data_error("the snapshot index is too large")
-        service = self._core().catalog.service(service_of(snapshot.binding.path) or ServiceId(b""))
-        volume = service.specification.volume if service else None
-        return await asyncio.to_thread(
-            packs.decode_index, bytes(packed), add_reserve(volume.max_size_bytes) if volume else 0
-        )
+            if len(encoded := encoded + piece) > INDEX_BYTES_MAX:
+                break
+        return decode_index(encoded)
 
     async def _read_tree(self, service: ServiceId, snapshot_name: str) -> AsyncIterator[FileChange]:
         snapshot = next((one for one in self.list_snapshots(service) if one.name == snapshot_name), None)
         if snapshot is None:
             await self._volumes.capture_pending_writes(service)
-        if snapshot is None or snapshot.metadata.digest:
-            async with (
-                self._volumes.read_snapshot(service, snapshot.metadata.digest)
-                if snapshot
-                else self._volumes.read_view(service, snapshot_name)
-            ) as view:
-                async for change in view.changes():
-                    yield change
-            return
-        index = await self.load_index(snapshot)
-        if index.is_retained:
-            raise bad_data_error("the snapshot does not say which state of the volume it is")
-        with contextlib.ExitStack() as stack:
-            for pack in index.packs:
-                stack.enter_context(self._objects.pinned(pack.object))
-                await self._object_service.ensure_local(pack.object, snapshot.node)
-            async for change in packs.SnapshotReader(index, self._objects).read_tree():
+        async with (
+            self._volumes.read_snapshot(service, snapshot.metadata.digest)
+            if snapshot
+            else self._volumes.read_view(service, snapshot_name)
+        ) as view:
+            async for change in view.changes():
                 yield change
 
     # -- RPCs -----------------------------------------------------------------------------------------------
@@ -422,21 +367,16 @@ class SnapshotService:
         """Yield the full contents of a service's volume as file metadata and data, read through `node`.
 
         Args:
-            node: The node that does the reading. It may be this node. For a snapshot that the volume replicas
-                retain, it must be one that has it.
+            node: The node that does the reading. It may be this node. For a snapshot, it must be one that
+                retains it.
             snapshot_name: The name of a snapshot, or of a diverged state (a branch) that `node` has saved. If
                 it is empty, the volume's current contents are read.
         """
-        request = VolumeReadRequest(service, snapshot_name)
-        async with contextlib.AsyncExitStack() as stack:
-            # A local read has no timeout, because it may first have to fetch a large snapshot's packs.
-            if node == self._core().identity.node:
-                await self._authorize_reading(node, request)
-                tree = self._read_tree(service, snapshot_name)
-            else:
-                chunks = self._rpc.stream(node, READ_VOLUME, request, IDLE_TIMEOUT_S)
-                tree = decode_tree(await stack.enter_async_context(contextlib.aclosing(chunks)))
-            async for change in tree:
+        chunks = self._rpc.stream(
+            node, READ_VOLUME, VolumeReadRequest(service, snapshot_name), IDLE_TIMEOUT_S
+        )
+        async with contextlib.aclosing(chunks):
+            async for change in decode_tree(chunks):
                 yield change
 
     async def call(
