@@ -161,7 +161,7 @@ async def test_snapshot_of_a_standby_outlives_the_next_primary(group: SnapshotGr
     async with b.data.read_view(SERVICE) as view:
         await placement.retain_on_replicas(snapshots_of(b), view.version, group.status)
     group.named[view.version.totals.digest] = group.program.tree
-    await group.set_replicas(a, b, c)
+    await group.set_replicas(c, a, b)
     await group.commit(PathDeletion(b"photo"))
     await group.forget_old_versions()
     await group.reconcile()
