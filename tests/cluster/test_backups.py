@@ -450,6 +450,8 @@ async def test_a_friend_returns_the_repository_to_an_earlier_time_and_ends_it(cl
     await colla(desk, "backup restore wiki --name earlier")
     assert await eventually(lambda: cluster.request(desk, None, "earlier")) == cluster.acknowledged
     assert "Earlier backups were removed" in await colla(desk, "backup run wiki")
+    assert "backups_removed" in await list_codes(desk)
+    await colla(desk, "backup enable wiki --to member:ben")
     assert "warning" not in await colla(desk, "backup run wiki")
     assert "no_backup" in await list_codes(desk)
     await colla(desk, "backup disable earlier")

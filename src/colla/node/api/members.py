@@ -100,6 +100,7 @@ async def _get_group_status(call: ApiCall[None]) -> GroupStatusResponse:
         *check_accepted_releases(node),
         *list_alert_warnings(core),
         *await list_missing_backup_warnings(call),
+        *await node.backup_host.list_warnings(),
     ]
     # The same event can be logged several times.
     unique = tuple(dict.fromkeys(findings))

@@ -29,8 +29,15 @@ from colla.core.contract.views import MemberInfo
 from colla.core.node import Core
 from colla.model.contribution import AgentKind, Contribution
 from colla.model.errors import CollaError
+from colla.model.findings import Finding
 from colla.model.ids import KEY, MemberId, NodeId
-from colla.node.backups.hosted_store import FILE_OVERHEAD_BYTES, FILES_MAX, HostedFile, HostedRepositoryStore
+from colla.node.backups.hosted_store import (
+    FILE_OVERHEAD_BYTES,
+    FILES_MAX,
+    RETENTION_NS,
+    HostedFile,
+    HostedRepositoryStore,
+)
 from colla.node.links.peer_rpc import PeerRpc, RpcMethod
 from colla.node.storage.durable_files import translate_disk_errors
 
@@ -147,6 +154,24 @@ class BackupHost:
                 HostedRepositoryInfo(name, owner.hex(), is_member, size_bytes, deleted_bytes, added_s, path)
             )
         return sorted(found, key=lambda one: one.member)
+
+    async def list_warnings(self) -> list[Finding]:
+        """Warn about each repository whose backups were all deleted. Its owner's nodes may be hiding that."""
+        warnings = []
+        for owner in self.store.used_bytes.copy():
+            if times_ns := await asyncio.to_thread(self.store.list_total_deletion, owner):
+                name = self._core().member_name(owner)
+                last, expiry = (
+                    time.strftime("%Y-%m-%d", time.localtime(one // 10**9))
+                    for one in (times_ns[-1], times_ns[0] + RETENTION_NS)
+                )
+                text = (
+                    f"A node of {name} has deleted all of that member's backups here, the last one on "
+                    f"{last}. This node destroys them from {expiry} on."
+                )
+                hint = f"Ask {name} why. To undo it, run `colla backup hosted {name} --rollback TIME`."
+                warnings.append(Finding("warning", "hosted_backups_deleted", text, hint))
+        return warnings
 
     def _get_owner(self, caller: NodeId) -> MemberId:
         if (owner := self._core().membership.owner_of(caller)) is None:

@@ -112,6 +112,17 @@ class HostedRepositoryStore:
         times_s = (one.stat().st_mtime for one in self._list_paths(owner, "snapshots"))
         return sum(sizes), max(times_s, default=0.0)
 
+    def list_total_deletion(self, owner: MemberId) -> list[int]:
+        """If no backup is left, return when each one was deleted, as sorted Unix times in nanoseconds.
+
+        This reads only names, so it may run at the same time as the other methods.
+        """
+        try:
+            deleted = () if self._list_paths(owner, "snapshots") else self._list_deleted(owner)
+            return sorted(deleted_ns for _, file, deleted_ns in deleted if file.kind == "snapshots")
+        except FileNotFoundError:
+            return []  # The repository has just been removed or transferred.
+
     # -- requests of the repository's owner -----------------------------------------------------------------
 
     def add(self, owner: MemberId, file: HostedFile, upload: Path, now_ns: int) -> None:

@@ -13,7 +13,7 @@ from typing import Annotated, Final
 import msgspec
 from msgspec.structs import replace
 
-from colla.api.backups import BackupInfo
+from colla.api.backups import HOSTED_RETENTION_DAYS, BackupInfo
 from colla.model.encryption import CONTENT_KEY_BYTES
 from colla.model.ids import NodeId, digest
 from colla.node.volumes.retention import DAY_S, WEEK_S, has_recent_clock_jump, select_retained
@@ -84,6 +84,7 @@ class BackupRunStatus(msgspec.Struct, frozen=True, array_like=True):
         number: The place of its latest run among the runs of all nodes.
         kept_digest: The result of `digest_backups` for the backups that the retention policy kept then.
         is_lost: Whether the node that stored the repository no longer has it, and no backup was made since.
+        loss_found_s: When a run last found that backups had been removed, and not by the retention policy.
     """
 
     is_running: bool = False
@@ -97,6 +98,7 @@ class BackupRunStatus(msgspec.Struct, frozen=True, array_like=True):
     number: int = 0
     kept_digest: bytes = b""
     is_lost: bool = False
+    loss_found_s: float = 0.0
 
 
 RunStatuses = Mapping[NodeId, BackupRunStatus]
@@ -180,12 +182,18 @@ def make_next_status(runs: RunStatuses, me: NodeId) -> BackupRunStatus:
         verified_sequence=last.verified_sequence,
         kept_digest=last.kept_digest,
         is_lost=last.is_lost,
+        loss_found_s=max((one.loss_found_s for one in runs.values()), default=0.0),
     )
 
 
 def is_repository_lost(runs: RunStatuses) -> bool:
     """Return whether a run has found the repository gone from its node, and no backup was made since."""
     return _find_latest(runs).is_lost
+
+
+def has_recent_loss(runs: RunStatuses, now_s: float) -> bool:
+    """Return whether a run has found backups missing within the time for which a host keeps deleted files."""
+    return any(now_s - one.loss_found_s < HOSTED_RETENTION_DAYS * DAY_S for one in runs.values())
 
 
 def find_problem(runs: RunStatuses) -> tuple[NodeId, BackupRunStatus] | None:

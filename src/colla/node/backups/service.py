@@ -23,7 +23,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from colla.api.backups import BackupInfo, BackupRunResponse, BackupScheduleInfo
+from colla.api.backups import HOSTED_RETENTION_DAYS, BackupInfo, BackupRunResponse, BackupScheduleInfo
 from colla.core.contract.effects import LocalEvent
 from colla.core.contract.events import BackupOutcomeReported, BackupScheduled
 from colla.core.node import Core
@@ -44,8 +44,14 @@ from colla.node.backups.backup_tree import (
 from colla.node.backups.committed_state import CommittedStateReader
 from colla.node.backups.host_client import HOSTED_ADDRESS, HostedRepository, choose_host
 from colla.node.backups.plan_store import BackupPlanStore
-from colla.node.backups.restic import ResticRepository, ResticSummary, check_target, generate_recovery_key
-from colla.node.backups.schedule import BackupPlan, BackupRunStatus, BackupTarget
+from colla.node.backups.restic import (
+    ResticRepository,
+    ResticSnapshot,
+    ResticSummary,
+    check_target,
+    generate_recovery_key,
+)
+from colla.node.backups.schedule import BackupPlan, BackupRunStatus, BackupTarget, RunStatuses
 from colla.node.backups.verification import RepositoryHealth, select_subset, verify_repository
 from colla.node.links.peer_rpc import PeerRpc
 from colla.node.objects import ObjectStore
@@ -180,7 +186,8 @@ class BackupService:
         plan = self._make_plan(service.id, target, interval_s)
         # Earlier runs count only if their backups are still there, and were not followed by a pause.
         before = self._store.plans[service.id]
-        is_lost = is_new or schedule.is_repository_lost(self._store.list_runs(service.id))
+        runs = self._store.list_runs(service.id)
+        is_lost = is_new or schedule.is_repository_lost(runs) or schedule.has_recent_loss(runs, time.time())
         if not is_lost and before.interval_s and before.target.repository == target.repository:
             plan = replace(plan, status_key=before.status_key)
         await self._set_plan(service.id, plan)
@@ -374,6 +381,9 @@ class BackupService:
             repository = self.open_repository(plan.target)
             # Retention and checks lock the whole repository, which several services may share.
             async with self._repository_locks[plan.target.repository]:
+                await repository.open()  # A node that cannot use it must not copy the volume in vain.
+                # This comes first, because whoever removes backups can also make every later step fail.
+                status = self._detect_loss(service.id, plan, await repository.list_snapshots(), status)
                 summary, health, status = await self._back_up_and_verify(service, plan, repository, status)
                 record(replace(status, is_running=True))
                 await self._synchronize(service.id)  # The next run must know which backups expire now.
@@ -391,31 +401,50 @@ class BackupService:
             self._notify(LocalEvent("backup_failed", text, service.id))
         # The problem itself may name the repository, which only the owner may know.
         hint = "The service's owner can see why with `colla backup ls`."
-        self._report(BackupOutcomeReported(service.id, hint if status.problem else ""))
-        await self._synchronize(service.id)
         name = self._core().display_name(service)
+        findings = self._list_loss_warnings(name, plan, {me: status})
+        findings += (warn_about_service(name, "backup_problem", status.problem),) if status.problem else ()
+        self._report(BackupOutcomeReported(service.id, hint if findings else ""))
+        await self._synchronize(service.id)
         return outcome or BackupRunResponse(
             name,
             summary.snapshot_id,
             summary.files_new + summary.files_changed + summary.files_unmodified,
             summary.files_new + summary.files_changed,
             summary.data_added,
-            (warn_about_service(name, "backup_problem", status.problem),) if status.problem else (),
+            findings,
         )
+
+    def _detect_loss(
+        self, service: ServiceId, plan: BackupPlan, snapshots: list[ResticSnapshot], status: BackupRunStatus
+    ) -> BackupRunStatus:
+        """Return `status`, with the time of the loss if `snapshots` lack a backup that the last run left."""
+        own = [one.backup for one in snapshots if one.backup.service_id == service.hex()]
+        has_loss = schedule.has_lost_backups(own, self._store.list_runs(service), plan.interval_s)
+        return replace(status, loss_found_s=time.time()) if has_loss else status
+
+    def _list_loss_warnings(self, name: str, plan: BackupPlan, runs: RunStatuses) -> tuple[Finding, ...]:
+        if not schedule.has_recent_loss(runs, time.time()):
+            return ()
+        address, core = self._format_address(plan.target), self._core()
+        hint = f"To end this warning, repeat `colla backup enable {name} --to {address}`."
+        if self._find_hosted(plan.target):
+            hint = (
+                f"For {HOSTED_RETENTION_DAYS} days after the removal, the owner of {address} can undo it "
+                f"with `colla backup hosted {core.member_name(core.context.require_member())} --rollback "
+                f"TIME`. {hint}"
+            )
+        return (warn_about_service(name, "backups_removed", f"{name}: {LOST_BACKUPS}", hint=hint),)
 
     async def _back_up_and_verify(
         self, service: Service, plan: BackupPlan, repository: ResticRepository, status: BackupRunStatus
     ) -> tuple[ResticSummary, RepositoryHealth, BackupRunStatus]:
         """Make a backup between two checks. Return restic's summary, the last check, and the new status."""
-        await repository.open()  # A node that cannot use the repository must not copy the volume in vain.
         runs, started_s = self._store.list_runs(service.id), time.time()
         is_sample_due = started_s - schedule.find_last_check_s(runs, started_s) >= schedule.CHECK_INTERVAL_S
         checks = max((one.checks for one in runs.values()), default=0)
         # restic does not store what its index lists, so the index must be true before the backup.
         health = await verify_repository(repository)
-        loss = LOST_BACKUPS * schedule.has_lost_backups(
-            health.list_backups(service.id), runs, plan.interval_s
-        )
         for _ in range(ATTEMPTS_MAX):
             own = health.list_backups(service.id)
             is_damaged = bool(own) and own[0].is_damaged
@@ -426,7 +455,7 @@ class BackupService:
             after = await verify_repository(repository, subset)
             health = replace(after, had_errors=health.had_errors or after.had_errors)
             own = health.list_backups(service.id)
-            loss = loss or LOST_BACKUPS * schedule.has_lost_backups(own, runs, plan.interval_s)
+            status = self._detect_loss(service.id, plan, health.snapshots, status)
             for backup in own:
                 if backup.id.startswith(summary.snapshot_id) and not backup.is_damaged:
                     status = replace(status, succeeded_s=started_s, failed_s=0.0, is_lost=False)
@@ -434,7 +463,7 @@ class BackupService:
                     status = replace(status, kept_digest=schedule.digest_backups(own, plan.interval_s))
                     if is_sample_due:
                         status = replace(status, checked_s=started_s, checks=checks + 1)
-                    problems = filter(None, (loss, health.describe(), problem))
+                    problems = filter(None, (health.describe(), problem))
                     return summary, health, replace(status, problem=" ".join(problems))
         hint = health.describe() or "The repository did not keep the new backup. Check its storage."
         raise CollaError("backup_failed", "No backup that can be restored was made.", hint)
@@ -555,6 +584,7 @@ class BackupService:
             # A single failure can wait for the retry, unless there is no backup at all.
             text = f"Its backup {'failed' if problem[1].failed_s else 'has a problem'}. {error}"
             findings = warn("backup_problem", text)
+        losses = self._list_loss_warnings(name, plan, runs)
         return BackupScheduleInfo(
             name,
             self._format_address(plan.target),
@@ -564,8 +594,8 @@ class BackupService:
             schedule.find_due_s(plan, runs, now_s) if is_owned else 0.0,
             schedule.find_last_check_s(runs, now_s),
             core.node_name(running[0]) if running else "",
-            error,
-            findings,
+            error or (LOST_BACKUPS if losses else ""),
+            (*losses, *findings),
             schedule.find_last_verification(runs)[1],
         )
 

@@ -199,6 +199,16 @@ async def test_a_full_quota_forces_out_no_deleted_file(group: HostingGroup) -> N
     group.check_usage()
 
 
+async def test_the_host_warns_while_all_backups_are_deleted(group: HostingGroup) -> None:
+    snapshots, before_ns = [await group.write("snapshots", one) for one in (b"1", b"2")], time.time_ns()
+    for snapshot in snapshots:
+        assert not await group.host.list_warnings()
+        await group.delete(snapshot)
+    assert [one.code for one in await group.host.list_warnings()] == ["hosted_backups_deleted"]
+    await group.host.call_store(group.store.roll_back, ANNA, before_ns, time.time_ns())
+    assert not await group.host.list_warnings()
+
+
 @pytest.mark.parametrize("limit", ["share", "objects", "disk", "files", "empty files"])
 async def test_each_limit_holds(group: HostingGroup, limit: str, monkeypatch: pytest.MonkeyPatch) -> None:
     await group.write("data", PHOTO)

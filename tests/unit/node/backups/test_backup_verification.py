@@ -9,6 +9,7 @@ import os
 import re
 import shutil
 import tempfile
+import time
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from random import Random
@@ -191,14 +192,33 @@ async def test_a_corrupt_pack_that_restic_cannot_remove_fails_backups_until_it_i
     assert not any(one.is_damaged for one in await node.list_backups())
 
 
-async def test_a_deleted_backup_is_reported_once_although_the_check_passes(node: BackupNode) -> None:
+async def test_a_deleted_backup_is_reported_until_backups_are_enabled_again_although_the_check_passes(
+    node: BackupNode, tmp_path_factory: pytest.TempPathFactory
+) -> None:
     first = await node.backups.back_up_now(wiki := node.enable())
     assert not (await node.backups.back_up_now(wiki)).findings
     next((node.repository / "snapshots").glob(f"{first.id}*")).unlink()
     assert run_restic(node.repository, "check").returncode == 0
     assert "Earlier backups were removed" in join_findings((await node.backups.back_up_now(wiki)).findings)
-    assert node.backups.describe_schedule(wiki).findings
+    assert (await node.backups.back_up_now(wiki)).findings and node.backups.describe_schedule(wiki).findings
+    runs = node.backups._store.list_runs(wiki.id)
+    assert not schedule.has_recent_loss(runs, time.time() + 30 * 86400)
+    moved = node.repository.rename(tmp_path_factory.mktemp("outside") / "repository")
+    node.repository.symlink_to(moved)  # `enable` refuses a repository in the data directory.
+    await node.backups.enable(wiki, node.target, 86400)
     assert not (await node.backups.back_up_now(wiki)).findings
+
+
+async def test_a_deleted_backup_is_reported_although_the_run_fails(node: BackupNode) -> None:
+    await node.backups.back_up_now(wiki := node.enable())
+    next((node.repository / "snapshots").iterdir()).unlink()
+    node.backups._back_up = AsyncMock(side_effect=CollaError("backup_failed", "It is full."))
+    with pytest.raises(CollaError, match="full"):
+        await node.backups.back_up_now(wiki)
+    node.backups._find_hosted = lambda _: Mock(address="node:attic")
+    node.core.member_name.return_value = "anna"
+    (warning,) = node.backups.describe_schedule(wiki).findings
+    assert warning.code == "backups_removed" and "colla backup hosted anna --rollback" in warning.hint
 
 
 async def test_a_corrupt_snapshot_file_is_reported_and_backups_continue(node: BackupNode) -> None:
