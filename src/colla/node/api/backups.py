@@ -60,6 +60,7 @@ _RESTIC_ERRORS = (
     "no_repository",
     "repository_lost",
     "wrong_key",
+    "no_capacity",
     "backup_failed",
     "bad_option",
     "not_found",

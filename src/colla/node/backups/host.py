@@ -36,6 +36,7 @@ from colla.node.backups.hosted_store import (
     FILES_MAX,
     RETENTION_NS,
     HostedFile,
+    HostedFileKind,
     HostedRepositoryStore,
 )
 from colla.node.links.peer_rpc import PeerRpc, RpcMethod
@@ -50,9 +51,11 @@ LISTED_PER_RESPONSE: Final = 2048
 CALLS_MAX: Final = 32
 IDLE_TIMEOUT_S: Final = 300.0
 RESERVE_SHARE: Final = 0.1
-"""The part of the contributed disk space that backups leave free, so that volumes can still grow."""
+"""The part of each limit that backups leave free, so that volumes can still grow."""
 FREE_BYTES_MIN: Final = 256 << 20
 """What backups leave free on the disk itself, which may have less space than is contributed."""
+RESERVE_USES: Final = {"index": 0.25, "locks": 0.5}
+"""The part of each reserve that these files may take. restic must write them to prune a full repository."""
 EXPIRY_INTERVAL_S: Final = 3600.0
 
 P = ParamSpec("P")
@@ -189,17 +192,19 @@ class BackupHost:
         else:
             await self._authorize_change(caller, request)
 
-    def _check_space(self, owner: MemberId, size_bytes: int) -> None:
+    def _check_space(self, owner: MemberId, kind: HostedFileKind, size_bytes: int) -> None:
         core, used = self._core(), self._count_bytes()
         offer, account = core.contribution, core.context.quota_member(owner)
         taken_bytes = core.holdings.bytes_given() - core.holdings.backup_bytes + used.total()
         own_bytes = sum(size for one, size in used.items() if core.context.quota_member(one) == account)
         free_bytes = shutil.disk_usage(self.store.incoming).free - self._reserved_bytes.total()
+        kept = 1 - RESERVE_USES.get(kind, 0)
+        usable = 1 - RESERVE_SHARE * kept
         if (
-            taken_bytes + size_bytes > offer.disk_bytes * (1 - RESERVE_SHARE)
-            or (offer.share and own_bytes + size_bytes > offer.share.disk_bytes)
-            or size_bytes > free_bytes - FREE_BYTES_MIN
-            or self.store.file_counts[owner] >= FILES_MAX
+            taken_bytes + size_bytes > offer.disk_bytes * usable
+            or (offer.share and own_bytes + size_bytes > offer.share.disk_bytes * usable)
+            or size_bytes > free_bytes - FREE_BYTES_MIN * kept
+            or self.store.file_counts[owner] >= FILES_MAX * usable
         ):
             raise CollaError("no_capacity", "The disk space that it contributes to you is full.")
 
@@ -208,7 +213,7 @@ class BackupHost:
         upload, hashed, size_bytes = self.store.incoming / os.urandom(8).hex(), hashlib.sha256(), 0
         with translate_disk_errors(upload):
             upload.parent.mkdir(parents=True, exist_ok=True)
-            self._check_space(owner, cost_bytes)
+            self._check_space(owner, file.kind, cost_bytes)
             self._reserved_bytes[owner] += cost_bytes
             try:
                 self.report_usage()

@@ -82,7 +82,7 @@ class HostedRepository:
         """Return the error for a failed call, whose code and text the host may have chosen."""
         text = f"The repository {self.address} cannot be used. {escape_controls(error.message)[:200]}"
         hint = "Ask its owner to check that it is online, and what `colla node contribute` shows."
-        return CollaError("backup_failed", text, hint)
+        return CollaError("no_capacity" if error.code == "no_capacity" else "backup_failed", text, hint)
 
     async def exists(self) -> bool:
         """Return whether the node is in the group and has the repository."""

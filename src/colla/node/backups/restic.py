@@ -119,8 +119,8 @@ def check_target(target: BackupTarget) -> BackupTarget:
 class ResticRepository:
     """A restic repository.
 
-    Methods raise `CollaError`: `restic_missing`, `no_repository`, `repository_lost`, `wrong_key` or
-    `backup_failed`.
+    Methods raise `CollaError`: `restic_missing`, `no_repository`, `repository_lost`, `wrong_key`,
+    `no_capacity` or `backup_failed`.
     """
 
     def __init__(self, target: BackupTarget, cache: Path, hosted: HostedRepository | None = None) -> None:
@@ -251,9 +251,9 @@ class ResticRepository:
         for change, ids in changes.items():
             await self._run("tag", *change, *ids)
 
-    async def prune(self) -> None:
-        """Delete the data that no backup needs."""
-        await self._run("prune")
+    async def prune(self, *, repack: bool = True) -> None:
+        """Delete the data that no backup needs. Without `repack`, it writes no pack, and frees less."""
+        await self._run("prune", *(() if repack else ("--max-repack-size=0",)))
 
     async def list_snapshots(self) -> list[ResticSnapshot]:
         """Return the snapshots that colla made, of all services, newest first by sequence number."""

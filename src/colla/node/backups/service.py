@@ -450,7 +450,15 @@ class BackupService:
             is_damaged = bool(own) and own[0].is_damaged
             if is_damaged and health.corrupt_packs:
                 break  # A new backup would refer to the same packs.
-            summary, problem = await self._back_up(service, repository, rehash=is_sample_due or is_damaged)
+            try:
+                summary, problem = await self._back_up(
+                    service, repository, rehash=is_sample_due or is_damaged
+                )
+            except CollaError as error:
+                # Otherwise only a successful run prunes, so a full repository would stay full.
+                if error.code == "no_capacity" and not health.has_errors:
+                    await repository.prune(repack=False)
+                raise
             subset = select_subset(checks, summary.total_bytes_processed) if is_sample_due else ""
             after = await verify_repository(repository, subset)
             health = replace(after, had_errors=health.had_errors or after.had_errors)

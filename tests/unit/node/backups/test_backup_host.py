@@ -223,7 +223,19 @@ async def test_each_limit_holds(group: HostingGroup, limit: str, monkeypatch: py
         monkeypatch.setattr(host, "FILES_MAX", 2)
     else:
         group.contribute(disk_bytes=int((MB + 2.5 * FILE_OVERHEAD_BYTES) / 0.9))
-    await expect_error("no_capacity", group.write("locks", b""))
+    await expect_error("no_capacity", group.write("snapshots", b""))
+
+
+@pytest.mark.parametrize("changes", [{"disk_bytes": MB}, {"share_percent": 10}])
+async def test_a_full_repository_has_bounded_room_for_indexes_and_then_locks(
+    group: HostingGroup, changes
+) -> None:
+    group.contribute(**changes)
+    await group.write("data", PHOTO[:885_000])
+    for kind, count in (("snapshots", 1), ("index", 6), ("locks", 6)):
+        for number in range(count):
+            await group.write(kind, b"%d" % number)
+        await expect_error("no_capacity", group.write(kind, b"more"))
 
 
 async def test_an_upload_reserves_its_space_and_does_not_outlive_a_removal(group: HostingGroup) -> None:
@@ -337,10 +349,24 @@ async def test_a_changed_pack_is_reported_and_the_next_backup_is_intact(reposito
 @pytest.mark.extended
 async def test_a_full_host_stops_restic_at_once_with_the_reason(repository: HostingGroup) -> None:
     repository.contribute(disk_bytes=MB)
-    with pytest.raises(CollaError, match=r"node:attic cannot be used\. The disk space .* is full"):
+    with pytest.raises(CollaError, match=r"node:attic cannot be used\. The disk space .* is full") as caught:
         await repository.back_up(PHOTO)
+    assert caught.value.code == "no_capacity"
     await repository.network.wait_until_idle()
     repository.check_usage()
+
+
+@needs_restic
+@pytest.mark.extended
+async def test_a_full_repository_can_be_pruned(repository: HostingGroup) -> None:
+    await repository.back_up(PHOTO)
+    backup = await repository.back_up(PHOTO[::-1])
+    repository.contribute(disk_bytes=int(repository.store.used_bytes[ANNA] / 0.9))
+    await repository.restic.forget((await repository.restic.list_snapshots())[1:])
+    await repository.restic.prune(repack=False)
+    await repository.host.call_store(repository.store.expire, time.time_ns() + RETENTION_NS)
+    await repository.back_up(PHOTO[:900_000])
+    assert await repository.restic.read_file(backup, "photo") == PHOTO[::-1]
 
 
 @needs_restic

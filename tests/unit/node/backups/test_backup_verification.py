@@ -221,6 +221,15 @@ async def test_a_deleted_backup_is_reported_although_the_run_fails(node: BackupN
     assert warning.code == "backups_removed" and "colla backup hosted anna --rollback" in warning.hint
 
 
+async def test_a_run_that_finds_the_repository_full_prunes_it(node: BackupNode) -> None:
+    await node.backups.back_up_now(wiki := node.enable())
+    next((node.repository / "snapshots").iterdir()).unlink()
+    node.backups._back_up = AsyncMock(side_effect=CollaError("no_capacity", "It is full."))
+    with pytest.raises(CollaError, match="full"):
+        await node.backups.back_up_now(wiki)
+    assert not list_packs(node.repository)
+
+
 async def test_a_corrupt_snapshot_file_is_reported_and_backups_continue(node: BackupNode) -> None:
     await node.backups.back_up_now(wiki := node.enable())
     flip_bit(next((node.repository / "snapshots").iterdir()))
