@@ -26,6 +26,7 @@ def test_clock_that_differs_from_majority_is_reported_until_fixed(new_scenario):
     assert all(skewed_nodes(node) == [group[2].node] for node in group.hosts)
     (text,) = event_texts(group[2], "clock_skew")
     assert "This node's clock is 7 days ahead" in text
+    assert group[2].core.clocks.measure_offset_s(group[2].clock.now()) == pytest.approx(-7 * 86400, abs=60)
     group[2].clock.jump(-7 * 86400.0)
     group.run_until(lambda: not any(map(skewed_nodes, group.hosts)), 15.0, "all agree")
     late = ClockResponse(int(group[0].clock.boot_s() * 1000) - 30_000, 0)

@@ -1,10 +1,11 @@
 """Detects two faults that a node can only notice through others: a wrong clock, and a duplicated node key.
 
-Both only produce warnings and affect no decision. The stored state is bounded per node of the group.
+Both only produce warnings, and the core never acts on them. The state is bounded per node of the group.
 """
 
 from __future__ import annotations
 
+from statistics import median
 from typing import Annotated
 
 import msgspec
@@ -84,6 +85,10 @@ class ClockSkewDetector:
             )
             for node, ahead_s in skewed.items()
         }
+
+    def measure_offset_s(self, now: Instant) -> float | None:
+        """Return how far the sampled nodes' median clock is ahead of this node's, or None without samples."""
+        return median(self._ahead_s(node, now) for node in self._samples) if self._samples else None
 
     @handles(NodeResumed)
     def on_resumed(self, gap_s: float, now: Instant) -> None:

@@ -40,6 +40,7 @@ from colla.node.backups.hosted_store import (
     HostedRepositoryStore,
 )
 from colla.node.links.peer_rpc import PeerRpc, RpcMethod
+from colla.node.runner import now
 from colla.node.storage.durable_files import translate_disk_errors
 
 log = logging.getLogger(__name__)
@@ -56,7 +57,9 @@ FREE_BYTES_MIN: Final = 256 << 20
 """What backups leave free on the disk itself, which may have less space than is contributed."""
 RESERVE_USES: Final = {"index": 0.25, "locks": 0.5}
 """The part of each reserve that these files may take. restic must write them to prune a full repository."""
-EXPIRY_INTERVAL_S: Final = 3600.0
+EXPIRY_INTERVAL_S, CLOCK_RETRY_S = 3600.0, 60.0
+CLOCK_OFFSET_S_MAX: Final = 86400.0
+"""How far this node's clock may differ from the others' while it dates or destroys deleted files."""
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -138,10 +141,14 @@ class BackupHost:
             self.report_usage()
 
     async def run(self) -> None:
-        """Destroy deleted files when their time is up. Runs until canceled."""
+        """Destroy deleted files when other nodes confirm that their time is up. Runs until canceled."""
         while True:
+            offset_s = self._core().clocks.measure_offset_s(at := now())
+            if offset_s is None or abs(offset_s) > CLOCK_OFFSET_S_MAX:
+                await asyncio.sleep(CLOCK_RETRY_S)
+                continue
             try:
-                await self.call_store(self.store.expire, time.time_ns())
+                await self.call_store(self.store.expire, int(at.wall_s * 1e9))
             except CollaError as error:
                 log.warning("cannot free the space of deleted backup files: %s", error)
             await asyncio.sleep(EXPIRY_INTERVAL_S)
@@ -189,8 +196,11 @@ class BackupHost:
     async def _authorize_deletion(self, caller: NodeId, request: HostedFile) -> None:
         if request.kind == "locks":  # A backup that has just been refused must still release its lock.
             self._get_owner(caller)
-        else:
-            await self._authorize_change(caller, request)
+            return
+        await self._authorize_change(caller, request)
+        # A deletion with a date that is too early would expire as soon as the clock is corrected.
+        if abs(self._core().clocks.measure_offset_s(now()) or 0) > CLOCK_OFFSET_S_MAX:
+            raise CollaError("not_allowed", "It deletes nothing while its clock differs from other nodes'.")
 
     def _check_space(self, owner: MemberId, kind: HostedFileKind, size_bytes: int) -> None:
         core, used = self._core(), self._count_bytes()

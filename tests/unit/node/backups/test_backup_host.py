@@ -75,6 +75,7 @@ class HostingGroup:
     def _make_core(self, node: bytes) -> Mock:
         core = Mock(identity=Mock(node=node), node_name=lambda _: "attic")
         core.membership = Mock(owner_of=lambda one: one, member=lambda one: MemberInfo(one, "", self.role, 0))
+        core.clocks.measure_offset_s.return_value = 0.0
         return core
 
     def _report(self, event) -> None:
@@ -197,6 +198,27 @@ async def test_a_full_quota_forces_out_no_deleted_file(group: HostingGroup) -> N
     await group.host.call_store(group.store.expire, time.time_ns() + RETENTION_NS)
     await group.write("data", PHOTO * 3 + b"now it fits")
     group.check_usage()
+
+
+@pytest.mark.parametrize("offset_s", [None, -40 * 86400.0])
+async def test_nothing_expires_until_other_nodes_confirm_the_time(
+    group: HostingGroup, offset_s: float | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await group.host.call_store(group.store.delete, ANNA, await group.write("data", b"pack"), 0)
+    monkeypatch.setattr(host, "CLOCK_RETRY_S", 0.01)
+    (measure := group.core.clocks.measure_offset_s).return_value = offset_s
+    running = asyncio.create_task(group.host.run())
+    await eventually(lambda: measure.call_count > 1)
+    assert group.store.file_counts[ANNA] == 2
+    measure.return_value = 0.0
+    await eventually(lambda: group.store.file_counts[ANNA] == 1)
+    running.cancel()
+
+
+async def test_a_host_whose_clock_is_behind_deletes_only_locks(group: HostingGroup) -> None:
+    group.core.clocks.measure_offset_s.return_value = 40 * 86400.0
+    await group.delete(await group.write("locks", b"lock"))
+    await expect_error("not_allowed", group.delete(await group.write("data", b"pack")))
 
 
 async def test_the_host_warns_while_all_backups_are_deleted(group: HostingGroup) -> None:
