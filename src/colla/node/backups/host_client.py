@@ -103,6 +103,26 @@ class HostedRepository:
         except CollaError as error:
             raise self.explain(error) from None
 
+    async def list_files(self, kind: HostedFileKind) -> list[tuple[bytes, int]]:
+        """Return the name and the size in bytes of each file of one kind. Errors still need `explain`."""
+        files: list[tuple[bytes, int]] = []
+        parts = self.rpc.stream(self.node, LIST_FILES, HostedFile(kind), IDLE_TIMEOUT_S)
+        async with contextlib.aclosing(parts):
+            async for part in parts:
+                files += part.files
+                if len(files) > 2 * FILES_MAX:
+                    raise CollaError("bad_backup", "Its node lists too many files.")
+        return files
+
+    async def delete_orphaned_keys(self) -> None:
+        """Delete the keys that an interrupted `restic init` has left. restic might use one of them later."""
+        try:
+            keys = [] if await self.list_files("snapshots") else await self.list_files("keys")
+        except CollaError as error:
+            raise self.explain(error) from None
+        for name, _ in keys:
+            await self.delete(HostedFile("keys", name))
+
     @contextlib.asynccontextmanager
     async def serve(self) -> AsyncIterator[ResticRestServer]:
         """Serve the repository to one restic process. A refusal cancels the block, and is raised."""
@@ -217,13 +237,7 @@ class ResticRestServer:
         return web.Response()
 
     async def _list(self, file: HostedFile) -> web.Response:
-        files: list[tuple[bytes, int]] = []
-        parts = self._rpc.stream(self._node, LIST_FILES, file, IDLE_TIMEOUT_S)
-        async with contextlib.aclosing(parts):
-            async for part in parts:
-                files += part.files
-                if len(files) > 2 * FILES_MAX:
-                    raise CollaError("bad_backup", "Its node lists too many files.")
+        files = await self._repository.list_files(file.kind)
         body = msgspec.json.encode([{"name": name.hex(), "size": size} for name, size in files])
         return web.Response(body=body, content_type=LISTING_TYPE)
 

@@ -134,15 +134,15 @@ class HostedRepositoryStore:
         os.utime(upload, ns=(now_ns, now_ns))
         sync_path(upload)
         root, path = self.get_root(owner), self.get_path(owner, file)
-        if owner not in self.used_bytes:
-            # Only `restic init` writes a key, so a running backup cannot undo a removal.
-            if file.kind != "keys":
-                raise CollaError("no_repository", "It stores no repository of yours.")
+        # Only `restic init` writes a key, so a running backup cannot undo a removal.
+        if owner not in self.used_bytes and file.kind != "keys":
+            raise CollaError("no_repository", "It stores no repository of yours.")
+        if file.kind == "keys":  # A crash may have left only some of the directories.
             for directory in (root.with_name("deleted"), *(root / kind for kind in DIRECTORY_KINDS)):
                 directory.mkdir(parents=True, exist_ok=True)
             for directory in (root, root.parent, self.directory, self.directory.parent):
                 sync_directory(directory)
-            self.used_bytes[owner] = 0
+            self.used_bytes.setdefault(owner, 0)
         if not path.exists():
             size_bytes = upload.stat().st_size
             path.parent.mkdir(exist_ok=True)

@@ -150,6 +150,8 @@ class ResticRepository:
                 except CollaError as error:
                     if error.code != "no_repository" or not create:
                         raise
+                    if self._hosted and not await self._hosted.exists():
+                        await self._hosted.delete_orphaned_keys()
                     await self._run("init")
                     return True
                 return False

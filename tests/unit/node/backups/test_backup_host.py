@@ -353,6 +353,20 @@ async def test_a_backup_is_restored_after_a_compromised_node_has_deleted_everyth
     group.check_usage()
 
 
+async def test_a_repository_is_created_after_a_crash_between_its_directories(tmp_path: Path) -> None:
+    (tmp_path / "hosted" / ANNA.hex()).mkdir(parents=True)
+    await (group := HostingGroup(tmp_path)).delete(await group.write("keys", b"key"))
+    group.check_usage()
+
+
+@needs_restic
+@pytest.mark.extended
+async def test_an_interrupted_creation_leaves_no_key_behind(repository: HostingGroup) -> None:
+    (repository.store.get_root(ANNA) / "config").unlink()
+    assert await repository.restic.open(create=True)
+    assert len(repository.store.list_files(ANNA, "keys")) == 1 and not await repository.restic.open()
+
+
 @needs_restic
 @pytest.mark.extended
 async def test_a_changed_pack_is_reported_and_the_next_backup_is_intact(repository: HostingGroup) -> None:
