@@ -32,7 +32,7 @@ from colla.core.services.requests import CreateService, RemoveService, ServiceWr
 from colla.core.volumes.requests import DescribeVolume
 from colla.model.errors import CollaError
 from colla.model.findings import Finding, Fix, warn_about_service
-from colla.model.ids import ServiceId, check_name
+from colla.model.ids import NodeId, ServiceId, check_name
 from colla.model.service import AllowedNodes, SecretText, Service, SignedSpecification
 from colla.model.volume import VolumeStatus
 from colla.node.api.deploy_settings import MEMBER_PREFIX, NODE_PREFIX
@@ -45,7 +45,7 @@ from colla.node.backups.backup_tree import (
     read_restored_entries,
     read_restored_volume,
 )
-from colla.node.backups.host_client import make_hosted_address
+from colla.node.backups.host_client import HOSTED_ADDRESS, make_hosted_address
 from colla.node.backups.restic import ResticRepository
 from colla.node.backups.schedule import BackupTarget
 from colla.node.objects.service import PutOptions
@@ -138,7 +138,18 @@ async def _enable_backups(call: ApiCall[BackupEnableRequest]) -> BackupEnableRes
     service, backups = call.resolve_service(), call.node.backups
     target = await _make_target(call, call.body.repository, create=True)
     plan = await backups.enable(service, target, call.body.interval_s)
-    return BackupEnableResponse(backups.describe_schedule(service), plan.target.recovery_key)
+    info = backups.describe_schedule(service)
+    if found := HOSTED_ADDRESS.fullmatch(target.repository):
+        host = NodeId(bytes.fromhex(found[1]))
+        if service.allows_node(host, call.core.membership.owner_of(host)):
+            text = (
+                f"{call.core.node_name(host)} cannot read the backups, but it is allowed to run "
+                f"{info.service}, so it may have the volume and the secrets unencrypted."
+            )
+            hint = f"To keep them on your own nodes, run `colla service allow {info.service} mine`."
+            warning = warn_about_service(info.service, "backup_host_allowed", text, hint=hint)
+            info = replace(info, findings=(*info.findings, warning))
+    return BackupEnableResponse(info, plan.target.recovery_key)
 
 
 @routes.delete("services/{name}/backup-schedule", "not_found", "no_backup", *WRITE_ERRORS, dashboard="write")

@@ -14,7 +14,7 @@ import time
 from collections.abc import AsyncIterator
 from pathlib import Path
 from random import Random
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import aiohttp
 import pytest
@@ -23,10 +23,12 @@ from restic_repositories import KEY, create_fast_repository, list_packs, run_res
 from rpc_network import RpcNetwork
 from waiting import eventually
 
+from colla.api.backups import BackupScheduleInfo
 from colla.core.contract.views import MemberInfo
 from colla.core.objects.copies import LocalObjects
 from colla.model.contribution import full_contribution
 from colla.model.errors import CollaError
+from colla.node.api import backups as api
 from colla.node.backups import host
 from colla.node.backups.host import DELETE_FILE, READ_FILE, WRITE_FILE, BackupHost, HostedFileRange
 from colla.node.backups.host_client import HostedRepository, make_hosted_address
@@ -307,6 +309,19 @@ def test_a_rollback_restores_every_earlier_state_whatever_came_after(tmp_path: P
     for at_ns, now_ns in ((-1, 10**11), (10**9, 10**9 + RETENTION_NS + 1), (10**12, 10**11)):
         with pytest.raises(CollaError):
             store.roll_back(ANNA, at_ns, now_ns)
+
+
+@pytest.mark.parametrize("is_allowed", [True, False])
+async def test_the_owner_is_warned_if_the_host_may_run_the_service(
+    is_allowed: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(
+        api, "_make_target", AsyncMock(return_value=BackupTarget(make_hosted_address(BEN), KEY))
+    )
+    call = Mock(resolve_service=lambda: Mock(allows_node=lambda node, _: is_allowed and node == BEN))
+    call.node.backups = Mock(enable=AsyncMock(), describe_schedule=lambda _: BackupScheduleInfo("wiki", ""))
+    findings = (await api._enable_backups(call)).schedule.findings
+    assert ["colla service allow wiki mine" in one.hint for one in findings] == [True] * is_allowed
 
 
 async def test_the_listener_refuses_other_local_users_and_ends_with_its_process(group: HostingGroup) -> None:
