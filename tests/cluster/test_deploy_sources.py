@@ -144,8 +144,8 @@ async def upload_in_dashboard(node: RealNode, directory: Path) -> None:
     port = (await node.ask(lambda client: client.get_node())).gateway.rpartition(":")[2]
     url, headers = f"http://localhost:{port}/api/uploads/0123abcd", {"X-Colla-Dashboard": "1"}
     async with aiohttp.ClientSession(headers=headers, raise_for_status=True) as session:
-        for file in await asyncio.to_thread(lambda: list(directory.iterdir())):
-            await session.put(f"{url}/{directory.name}/{file.name}", data=file.read_bytes())
+        for file in await asyncio.to_thread(lambda: [one for one in directory.rglob("*") if one.is_file()]):
+            await session.put(f"{url}/{file.relative_to(directory.parent)}", data=file.read_bytes())
         await session.post(url, json={"name": directory.name, "replace": True})
 
 
@@ -198,6 +198,29 @@ async def test_crashing_update_is_restored_on_every_deploy_path(
     await eventually(is_restored, "the previous version is in effect")
     await expect_page(attic, "shop", "one file 1")
     assert "already in effect" in await colla(attic.home, "rollback", "shop", code=1)
+
+
+async def test_the_dashboard_moves_data_in_and_a_key_leaves_it_alone(
+    tmp_path: Path, nodes: list[RealNode]
+) -> None:
+    attic = nodes[0]
+    attic.create_group("club", "hashing", everything(("process",)))
+    await attic.up()
+    code, settings = "{open('notes/a').read()}", 'volume.paths = ["notes"]'
+    app = write_app(tmp_path / "shop", code, settings=settings)
+    (app / "notes").mkdir()
+    (app / "notes/a").write_text("moved")
+    await upload_in_dashboard(attic, app)
+    await expect_page(attic, "shop", "moved file 1")
+
+    key = await create_key(attic, "shop", await open_gateway(attic))
+    (app / "notes/a").write_text("stale")
+    await colla(tmp_path / "ci", "deploy", write_app(app, f"{code} two", "", settings), COLLA_DEPLOY_KEY=key)
+    await expect_page(attic, "shop", "moved two file 1")
+    (app / "more").mkdir()
+    (app / "more/a").write_text("new")
+    write_app(app, code, settings='volume.paths = ["notes", "more"]')
+    assert "cannot give" in await colla(tmp_path / "ci", "deploy", app, code=1, COLLA_DEPLOY_KEY=key)
 
 
 @needs_internet

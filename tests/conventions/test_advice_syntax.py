@@ -12,7 +12,7 @@ MENTIONS = {
     ("host/bundle.py", "invite --file>&2;exit 1' colla"),
     ("project/compose/containers.py", "deploy"),
     ("project/compose/containers.py", "logs"),
-    ("project/compose/mounts.py", "exec"),
+    ("project/local_data.py", "volume import"),
     ("gateway/port_forward.py", "port-forward"),
 }
 """The texts that name a command, as help texts do, without telling the user to run it as it stands."""

@@ -218,6 +218,7 @@ def test_key_and_gateway_together_change_no_fixed_setting() -> None:
     shop.call(shop.owner, ModifyService(shop.id, flagged, SettingOrigins("files", ("env.GONE", "env.MODE"))))
     changes = [{name: value} for name, value in FIXED.items()]
     changes += [{"env": {}}, {"env": {"MODE": "live", "GONE": "1"}}, {"owner": b"x" * 32}]
+    changes += [{"volume": replace(flagged.volume, imports={"/data": 0})}]
     for change in changes:
         data = shop.sign("evil", **change)
         assert shop.call(shop.gateway, SubmitDeployment(shop.id, data)) == "not_allowed", change

@@ -179,13 +179,11 @@ class ContainerCluster:
     """The nodes, and the environment variables that direct their commands to the test registry."""
 
     def __init__(self, nodes: list[ContainerNode], variables: dict[str, str]) -> None:
-        self.nodes, self._variables = nodes, variables
+        self.nodes, self.variables = nodes, variables
 
     async def colla(self, at: ContainerNode, *words: str, code: int = 0, with_stderr: bool = False) -> str:
         """Run a `colla` command on node `at`, assert its exit code, and return its output."""
-        variables = (
-            os.environ | self._variables | dict.fromkeys(("COLLA_HOME", NODE_MARKER_ENV), str(at.home))
-        )
+        variables = os.environ | self.variables | dict.fromkeys(("COLLA_HOME", NODE_MARKER_ENV), str(at.home))
         running = await asyncio.create_subprocess_exec(
             *at.prefix,
             at.python,

@@ -232,6 +232,28 @@ class DirectoryImportRequest(msgspec.Struct, frozen=True):
     overwrite: bool = False
 
 
+class InitialImportSource(msgspec.Struct, frozen=True):
+    """The local data with which one of a volume's `imports` starts.
+
+    Attributes:
+        target: The path in the volume.
+        path: The absolute path on this node of a directory or a SQLite database, or "" to start empty.
+        is_archive: Whether `path` is instead a tar archive of a directory's contents.
+        owner: The user ID and group ID that all files get, or None to keep theirs.
+    """
+
+    target: str
+    path: str = ""
+    is_archive: bool = False
+    owner: tuple[int, int] | None = None
+
+
+class InitialImportRequest(msgspec.Struct, frozen=True):
+    """A request to copy the data for which a service waits into its volume."""
+
+    sources: tuple[InitialImportSource, ...]
+
+
 class OmittedFiles(msgspec.Struct, frozen=True):
     """The entries that an import left out for one reason, with the relative path of the first.
 

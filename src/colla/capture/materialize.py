@@ -52,6 +52,7 @@ from .protocol import (
     DIRECTORY,
     FILE,
     HASH_BYTES,
+    IMPORT_MARKER_PREFIX,
     METADATA_DIR,
     OVERFULL_MARKER,
     PAGE_BYTES,
@@ -244,6 +245,9 @@ class VolumeMaterializer:
         Returns:
             The deployed paths that were not installed because the program has changed them.
         """
+        # A failover in `available` mode or a restore can bring back a state from the middle of the import.
+        if any(one.startswith(IMPORT_MARKER_PREFIX) for one in self.ledger.children.get(METADATA_DIR, ())):
+            raise OSError("it has only a part of the data that was moved in; restore a later snapshot")
         for path, known in self.ledger.entries.items():
             if (
                 len(known.hashes) != count_blocks(known.entry.size) * HASH_BYTES

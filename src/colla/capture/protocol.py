@@ -79,6 +79,8 @@ LINGER_S: Final = 2.0
 FILE, DIRECTORY, SYMLINK = 0, 1, 2
 """The kinds of entries. Sockets, pipes and devices are not captured. See also `attribute_files`."""
 METADATA_DIR: Final = b".colla"
+IMPORT_MARKER_PREFIX: Final = METADATA_DIR + b"/importing-"
+"""A state of a volume that has a file with this prefix holds only a part of an initial import."""
 LOCAL_PREFIX: Final = b".colla-"
 """Names in the root that begin with this belong to one node's copy, and are never replicated."""
 WARM_MARKER, STAT_CACHE = LOCAL_PREFIX + b"warm", LOCAL_PREFIX + b"stat-cache"

@@ -22,6 +22,7 @@ from colla.project.compose.project import (
     read_project_name,
 )
 from colla.project.grants import request_name, require_grants
+from colla.project.local_data import find_new_data
 from colla.project.redeploy import recall_compose_inputs
 
 OPTIONAL_PROMPTS_MAX = 8
@@ -45,6 +46,8 @@ async def prepare_compose_project(
     )
     inputs = await _add_group_state(client, name, inputs)
     project = read_compose(path, inputs)
+    # The pipeline checks this again, but only after the prompts and the downloads.
+    found = find_new_data(project.plan, inputs.previous)
     while context.out.can_ask and (
         answers := {
             item.name: _prompt_for_variable(context, item)
@@ -55,6 +58,11 @@ async def prepare_compose_project(
         project = read_compose(path, inputs)
     project.check_required_variables()
     _print_project_summary(context, project)
+    if project.generated and any(one.volume for one in found.present):
+        context.out.warn(
+            "A database that is copied keeps its old password. If a generated secret stands for one, give "
+            "the old value with --env NAME=VALUE."
+        )
     return project
 
 

@@ -6,6 +6,7 @@ import asyncio
 import os
 import time
 from collections.abc import Mapping
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 from urllib.parse import urlsplit
@@ -38,6 +39,7 @@ from colla.cli.output import (
     parse_size,
 )
 from colla.cli.secret import read_secret_values
+from colla.cli.volume_import import show_import
 from colla.client.client import Client
 from colla.model.errors import CollaError
 from colla.model.processes import get_main_worker
@@ -185,6 +187,14 @@ GrantOption = Annotated[
         "`read:/srv/shared`. Repeatable.",
     ),
 ]
+NoCopyOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--no-copy",
+        metavar="NAME",
+        help="Do not copy this local directory or named volume into the volume. Repeatable.",
+    ),
+]
 WatchOption = Annotated[
     float,
     typer.Option(
@@ -223,6 +233,7 @@ async def deploy(
     secrets: SecretsOption = None,
     allowed: AllowOption = None,
     volume_paths: VolumeOption = None,
+    no_copy: NoCopyOption = None,
     consistency: ConsistencyOption = "",
     memory: MemoryOption = "",
     internet: InternetOption = None,
@@ -291,6 +302,7 @@ async def deploy(
         health_path=health,
         runs_on=tuple(allowed or ()),
         volume_paths=tuple(volume_paths or ()),
+        no_copy=tuple(no_copy or ()),
         consistency=consistency,
         memory_bytes=parse_option(parse_size, memory, "--memory") if memory else 0,
         internet=internet,
@@ -407,9 +419,12 @@ async def _deploy_project(
             out.warn(plan.proposal)
         if before is not None:
             await warn_about_unpersisted_files(context, client, before)
-        change, stored = await deploy_project(
+        is_own = before is not None and before.owner == (await client.get_node()).member_name
+        deployed = before.specification if before and is_own else None
+        on_import = partial(show_import, out, progress, plan.specification.name)
+        change, stored, imported = await deploy_project(
             project,
-            MemberDestination(client, secrets, needs_capacity=wait_s is not None),
+            MemberDestination(client, secrets, deployed, on_import, needs_capacity=wait_s is not None),
             lambda text: progress.update(f"{plan.specification.name}: {text}"),
             lambda staged: print_remarks(out, staged),
         )
@@ -429,7 +444,7 @@ async def _deploy_project(
         return
     _warn_about_missing_copies(context, stored)
     elapsed_s = None if wait_s is None else time.monotonic() - started_s
-    _print_deploy_result(context, change, stored, report, elapsed_s)
+    _print_deploy_result(context, change, stored, report, elapsed_s, has_imported=imported is not None)
     _note_oidc_settings(context, report, before)
     await note_fault_tolerance(context, client, report.name, wait=wait_s is not None)
 
@@ -562,9 +577,11 @@ def _print_deploy_result(
     stored: ObjectPutResponse,
     report: ServiceInfo,
     took_s: float | None,
+    *,
+    has_imported: bool,
 ) -> None:
     done = f"{'Created' if change.created else 'Updated'} {change.name} ({format_size(stored.size_bytes)})."
-    if not change.created and not change.changes:
+    if not (change.created or change.changes or has_imported):
         done = f"{change.name} is unchanged, so nothing was restarted."
     context.out.note(f"{done} Its files are stored on {format_count(stored.copies, 'node')}.")
     if took_s is not None:

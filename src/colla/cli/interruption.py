@@ -161,6 +161,8 @@ def describe_change(change: ChangeRequest, canceled: bool | None) -> str:
     undo = texts.undo
     if getattr(change.body, "restore_volume", False):
         undo = f"{undo} The volume is restored too. {_UNDO_RESTORE}"
+    if 0 in getattr(getattr(body, "volume", None), "imports", {}).values():
+        undo = f"If its data is not copied yet, the service waits until you run the command again. {undo}"
     if canceled:
         text = f"The {texts.what} was canceled. {texts.canceled}"
     elif canceled is None:

@@ -1,4 +1,4 @@
-"""`colla volume import`: adds an existing directory to the volume of a running service."""
+"""`colla volume import`, which adds a directory to a running service, and the progress of any import."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import typer
 from colla.api.volumes import DirectoryImportProgress
 from colla.cli.command import ServiceArgument
 from colla.cli.context import CommandContext
-from colla.cli.output import format_count, format_duration, format_size
+from colla.cli.output import CommandOutput, StatusLine, format_count, format_duration, format_size
 from colla.model.errors import CollaError
 
 SLOW_UPLINK_BYTES_PER_S: Final = 10e6 / 8
@@ -69,6 +69,18 @@ async def import_directory(
         text = f"The import is incomplete, because it left out {format_count(missing, 'path')}. {summary}"
         raise CollaError("import_failed", text, "Resolve the warnings, and run the command again.")
     out.print_result(last, summary)
+
+
+def show_import(out: CommandOutput, line: StatusLine, name: str, progress: DirectoryImportProgress) -> None:
+    """Show a step of the initial import of the service `name`."""
+    sent = format_size(progress.sent_bytes)
+    if progress.phase == "estimate" and progress.total_bytes > SLOW_UPLINK_BYTES_PER_S:
+        out.note(f"{_format_estimate(progress)} If the command stops, run it again to resume.")
+    elif progress.phase == "done":
+        had = f" An earlier attempt had copied {progress.same_files} more." if progress.same_files else ""
+        out.note(f"Copied {format_count(progress.copied_files, 'file')} ({sent}) into the volume.{had}")
+    copying = f"copied {sent} of {format_size(progress.total_bytes)}"
+    line.update(f"{name}: {PHASES.get(progress.phase, copying)}")
 
 
 def _format_estimate(progress: DirectoryImportProgress) -> str:

@@ -158,6 +158,7 @@ from colla.api.variables import ChangeVariablesRequest, ServiceVariableInfo
 from colla.api.volumes import (
     DirectoryImportProgress,
     DirectoryImportRequest,
+    InitialImportRequest,
     SnapshotCreatedResponse,
     TrashEntryInfo,
     VolumeCloneRequest,
@@ -1202,7 +1203,7 @@ class Client:
         path = f"services/{_quote_segment(name)}/volume/resize"
         return await self._call("POST", path, VolumeResizeResponse, VolumeResizeRequest(size_bytes))
 
-    async def import_directory(
+    def import_directory(
         self, name: str, directory: Path, target: str, *, overwrite: bool = False
     ) -> AsyncIterator[DirectoryImportProgress]:
         """Add a local directory's files to the volume of the running service `name`, and yield the progress.
@@ -1214,15 +1215,18 @@ class Client:
             CollaError: `not_running`, `bad_path`, `too_large` or `import_failed`, among others.
         """
         path = f"services/{_quote_segment(name)}/volume/files"
-        body, phase = DirectoryImportRequest(_absolute_path(directory), target, overwrite), ""
-        async for line in self._stream_json_lines("POST", path, DirectoryImportProgress, body):
-            if line.error is not None:
-                raise CollaError(line.error.code, line.error.message, line.error.hint)
-            phase = line.phase
-            yield line
-        if phase != "done":
-            text = "The import stopped, because this node ended its response."
-            raise CollaError("import_failed", text, "Run the command again to resume.")
+        body = DirectoryImportRequest(_absolute_path(directory), target, overwrite)
+        return _check_import(self._stream_json_lines("POST", path, DirectoryImportProgress, body))
+
+    def import_initial_data(
+        self, name: str, request: InitialImportRequest
+    ) -> AsyncIterator[DirectoryImportProgress]:
+        """Copy the data for which the service `name` waits, and then let it start.
+
+        It yields, resumes and raises like `import_directory`.
+        """
+        path = f"services/{_quote_segment(name)}/volume/initial-import"
+        return _check_import(self._stream_json_lines("POST", path, DirectoryImportProgress, request))
 
     async def clone_volume(self, name: str, snapshot: str, new_name: str = "") -> ServiceChangeResponse:
         """Start a copy of the service `name` as a new service, with an earlier state of its volume.
@@ -1629,6 +1633,21 @@ async def _read_body(reader: asyncio.StreamReader, head: HttpResponseHead) -> As
 def _format_removal(request: RemovalRequest | None) -> dict[str, str]:
     fields = msgspec.structs.asdict(request) if request else {}
     return {name: "true" if value is True else value for name, value in fields.items() if value}
+
+
+async def _check_import(
+    lines: AsyncIterator[DirectoryImportProgress],
+) -> AsyncIterator[DirectoryImportProgress]:
+    """Yield the progress of an import, and raise `CollaError` unless it ends with the phase `done`."""
+    phase = ""
+    async for line in lines:
+        if line.error is not None:
+            raise CollaError(line.error.code, line.error.message, line.error.hint)
+        phase = line.phase
+        yield line
+    if phase != "done":
+        text = "The import stopped, because this node ended its response."
+        raise CollaError("import_failed", text, "Run the command again to resume.")
 
 
 def _quote_segment(name: str) -> str:

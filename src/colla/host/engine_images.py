@@ -112,7 +112,7 @@ def run_engine(engine: str, *words: str) -> str:
         if done.returncode == 0:
             return done.stdout
         reason = done.stderr.strip().rpartition("\n")[2]
-    raise CollaError("engine_failed", f"`{engine} {words[0]}` failed: {reason.rstrip('.')}.")
+    raise CollaError("engine_failed", f"`{engine} {words[0]}` failed: {reason.rstrip('.?')}.")
 
 
 def list_images(engine: str, prefix: str) -> list[TaggedImage]:

@@ -123,6 +123,7 @@ def list_fixed_settings(specification: Specification, flags: Collection[str]) ->
     for path in flags:
         if (key := parse_variable_path(specification, path)) is not None:
             found[path] = variables.get(key)
+    found["volume.imports"] = specification.volume.imports if specification.volume else {}
     is_pod = bool(specification.containers)
     return found | {"name": specification.name, "runs_on": specification.runs_on, "pod": is_pod}
 

@@ -38,7 +38,7 @@ def find_kubernetes_obstacle(specification: Specification) -> str:
             not PINNED_IMAGE.fullmatch(specification.image)
         ),
         "containers that mount the project's files": any(
-            mount.kind == "content" or mount.seed for one in containers for mount in one.mounts
+            mount.kind == "content" for one in containers for mount in one.mounts
         ),
         "services with several ports or a UDP port": (
             len(ports) > (1 if containers else 0) or any(one.protocol == "udp" for one in ports)

@@ -23,6 +23,9 @@ KIND_PATTERN = re.compile(r"[a-z0-9]([a-z0-9-]{0,30}[a-z0-9])?")
 """The valid names for a kind of execution environment."""
 REPLICAS_MAX = 64
 VOLUME_REPLICAS_MAX = 7
+IMPORTS_MAX = 128
+CONTAINER_ID_MAX = 65535
+"""The highest user ID or group ID in a container."""
 EPOCH_MAX = 2**53
 SECONDS_MAX = 24 * 3600.0
 CPUS_MAX = 65_536.0
@@ -52,6 +55,7 @@ WRAPPED_KEY_BYTES = 80
 _Seconds = Annotated[float, Meta(ge=0.0, le=SECONDS_MAX)]
 _Bytes = Annotated[int, Meta(ge=0, le=BYTES_MAX)]
 _Directory = Annotated[str, Meta(pattern=r"^(/\.?[\w@+-][\w.@+-]{0,127}){1,16}$")]
+_Path = Annotated[str, Meta(max_length=1024)]
 _Origin = Annotated[str, Meta(pattern=f"^{ORIGIN_PATTERN.pattern}$")]
 _Id = Annotated[str, Meta(pattern="^[0-9a-f]{64}$")]
 SHORT_DIGEST_CHARACTERS = 16
@@ -134,6 +138,10 @@ class VolumeSpec(msgspec.Struct, frozen=True):
     """How many disks must hold a write before a response acknowledges it, in `consistent` mode. With 1, the
     service can continue on one node. If unset, it is 2 with three or more volume replicas, and otherwise 1.
     """
+    imports: Annotated[dict[_Path, int], Meta(max_length=IMPORTS_MAX)] = {}
+    """The paths that start with local data, each with the time at which that initial import was complete
+    (Unix time in milliseconds). While a time is 0, no replica starts.
+    """
 
 
 NAMED_MAX = 64
@@ -179,7 +187,7 @@ SECRET_PLACEHOLDER = re.compile(r"\{\{secret:([A-Za-z_][A-Za-z0-9_]{0,47})\}\}")
 
 _Host = Annotated[str, Meta(pattern=r"^[A-Za-z0-9_][A-Za-z0-9_.-]{0,127}$(?!\n)")]
 _Hosts = Annotated[tuple[_Host, ...], Meta(max_length=16)]
-_Path = Annotated[str, Meta(max_length=1024)]
+_ContainerId = Annotated[int, Meta(ge=0, le=CONTAINER_ID_MAX)]
 _ContainerPort = Annotated[int, Meta(ge=1, le=65535)]
 Condition = Literal["started", "healthy", "completed"]
 
@@ -199,15 +207,13 @@ class ContainerMount(msgspec.Struct, frozen=True, omit_defaults=True):
     For content, its path in the service's files.
     """
     read_only: bool = False
-    seed: _Path = ""
-    """A directory in the service's files that populates an empty volume instead of the image's content."""
     no_copy: bool = False
     """Whether an empty volume stays empty instead of being populated from the image."""
     has_secrets: bool = False
     """Whether the content is a single file whose secret placeholders are substituted."""
     mode: Annotated[int, Meta(ge=0, le=0o1777)] | None = None
     """The permission bits of a tmpfs, or of content that is a single file."""
-    owner: tuple[Annotated[int, Meta(ge=0, le=65535)], Annotated[int, Meta(ge=0, le=65535)]] = (0, 0)
+    owner: tuple[_ContainerId, _ContainerId] = (0, 0)
     """The user id and group id that own mounted content."""
     size_bytes: _Bytes = 0
     """The size of a tmpfs, in bytes. With 0, only the container's memory limit applies."""
@@ -576,13 +582,19 @@ class Service(msgspec.Struct, frozen=True):
     """The node to which it returns once that node is stable."""
 
     @property
+    def pending_imports(self) -> list[str]:
+        """The paths of its volume whose initial import is not complete."""
+        volume = self.specification.volume
+        return [path for path, at_ms in volume.imports.items() if not at_ms] if volume else []
+
+    @property
     def is_held_back(self) -> bool:
-        """Whether no replica of the version in effect may start, because its release has not passed.
+        """Whether no replica of the version in effect may start, for lack of its data or of a passed release.
 
         With a volume, a pending release runs as part of a replica's launch.
         """
         is_on_trial = self.release.state == "pending" and self.specification.volume is not None
-        return self.release.is_unresolved and not is_on_trial
+        return bool(self.pending_imports) or (self.release.is_unresolved and not is_on_trial)
 
     @property
     def volume_replicas(self) -> int:
@@ -689,8 +701,10 @@ def unset_secrets_message(service: Service) -> str:
 
 
 def held_back_message(service: Service) -> str:
-    """Return a clause that says why the release phase keeps the service's replicas from starting."""
+    """Return a clause that says why the service is held back."""
     phase = service.release
+    if service.pending_imports:
+        return "its existing data is not copied completely; if the copy has stopped, repeat the deploy"
     if phase.state == "failed":
         return f"version {phase.version} was not released, so it needs a deploy or a restart. {phase.reason}"
     return f"version {phase.version} waits for its release command"

@@ -119,6 +119,7 @@ def list_settings(specification: Specification) -> dict[str, Any]:
             found |= {f"{name}.{key}": item for key, item in inner.items()}
         else:
             found[name] = value
+    found.pop("volume.imports", None)  # That is the state of the volume, and nobody can set it.
     found["uses"] = tuple(one for one in specification.uses if one != EGRESS_USE)
     return found | {"internet": specification.needs_egress}
 
@@ -252,8 +253,9 @@ def revert_update(
 ) -> ServiceSettings:
     """Return the settings that undo the update from `before`, which resulted in `outcome`.
 
-    The name and the volume's directories stay. So does a later change by another command to the replicas, the
-    allowed nodes or the volume, as `kubectl rollout undo` keeps the replicas, and the jobs of `colla job`.
+    The name and the volume's directories and imports stay. So does a later change by another command to the
+    replicas, the allowed nodes or the volume, as `kubectl rollout undo` keeps the replicas, and the jobs of
+    `colla job`.
     """
     now, origins = current.specification, before.origins
     replicas, runs_on, volume = before.replicas, before.specification.runs_on, now.volume
@@ -266,7 +268,7 @@ def revert_update(
         reverted = {
             name: value
             for name, value in asdict(earlier).items()
-            if name != "paths" and getattr(volume, name) == getattr(outcome.volume, name)
+            if name not in ("paths", "imports") and getattr(volume, name) == getattr(outcome.volume, name)
         }
         volume = replace(volume, **reverted)
 

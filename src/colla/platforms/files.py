@@ -44,6 +44,19 @@ def open_descriptor(path: Path | str, flags: int, mode: int = 0o600) -> int:
     return os.open(path, flags | getattr(os, "O_BINARY", 0), mode)
 
 
+def read_xattrs(path: Path) -> dict[str, bytes]:
+    """Return the extended attributes of `path` without following a link. Only Linux reports any."""
+    if sys.platform != "linux":
+        return {}
+    try:
+        names = os.listxattr(path, follow_symlinks=False)
+    except OSError as error:
+        if error.errno != errno.ENOTSUP:
+            raise
+        return {}
+    return {name: os.getxattr(path, name, follow_symlinks=False) for name in names}
+
+
 # -- durability ----------------------------------------------------------------------------------------------
 
 

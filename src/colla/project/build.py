@@ -11,7 +11,7 @@ import shlex
 import shutil
 import subprocess
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -104,19 +104,28 @@ def is_left_out(path: Path, *, is_program: bool) -> bool:
     return is_replaced or path.name in EXCLUDED_NAMES
 
 
-def copy_project_files(project_directory: Path, destination: Path, *, is_program: bool = True) -> None:
+def copy_project_files(
+    project_directory: Path, destination: Path, *, is_program: bool = True, data: Sequence[Path] = ()
+) -> None:
     """Copy or hard-link a project's files into the empty directory `destination`, to prepare their upload.
 
     For a program, symlinks are listed in a file, from which the node that runs the service recreates them.
     Otherwise symlinks stay symlinks.
 
+    Args:
+        data: The resolved directories and SQLite databases to leave out, because they belong in the volume.
+
     Raises:
         CollaError: `link_refused` if a symlink points outside the project, `not_a_file` or `unreadable`.
     """
     root, links = project_directory.resolve(), {}
+    skipped = {
+        destination.parent,
+        *(Path(f"{one}{end}") for one in data for end in ("", "-wal", "-shm", "-journal")),
+    }
 
     def exclude(path: str) -> bool:
-        return root / path == destination.parent or is_left_out(root / path, is_program=is_program)
+        return root / path in skipped or is_left_out(root / path, is_program=is_program)
 
     def link_or_copy(source: Path, target: Path) -> None:
         try:

@@ -1,4 +1,4 @@
-"""The steps that every deploy takes: check, stage, upload and publish.
+"""The steps that every deploy takes: check, stage, upload, publish, and move existing data in.
 
 The command line, deploy keys and the dashboard differ only in their `DeployDestination`. Nothing here waits
 for replicas or undoes a failed update, because the group does that (decision 0110).
@@ -7,7 +7,7 @@ for replicas or undoes a failed update, because the group does that (decision 01
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 from typing import NamedTuple, Protocol, TypeVar
@@ -17,16 +17,26 @@ from msgspec.structs import replace
 from colla.api.members import NodeSummary
 from colla.api.objects import ObjectPutResponse
 from colla.api.services import DeployRequest, PlacementCheckRequest, ServiceChangeResponse
+from colla.api.volumes import DirectoryImportProgress, InitialImportRequest
+from colla.model.errors import CollaError
 from colla.model.node_platform import NodePlatform
+from colla.model.service import Specification
 from colla.project.compose.project import ComposeProject, stage_project
 from colla.project.deploy_plan import DeployPlan, StagedDirectory, stage_plan
+from colla.project.local_data import add_program_data, prepare_import, warn_about_omissions
 from colla.project.service_platforms import list_group_platforms
 
 Result_co = TypeVar("Result_co", covariant=True)
 
 
 class DeployDestination(Protocol[Result_co]):
-    """The way by which a deploy reaches the group."""
+    """The way by which a deploy reaches the group.
+
+    Attributes:
+        deployed: The specification of the service that the deploy updates, or None if it creates one.
+    """
+
+    deployed: Specification | None
 
     async def check(self, plan: DeployPlan, staged: StagedDirectory | None) -> None:
         """Raise `CollaError` if the plan cannot work. This is called before staging, and again after it."""
@@ -35,7 +45,7 @@ class DeployDestination(Protocol[Result_co]):
         """Return the platforms of the nodes that offer an execution environment."""
 
     async def publish(self, plan: DeployPlan, directory: Path, report: Callable[[str], None]) -> Result_co:
-        """Upload the files in `directory`, and make the plan the service's next version."""
+        """Upload the files in `directory`, and make the plan the service's next version with its data."""
 
 
 async def deploy_project(
@@ -54,7 +64,7 @@ async def deploy_project(
         in_node: Whether a node is deploying. It then runs no build command of the project, and stages in a
             thread. A command stages on its main thread, so that Ctrl-C interrupts a build.
     Raises:
-        CollaError: Any error of `stage_project`, `stage_plan` or the destination.
+        CollaError: Any error of `stage_project`, `stage_plan`, `prepare_import` or the destination.
     """
     plan = project if isinstance(project, DeployPlan) else project.plan
     await destination.check(plan, None)
@@ -62,12 +72,16 @@ async def deploy_project(
 
     def stage() -> tuple[DeployPlan, StagedDirectory]:
         full = (
-            project
+            add_program_data(project, destination.deployed)
             if isinstance(project, DeployPlan)
             else staging.enter_context(stage_project(project, report, group))
         )
         files = staging.enter_context(stage_plan(full, report, may_build=not in_node, group=group))
-        return full.with_staged_files(files), replace(files, warnings=(*full.warnings, *files.warnings))
+        files = replace(files, warnings=(*full.warnings, *files.warnings))
+        full = full.with_staged_files(files)
+        return staging.enter_context(
+            prepare_import(full, files, destination.deployed, report, in_node=in_node)
+        )
 
     try:
         plan, staged = await asyncio.to_thread(stage) if in_node else stage()
@@ -86,13 +100,17 @@ class DeployApi(Protocol):
     async def check_placement(self, request: PlacementCheckRequest) -> None: ...
     async def put_object(self, path: Path) -> ObjectPutResponse: ...
     async def deploy(self, request: DeployRequest) -> ServiceChangeResponse: ...
+    def import_initial_data(
+        self, name: str, request: InitialImportRequest
+    ) -> AsyncIterator[DirectoryImportProgress]: ...
 
 
 class PublishedVersion(NamedTuple):
-    """What a member's deploy has changed, and how its files are stored."""
+    """What a member's deploy has changed, how its files are stored, and how its initial import ended."""
 
     change: ServiceChangeResponse
     stored: ObjectPutResponse
+    imported: DirectoryImportProgress | None = None
 
 
 class MemberDestination:
@@ -101,9 +119,19 @@ class MemberDestination:
     Args:
         secrets: The secrets to set with the new version, as name -> value.
         needs_capacity: Whether to refuse a deploy that no online node could run.
+        on_import: Receives the progress of an initial import.
     """
 
-    def __init__(self, api: DeployApi, secrets: Mapping[str, str], *, needs_capacity: bool = True) -> None:
+    def __init__(
+        self,
+        api: DeployApi,
+        secrets: Mapping[str, str],
+        deployed: Specification | None,
+        on_import: Callable[[DirectoryImportProgress], None] = lambda progress: None,
+        *,
+        needs_capacity: bool = True,
+    ) -> None:
+        self.deployed, self._on_import = deployed, on_import
         self._api, self._secrets, self._needs_capacity = api, secrets, needs_capacity
 
     async def check(self, plan: DeployPlan, staged: StagedDirectory | None) -> None:
@@ -120,4 +148,17 @@ class MemberDestination:
         stored = await self._api.put_object(directory)
         report("publishing the new version")
         request = replace(plan.build_request(stored.object, stored.size_bytes), secrets=dict(self._secrets))
-        return PublishedVersion(await self._api.deploy(request), stored)
+        change = await self._api.deploy(request)
+        if not plan.import_sources:
+            return PublishedVersion(change, stored)
+        report("copying the existing data")
+        try:
+            async for last in self._api.import_initial_data(
+                change.name, InitialImportRequest(plan.import_sources)
+            ):
+                self._on_import(last)
+        except CollaError as error:
+            text = f"{change.name} does not start until its data is copied. {error.message}"
+            raise CollaError(error.code, text, error.hint) from error
+        change = replace(change, findings=(*change.findings, *warn_about_omissions(change.name, last)))
+        return PublishedVersion(change, stored, last)

@@ -28,6 +28,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 
 from colla.api.services import DeployRequest
+from colla.api.volumes import InitialImportSource
 from colla.files.source_files import read_head, resolve_inside, walk
 from colla.model.errors import CollaError
 from colla.model.ids import check_name
@@ -82,7 +83,14 @@ from colla.project.required_runtimes import check_runtimes, find_required_runtim
 from colla.project.review import HOSTING_CONFIGURATION, ProjectReview, review_project
 from colla.project.service_platforms import FilePlatforms, find_image_platforms, find_program_platforms
 from colla.project.unmet_requests import list_unmet_requests
-from colla.project.volumes import VolumeSettings, apply_volume_options, build_volume_spec, suggest_volume
+from colla.project.volumes import (
+    APP_DIRECTORY,
+    LocalData,
+    VolumeSettings,
+    apply_volume_options,
+    build_volume_spec,
+    suggest_volume,
+)
 from colla.project.wheels import (
     PackageRequirements,
     ProgressCallback,
@@ -232,9 +240,9 @@ def stage_plan(
     if plan.build is not None:
         path = run_build(path, plan.build, plan.specification.name, report)
     environment = plan.specification.environment
-    review = ProjectReview()
+    review, data = ProjectReview(), [one.path for one in plan.data if one.path]
     if path.is_dir() and environment != CONTAINER:
-        review = review_project(plan.path, path, plan.specification, uses_procfile=plan.uses_procfile)
+        review = review_project(plan.path, path, plan.specification, data, uses_procfile=plan.uses_procfile)
     if (
         path.is_dir()
         and environment != PROCESS
@@ -258,11 +266,11 @@ def stage_plan(
         elif environment == STATIC:
             copy_project_files(path, directory, is_program=False)
             blank_denied_files(directory, review.denied)
-        elif packages is not None:
+        else:
+            copy_project_files(path, directory, data=data)
+        if packages is not None:
             packages = msgspec.structs.replace(packages, may_build=may_build, grants=plan.options.grants)
             notes.append(bundle_wheels_for_group(path, packages, directory, report, group))
-        else:
-            copy_project_files(path, directory)
         for name, text in plan.extra_files.items():
             if not os.path.lexists(directory / name):  # A user's own file of that name takes precedence.
                 (directory / name).write_bytes(text.encode())
@@ -446,6 +454,8 @@ class DeployOptions(msgspec.Struct, frozen=True):
     """The catalog's app that is being installed."""
     pulled_image: str = ""
     """The image to pull from a registry. The deployed path is then an empty directory."""
+    no_copy: tuple[str, ...] = ()
+    """The names of the `LocalData` that stay out of the volume."""
 
     def list_flags(self) -> list[str]:
         """Return the paths of the settings that these options specify."""
@@ -506,6 +516,12 @@ class DeployPlan(msgspec.Struct, frozen=True):
     """The paths of the settings that were detected or estimated, because the user specified none."""
     guarded: bool = False
     """See `DeployRequest.guarded`."""
+    data: tuple[LocalData, ...] = ()
+    """The local places that correspond to parts of the volume."""
+    compose_directory: Path | None = None
+    """The directory of its Compose file, by which the engines label the project's containers."""
+    import_sources: tuple[InitialImportSource, ...] = ()
+    """The data to copy into the volume before this version starts."""
 
     def with_staged_files(self, staged: StagedDirectory) -> DeployPlan:
         """Return a copy of the plan with what staging found out. Raises like `with_image_volumes`."""
@@ -796,7 +812,7 @@ def _complete_plan(
     if recipe.localhost_only and not specification.base_url:
         specification = replace(specification, base_url=f"http://{specification.name}.localhost")
     sources_stay_local = recipe is IMAGE_RECIPE or (recipe.build is not None and not program)
-    warnings = [] if sources_stay_local else list(_find_warnings(content, specification.environment))
+    warnings = [] if sources_stay_local else list(_find_warnings(content, specification))
     unused = [
         name for name in ("Procfile", *COMPOSE_NAMES, *HOSTING_CONFIGURATION) if name in content.top_level
     ]
@@ -1145,12 +1161,14 @@ def _not_recognized_error(path: Path, content: DirectoryContent, environment: st
     )
 
 
-def _find_warnings(content: DirectoryContent, environment: str) -> Iterator[str]:
-    if environment == STATIC and content.databases:
+def _find_warnings(content: DirectoryContent, specification: Specification) -> Iterator[str]:
+    if specification.environment == STATIC and content.databases:
         yield f"SQLite: {_format_names(content.databases)}. Anyone who can access the site can download it."
-    if content.private:
+    paths = specification.volume.paths if specification.volume else ()
+    data = tuple(f"{one.removeprefix(f'{APP_DIRECTORY}/').lstrip('/')}/" for one in paths)
+    if private := tuple(one for one in content.private if not one.startswith(data)):
         yield (
-            f"{_format_names(content.private)} will be uploaded too, and every member can read it. Remove "
+            f"{_format_names(private)} will be uploaded too, and every member can read it. Remove "
             "it if that is not intended."
         )
 

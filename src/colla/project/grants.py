@@ -11,6 +11,7 @@ grant's name is what `colla deploy --grant` takes:
 | `replace:NAME` | updating the existing service whose name a file gives |
 | `read:PATH`, `env:NAME` | reading that file, directory or variable of the deploying machine |
 | `read:HOST` | fetching packages from that server in the deploying machine's network |
+| `copy:PATH`, `copy:VOLUME` | copying that directory or engine's volume into the service's volume |
 | `build` | running the project's code on the deploying machine |
 
 Invariant: the functions that plan and stage a deploy refuse by default. A caller that catches

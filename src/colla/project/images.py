@@ -9,7 +9,9 @@ the archive chooses.
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
+import io
 import posixpath
 import tarfile
 from pathlib import Path
@@ -114,6 +116,32 @@ def read_pinned_reference(directory: Path) -> str:
 def list_image_layers(directory: Path) -> list[Path]:
     """Return the layer archives of the image unpacked in `directory`, lowest first."""
     return [directory / name for name in _read_manifest(directory).layers]
+
+
+def read_user_ids(directory: Path, user: str) -> tuple[int, int]:
+    """Return the uid and gid of `USER[:GROUP]`, or with "" of its own user, in the image in `directory`.
+
+    An unknown name counts as root. Raises `CollaError` (`bad_image`).
+    """
+    name, _, group = (user or str((_read_config(directory).get("config") or {}).get("User") or "")).partition(
+        ":"
+    )
+    uid, gid = (_find_account(directory, "etc/passwd", name) or ["", "", name, "0"])[2:4]
+    if group:
+        gid = (_find_account(directory, "etc/group", group) or ["", "", group])[2]
+    numbers = [int(text) if text.isdecimal() and len(text) < 7 else 0 for text in (uid, gid)]
+    return numbers[0], numbers[1]
+
+
+def _find_account(directory: Path, table: str, name: str) -> list[str]:
+    for layer in reversed(list_image_layers(directory)) if name else ():
+        # Python cannot read a layer that zstd has compressed.
+        with contextlib.suppress(tarfile.TarError, ValueError), open_tar(layer) as tar:
+            for member in (one for one in tar if one.isfile() and posixpath.normpath(one.name) == table):
+                text = (tar.extractfile(member) or io.BytesIO()).read(META_BYTES_MAX).decode(errors="replace")
+                lines = (line.split(":") for line in text.splitlines())
+                return next((line for line in lines if len(line) > 3 and name in (line[0], line[2])), [])
+    return []
 
 
 def _read_manifest(directory: Path) -> _DockerManifestEntry:

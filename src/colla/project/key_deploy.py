@@ -208,6 +208,7 @@ class KeyDestination:
 
     def __init__(self, client: DeployGatewayClient, state: DeployState) -> None:
         self._client, self._state = client, state
+        self.deployed: Specification | None = state.specification
         containers = tuple(ContainerSpec(one.name) for one in state.specification.containers)
         fixed = with_program_of(
             state.specification, state.flags, Specification("", "", containers=containers)
@@ -286,6 +287,7 @@ def _check_fixed_settings(plan: DeployPlan, have: Specification) -> None:
         for one in (wanted.volume.paths if wanted.volume else ())
         if not any(f"{one}/".startswith(f"{old}/") for old in persistent)
     ]
+    needs += [f"local data for {one.target}" for one in plan.import_sources]
     if needs:
         raise CollaError(
             "not_allowed",

@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import re
 import shlex
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -58,14 +58,23 @@ class ProjectReview(msgspec.Struct, frozen=True):
 
 
 def review_project(
-    project: Path, deployed: Path, specification: Specification, *, uses_procfile: bool
+    project: Path,
+    deployed: Path,
+    specification: Specification,
+    data: Sequence[Path] = (),
+    *,
+    uses_procfile: bool,
 ) -> ProjectReview:
     """Review the directory `deployed`, which is `project` itself or the output of its build.
+
+    Args:
+        data: The resolved directories that go into the volume with all of their files.
 
     Raises:
         CollaError: `bad_htaccess` if the rules that the service must honor cannot be evaluated.
     """
     skipped, foreign, rule_files = _find_special_files(deployed, specification.environment == "process")
+    skipped = [one for one in skipped if not any(map((deployed.resolve() / one).is_relative_to, data))]
     notes = [f"Not uploaded: {format_names(skipped)}."] if skipped else []
     warnings, report = list[str](), htaccess.HtaccessReport(frozenset(), {})
     root = _find_document_root(deployed, specification)

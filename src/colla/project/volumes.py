@@ -58,6 +58,26 @@ class VolumeSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return (self.paths,) if isinstance(self.paths, str) else self.paths
 
 
+class LocalData(msgspec.Struct, frozen=True):
+    """A place on the deploying computer whose contents belong in the volume, and never in the upload.
+
+    Attributes:
+        name: What the user calls it, such as `./data` or `db`.
+        target: Its path in the volume.
+        path: The directory or SQLite database, which need not exist. None for a volume of an engine.
+        volume: The name of that volume in the engine.
+        container: A container of the pod that mounts it.
+        needs_grant: Whether it is outside the project.
+    """
+
+    name: str
+    target: str
+    path: Path | None = None
+    volume: str = ""
+    container: str = ""
+    needs_grant: bool = False
+
+
 def format_volume_hint(directory: str) -> str:
     """Return a hint with the CLI flag and the colla.toml setting that make `directory` persistent."""
     return (
@@ -79,7 +99,7 @@ def suggest_volume(specification: Specification, directory: str) -> str:
     The hint never suggests a directory that is in the volume already or that a deploy would refuse.
     """
     try:
-        resolved = _resolve_volume_path(directory, specification.environment)
+        resolved = resolve_volume_path(directory, specification.environment)
         msgspec.convert({"paths": [resolved]}, VolumeSpec)
     except (CollaError, msgspec.ValidationError):
         return f"{directory} cannot be a volume. {format_data_hint(specification)}"
@@ -168,7 +188,7 @@ def build_volume_spec(settings: VolumeSettings, environment: str, deployed: Path
         hint = 'Write a positive number with a unit, for example: size = "10G"'
         raise CollaError("bad_volume", f"The volume size {settings.size!r} is not valid.", hint)
     named = list(
-        dict.fromkeys(_resolve_volume_path(directory, environment) for directory in settings.directories)
+        dict.fromkeys(resolve_volume_path(directory, environment) for directory in settings.directories)
     )
     fields = {
         "paths": [one for one in named if not any(one.startswith(f"{other}/") for other in named)],
@@ -187,7 +207,8 @@ def build_volume_spec(settings: VolumeSettings, environment: str, deployed: Path
         raise CollaError("bad_volume", f"The volume settings are invalid: {error}.", hint) from None
 
 
-def _resolve_volume_path(directory: str, environment: str) -> str:
+def resolve_volume_path(directory: str, environment: str) -> str:
+    """Return the absolute form of a directory as `--volume` names it. Raises `CollaError` (`bad_volume`)."""
     in_image = environment == "container"
     if (
         not directory

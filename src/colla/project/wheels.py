@@ -35,7 +35,6 @@ from colla.host.uv_program import UV_HINT, find_uv
 from colla.model.errors import CollaError
 from colla.model.node_platform import NodePlatform
 from colla.model.wheelhouse import DIRECTORY, WHEELS_MAX, LockedWheel, WheelTarget, read_lock, write_lock
-from colla.project.build import copy_project_files
 from colla.project.grants import BUILD, request_build, require_grants
 from colla.project.requirement_sources import (
     BUILD_BLOCKER,
@@ -293,7 +292,7 @@ def bundle_wheels_for_group(
 def bundle_wheels(
     directory: Path, requirements: PackageRequirements, destination: Path, report: ProgressCallback
 ) -> str:
-    """Copy the project in `directory` to `destination`, and download its Python packages there as wheels.
+    """Download the Python packages of the project in `directory` as wheels into `destination`, its copy.
 
     The nodes that run the service then need no package index. uv resolves the packages once for each
     requested Python version and platform.
@@ -318,8 +317,6 @@ def bundle_wheels(
             "List fewer `versions` or `platforms` under [python] in colla.toml.",
         )
     directory = directory.resolve()  # uv runs in this directory, so the path must be absolute.
-    if not any(destination.iterdir()):  # An earlier attempt has copied the project already.
-        copy_project_files(directory, destination)
     require_grants("", request_settings(directory), requirements.grants)
     wheelhouse = destination / DIRECTORY
     wheelhouse.mkdir()

@@ -94,7 +94,7 @@ async def home(bench: ContainerHarness) -> tuple[Any, ReplicaPaths]:
     mounts = (
         ContainerMount("volume", "/shared", "shared", read_only=True),
         ContainerMount("volume", "/out", "linked"),
-        ContainerMount("volume", "/begun", "beside/data", seed="files"),
+        ContainerMount("volume", "/begun", "beside/data"),
         ContainerMount(
             "content", "/etc/app.conf", "files/app.conf", has_secrets=True, mode=0o400, owner=(5, 6)
         ),
@@ -153,7 +153,7 @@ async def test_start_order_mounts_and_secrets(home: tuple[Any, ReplicaPaths]) ->
     """
     assert (await run_in(replica, "web", script)).splitlines() == [
         "db 70 /new CapEff: 0000000000000000", "70:71 750", "70:71 750", "5:6 400", "read-only",
-        "password=hush-hush db://hush-hush@db", "", "out begun app.conf", str(1 << 20),
+        "password=hush-hush db://hush-hush@db", "", "out begun", str(1 << 20),
     ]  # fmt: skip
     assert not [
         path for path in place.path.rglob("*") if path.is_file() and b"hush-hush" in path.read_bytes()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import base64
 import json
-import os
 import re
 import shutil
 import subprocess
@@ -271,17 +270,17 @@ def test_overrides_includes_extends_anchors_and_profiles(read: Read) -> None:
     assert len(programs(read(text, options=DeployOptions(env={"COMPOSE_PROFILES": "debug"})))) == 3
 
 
-def test_bind_mounts_become_content_or_seeded_volumes(read: Read) -> None:
+def test_bind_mounts_become_content_or_volumes(read: Read) -> None:
     text = one_service(
         "tmpfs: '/t:size=1m', volumes: ['./a.conf:/a.conf:ro', './src:/app', './data:/d', './new:/n', "
         "'/srv/x:/x', /anon]"
     )
     first = read(text, {"a.conf": "a", "src/app.py": "", "data/rows": "1"})
-    kinds = {m.target: m.kind + "+seed" * bool(m.seed) for m in programs(first)[0].mounts}
+    kinds = {m.target: m.kind for m in programs(first)[0].mounts}
     assert kinds == {
         "/a.conf": "content",
         "/app": "content",
-        "/d": "volume+seed",
+        "/d": "volume",
         "/t": "tmpfs",
     } | dict.fromkeys(("/n", "/x", "/anon"), "volume")
     assert "./new" in read(text, {"new/app.py": ""}, after=first).volumes, "an existing volume stays a volume"
@@ -315,21 +314,6 @@ def test_writable_directory_is_a_volume_unless_it_is_plainly_code(
     assert ("a volume" in decision) == (kind == "volume")
 
 
-def test_a_changed_file_that_is_not_applied_is_reported(read: Read, tmp_path: Path) -> None:
-    text = one_service("volumes: ['./config:/etc/app']")
-    first = read(text, {"config/a.ini": "1", "config/b.ini": "1"})
-    os.utime(tmp_path / "shop/config/a.ini", ns=(1, 1))
-    same = read(text, after=first)
-    assert not same.plan.warnings and same.plan.specification == first.plan.specification
-    (changed := tmp_path / "shop/config/b.ini").write_text("2")
-    os.utime(changed, ns=(2**62, 2**62))
-    for _ in range(2):
-        (warning,) = (same := read(text, after=same)).plan.warnings
-        assert "of config/b.ini is not applied" in warning
-    advised = read(text + warning.split("`")[-2], after=same)
-    assert programs(advised)[0].mounts[0].kind == "content" and not advised.plan.warnings
-
-
 def test_ignored_nested_keys_are_reported(read: Read) -> None:
     text = one_service("healthcheck: {test: x, start_interval: 1s}, ports: [{target: 80, host_ip: '::1'}]")
     notes = " ".join(read(text + "networks: {back: {internal: true}}").notes)
@@ -337,10 +321,10 @@ def test_ignored_nested_keys_are_reported(read: Read) -> None:
 
 
 def test_mounted_directory_keeps_empty_directories_and_reports_omissions(read: Read, tmp_path: Path) -> None:
-    project = read(one_service("volumes: ['./d:/d']"), {"d/.git/HEAD": "", "d/home/.ssh/config": ""})
+    project = read(one_service("volumes: ['./d:/d:ro']"), {"d/.git/HEAD": "", "d/home/.ssh/config": ""})
     (tmp_path / "shop/d/cache").mkdir()
     assert sorted(path.name for path in write_content(project, tmp_path / "out")) == [".git", ".ssh"]
-    assert (tmp_path / "out" / programs(project)[0].mounts[0].seed / "cache").is_dir()
+    assert (tmp_path / "out" / programs(project)[0].mounts[0].source / "cache").is_dir()
 
 
 def test_volume_option_must_match_a_mount(read: Read) -> None:

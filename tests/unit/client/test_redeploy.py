@@ -160,6 +160,7 @@ def test_every_option_names_a_setting() -> None:
         "unset",
         "recalled",
         "grants",
+        "no_copy",
         "project",
         "app",
         "pulled_image",

@@ -34,7 +34,6 @@ def artifact(tmp_path_factory: pytest.TempPathFactory) -> Path:
         ({"image_dir": ".."}, "not among"),
         ({"mounts": (ContainerMount("content", "/x", "/etc/passwd"),)}, "not among"),
         ({"mounts": (ContainerMount("content", "/x", "link/passwd"),)}, "not among"),
-        ({"mounts": (ContainerMount("volume", "/x", "data", seed="link"),)}, "not among"),
         ({"mounts": (ContainerMount("volume", "/x", "data/../.."),)}, "a volume called"),
         ({"mounts": (ContainerMount("volume", "/x/../proc", "data"),)}, "a mount at /proc"),
         (

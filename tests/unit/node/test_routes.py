@@ -30,6 +30,7 @@ WRITES_NO_RECORD = (
     "/secret-values",
     "/volume/export",
     "/volume/files",
+    "/volume/initial-import",
     "subscribers/",
     "transfers/",
     "/exec",

@@ -75,6 +75,8 @@ class NodeSelector:
         executors = self._context.executors()
         if service.unset_secrets:
             return [PlacementVerdict(node, False, 0.0, unset_secrets_message(service)) for node in executors]
+        if service.pending_imports:
+            return [PlacementVerdict(node, False, 0.0, held_back_message(service)) for node in executors]
         repositories = self._context.repositories_for(service.specification.object)
         repositories_with_copy = dict.fromkeys(repositories[: self._context.config.copies.copies])
         staying_nodes = [

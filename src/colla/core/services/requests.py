@@ -275,7 +275,8 @@ class ServiceRequests:
             return
         wanted = msgspec.structs.replace(body.specification, version=current.version, runs_on=current.runs_on)
         has_earlier = self._catalog.previous_specification(service.id) is not None
-        if has_earlier and wanted != current and service.active and not service.unset_secrets:
+        can_start = service.active and not service.unset_secrets and not service.pending_imports
+        if has_earlier and wanted != current and can_start:
             raise CollaError(
                 "busy",
                 f"{service.name} cannot be changed during the release of version {phase.version}, because a "

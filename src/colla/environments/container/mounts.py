@@ -180,9 +180,8 @@ class PodMounts:
     ) -> None:
         """Give the containers' empty volumes their initial content, as Docker does for a new named volume.
 
-        The content comes from the service's files if the mount names some, and otherwise from the image's
-        directory at the mount point. Volumes that have content or are marked `no_copy` are left alone. If
-        filling a volume fails, it is deleted and `OSError` is raised.
+        The content comes from the image's directory at the mount point. Volumes that have content or are
+        marked `no_copy` are left alone. If filling a volume fails, it is deleted and `OSError` is raised.
 
         Args:
             programs: Each container's specification and image.
@@ -196,7 +195,7 @@ class PodMounts:
             for mount in program.mounts
             if mount.kind == "volume" and not mount.no_copy
         ]
-        for path, mount, name, user in sorted(wanted, key=lambda one: (len(one[0].parts), not one[1].seed)):
+        for path, mount, name, user in sorted(wanted, key=lambda one: len(one[0].parts)):
             if self._is_empty(path):
                 try:
                     copy = copy_directory and functools.partial(copy_directory, name)
@@ -213,9 +212,7 @@ class PodMounts:
     def _seed(
         self, path: Path, mount: ContainerMount, user: str, root: Path, copy: Callable[[str], Path] | None
     ) -> None:
-        if mount.seed:
-            self._copy(resolve_in_artifact(self._artifact, mount.seed), path, resolve_user_ids(root, user))
-        elif (source := resolve_in_root(root, mount.target)).is_dir():
+        if (source := resolve_in_root(root, mount.target)).is_dir():
             source = copy(mount.target) if copy else source
             self._charge_quota(measure_disk_usage([source], WRITTEN_BYTES_MAX))
             copied = subprocess.run(["cp", "-aT", source, path], capture_output=True, errors="replace")

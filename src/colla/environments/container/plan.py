@@ -329,7 +329,8 @@ def _validate_container(program: ContainerSpec, artifact: Path) -> None:
             violations.append(f"a mount at {mount.target}")
         if mount.kind == "volume" and {"", ".", ".."} & set(mount.source.split("/")):
             violations.append(f"a volume called {mount.source!r}")
-        resolve_in_artifact(artifact, mount.source if mount.kind == "content" else mount.seed)
+        if mount.kind == "content":
+            resolve_in_artifact(artifact, mount.source)
     if program.network_of and has_volume_subpath(program):
         violations.append("both a volume subpath and another container's network")
     for address in program.extra_hosts.values():

@@ -634,6 +634,7 @@ def _merge_volume_spec(
         return msgspec.structs.replace(
             requested,
             paths=(*before.paths, *added),
+            imports=before.imports | requested.imports,
             consistency=before.consistency if "consistency" in unspecified else requested.consistency,
             replicas=before.replicas if "replicas" in unspecified else requested.replicas,
             max_size_bytes=before.max_size_bytes

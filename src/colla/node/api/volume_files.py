@@ -1,22 +1,34 @@
-"""The API route that adds a local directory to the volume of a running service (decision 0076)."""
+"""The API routes that copy local data into a volume (decisions 0076 and 0136)."""
 
 from __future__ import annotations
 
+import asyncio
 import os
+import time
 from collections.abc import AsyncIterator
+from typing import Final
+
+from msgspec.structs import replace
 
 from colla.api.protocol import ApiError
-from colla.api.volumes import DirectoryImportProgress, DirectoryImportRequest
+from colla.api.volumes import DirectoryImportProgress, DirectoryImportRequest, InitialImportRequest
 from colla.capture.protocol import is_valid_path, to_volume_path
+from colla.core.services.requests import ModifyService
 from colla.core.volumes.requests import DescribeVolume
 from colla.model.errors import CollaError
 from colla.model.service import VOLUMES, Service
 from colla.model.volume import VolumeStatus
 from colla.node.api.objects import parse_absolute_path
-from colla.node.api.routes import ApiCall, RouteTable
+from colla.node.api.routes import WRITE_ERRORS, ApiCall, ApiContext, RouteTable
+from colla.node.api.volumes import wait_for_primary
 from colla.node.volumes.directory_import import DirectoryImport
+from colla.node.volumes.import_service import ImportCall, ImportCaller
 from colla.node.volumes.snapshots.rpc import authorize_request
 from colla.platforms import require_linux
+
+STANDBY_STALL_S: Final = 60.0
+"""How long an initial import waits for standbys that receive nothing."""
+STANDBY_POLL_S: Final = 0.2
 
 routes = RouteTable()
 
@@ -52,6 +64,66 @@ async def _import_directory(
     except CollaError as error:
         # The response may have started, so the error has to be one of its lines.
         yield DirectoryImportProgress("failed", error=ApiError(error.code, error.message, error.hint))
+
+
+@routes.post(
+    "services/{name}/volume/initial-import",
+    *("not_found", "no_volume", "bad_path", "no_primary", "too_large", "import_failed", *WRITE_ERRORS),
+)
+async def _import_initial_data(call: ApiCall[InitialImportRequest]) -> AsyncIterator[DirectoryImportProgress]:
+    """Copy the local data for which a service waits into its volume, and stream the progress.
+
+    The service can start afterward. Disconnecting stops the import, and repeating the request resumes it.
+    """
+    service = call.resolve_service()
+    try:
+        async for progress in import_initial_data(call, service, call.body):
+            yield progress
+    except CollaError as error:
+        yield DirectoryImportProgress("failed", error=ApiError(error.code, error.message, error.hint))
+
+
+async def import_initial_data(
+    call: ApiContext, service: Service, body: InitialImportRequest
+) -> AsyncIterator[DirectoryImportProgress]:
+    """Perform an initial import and record that it is complete. Raises `CollaError`."""
+    from colla.node.volumes.initial_import import InitialImport
+
+    authorize_request(call.core, service, call.core.identity.node)
+    volume, targets = service.specification.volume, tuple(one.target for one in body.sources)
+    if volume is None or not targets or not {*targets} <= {*service.pending_imports}:
+        raise CollaError("bad_path", f"{service.name} does not wait for this data.", "Deploy it again.")
+    for source in body.sources:
+        _resolve_target(service, source.target)
+        parse_absolute_path(source.path or os.sep)
+    run = InitialImport(body.sources, volume, keep_owners=service.specification.environment == "container")
+    primary = await wait_for_primary(call, service)
+    async with call.node.import_service.open(primary, service.id, targets) as perform:
+        async for progress in run.run(perform):
+            if progress.phase != "done":
+                yield progress
+            if progress.phase in ("replicating", "done"):
+                await _wait_for_standbys(call, service, perform)
+    latest = call.core.catalog.require_changeable(service.id, call.core.context.require_member())
+    volume = latest.specification.volume or volume
+    volume = replace(volume, imports=volume.imports | dict.fromkeys(targets, time.time_ns() // 10**6))
+    await call.submit(ModifyService(service.id, replace(latest.specification, volume=volume)))
+    yield progress
+
+
+async def _wait_for_standbys(call: ApiContext, service: Service, perform: ImportCaller) -> None:
+    """In `available` mode, where no write waits for them, wait for the online standbys to catch up."""
+    last, deadline_s = None, 0.0
+    while (status := await call.submit(DescribeVolume(service.id))).consistency == "available":
+        stored = [
+            one.contents for one in status.replicas if one.contents and one.role in ("voter", "non_voter")
+        ]
+        if (seen := [(one.position, one.disk_bytes) for one in stored]) != last:
+            last, deadline_s = seen, time.monotonic() + STANDBY_STALL_S
+        if all(one.position >= status.confirmed for one in stored) or time.monotonic() > deadline_s:
+            return
+        await perform(ImportCall())  # The primary would end an idle import.
+        await asyncio.sleep(STANDBY_POLL_S)
 
 
 def _resolve_target(service: Service, directory: str) -> bytes:

@@ -370,7 +370,8 @@ async def _create_snapshot(call: ApiCall[None]) -> SnapshotCreatedResponse:
     return SnapshotCreatedResponse(call.core.display_name(service), response.name)
 
 
-async def _wait_for_primary(call: ApiCall[Any], service: Service) -> NodeId:
+async def wait_for_primary(call: ApiContext, service: Service) -> NodeId:
+    """Return the primary once the volume is writable. Raises `CollaError` (`no_primary`) after a minute."""
     deadline_s = time.monotonic() + PRIMARY_WAIT_S
     while not (status := await _fetch_volume_status(call, service)).primary or status.trouble:
         call.operation.check()
@@ -393,7 +394,7 @@ async def _replace_contents(call: ApiCall[Any], service: Service, source: Volume
 
     The service then restarts with the specification version that this node knows.
     """
-    snapshot_service, primary = call.node.snapshot_service, await _wait_for_primary(call, service)
+    snapshot_service, primary = call.node.snapshot_service, await wait_for_primary(call, service)
     version = (call.core.catalog.service(service.id) or service).specification.version
     rpc = SnapshotRequest(service.id, "replace", version=version)
     if not isinstance(source, VolumeSource):
@@ -472,7 +473,7 @@ def _make_unconfirmed_error(name: str, cause: CollaError) -> CollaError:
 async def _restore_from(
     call: ApiCall[Any], service: Service, source: VolumeSource | TreeStream, new_secrets: Mapping[str, str]
 ) -> VolumeRestoreResponse:
-    await _wait_for_primary(call, service)
+    await wait_for_primary(call, service)
     current, missing = await _read_secrets(call, service, None)
     changed = {name: value for name, value in new_secrets.items() if current.get(name) != value}
     _check_readable(tuple(name for name in missing if name in changed))
@@ -574,7 +575,7 @@ async def _rollback(call: ApiCall[RollbackRequest]) -> RollbackResponse:
                 f"Roll back without `--with-volume`, then choose a snapshot from `colla snapshot ls {name}`."
             )
             raise CollaError("no_snapshot", f"{name} has no snapshot from just before its last update.", hint)
-        await _wait_for_primary(call, service)
+        await wait_for_primary(call, service)
         await _locate_snapshot(call, service, snapshot)
     _, findings = (
         await snapshot_before_change(call, service, "update") if service.specification.volume else ("", ())

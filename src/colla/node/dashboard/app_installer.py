@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -23,12 +23,14 @@ from colla.api.members import NodeSummary
 from colla.api.objects import ObjectPutRequest, ObjectPutResponse
 from colla.api.protocol import EmptyResponse
 from colla.api.services import DeployRequest, PlacementCheckRequest, ServiceChangeResponse, ServiceInfo
+from colla.api.volumes import DirectoryImportProgress, InitialImportRequest
 from colla.model.errors import CollaError
 from colla.model.service import AppOrigin, Service
 from colla.node.api.members import list_nodes
 from colla.node.api.objects import put_object
 from colla.node.api.routes import ApiContext, NodeComponents
 from colla.node.api.services import check_placement, deploy_service, list_services
+from colla.node.api.volume_files import import_initial_data
 from colla.node.dashboard.app_icons import AppIconCache
 from colla.project.app_catalog import (
     COOLIFY,
@@ -119,6 +121,11 @@ class LocalDeployApi:
     async def deploy(self, request: DeployRequest) -> ServiceChangeResponse:
         return await deploy_service(self._context, request)
 
+    def import_initial_data(
+        self, name: str, request: InitialImportRequest
+    ) -> AsyncIterator[DirectoryImportProgress]:
+        return import_initial_data(self._context, self._context.require_service(name), request)
+
 
 async def deploy_from_dashboard(
     node: NodeComponents,
@@ -128,9 +135,14 @@ async def deploy_from_dashboard(
 ) -> tuple[ServiceChangeResponse, tuple[str, ...]]:
     """Deploy a project, and return the response and its warnings and notes. Raises like `deploy_project`."""
     remarks: list[str] = []
+    plan = project if isinstance(project, DeployPlan) else project.plan
+    existing = node.core.catalog.by_name(plan.specification.name)
+    deployed = (
+        existing.specification if existing and existing.owner == node.core.context.require_member() else None
+    )
     published = await deploy_project(
         project,
-        MemberDestination(LocalDeployApi(node), secrets),
+        MemberDestination(LocalDeployApi(node), secrets, deployed),
         report,
         lambda staged: remarks.extend((*staged.warnings, *staged.notes)),
         in_node=True,

@@ -13,7 +13,7 @@ import itertools
 import os
 import weakref
 from collections import Counter, deque
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
 from typing import Final
 
@@ -27,6 +27,7 @@ from colla.capture.protocol import (
     DIRECTORY,
     ENTRIES_MAX,
     FILE,
+    METADATA_DIR,
     PAGE_BYTES,
     FileChange,
     FileEntry,
@@ -61,11 +62,15 @@ def _has_attributes(tree: FileTree, entry: FileEntry, found: os.stat_result) -> 
         return False  # Reading its content reports this.
 
 
-class DirectoryImport:
-    """One run of an import of the local directory `source` to the volume path `target`."""
+def _is_counted(entry: FileEntry) -> bool:
+    return entry.kind != DIRECTORY and parent_path(entry.path) != METADATA_DIR
 
-    def __init__(self, source: Path, target: bytes, *, overwrite: bool) -> None:
-        self._source, self._target, self._overwrite = source, target, overwrite
+
+class ImportSender:
+    """Sends the entries that a volume lacks, and counts the outcomes. Reports name paths below `target`."""
+
+    def __init__(self, target: bytes, *, overwrite: bool) -> None:
+        self._target, self._overwrite = target, overwrite
         self._wanted: list[FileEntry] = []
         self._unanswered: deque[FileEntry] = deque()
         """The entries that were sent and have no verdict yet."""
@@ -74,42 +79,29 @@ class DirectoryImport:
         self._examples: dict[str, str] = {}
         self._total_files = self._total_bytes = self._copied_files = self._sent_bytes = self._same_files = 0
 
-    async def run(self, perform: ImportCaller) -> AsyncIterator[DirectoryImportProgress]:
-        """Yield the progress, which ends with the phase `done` once a quorum has the files.
-
-        Raises:
-            CollaError: `import_failed`, or `too_large` or `disk_full` if the files do not fit.
-        """
-        try:
-            # Threads may outlive a canceled import, so the tree is closed only when nothing refers to it.
-            tree = FileTree(str(self._source))
-            weakref.finalize(tree, os.close, tree.fileno())
-            listing, added_bytes, added_entries = self._list_entries(tree), 0, 0
-            async for entry, verdict in self._send(perform, COMPARE, listing):
-                if entry is None:
-                    yield self._report("comparing")
-                elif self._plan(entry, verdict) == ADDED:
-                    added_bytes, added_entries = added_bytes + entry.size, added_entries + 1
-            await perform(ImportCall(added_bytes=added_bytes, added_entries=added_entries))
-            yield self._report("estimate")
-            changes = itertools.chain.from_iterable(self._read(tree, entry) for entry in self._wanted)
-            async for entry, verdict in self._send(perform, WRITE, changes):
-                if entry is None:
-                    yield self._report("copying")
-                elif verdict in (ADDED, REPLACED):
-                    self._copied_files += entry.kind != DIRECTORY
-                else:
-                    self._record_skipped(entry, verdict)
-        except OSError as error:
-            text = (
-                f"{self._source} cannot be read: {error.strerror} ({os.fsdecode(error.filename or '.')!r})."
-            )
-            raise CollaError(
-                "import_failed", text, "Check that it is a directory that you can read."
-            ) from error
-        yield self._report("replicating")
-        await perform(ImportCall(SETTLE))
-        yield self._report("done")
+    async def _transfer(
+        self,
+        perform: ImportCaller,
+        listing: Iterator[FileEntry],
+        read: Callable[[FileEntry], Iterator[FileChange]],
+    ) -> AsyncIterator[DirectoryImportProgress]:
+        """Compare `listing` with the volume, and send what `read` yields for each entry that it lacks."""
+        added_bytes = added_entries = 0
+        async for entry, verdict in self._send(perform, COMPARE, listing):
+            if entry is None:
+                yield self._report("comparing")
+            elif self._plan(entry, verdict) == ADDED:
+                added_bytes, added_entries = added_bytes + entry.size, added_entries + 1
+        await perform(ImportCall(added_bytes=added_bytes, added_entries=added_entries))
+        yield self._report("estimate")
+        changes = itertools.chain.from_iterable(map(read, self._wanted))
+        async for entry, verdict in self._send(perform, WRITE, changes):
+            if entry is None:
+                yield self._report("copying")
+            elif verdict in (ADDED, REPLACED):
+                self._copied_files += _is_counted(entry)
+            else:
+                self._record_skipped(entry, verdict)
 
     def _report(self, phase: str) -> DirectoryImportProgress:
         omitted = tuple(OmittedFiles(one, count, self._examples[one]) for one, count in self._omitted.items())
@@ -147,6 +139,65 @@ class DirectoryImport:
                 break
         return bytes(frames)
 
+    def _plan(self, entry: FileEntry, verdict: int) -> int:
+        """Queue or skip an entry, and return its verdict, which a refused parent directory overrides."""
+        verdict = self._refused_directories.get(parent_path(entry.path), verdict)
+        if verdict not in (ADDED, REPLACED):
+            self._record_skipped(entry, verdict)
+        elif len(self._wanted) >= ENTRIES_MAX:
+            raise CollaError(
+                "too_large", f"The directory has over {ENTRIES_MAX:,} files.", "Import fewer files."
+            )
+        else:
+            self._wanted.append(entry)
+            self._total_files += _is_counted(entry)
+            self._total_bytes += entry.size * _is_counted(entry)
+        return verdict
+
+    def _record_skipped(self, entry: FileEntry, verdict: int) -> None:
+        if verdict == SAME:
+            self._same_files += entry.kind != DIRECTORY
+            return
+        if entry.kind == DIRECTORY:
+            self._refused_directories[entry.path] = verdict
+        self._omit(REASONS[verdict], entry.path)
+
+    def _omit(self, reason: str, target: bytes) -> None:
+        self._omitted[reason] += 1
+        self._examples.setdefault(reason, target.removeprefix(self._target + b"/").decode(errors="replace"))
+
+
+class DirectoryImport(ImportSender):
+    """One run of an import of the local directory `source` to the volume path `target`."""
+
+    def __init__(self, source: Path, target: bytes, *, overwrite: bool) -> None:
+        super().__init__(target, overwrite=overwrite)
+        self._source = source
+
+    async def run(self, perform: ImportCaller) -> AsyncIterator[DirectoryImportProgress]:
+        """Yield the progress, which ends with the phase `done` once a quorum has the files.
+
+        Raises:
+            CollaError: `import_failed`, or `too_large` or `disk_full` if the files do not fit.
+        """
+        try:
+            # Threads may outlive a canceled import, so the tree is closed only when nothing refers to it.
+            tree = FileTree(str(self._source))
+            weakref.finalize(tree, os.close, tree.fileno())
+            listing = self._list_entries(tree)
+            async for progress in self._transfer(perform, listing, lambda entry: self._read(tree, entry)):
+                yield progress
+        except OSError as error:
+            text = (
+                f"{self._source} cannot be read: {error.strerror} ({os.fsdecode(error.filename or '.')!r})."
+            )
+            raise CollaError(
+                "import_failed", text, "Check that it is a directory that you can read."
+            ) from error
+        yield self._report("replicating")
+        await perform(ImportCall(SETTLE))
+        yield self._report("done")
+
     def _list_entries(self, tree: FileTree) -> Iterator[FileEntry]:
         names = self._target.split(b"/")
         for count in range(1, len(names) + 1):
@@ -161,8 +212,6 @@ class DirectoryImport:
                 yield dataclasses.replace(entry, path=target)
 
     def _plan(self, entry: FileEntry, verdict: int) -> int:
-        """Queue or skip an entry, and return its verdict, which a refused parent directory overrides."""
-        verdict = self._refused_directories.get(parent_path(entry.path), verdict)
         if verdict in REASONS and (self._target + b"/").startswith(entry.path + b"/"):
             why = (
                 "excluded from the volume"
@@ -171,29 +220,7 @@ class DirectoryImport:
             )
             text = f"Nothing was imported, because /{entry.path.decode(errors='replace')} is {why}."
             raise CollaError("import_failed", text, "Choose another directory with --to.")
-        if verdict not in (ADDED, REPLACED):
-            self._record_skipped(entry, verdict)
-        elif len(self._wanted) >= ENTRIES_MAX:
-            raise CollaError(
-                "too_large", f"The directory has over {ENTRIES_MAX:,} files.", "Import fewer files."
-            )
-        else:
-            self._wanted.append(entry)
-            self._total_files += entry.kind != DIRECTORY
-            self._total_bytes += entry.size
-        return verdict
-
-    def _record_skipped(self, entry: FileEntry, verdict: int) -> None:
-        if verdict == SAME:
-            self._same_files += entry.kind != DIRECTORY
-            return
-        if entry.kind == DIRECTORY:
-            self._refused_directories[entry.path] = verdict
-        self._omit(REASONS[verdict], entry.path)
-
-    def _omit(self, reason: str, target: bytes) -> None:
-        self._omitted[reason] += 1
-        self._examples.setdefault(reason, target[len(self._target) + 1 :].decode(errors="replace"))
+        return super()._plan(entry, verdict)
 
     def _read(self, tree: FileTree, entry: FileEntry) -> Iterator[FileChange]:
         """Yield an entry with its content. The last piece is withheld if the file changes meanwhile."""

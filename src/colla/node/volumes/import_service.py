@@ -2,7 +2,8 @@
 
 The primary sends an empty response when the import can begin. The caller then streams `ImportCall`s, and each
 gets its verdicts as a response. The primary pre-copies the content and passes the call on to the capture
-sidecar (`colla.capture.file_import`).
+sidecar (`colla.capture.file_import`). No program runs during an initial import, so `StoreImporter` takes the
+sidecar's place there.
 
 Invariant: a `SETTLE` call succeeds only when a quorum has everything that the import has placed or skipped.
 """
@@ -12,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import shutil
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
 from typing import Annotated, Final
 
 import msgspec
@@ -22,6 +23,7 @@ from colla.capture.file_import import COMPARE, SETTLE, WRITE
 from colla.core.node import Core
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ServiceId
+from colla.model.service import IMPORTS_MAX, VolumeSpec
 from colla.model.volume import Count
 from colla.node.links.peer_rpc import PeerRpc, RpcMethod
 from colla.node.volumes.import_channel import import_error
@@ -30,6 +32,8 @@ from colla.node.volumes.manager import VolumeManager
 from colla.node.volumes.request_bodies import has_node_room
 from colla.node.volumes.snapshots.rpc import IDLE_TIMEOUT_S, RPCS_MAX, VolumeRequest, authorize_request
 from colla.node.volumes.store import RESERVE_BYTES
+from colla.node.volumes.store_import import StoreImporter
+from colla.node.volumes.volume_replica import VolumeReplica
 
 FRAME_BYTES_MAX: Final = protocol.DATA_BYTES_MAX + 1024
 BACKLOG_S: Final = 0.5
@@ -52,14 +56,20 @@ class ImportCall(msgspec.Struct, frozen=True):
     added_entries: Count = 0
 
 
+class ImportOpening(VolumeRequest, frozen=True):
+    """Begins the initial import of the volume paths `initial`, or without any, one beside the program."""
+
+    initial: Annotated[tuple[str, ...], msgspec.Meta(max_length=IMPORTS_MAX)] = ()
+
+
 IMPORT_FILES: Final = RpcMethod(
     "import-files",
-    VolumeRequest,
+    ImportOpening,
     bytes,
     concurrent_max=RPCS_MAX,
     limits_each_node=True,
     inputs=ImportCall,
-    request_bytes_max=1024,
+    request_bytes_max=64 << 10,
     input_bytes_max=FRAME_BYTES_MAX,
     response_bytes_max=FRAME_BYTES_MAX,
     idle_timeout_s=IDLE_TIMEOUT_S,
@@ -117,10 +127,30 @@ async def open_local_import(volumes: VolumeManager, service: ServiceId) -> Async
         channel.lock.release()
 
 
-async def _check_import_fits(ingest: ChangeIngest, call: ImportCall) -> None:
-    volume_replica = ingest.volume_replica
+@contextlib.asynccontextmanager
+async def open_initial_import(
+    volumes: VolumeManager, service: ServiceId, volume: VolumeSpec, targets: Sequence[str]
+) -> AsyncIterator[ImportCaller]:
+    """Start the initial import of the paths `targets` on the primary. Raises `CollaError`."""
+    volume_replica = volumes.get_volume_replica(service)
+    importer = StoreImporter(volume_replica, volume, targets)
+
+    async def perform(call: ImportCall) -> bytes:
+        if call.added_bytes or call.added_entries:
+            _check_limits(volume_replica, call)
+        try:
+            return await importer.perform(call.step, call.frames)
+        except protocol.MalformedMessageError as error:
+            raise import_error(str(error)) from error
+
+    async with volumes.suspend_program(service):
+        await importer.begin()
+        yield perform
+
+
+def _check_limits(volume_replica: VolumeReplica, call: ImportCall, *, is_over_limit: bool = False) -> None:
     totals, bytes_max = volume_replica.head.totals, volume_replica.context.bytes_max(volume_replica.service)
-    if ingest.is_over_limit or totals.size_bytes + call.added_bytes > bytes_max:
+    if is_over_limit or totals.size_bytes + call.added_bytes > bytes_max:
         text = (
             f"The files do not fit into the volume: it would hold {totals.size_bytes + call.added_bytes:,} "
             f"bytes or more, and its limit is {bytes_max:,} bytes."
@@ -129,6 +159,11 @@ async def _check_import_fits(ingest: ChangeIngest, call: ImportCall) -> None:
     if totals.entries + call.added_entries > protocol.ENTRIES_MAX:
         text = f"The volume would have more than {protocol.ENTRIES_MAX:,} files and directories."
         raise CollaError("too_large", text, "Import fewer files.")
+
+
+async def _check_import_fits(ingest: ChangeIngest, call: ImportCall) -> None:
+    volume_replica = ingest.volume_replica
+    _check_limits(volume_replica, call, is_over_limit=ingest.is_over_limit)
     new_bytes = call.added_bytes + len(call.frames)
     try:
         # The content is stored twice: in the store, and as plain files.
@@ -148,8 +183,10 @@ class ImportService:
         rpc.register(IMPORT_FILES, self._perform_calls, authorize=self._authorize)
 
     @contextlib.asynccontextmanager
-    async def open(self, primary: NodeId, service: ServiceId) -> AsyncIterator[ImportCaller]:
-        """Start an import on `primary`, which may be this node. Raises `CollaError`."""
+    async def open(
+        self, primary: NodeId, service: ServiceId, initial: tuple[str, ...] = ()
+    ) -> AsyncIterator[ImportCaller]:
+        """Start an import (see `ImportOpening`) on `primary`, which may be this node. Raises `CollaError`."""
         calls: asyncio.Queue[ImportCall] = asyncio.Queue()
 
         async def read_calls() -> AsyncIterator[ImportCall]:
@@ -170,19 +207,35 @@ class ImportService:
             calls.put_nowait(call)
             return await receive()
 
-        replies = self._rpc.stream(primary, IMPORT_FILES, VolumeRequest(service), None, read_calls())
+        replies = self._rpc.stream(primary, IMPORT_FILES, ImportOpening(service, initial), None, read_calls())
         async with contextlib.aclosing(replies):
             await receive()
             yield perform
 
     async def _perform_calls(
-        self, caller: NodeId, request: VolumeRequest, calls: AsyncIterator[ImportCall]
+        self, caller: NodeId, request: ImportOpening, calls: AsyncIterator[ImportCall]
     ) -> AsyncGenerator[bytes, None]:
-        async with open_local_import(self._volumes, request.service) as perform:
+        opening = (
+            open_initial_import(
+                self._volumes, request.service, await self._wait_until_pending(request), request.initial
+            )
+            if request.initial
+            else open_local_import(self._volumes, request.service)
+        )
+        async with opening as perform:
             yield b""
             async for call in calls:
                 await self._authorize(caller, request)  # An import can outlast the caller's permission.
                 yield await perform(call)
+
+    async def _wait_until_pending(self, request: ImportOpening) -> VolumeSpec:
+        """Return the volume's settings once this node has received the version that waits for the import."""
+        for _ in range(round(READY_WAIT_S / SETTLE_POLL_S)):
+            known = self._core().catalog.service(request.service)
+            if known and known.specification.volume and {*request.initial} <= {*known.pending_imports}:
+                return known.specification.volume
+            await asyncio.sleep(SETTLE_POLL_S)
+        raise import_error("the primary does not expect this data")
 
     async def _authorize(self, caller: NodeId, request: VolumeRequest) -> None:
         if (known := self._core().catalog.service(request.service)) is None:

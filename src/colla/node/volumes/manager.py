@@ -287,7 +287,7 @@ class VolumeManager:
                     raise _fenced_error()
                 volume_replica.authorized_peers = (source,)
                 transfer = self._transfers[volume_replica.service]
-                await _run_fenceable(volume_replica, replication.fetch(transfer, source, position))
+                await run_fenceable(volume_replica, replication.fetch(transfer, source, position))
                 await volume_replica.sync()
             case ReplicateFromPrimary(ballot=ballot):
                 if not is_superseded():
@@ -542,6 +542,12 @@ class VolumeManager:
                 log.warning("volume of %s: cannot restart to repair its files: %s", short_id(service), error)
 
     @contextlib.asynccontextmanager
+    async def suspend_program(self, service: ServiceId) -> AsyncIterator[None]:
+        """Keep the program stopped during the context. Raises `CollaError` unless this node is primary."""
+        async with self._suspension_locks[service], self._suspend_program(service):
+            yield
+
+    @contextlib.asynccontextmanager
     async def _suspend_program(self, service: ServiceId) -> AsyncIterator[None]:
         """Keep the program stopped during the context. The caller holds the service's suspension lock."""
         try:
@@ -705,8 +711,8 @@ class VolumeManager:
         staged = await volume_replica.run(partial(VolumeStore, directory / "staged.db"))
         try:
             version = await _stage(volume_replica, staged, full_tree)
-            async with self._suspension_locks[service], self._suspend_program(service):
-                return await _run_fenceable(volume_replica, _replace(volume_replica, staged, version, reason))
+            async with self.suspend_program(service):
+                return await run_fenceable(volume_replica, _replace(volume_replica, staged, version, reason))
         finally:
             await volume_replica.run(staged.close)
             await _delete(directory)
@@ -747,15 +753,15 @@ async def _serve(
             if volume_replica.role == "follows" and volume_replica.ballot == ballot:
                 # The previous stream may not have noticed yet that it is dead.
                 volume_replica.fenceable_tasks.cancel()
-                await _run_fenceable(volume_replica, replication.receive_from_primary(transfer, channel))
+                await run_fenceable(volume_replica, replication.receive_from_primary(transfer, channel))
         case wire.StartPrecopy(ballot=ballot):
             if volume_replica.role == "follows" and volume_replica.ballot == ballot:
-                await _run_fenceable(volume_replica, transfer.receive_announcements(channel), writes=False)
+                await run_fenceable(volume_replica, transfer.receive_announcements(channel), writes=False)
         case wire.VolumeChunkRequest():
             await transfer.serve(peer, request, channel)
         case wire.FetchStateRequest(position=position):
             if volume_replica.role == "fenced" and volume_replica.head.position == position:
-                await _run_fenceable(volume_replica, replication.serve_fetch(volume_replica, channel))
+                await run_fenceable(volume_replica, replication.serve_fetch(volume_replica, channel))
         case wire.PageRequest(page=page):
             await channel.send(
                 wire.PageResponse(await volume_replica.run(partial(volume_replica.store.find_page, page)))
@@ -765,7 +771,7 @@ async def _serve(
             assert_never(request)
 
 
-async def _run_fenceable(
+async def run_fenceable(
     volume_replica: VolumeReplica, work: Coroutine[Any, Any, T], *, writes: bool = True
 ) -> T:
     """Run `work` as a task that fencing cancels. Raises `CollaError` (`no_primary`) if that happens.

@@ -1,4 +1,4 @@
-"""Inspects a directory that a Compose file mounts: whether it is source code, and whether it has changed.
+"""Inspects a directory that a Compose file mounts, to decide whether it is source code.
 
 A Compose file does not say whether a writable mount holds code or data. Treating code as data only delays an
 update, and the user is warned about that. Treating data as code loses it. So every doubt means data.
@@ -6,15 +6,11 @@ update, and the user is warned about that. Treating data as code loses it. So ev
 
 from __future__ import annotations
 
-import contextlib
 import itertools
-import os
 import re
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Final, NamedTuple
-
-from blake3 import blake3
+from typing import Final
 
 from colla.files.source_files import walk
 from colla.model.manifest import is_excluded
@@ -36,7 +32,14 @@ _PROJECT_FILE_NAME: Final = re.compile(
     r"|(docker-)?compose[\w.-]*\.ya?ml|\.(env(\.example)?|dockerignore|editorconfig|gitattributes|gitignore)"
 )
 """Matches the files that accompany source code and that no running program writes."""
-_SEED_NAME: Final = re.compile(r".*-([0-9a-f]{12})-([0-9a-f]{1,20})")
+
+
+def has_entries(directory: Path) -> bool:
+    """Return whether `directory` is one and is not empty. One that only a container may list is not."""
+    try:
+        return directory.is_dir() and any(directory.iterdir())
+    except PermissionError:
+        return True
 
 
 def is_source_code(directory: Path, mounted_as: Sequence[str]) -> bool:
@@ -75,47 +78,3 @@ def is_source_code(directory: Path, mounted_as: Sequence[str]) -> bool:
             one in in_use and not _DATA_DIRECTORY_NAME.search(one.name) for one in entries if one.is_dir()
         )
     )
-
-
-class SeedVersion(NamedTuple):
-    """Identifies the local files that a volume started with.
-
-    It is part of the name under which these files are uploaded, so every later deployment finds it in the
-    service's specification.
-
-    Attributes:
-        digest: A hash of the names and contents of the files.
-        modified_ns: The latest modification time among them.
-    """
-
-    digest: str
-    modified_ns: int
-
-    @classmethod
-    def read(cls, directory: Path) -> SeedVersion:
-        """Return the version of the files that are now in `directory`."""
-        hasher, modified_ns = blake3(), 0
-        for relative, path, kind in walk(directory, skip_unreadable=True):
-            hasher.update(os.fsencode(relative) + b"\0")
-            # An unreadable file is reported when the directory is copied.
-            with contextlib.suppress(PermissionError):
-                if kind == "file":
-                    hasher.update(blake3().update_mmap(path).digest())
-                    modified_ns = max(modified_ns, path.stat().st_mtime_ns)
-        return cls(hasher.hexdigest()[:12], modified_ns)
-
-    @classmethod
-    def from_name(cls, name: str) -> SeedVersion | None:
-        """Return the version in a name that ends with `suffix`, or None if it has none."""
-        found = _SEED_NAME.fullmatch(name)
-        return cls(found[1], int(found[2], 16)) if found else None
-
-    @property
-    def suffix(self) -> str:
-        """The text that is appended to the name of the uploaded directory."""
-        return f"-{self.digest}-{self.modified_ns:x}"
-
-    def list_newer_files(self, directory: Path) -> list[str]:
-        """Return the relative paths of the files in `directory` that were modified after this version."""
-        files = (one for one in walk(directory, skip_unreadable=True) if one.kind != "directory")
-        return [one.path for one in files if one.location.lstat().st_mtime_ns > self.modified_ns]

@@ -1,19 +1,19 @@
 """Translates the mounts of a Compose file: volumes, bind mounts, `tmpfs`, configs and secrets.
 
-A service moves between nodes, so no host directory is mounted. Files next to the Compose file are uploaded,
-either as content that each deployment replaces, or as the initial data of a volume.
+A service moves between nodes, so no host directory is mounted. Files next to the Compose file are either
+uploaded as content that each deployment replaces, or listed as the local data of a volume.
 
 Invariants:
 - A writable directory is persistent unless it is plainly source code or `x-colla.code` lists it.
 - A directory that was persistent stays persistent unless `x-colla.code` lists it.
-- No absolute host path is read, except for the time zone.
+- No absolute host path is read, except for the time zone. Copying one into the volume needs a grant.
 - Files that look private are uploaded as secrets or not at all.
 """
 
 from __future__ import annotations
 
 import hashlib
-import json
+import os
 import posixpath
 import re
 from collections.abc import Iterator, Mapping
@@ -22,8 +22,8 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from colla.model.service import SECRET_PLACEHOLDER, ContainerMount
-from colla.project.compose.bind_directories import SeedVersion, is_source_code
+from colla.model.service import SECRET_PLACEHOLDER, VOLUMES, ContainerMount
+from colla.project.compose.bind_directories import has_entries, is_source_code
 from colla.project.compose.context import (
     ComposeContext,
     ComposeValueError,
@@ -38,7 +38,7 @@ from colla.project.compose.context import (
     parse_size_bytes,
 )
 from colla.project.compose.variables import ComposeVariables
-from colla.project.review import format_names
+from colla.project.volumes import LocalData
 
 PRIVATE_FILE: Final = re.compile(r"\.env|.*\.(env|key)|.*key\.pem|id_(rsa|ed25519|ecdsa)|\.htpasswd")
 _TIME_ZONE: Final = ("/etc/localtime", "/etc/timezone")
@@ -65,6 +65,7 @@ class ComposeMounts:
     Attributes:
         files: The local paths or bytes to upload, by their relative path in the upload.
         volumes: A description of each persistent volume for users, by the volume's name.
+        data: Where Compose would keep each volume on this computer, by the volume's name.
     """
 
     def __init__(
@@ -77,6 +78,7 @@ class ComposeMounts:
         self._compose_context, self._variables, self._document = compose_context, variables, document
         self.files: dict[str, Path | bytes] = {}
         self.volumes: dict[str, str] = {}
+        self.data: dict[str, LocalData] = {}
         self._services: Mapping[str, YamlMapping] = document["services"]
         inputs = compose_context.inputs
         binds = [
@@ -96,9 +98,8 @@ class ComposeMounts:
         self._previous_volumes = {
             one.source.partition("/")[0] for program in programs for one in program.mounts
         }
-        self._previous_seeds = {
-            one.source: one.seed for program in programs for one in program.mounts if one.kind == "volume"
-        }
+        if inputs.previous and inputs.previous.volume:  # A deploy key does not learn the earlier mounts.
+            self._previous_volumes |= {posixpath.basename(one) for one in inputs.previous.volume.imports}
         self._code_paths = [_normalize_source(one) for one in as_texts(extension.get("code"))]
         self._requested_paths = (*inputs.options.volume_paths, *as_texts(extension.get("volume.paths")))
         self._required_volumes = self._previous_volumes | {
@@ -158,6 +159,11 @@ class ComposeMounts:
                     found += read(name, entry)
         mounts = tuple({one.target: one for one in found}.values())
         self._volume_targets.update(one.target for one in mounts if one.kind == "volume")
+        for whole in (
+            one.source.partition("/")[0] for one in mounts if one.kind == "volume" and not one.read_only
+        ):
+            if whole in self.data and not self.data[whole].container:
+                self.data[whole] = replace(self.data[whole], container=name)
         return mounts
 
     def _read_volume(self, name: str, entry: Any) -> Iterator[ContainerMount]:
@@ -187,14 +193,36 @@ class ComposeMounts:
                 "colla store it"
             )
         else:
-            if declared.get("external") not in (None, "false") or driver:
-                self._compose_context.add_note(source, "replaced by a colla volume, which starts empty")
             whole = _escape_path(source or f"{name}{mount.target}".replace("/", "-"))
             self.volumes.setdefault(whole, source or f"{mount.target} of {name}")
+            if driver.get("type") in ("none", "bind") and driver.get("device"):
+                self._add_directory(whole, source, as_text(driver["device"]))
+            elif source and not self._compose_context.inputs.confined_to:
+                local = LocalData(source, f"{VOLUMES}/{whole}", None, self._name_in_engine(source), "", True)
+                self.data.setdefault(whole, local)
             part = _escape_path(
                 posixpath.normpath(posixpath.join(whole, as_text(options.get("subpath")).lstrip("/")))
             )
             yield replace(mount, source=part, no_copy=parse_bool(options.get("nocopy")))
+
+    def _name_in_engine(self, source: str) -> str:
+        """Return the name that Docker Compose gives to the named volume `source`."""
+        declared = as_mapping(self._document["volumes"].get(source))
+        external = declared.get("external") or "false"
+        if name := as_text((external if isinstance(external, dict) else declared).get("name")):
+            return self._variables.reveal_secrets(name)
+        chosen = self._variables.resolve("COMPOSE_PROJECT_NAME") or self._document.get("name")
+        project = self._variables.reveal_secrets(chosen or self._compose_context.directory.name)
+        project = re.sub("[^a-z0-9_-]", "", project.lower()).lstrip("_-")
+        return f"{project}_{source}" if external == "false" else source
+
+    def _add_directory(self, volume: str, name: str, source: str) -> None:
+        """List the directory `source` as a volume's data. An untrusted file gets none from outside."""
+        compose_context, is_outside = self._compose_context, source.startswith(("/", "~"))
+        if not (is_outside and compose_context.inputs.confined_to):
+            outside = Path.home() / source[2:] if source.partition("/")[0] == "~" else Path("/", source)
+            path = Path(os.path.realpath(outside)) if is_outside else compose_context.resolve_path(source)
+            self.data.setdefault(volume, LocalData(name, f"{VOLUMES}/{volume}", path, needs_grant=is_outside))
 
     def _read_bind(self, source: str, mount: ContainerMount, entry: YamlMapping) -> Iterator[ContainerMount]:
         compose_context, content = self._compose_context, entry.get("content", self._inline.get(source))
@@ -226,13 +254,13 @@ class ComposeMounts:
                     f"the host file {source} cannot be mounted; copy it next to the Compose file and use "
                     f"./{posixpath.basename(source)}"
                 )
-            compose_context.add_note(source, "replaced by a colla volume, which starts empty")
+            compose_context.add_note(source, "replaced by a colla volume")
             yield self._make_volume_mount(mount, source)
         elif (path := compose_context.resolve_path(source)).is_file():
             if mount.read_only:
                 compose_context.add_note(source, "read-only code, which each deployment replaces")
             yield self._mount_file(mount, path)
-        elif path.is_dir() and any(path.iterdir()):
+        elif has_entries(path):
             yield self._mount_directory(mount, source, path)
         elif is_file and not path.is_dir():
             raise compose_context.missing_file_error(path)
@@ -250,7 +278,10 @@ class ComposeMounts:
         before = [one for one in around if _make_volume_name(one) in self._previous_volumes]
         outer = [one for one in around[1:] if one in self._writable_targets and self._holds_data(one)]
         whole = (before or outer[-1:] or around)[0]
-        self.volumes.setdefault(_make_volume_name(whole), whole if whole[0] in "/~." else f"./{whole}")
+        shown = whole if whole[0] in "/~." else f"./{whole}"
+        self._add_directory(
+            _make_volume_name(whole), self.volumes.setdefault(_make_volume_name(whole), shown), whole
+        )
         return replace(mount, source=str(_make_volume_name(whole) / path.relative_to(whole)))
 
     def _holds_data(self, source: str) -> bool:
@@ -263,13 +294,14 @@ class ComposeMounts:
         if any(_make_volume_name(str(one)) in self._required_volumes for one in (path, *path.parents)):
             return True
         directory, written = self._compose_context.resolve_path(source), self._writable_targets[source]
-        if not directory.is_dir() or not any(directory.iterdir()):
+        if not has_entries(directory):
             return True
         return bool(written) and not is_source_code(directory, (source, *written))
 
     def _mount_directory(self, mount: ContainerMount, source: str, path: Path) -> ContainerMount:
         if self._holds_data(source):
-            return self._seed_volume(self._make_volume_mount(mount, source), source, path)
+            self._compose_context.add_note(source, "a volume, which later deployments do not overwrite")
+            return self._make_volume_mount(mount, source)
         how = "read-only code, which each deployment replaces"
         if self._writable_targets[source]:
             how = (
@@ -278,28 +310,6 @@ class ComposeMounts:
             )
         self._compose_context.add_note(source, how)
         return self._mount_content(mount, path)
-
-    def _seed_volume(self, volume: ContainerMount, source: str, path: Path) -> ContainerMount:
-        """Return the volume mount with the files in `path` as its initial content."""
-        first = current = SeedVersion.read(path)
-        if volume.source not in self._previous_seeds:
-            how = (
-                "becomes a volume that starts with the current files (which every member can read); later "
-                "deployments do not overwrite it"
-            )
-        else:
-            how = "stays a volume, which deployments do not overwrite"
-            first = SeedVersion.from_name(self._previous_seeds[volume.source]) or SeedVersion("0" * 12, 0)
-        if first.digest != current.digest:
-            newer = [posixpath.join(source, name) for name in first.list_newer_files(path)]
-            text = (
-                f"The local state of {format_names(newer or [source])} is not applied, because {source} is "
-                "a volume that already exists. Change the files in the app or with `colla exec`, or let each "
-                f"deployment replace them with `x-colla: {{code: [{json.dumps(source)}]}}`."
-            )
-            self._compose_context.warnings[text] = None
-        self._compose_context.add_note(source, how)
-        return replace(volume, seed=self._mount_content(volume, path, first.suffix).source)
 
     def _mount_file(self, mount: ContainerMount, path: Path) -> ContainerMount:
         shown = self._compose_context.display_path(path)
@@ -327,13 +337,13 @@ class ComposeMounts:
             self._mount_content(mount, content.encode()), has_secrets=bool(SECRET_PLACEHOLDER.search(content))
         )
 
-    def _mount_content(self, mount: ContainerMount, what: Path | bytes, suffix: str = "") -> ContainerMount:
+    def _mount_content(self, mount: ContainerMount, what: Path | bytes) -> ContainerMount:
         named = (
             self._compose_context.display_path(what).encode()
             if isinstance(what, Path)
             else b"\0%r\0%b" % ((mount.mode, mount.owner), what)
         )
-        place = f"content/{hashlib.sha256(named).hexdigest()[:16]}{suffix}"
+        place = f"content/{hashlib.sha256(named).hexdigest()[:16]}"
         self.files[place] = what
         return replace(mount, kind="content", source=place)
 

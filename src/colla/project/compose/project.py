@@ -6,11 +6,13 @@ Reading a project needs neither a container engine nor the group. Only staging p
 from __future__ import annotations
 
 import graphlib
+import re
 import shutil
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from fnmatch import fnmatch
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -20,7 +22,7 @@ from msgspec.structs import replace
 
 from colla.api.dashboard import AppVariable
 from colla.api.members import NodeSummary
-from colla.files.source_files import copy_tree
+from colla.files.source_files import copy_tree, read_head
 from colla.model.contribution import UNTRUSTED_PROCESSES_MAX
 from colla.model.errors import CollaError, ErrorDetail
 from colla.model.ids import check_name
@@ -49,6 +51,7 @@ from colla.model.service import (
 )
 from colla.model.service_settings import ENV_PREFIX
 from colla.project import engine
+from colla.project.compose.bind_directories import has_entries
 from colla.project.compose.containers import (
     ContainerTranslator,
     ImageSource,
@@ -57,6 +60,7 @@ from colla.project.compose.containers import (
 )
 from colla.project.compose.context import (
     EXTENSION_KEY,
+    FILE_BYTES_MAX,
     UNKNOWN_KEY_MESSAGE,
     ComposeContext,
     ComposeInputs,
@@ -77,6 +81,7 @@ from colla.project.compose.ports import COMMON_HTTP_PORTS, NON_HTTP_PORTS, Compo
 from colla.project.compose.variables import ADDRESS_VARIABLE, ComposeVariables
 from colla.project.deploy_plan import (
     CONTAINER,
+    DOCKERFILE_NAMES,
     SETTINGS_NAME,
     DeployPlan,
     JobSettings,
@@ -84,11 +89,11 @@ from colla.project.deploy_plan import (
     to_dns_label,
 )
 from colla.project.deploy_source import open_repository
-from colla.project.grants import request_read, require_grants
+from colla.project.grants import GrantRequest, request_read, require_grants
 from colla.project.image_variants import build_variants, list_image_platforms, pull_variants
 from colla.project.images import read_exposed_ports, read_image_volumes, read_pinned_reference
 from colla.project.service_platforms import find_image_platforms
-from colla.project.volumes import VolumeSettings, build_volume_spec
+from colla.project.volumes import LocalData, VolumeSettings, build_volume_spec
 
 EXTENSION_KEYS: Final = (
     "port", "base_url", "protocol", "memory", "processes", "uses", "used_by", "allowed_origins", "public",
@@ -106,6 +111,11 @@ START_PERIOD_S: Final = 600.0
 SPECIFICATION_BYTES_MAX: Final = 44 * 1024
 """The largest specification that fits in one record together with its signed metadata."""
 DEFAULT_INPUTS: Final = ComposeInputs()
+_COPY_ALL: Final = re.compile(
+    r"""(?im)^[ \t]{0,16}(COPY|ADD)(?![^\n]{0,200}--from=)[^\n]{0,200}"""
+    r"""[ \t"](\./?|\./\*|\*)[ \t"]{1,16}[^ \t"\r\n]"""
+)
+"""Matches a Dockerfile's instruction that copies the whole build context."""
 
 
 class ComposeProject(msgspec.Struct, frozen=True):
@@ -390,11 +400,16 @@ class _ProjectReader:
             runs_on=requested.runs_on or as_texts(extension.get("runs_on")),
             volume_settings=volume_settings,
             options=requested,
+            compose_directory=compose_context.directory,
+            data=tuple(self.mounts.data.values()),
             guarded=self.inputs.from_catalog and self.inputs.previous is not None,
             defaults=("base_url",) * ("base_url" not in extension)
             + ("limits.memory_bytes",) * (not requested.memory_bytes and "memory" not in extension),
         )
-        require_grants(self.name, [*compose_context.requests, *request_privileges(plan)], requested.grants)
+        requests = [*compose_context.requests, *request_privileges(plan)]
+        for image in self.images:
+            requests += _request_data_in_image(image, plan.data)
+        require_grants(self.name, requests, requested.grants)
         compose_context.raise_errors()
         return ComposeProject(
             plan,
@@ -565,6 +580,36 @@ class _ProjectReader:
                 )
 
 
+def _request_data_in_image(image: ImageSource, data: Sequence[LocalData]) -> Iterator[GrantRequest]:
+    """Yield a request for each data directory that a `COPY . …` would put into an image."""
+    if image.context is None or image.repository is not None:
+        return
+
+    def read(*paths: Path) -> str:
+        return next((read_head(one.resolve(), FILE_BYTES_MAX) for one in paths if one.is_file()), b"").decode(
+            errors="replace"
+        )
+
+    context, recipe = image.context, image.dockerfile
+    names = [recipe] if isinstance(recipe, Path) else DOCKERFILE_NAMES[::-1]
+    if not _COPY_ALL.search(recipe if isinstance(recipe, str) else read(*(context / one for one in names))):
+        return
+    lines = read(context / ".containerignore", context / ".dockerignore").splitlines()
+    ignored = [one.strip().removeprefix("**/").removeprefix("./").strip("/") for one in lines]
+    ignored = [one.removesuffix("/**").removesuffix("/*") for one in ignored]
+    for one in data:
+        if one.path and context in one.path.parents and has_entries(one.path):
+            inner = one.path.relative_to(context)
+            if not any(
+                fnmatch(part.as_posix(), rule) for part in (inner, *inner.parents[:-1]) for rule in ignored
+            ):
+                text = (
+                    f"let the build copy {one.name} into an image that every member can read (to prevent "
+                    f"that, add {inner.as_posix()} to .dockerignore)"
+                )
+                yield GrantRequest(f"read:{one.path}", text)
+
+
 @contextmanager
 def stage_project(
     project: ComposeProject, report: engine.ProgressReporter, group: Sequence[NodePlatform] = ()
@@ -675,9 +720,13 @@ def write_content(project: ComposeProject, directory: Path) -> list[Path]:
         CollaError: `unreadable` if a file cannot be copied.
     """
     left_out: list[Path] = []
+    data = {one.path for one in project.plan.data if one.path and one.path.is_dir()}
 
-    def is_private(root: Path, relative: str) -> bool:
+    def is_private(place: str, root: Path, relative: str) -> bool:
         path = root / relative
+        if path in data:  # A mount of the whole project would otherwise upload its data directories.
+            (directory / place / relative).mkdir()
+            return True
         is_secret = PRIVATE_FILE.fullmatch(path.name) or path in project.secret_files
         if (
             path.name == ".ssh"
@@ -694,7 +743,7 @@ def write_content(project: ComposeProject, directory: Path) -> list[Path]:
             if isinstance(what, bytes):
                 (directory / place).write_bytes(what)
             elif what.is_dir():
-                for one in copy_tree(what, directory / place, partial(is_private, what), shutil.copy2):
+                for one in copy_tree(what, directory / place, partial(is_private, place, what), shutil.copy2):
                     if one.kind == "link":  # Storing the files refuses it if it leads outside.
                         (directory / place / one.path).symlink_to(one.location.readlink())
                     else:

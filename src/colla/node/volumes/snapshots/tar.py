@@ -197,7 +197,75 @@ def _check_target(target: Path) -> None:
         )
 
 
-class VolumeArchive:
+class TarListing:
+    """Converts the members of tar archives into a volume's entries and attribute files."""
+
+    def __init__(self, directories: Sequence[str], *, keep_owners: bool) -> None:
+        self._keep_owners = keep_owners
+        self._roots = _volume_roots(directories)
+        self._members: dict[bytes, tuple[FileEntry, tarfile.TarInfo | None]] = {}
+        self._attributes: dict[bytes, attribute_files.PathAttributes] = {}
+        self._attribute_changes: list[FileChange] = []
+
+    def _add_member(self, member: tarfile.TarInfo) -> None:
+        path = _normalize_path(member.name)
+        if path and not member.isdev():
+            self._add(path, member)
+            self._add_attributes(path, member)
+        elif protocol.is_valid_path(path):
+            self._attributes[path] = attribute_files.PathAttributes(notes=("special",))
+
+    def _add_attributes(self, path: bytes, member: tarfile.TarInfo) -> None:
+        """Record what `tar --xattrs --acls` stores of a member beyond its `FileEntry`."""
+        if member.islnk():
+            first = _normalize_path(member.linkname)
+            record = self._attributes.get(first, attribute_files.NO_ATTRIBUTES)
+            record = dataclasses.replace(record, link=record.link or first)
+            self._attributes[path] = self._attributes[first] = record
+            return
+        xattrs, notes = {}, set()
+        for key, value in member.pax_headers.items():
+            name = unquote_to_bytes(key.removeprefix(XATTR_HEADER).encode(*PATH_ENCODING))
+            if key.startswith(XATTR_HEADER) and name.startswith(attribute_files.USER_PREFIX):
+                xattrs[name] = value.encode(*PATH_ENCODING)
+            elif key.startswith(XATTR_HEADER) and not name.startswith(attribute_files.HOST_LABELS):
+                notes.add("acl" if b"acl" in name else "xattr")
+            elif key.startswith("SCHILY.acl.") and ("mask:" in value or key.endswith(".default")):
+                notes.add("acl")
+        mtime_ns = None if member.isreg() else _read_mtime_ns(member)
+        self._attributes[path] = attribute_files.PathAttributes(
+            tuple(sorted(xattrs.items())), mtime_ns, notes=tuple(sorted(notes))
+        )
+
+    def _make_attribute_files(self) -> None:
+        """Convert the attributes in another program's archive. An export contains the attribute files."""
+        self._members.setdefault(METADATA_DIR, (FileEntry(METADATA_DIR, DIRECTORY, 0o700), None))
+        self._attribute_changes += attribute_files.list_file_changes(attribute_files.CURRENT_MARKER, b"")
+        for path, records in attribute_files.group_records(self._attributes).items():
+            content = attribute_files.encode_records(records)
+            self._attribute_changes += attribute_files.list_file_changes(path, content)
+
+    def _add(self, path: bytes, member: tarfile.TarInfo) -> None:
+        if not protocol.is_valid_path(path) or not _is_in_volume(path, member.isdir(), self._roots):
+            raise ValueError(f"{member.name!r} is outside the volume's directories")
+        if member.islnk():
+            member = self._members[_normalize_path(member.linkname)][1] or member
+        names = path.split(b"/")
+        for parent in (b"/".join(names[:depth]) for depth in range(1, len(names))):
+            self._members.setdefault(parent, (FileEntry(parent, DIRECTORY, 0o755), None))
+        uid, gid = (member.uid, member.gid) if self._keep_owners else (0, 0)
+        mode = member.mode & 0o7777
+        if member.isdir():
+            entry = FileEntry(path, DIRECTORY, mode, uid, gid)
+        elif member.issym():
+            entry = FileEntry(path, SYMLINK, mode, uid, gid, target=member.linkname.encode(*PATH_ENCODING))
+        else:
+            entry = FileEntry(path, FILE, mode, uid, gid, _read_mtime_ns(member), member.size)
+        protocol.decode(protocol.encode(entry)[protocol.LENGTH.size :])  # Raises if the entry is invalid.
+        self._members[path] = (entry, member)
+
+
+class VolumeArchive(TarListing):
     """A validated tar archive, optionally compressed, from which a volume can be restored.
 
     The constructor blocks while it lists the archive. Call `close` when done. Invalid archives raise
@@ -211,12 +279,9 @@ class VolumeArchive:
             directories: The paths of the service's volume.
             keep_owners: Whether to preserve user and group IDs. Pass False if the workload has only one user.
         """
+        super().__init__(directories, keep_owners=keep_owners)
         self.secrets: dict[str, str] = {}
-        self._path, self._keep_owners = path, keep_owners
-        self._roots = _volume_roots(directories)
-        self._members: dict[bytes, tuple[FileEntry, tarfile.TarInfo | None]] = {}
-        self._attributes: dict[bytes, attribute_files.PathAttributes] = {}
-        self._attribute_changes: list[FileChange] = []
+        self._path = path
         with self._translate_errors(), contextlib.ExitStack() as stack:
             if not path.is_file():
                 raise ValueError("the file does not exist")
@@ -272,11 +337,8 @@ class VolumeArchive:
                 raise ValueError("it has too many files")
             if path == SECRETS_FILE and (content := self._tar.extractfile(member)):
                 self.secrets = msgspec.json.decode(content.read(SECRETS_BYTES_MAX), type=dict[str, str])
-            elif path and not member.isdev():
-                self._add(path, member)
-                self._add_attributes(path, member)
-            elif protocol.is_valid_path(path):
-                self._attributes[path] = attribute_files.PathAttributes(notes=("special",))
+            else:
+                self._add_member(member)
         # tarfile does not notice an archive that is truncated between two members.
         assert self._tar.fileobj is not None
         self._tar.fileobj.seek(self._tar.offset)
@@ -286,55 +348,6 @@ class VolumeArchive:
             raise ValueError("it contains none of the volume's directories")
         if not is_export and not any(map(attribute_files.is_attribute_file, self._members)):
             self._make_attribute_files()
-
-    def _add_attributes(self, path: bytes, member: tarfile.TarInfo) -> None:
-        """Record what `tar --xattrs --acls` stores of a member beyond its `FileEntry`."""
-        if member.islnk():
-            first = _normalize_path(member.linkname)
-            record = self._attributes.get(first, attribute_files.NO_ATTRIBUTES)
-            record = dataclasses.replace(record, link=record.link or first)
-            self._attributes[path] = self._attributes[first] = record
-            return
-        xattrs, notes = {}, set()
-        for key, value in member.pax_headers.items():
-            name = unquote_to_bytes(key.removeprefix(XATTR_HEADER).encode(*PATH_ENCODING))
-            if key.startswith(XATTR_HEADER) and name.startswith(attribute_files.USER_PREFIX):
-                xattrs[name] = value.encode(*PATH_ENCODING)
-            elif key.startswith(XATTR_HEADER) and not name.startswith(attribute_files.HOST_LABELS):
-                notes.add("acl" if b"acl" in name else "xattr")
-            elif key.startswith("SCHILY.acl.") and ("mask:" in value or key.endswith(".default")):
-                notes.add("acl")
-        mtime_ns = None if member.isreg() else _read_mtime_ns(member)
-        self._attributes[path] = attribute_files.PathAttributes(
-            tuple(sorted(xattrs.items())), mtime_ns, notes=tuple(sorted(notes))
-        )
-
-    def _make_attribute_files(self) -> None:
-        """Convert the attributes in another program's archive. An export contains the attribute files."""
-        self._members.setdefault(METADATA_DIR, (FileEntry(METADATA_DIR, DIRECTORY, 0o700), None))
-        self._attribute_changes += attribute_files.list_file_changes(attribute_files.CURRENT_MARKER, b"")
-        for path, records in attribute_files.group_records(self._attributes).items():
-            content = attribute_files.encode_records(records)
-            self._attribute_changes += attribute_files.list_file_changes(path, content)
-
-    def _add(self, path: bytes, member: tarfile.TarInfo) -> None:
-        if not protocol.is_valid_path(path) or not _is_in_volume(path, member.isdir(), self._roots):
-            raise ValueError(f"{member.name!r} is outside the volume's directories")
-        if member.islnk():
-            member = self._members[_normalize_path(member.linkname)][1] or member
-        names = path.split(b"/")
-        for parent in (b"/".join(names[:depth]) for depth in range(1, len(names))):
-            self._members.setdefault(parent, (FileEntry(parent, DIRECTORY, 0o755), None))
-        uid, gid = (member.uid, member.gid) if self._keep_owners else (0, 0)
-        mode = member.mode & 0o7777
-        if member.isdir():
-            entry = FileEntry(path, DIRECTORY, mode, uid, gid)
-        elif member.issym():
-            entry = FileEntry(path, SYMLINK, mode, uid, gid, target=member.linkname.encode(*PATH_ENCODING))
-        else:
-            entry = FileEntry(path, FILE, mode, uid, gid, _read_mtime_ns(member), member.size)
-        protocol.decode(protocol.encode(entry)[protocol.LENGTH.size :])  # Raises if the entry is invalid.
-        self._members[path] = (entry, member)
 
 
 def _read_mtime_ns(member: tarfile.TarInfo) -> int:

@@ -1,0 +1,293 @@
+"""Finds the data on the deploying computer that moves into a service's volume (decision 0136).
+
+Invariants:
+- Local data is never part of the upload, which every member can read.
+- It is copied only into a part of the volume that is new, or whose import is unfinished.
+- Nothing outside the project is copied without a grant, and nothing while a known container can write it.
+"""
+
+from __future__ import annotations
+
+import itertools
+import os
+import shlex
+import stat
+import tempfile
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from colla.api.volumes import DirectoryImportProgress, InitialImportSource
+from colla.files.source_files import walk
+from colla.model.errors import CollaError
+from colla.model.findings import Finding, warn_about_service
+from colla.model.service import CONTAINER_ID_MAX, VOLUMES, Specification, VolumeSpec
+from colla.platforms import IS_LINUX, get_user_id
+from colla.project.compose.bind_directories import has_entries, is_source_code
+from colla.project.deploy_plan import PROCESS, DeployPlan, StagedDirectory, scan_directory
+from colla.project.engine_volumes import LocalEngine, open_engines
+from colla.project.grants import GrantRequest, require_grants
+from colla.project.images import read_user_ids
+from colla.project.review import format_names
+from colla.project.volumes import APP_DIRECTORY, HOME_DIRECTORY, LocalData, is_in_volume, resolve_volume_path
+
+PLACEHOLDER_NAMES: Final = (".gitignore", ".gitkeep", ".keep")
+OMISSIONS: Final = {
+    "different": "{} was not copied, because the volume already has data there.",
+    "excluded": "{} was not copied, because it matches `exclude` of the volume.",
+    "special": "{} was not copied, because it is a socket, a pipe or a device.",
+    "attributes": "{} was copied without an ACL, a setuid bit, an extended attribute or a hard link.",
+}
+
+
+def add_program_data(plan: DeployPlan, deployed: Specification | None) -> DeployPlan:
+    """Return the plan of a program with the places in its directory that correspond to its volume.
+
+    Those are `instance` for `--volume instance`, `data` for `--volume /data`, and the SQLite databases for
+    `--volume .`. A directory of the program that is plainly source code stays in the upload.
+    """
+    volumes = [one.volume for one in (plan.specification, deployed) if one and one.volume]
+    if plan.specification.environment != PROCESS or not volumes:
+        return plan
+    root, imports = plan.path.resolve(), [path for one in volumes for path in one.imports]
+    named = [resolve_volume_path(one, PROCESS) for one in plan.volume_settings.directories]
+    targets = [*(path for one in volumes for path in one.paths), *imports]
+    targets += [one for one in named if not (deployed and is_in_volume(deployed, one))]
+    databases = scan_directory(root).databases if APP_DIRECTORY in targets else ()
+    data: list[LocalData] = []
+    for target in sorted({*targets, *(f"{APP_DIRECTORY}/{one}" for one in databases)} - {APP_DIRECTORY}):
+        relative = target.removeprefix(f"{APP_DIRECTORY}/").lstrip("/")
+        path, outer = root / relative, (HOME_DIRECTORY, *(one.target for one in data))
+        if path.resolve() != path or any(f"{target}/".startswith(f"{one}/") for one in outer):
+            continue
+        # The name of a directory says nothing if the program has its data somewhere else.
+        names = [relative] if target.startswith(f"{APP_DIRECTORY}/") else []
+        is_code = (
+            is_source_code(path, names) if path.is_dir() else path.exists() and relative not in databases
+        )
+        if target in imports or not is_code:
+            data.append(LocalData(f"./{relative}", target, path))
+    return replace(plan, data=tuple(data))
+
+
+class NewData(NamedTuple):
+    """The data of a plan that its volume still lacks.
+
+    Attributes:
+        present: Those that exist on this computer and that the user wants.
+        engines: The engines that respond. Those that know the project come first.
+    """
+
+    present: list[LocalData]
+    engines: list[LocalEngine]
+    notes: list[str]
+    warnings: list[str]
+
+
+def _format_option(data: LocalData) -> str:
+    return f"--no-copy {shlex.quote(data.name)}"
+
+
+def _is_declined(data: LocalData, plan: DeployPlan) -> bool:
+    return os.path.normpath(data.name) in map(os.path.normpath, plan.options.no_copy)
+
+
+def _is_new(data: LocalData, deployed: Specification | None) -> bool:
+    if deployed is None or deployed.volume is None or deployed.volume.imports.get(data.target) == 0:
+        return True
+    mounts = [one for container in deployed.containers for one in container.mounts if one.kind == "volume"]
+    if deployed.containers:
+        return all(data.target != f"{VOLUMES}/{one.source.partition('/')[0]}" for one in mounts)
+    return data.target.startswith(f"{VOLUMES}/") or not is_in_volume(deployed, data.target)
+
+
+def find_new_data(plan: DeployPlan, deployed: Specification | None, *, in_node: bool = False) -> NewData:
+    """Look for the data to copy into the volume, and check that it may be copied now. This blocks.
+
+    Args:
+        deployed: The service's current specification.
+        in_node: Whether the files are an upload, of which no engine knows.
+    Raises:
+        CollaError: `bad_option`, `grant_required` or `container_running`.
+    """
+    names = {os.path.normpath(one.name) for one in plan.data}
+    if unknown := [one for one in plan.options.no_copy if os.path.normpath(one) not in names]:
+        hint = (
+            f"Choose from: {', '.join(one.name for one in plan.data)}." if plan.data else "Remove --no-copy."
+        )
+        raise CollaError("bad_option", f"{unknown[0]} is not a source of the volume's data.", hint)
+    wanted = [one for one in plan.data if _is_new(one, deployed) and not _is_declined(one, plan)]
+    is_pod = bool(plan.specification.containers)
+    wanted = [
+        one for one in wanted if not one.path or has_entries(one.path) or (not is_pod and one.path.is_file())
+    ]
+    engines, errors = open_engines() if is_pod and not in_node and (wanted or deployed is None) else ([], [])
+    present = [one for one in wanted if one.path or any(one.volume in each.volumes for each in engines)]
+    notes = [
+        f"{one.name} starts empty, because no volume {one.volume} was found here."
+        for one in wanted
+        if one not in present
+    ]
+    # A daemon that is not running has no running containers, but it may have a missing volume.
+    errors = [one for one in errors if notes or (present and "permission denied" in one.lower())]
+    warnings = [f"colla cannot see the volumes and containers of an engine: {one}" for one in errors]
+    project = plan.compose_directory
+    for engine in engines if deployed is None else ():
+        warnings += [
+            f"The volume {mount.name} at {mount.destination} of the container {name} is not copied, "
+            "because the Compose file does not give that name."
+            for name, mount in engine.list_project_mounts(project)
+            if mount.name and all(mount.name != one.volume for one in plan.data)
+        ]
+    engines.sort(
+        key=lambda one: (
+            not one.list_project_mounts(project),
+            not any(data.volume in one.volumes for data in present),
+        )
+    )
+    for engine in engines:
+        if writers := engine.list_writers(present):
+            text = f"The existing data cannot be copied while these containers run: {', '.join(writers)}."
+            stop = shlex.join([engine.command, "stop", *writers])
+            raise CollaError(
+                "container_running", text, f"Nothing was deployed. Run `{stop}`, and deploy again."
+            )
+    requests = [
+        GrantRequest(
+            f"copy:{one.volume or one.path}",
+            f"copy this {'volume' if one.volume else 'directory'} of this computer into the service's volume "
+            f"(to start without it, pass {_format_option(one)})",
+        )
+        for one in present
+        if one.needs_grant
+    ]
+    require_grants(plan.specification.name, requests, plan.options.grants)
+    return NewData(present, engines, notes, warnings)
+
+
+@contextmanager
+def prepare_import(
+    plan: DeployPlan,
+    staged: StagedDirectory,
+    deployed: Specification | None,
+    report: Callable[[str], None],
+    *,
+    in_node: bool,
+) -> Iterator[tuple[DeployPlan, StagedDirectory]]:
+    """Yield the plan with its `import_sources`, and the staged files with remarks about them. This blocks.
+
+    What only an engine can read is exported to a temporary directory under `TMPDIR` until the exit.
+
+    Raises:
+        CollaError: `data_missing`, `unreadable`, or any error of `find_new_data`.
+    """
+    found = find_new_data(plan, deployed, in_node=in_node)
+    before = (deployed.volume if deployed else None) or VolumeSpec()
+    sources = {path: InitialImportSource(path) for path, at_ms in before.imports.items() if not at_ms}
+    for one in plan.data:
+        if one.target in sources and one not in found.present and not _is_declined(one, plan):
+            text = f"{plan.specification.name} waits for the data of {one.name}, which this computer lacks."
+            hint = f"Deploy from the computer that has it, or start without it: {_format_option(one)}"
+            raise CollaError("data_missing", text, hint)
+        if not _is_new(one, deployed) and not in_node:
+            found.warnings.extend(_warn_about_changes(one, before.imports.get(one.target, 0)))
+    with tempfile.TemporaryDirectory(prefix="colla-data-") as temporary:
+        for number, one in enumerate(found.present):
+            report(f"reading {one.name}")
+            sources[one.target] = _prepare_source(
+                plan, staged, one, found.engines, Path(temporary, f"{number}.tar")
+            )
+        if found.present:
+            names = format_names(one.name for one in found.present)
+            found.notes.append(f"Moving in: {names}. Only nodes that may run the service get that data.")
+        if is_in_volume(plan.specification, APP_DIRECTORY) and not (
+            deployed and is_in_volume(deployed, APP_DIRECTORY)
+        ):
+            found.notes.append(
+                "Apart from SQLite databases, the files in `.` are uploaded, and every member can read them. "
+                "To move a directory in privately, name it with a further --volume."
+            )
+        if sources:
+            volume = replace(plan.specification.volume or before, imports=dict.fromkeys(sources, 0))
+            plan = replace(plan, specification=replace(plan.specification, volume=volume))
+        remarks = {"notes": (*staged.notes, *found.notes), "warnings": (*staged.warnings, *found.warnings)}
+        yield replace(plan, import_sources=tuple(sources.values())), replace(staged, **remarks)
+
+
+def _warn_about_changes(data: LocalData, imported_ms: int) -> Iterator[str]:
+    if data.path is None or data.needs_grant or not data.path.exists():
+        return
+    below = [one.location for one in walk(data.path, skip_unreadable=True) if one.kind != "directory"]
+    files = (
+        [data.path] if data.path.is_file() else [one for one in below if one.name not in PLACEHOLDER_NAMES]
+    )
+    if newer := [
+        one
+        for one in files
+        if os.access(one.parent, os.X_OK) and one.lstat().st_mtime_ns // 10**6 > imported_ms
+    ]:
+        names = format_names(os.path.normpath(data.name / one.relative_to(data.path)) for one in newer)
+        code = f', or let each deployment replace them with `x-colla: {{code: ["{data.name}"]}}`'
+        yield (
+            f"The local state of {names} is not applied, because {data.name} is in a volume that already "
+            f"exists. Change the files in the app or with `colla volume import`{code * bool(data.container)}."
+        )
+
+
+def _prepare_source(
+    plan: DeployPlan, staged: StagedDirectory, data: LocalData, engines: list[LocalEngine], archive: Path
+) -> InitialImportSource:
+    if data.path and not plan.specification.containers:
+        return InitialImportSource(data.target, str(data.path))
+    owners, is_readable = _scan_owners(data.path) if data.path else (set(), False)
+    is_mapped = any(max(one) > CONTAINER_ID_MAX for one in owners)
+    is_mine = {uid for uid, _ in owners} == {get_user_id()} and (len(owners) == 1 or not is_mapped)
+    # Files that only the user has written have no owner in the container yet, so they go to its user.
+    if is_readable and (is_mine or not IS_LINUX):
+        container = next((one for one in plan.specification.containers if one.name == data.container), None)
+        owner = read_user_ids(staged.directory / container.image_dir, container.user) if container else (0, 0)
+        keeps_ids = IS_LINUX and not owner[0] and not is_mapped and engines and not engines[0].is_rootless()
+        return InitialImportSource(data.target, str(data.path), owner=None if keeps_ids else owner)
+    if is_readable and not is_mapped:
+        return InitialImportSource(data.target, str(data.path))
+    reasons = []
+    if data.path and is_mapped:  # A rootful Docker would report the host's IDs.
+        engines = sorted(engines, key=lambda one: not one.is_rootless())
+    for engine in (one for one in engines if data.path or data.volume in one.volumes):
+        try:
+            engine.export(data, archive)
+            return InitialImportSource(data.target, str(archive), is_archive=True)
+        except CollaError as error:
+            reasons.append(error.message)
+            archive.unlink()
+    text = (
+        f"{data.name} can only be read through its container engine. {' '.join(reasons) or 'None responds.'}"
+    )
+    hint = (
+        f"Nothing was deployed. Check that you may use the engine and that {archive.parent.parent} (TMPDIR) "
+        f"has room for a copy, or start without the data: {_format_option(data)}"
+    )
+    raise CollaError("unreadable", text, hint)
+
+
+def _scan_owners(directory: Path) -> tuple[set[tuple[int, int]], bool]:
+    """Return the owners and groups in a directory, and whether this user can read all of it."""
+    owners = set()
+    below = (one.location for one in walk(directory, None, skip_unreadable=True))
+    for path in itertools.chain([directory], below):
+        found = path.lstat()
+        owners.add((found.st_uid, found.st_gid))
+        needed = os.R_OK | os.X_OK * stat.S_ISDIR(found.st_mode)
+        if (stat.S_ISDIR(found.st_mode) or stat.S_ISREG(found.st_mode)) and not os.access(path, needed):
+            return owners, False
+    return owners, True
+
+
+def warn_about_omissions(name: str, progress: DirectoryImportProgress) -> Iterator[Finding]:
+    """Yield a warning for each kind of thing that the initial import of the service `name` has left out."""
+    for one in progress.omitted:
+        what = f"/{one.example}" + f" (and {one.count - 1} more)" * (one.count > 1)
+        yield warn_about_service(name, "not_imported", OMISSIONS[one.reason].format(what))

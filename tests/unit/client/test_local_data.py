@@ -1,0 +1,208 @@
+"""Which local data a deploy moves into the volume, and that none of it is uploaded."""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+from collections.abc import Callable, Sequence
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import oci
+import pytest
+from msgspec.structs import replace
+
+from colla.model.errors import CollaError
+from colla.model.service import Specification
+from colla.platforms import get_user_id
+from colla.project import engine, local_data
+from colla.project.compose.context import ComposeInputs
+from colla.project.compose.project import read_compose
+from colla.project.deploy_pipeline import deploy_project
+from colla.project.deploy_plan import DeployOptions, DeployPlan, plan_deploy
+from colla.project.images import unpack_image
+
+pytestmark = pytest.mark.skipif(not oci.BUSYBOX.exists(), reason="busybox-static is not installed")
+
+PRIVATE = "tulip"
+
+
+def read_all(directory: Path) -> bytes:
+    return b"".join(one.read_bytes() for one in directory.rglob("*") if one.is_file())
+
+
+class RecordingDestination:
+    """Keeps the last plan, and counts every import as complete."""
+
+    def __init__(self, project: Path) -> None:
+        self.project = project
+        self.deployed: Specification | None = None
+        self.remarks = ""
+
+    async def check(self, plan: DeployPlan, staged: object) -> None:
+        pass
+
+    async def list_platforms(self, environment: str) -> Sequence[Any]:
+        return ()
+
+    async def publish(self, plan: DeployPlan, directory: Path, report: Callable[[str], None]) -> DeployPlan:
+        assert PRIVATE.encode() not in read_all(directory)
+        volume = plan.specification.volume
+        earlier = self.deployed.volume if self.deployed else None
+        volume = volume or earlier
+        imports = dict.fromkeys([*(earlier.imports if earlier else ()), *volume.imports], 2**42)
+        self.deployed = replace(plan.specification, volume=replace(volume, imports=imports))
+        return plan
+
+    async def deploy(self, files: dict[str, str], **more: Any) -> dict[str, Any]:
+        """Write `files` and deploy the project. Return the sources of the import by their local names."""
+        for name, text in files.items():
+            (self.project / name).parent.mkdir(parents=True, exist_ok=True)
+            (self.project / name).write_text(text)
+        options, file = DeployOptions(**more), self.project / "compose.yaml"
+        if file.exists():
+            project = read_compose(file, ComposeInputs(options, previous=self.deployed))
+        else:
+            project = plan_deploy(self.project, replace(options, command="sh run.sh"))
+
+        def keep_remarks(staged: Any) -> None:
+            self.remarks = " ".join((*staged.notes, *staged.warnings))
+
+        plan = await deploy_project(project, self, on_staged=keep_remarks)
+        names = {one.target: one.name for one in plan.data}
+        return {names[one.target]: one for one in plan.import_sources}
+
+    def interrupt_imports(self) -> None:
+        volume = self.deployed.volume
+        self.deployed = replace(
+            self.deployed, volume=replace(volume, imports=dict.fromkeys(volume.imports, 0))
+        )
+
+
+@pytest.fixture
+def group(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> RecordingDestination:
+    users = {"etc/passwd": b"root:x:0:0::/:\nweb:x:33:34::/:\n"}
+    archive = oci.write_archive(tmp_path / "image.tar", oci.image(["sh"], users))
+
+    def fetch(name: object, directory: Path, *more: object) -> None:
+        directory.mkdir(parents=True)
+        unpack_image(archive, directory)
+
+    monkeypatch.setattr(engine, "pull_image", fetch)
+    monkeypatch.setattr(engine, "build_image", fetch)
+    monkeypatch.setattr(local_data, "open_engines", lambda: ([], []))
+    return RecordingDestination(tmp_path / "shop")
+
+
+def compose(*mounts: str, keys: str = "image: web") -> dict[str, str]:
+    return {"compose.yaml": f"services: {{web: {{{keys}, volumes: {list(mounts)}}}}}\n"}
+
+
+async def test_a_data_directory_moves_in_once_and_is_never_uploaded(group: RecordingDestination) -> None:
+    files = compose("./data:/data", ".:/source:ro", "./new:/new") | {"data/rows": PRIVATE}
+    assert list(await group.deploy(files)) == ["./data"]
+    assert not await group.deploy({}) and "not applied" not in group.remarks
+    assert not await group.deploy({"new/rows": PRIVATE, "data/more": PRIVATE})
+    os.utime(group.project / "data/more", (2**33, 2**33))
+    await group.deploy({})
+    assert "of data/more is not applied" in group.remarks and "of new/rows is not applied" in group.remarks
+    assert list(await group.deploy(compose("./data:/data", "./later:/x") | {"later/a": PRIVATE})) == [
+        "./later"
+    ]
+
+
+async def test_files_of_the_user_go_to_the_user_of_the_container(group: RecordingDestination) -> None:
+    files = compose("./data:/data", keys="image: web, user: web") | {"data/rows": PRIVATE}
+    assert (await group.deploy(files))["./data"].owner == (33, 34)
+
+
+@pytest.mark.skipif(get_user_id() != 0, reason="only root can give files away")
+async def test_other_owners_stay_or_need_an_engine(group: RecordingDestination) -> None:
+    await group.deploy(compose("./data:/data", keys="image: web, user: web") | {"data/rows": PRIVATE})
+    group.interrupt_imports()
+    os.chown(group.project / "data/rows", 999, 999)
+    assert (await group.deploy({}))["./data"].owner is None
+    group.interrupt_imports()
+    os.chown(group.project / "data/rows", 100_998, 100_998)
+    with pytest.raises(CollaError, match="only be read through its container engine"):
+        await group.deploy({})
+
+
+async def test_a_directory_outside_the_project_needs_a_grant(
+    group: RecordingDestination, tmp_path: Path
+) -> None:
+    files = compose(f"{tmp_path}/photos:/photos") | {"../photos/a": PRIVATE}
+    with pytest.raises(CollaError, match=f"copy:{tmp_path}/photos"):
+        await group.deploy(files)
+    inputs = ComposeInputs(confined_to=group.project)
+    assert not read_compose(group.project / "compose.yaml", inputs).plan.data, "an upload cannot even ask"
+    assert await group.deploy({}, grants=(f"copy:{tmp_path}/photos",))
+
+
+async def test_an_unfinished_import_needs_its_data_or_a_refusal(group: RecordingDestination) -> None:
+    await group.deploy(compose("./data:/data") | {"data/rows": PRIVATE})
+    group.interrupt_imports()
+    (group.project / "data/rows").unlink()
+    for options, code in (({}, "data_missing"), ({"no_copy": ("date",)}, "bad_option")):
+        with pytest.raises(CollaError) as raised:
+            await group.deploy({}, **options)
+        assert raised.value.code == code
+    assert (await group.deploy({}, no_copy=("data",)))["./data"].path == ""
+
+
+@pytest.mark.parametrize("ignored", ["data", "/data/", "data/*", "**/data", "d*"])
+async def test_a_build_must_not_copy_the_data_unasked(group: RecordingDestination, ignored: str) -> None:
+    files = {
+        "Dockerfile": "FROM scratch\nCOPY --chown=1 . /app\n",
+        "data/rows": PRIVATE,
+        ".dockerignore": "x",
+    }
+    with pytest.raises(CollaError, match=r"add data to \.dockerignore"):
+        await group.deploy(compose("./data:/data", keys="build: .") | files)
+    assert await group.deploy({".dockerignore": ignored})
+
+
+@pytest.mark.parametrize(
+    ("more", "files", "name"),
+    [
+        ("", {}, "shop_db"),
+        ("name: My.Shop", {}, "myshop_db"),
+        ("name: other", {".env": "COMPOSE_PROJECT_NAME=live"}, "live_db"),
+        ("volumes: {db: {name: rows}}", {}, "rows"),
+        ("volumes: {db: {external: true}}", {}, "db"),
+    ],
+)
+async def test_named_volumes_have_the_names_of_compose(
+    group: RecordingDestination, more: str, files: dict[str, str], name: str
+) -> None:
+    await group.deploy({"compose.yaml": compose("db:/db")["compose.yaml"] + more} | files)
+    assert f"db starts empty, because no volume {name} was found" in group.remarks
+
+
+async def test_the_directories_of_a_program_move_in(group: RecordingDestination) -> None:
+    files = {
+        "run.sh": "",
+        "data/a": PRIVATE,
+        "instance/.env": PRIVATE,
+        "instance/.git/HEAD": "",
+        "lib/a.py": "1",
+    }
+    sources = await group.deploy(files, volume_paths=("/data", "instance", "lib"))
+    assert {name: one.target for name, one in sources.items()} == {
+        "./data": "/data",
+        "./instance": "/app/instance",
+    }
+    assert ".env" not in group.remarks and ".git" not in group.remarks
+    assert not await group.deploy({}), "the volume stays although the option is gone"
+
+
+async def test_a_program_that_is_its_own_volume_keeps_its_databases_private(
+    group: RecordingDestination,
+) -> None:
+    group.project.mkdir()
+    with closing(sqlite3.connect(group.project / "notes.db")) as database:
+        database.executescript(f"PRAGMA journal_mode = WAL; CREATE TABLE {PRIVATE} (a)")
+        sources = await group.deploy({"run.sh": "", "pages/a": PRIVATE}, volume_paths=(".", "pages"))
+        assert list(sources) == ["./notes.db", "./pages"] and "every member can read them" in group.remarks
+        assert not await group.deploy({}, volume_paths=(".",))
