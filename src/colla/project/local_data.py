@@ -47,7 +47,8 @@ def add_program_data(plan: DeployPlan, deployed: Specification | None) -> Deploy
     """Return the plan of a program with the places in its directory that correspond to its volume.
 
     Those are `instance` for `--volume instance`, `data` for `--volume /data`, and the SQLite databases for
-    `--volume .`. A directory of the program that is plainly source code stays in the upload.
+    `--volume .`. A directory of the program that is plainly source code stays in the upload. So does, with a
+    warning, one that the program may need and that has never moved in and does not move in now.
     """
     volumes = [one.volume for one in (plan.specification, deployed) if one and one.volume]
     if plan.specification.environment != PROCESS or not volumes:
@@ -58,6 +59,7 @@ def add_program_data(plan: DeployPlan, deployed: Specification | None) -> Deploy
     targets += [one for one in named if not (deployed and is_in_volume(deployed, one))]
     databases = scan_directory(root).databases if APP_DIRECTORY in targets else ()
     data: list[LocalData] = []
+    uploaded: list[LocalData] = []
     for target in sorted({*targets, *(f"{APP_DIRECTORY}/{one}" for one in databases)} - {APP_DIRECTORY}):
         relative = target.removeprefix(f"{APP_DIRECTORY}/").lstrip("/")
         path, outer = root / relative, (HOME_DIRECTORY, *(one.target for one in data))
@@ -68,9 +70,27 @@ def add_program_data(plan: DeployPlan, deployed: Specification | None) -> Deploy
         is_code = (
             is_source_code(path, names) if path.is_dir() else path.exists() and relative not in databases
         )
-        if target in imports or not is_code:
-            data.append(LocalData(f"./{relative}", target, path))
-    return replace(plan, data=tuple(data))
+        place = LocalData(f"./{relative}", target, path)
+        if target in imports:
+            data.append(place)
+        elif not is_code:
+            moves_in = _is_new(place, deployed) and not _is_declined(place, plan)
+            (uploaded if _may_be_code(place, plan) and not moves_in else data).append(place)
+    warnings = [
+        f"{one.name} is uploaded with the program, and every member can read it. If it is private, move it "
+        "out of the project."
+        for one in uploaded
+        if one.path and has_entries(one.path)
+    ]
+    answered = {os.path.normpath(one.name) for one in uploaded}
+    no_copy = tuple(one for one in plan.options.no_copy if os.path.normpath(one) not in answered)
+    options = replace(plan.options, no_copy=no_copy)
+    return replace(plan, data=tuple(data), options=options, warnings=(*plan.warnings, *warnings))
+
+
+def _may_be_code(data: LocalData, plan: DeployPlan) -> bool:
+    """Return whether moving `data` in takes it from the relative path at which a program may open it."""
+    return plan.specification.environment == PROCESS and not data.target.startswith(f"{APP_DIRECTORY}/")
 
 
 class NewData(NamedTuple):
@@ -89,6 +109,10 @@ class NewData(NamedTuple):
 
 def _format_option(data: LocalData) -> str:
     return f"--no-copy {shlex.quote(data.name)}"
+
+
+def _get_imports(deployed: Specification | None) -> dict[str, int]:
+    return deployed.volume.imports if deployed and deployed.volume else {}
 
 
 def _is_declined(data: LocalData, plan: DeployPlan) -> bool:
@@ -163,6 +187,15 @@ def find_new_data(plan: DeployPlan, deployed: Specification | None, *, in_node: 
         )
         for one in present
         if one.needs_grant
+    ]
+    requests += [
+        GrantRequest(
+            f"copy:{one.name}",
+            f"move this directory to {one.target} in the service's volume (if the program opens it as "
+            f"{one.name}, pass {_format_option(one)} to upload it, which lets every member read it)",
+        )
+        for one in present
+        if _may_be_code(one, plan) and one.target not in _get_imports(deployed)
     ]
     require_grants(plan.specification.name, requests, plan.options.grants)
     return NewData(present, engines, notes, warnings)

@@ -39,6 +39,7 @@ class RecordingDestination:
         self.project = project
         self.deployed: Specification | None = None
         self.remarks = ""
+        self.uploaded = b""
 
     async def check(self, plan: DeployPlan, staged: object) -> None:
         pass
@@ -47,7 +48,8 @@ class RecordingDestination:
         return ()
 
     async def publish(self, plan: DeployPlan, directory: Path, report: Callable[[str], None]) -> DeployPlan:
-        assert PRIVATE.encode() not in read_all(directory)
+        self.uploaded = read_all(directory)
+        assert PRIVATE.encode() not in self.uploaded
         volume = plan.specification.volume
         earlier = self.deployed.volume if self.deployed else None
         volume = volume or earlier
@@ -188,7 +190,7 @@ async def test_the_directories_of_a_program_move_in(group: RecordingDestination)
         "instance/.git/HEAD": "",
         "lib/a.py": "1",
     }
-    sources = await group.deploy(files, volume_paths=("/data", "instance", "lib"))
+    sources = await group.deploy(files, volume_paths=("/data", "instance", "lib"), grants=("copy:./data",))
     assert {name: one.target for name, one in sources.items()} == {
         "./data": "/data",
         "./instance": "/app/instance",
@@ -206,3 +208,11 @@ async def test_a_program_that_is_its_own_volume_keeps_its_databases_private(
         sources = await group.deploy({"run.sh": "", "pages/a": PRIVATE}, volume_paths=(".", "pages"))
         assert list(sources) == ["./notes.db", "./pages"] and "every member can read them" in group.remarks
         assert not await group.deploy({}, volume_paths=(".",))
+
+
+async def test_a_program_keeps_the_data_directory_that_it_ships(group: RecordingDestination) -> None:
+    with pytest.raises(CollaError, match=r"copy:\./data.*--no-copy \./data"):
+        await group.deploy({"run.sh": "", "data/countries.csv": "Peru"}, volume_paths=("/data",))
+    for no_copy in (("data",), ()):
+        assert not await group.deploy({}, volume_paths=("/data",), no_copy=no_copy)
+        assert b"Peru" in group.uploaded and "./data is uploaded with the program" in group.remarks
