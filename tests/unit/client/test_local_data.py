@@ -216,3 +216,11 @@ async def test_a_program_keeps_the_data_directory_that_it_ships(group: Recording
     for no_copy in (("data",), ()):
         assert not await group.deploy({}, volume_paths=("/data",), no_copy=no_copy)
         assert b"Peru" in group.uploaded and "./data is uploaded with the program" in group.remarks
+
+
+async def test_a_read_only_part_of_a_data_directory_is_not_uploaded(group: RecordingDestination) -> None:
+    mounts = compose("./data/uploads:/srv:ro", "./data:/data", "./data/motd.txt:/motd.txt:ro")
+    assert list(await group.deploy(mounts | {"data/uploads/a": PRIVATE, "data/motd.txt": ""})) == ["./data"]
+    part, whole, _ = group.deployed.containers[0].mounts
+    assert (part.kind, part.source, part.read_only) == ("volume", f"{whole.source}/uploads", True)
+    assert "data/motd.txt is in a data directory" in group.remarks

@@ -16,7 +16,7 @@ import hashlib
 import os
 import posixpath
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path, PurePosixPath
 from typing import Any, Final
 
@@ -259,6 +259,14 @@ class ComposeMounts:
         elif (path := compose_context.resolve_path(source)).is_file():
             if mount.read_only:
                 compose_context.add_note(source, "read-only code, which each deployment replaces")
+            if self._is_inside_data(PurePosixPath(source).parents[:-1]) and not PRIVATE_FILE.fullmatch(
+                path.name
+            ):
+                text = (
+                    f"{source} is in a data directory, but is also mounted as a file. That mount is a fixed "
+                    "copy that every member can read. To prevent that, mount its directory instead."
+                )
+                compose_context.warnings[text] = None
             yield self._mount_file(mount, path)
         elif has_entries(path):
             yield self._mount_directory(mount, source, path)
@@ -293,10 +301,15 @@ class ComposeMounts:
             return False
         if any(_make_volume_name(str(one)) in self._required_volumes for one in (path, *path.parents)):
             return True
+        if self._is_inside_data(path.parents):
+            return True
         directory, written = self._compose_context.resolve_path(source), self._writable_targets[source]
         if not has_entries(directory):
             return True
         return bool(written) and not is_source_code(directory, (source, *written))
+
+    def _is_inside_data(self, parents: Iterable[PurePosixPath]) -> bool:
+        return any(self._writable_targets.get(str(one)) and self._holds_data(str(one)) for one in parents)
 
     def _mount_directory(self, mount: ContainerMount, source: str, path: Path) -> ContainerMount:
         if self._holds_data(source):
