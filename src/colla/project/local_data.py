@@ -13,6 +13,7 @@ import os
 import shlex
 import stat
 import tempfile
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -56,7 +57,8 @@ def add_program_data(plan: DeployPlan, deployed: Specification | None) -> Deploy
     root, imports = plan.path.resolve(), [path for one in volumes for path in one.imports]
     named = [resolve_volume_path(one, PROCESS) for one in plan.volume_settings.directories]
     targets = [*(path for one in volumes for path in one.paths), *imports]
-    targets += [one for one in named if not (deployed and is_in_volume(deployed, one))]
+    inner = [one for one in named if one not in targets]
+    targets += inner
     databases = scan_directory(root).databases if APP_DIRECTORY in targets else ()
     data: list[LocalData] = []
     uploaded: list[LocalData] = []
@@ -75,7 +77,9 @@ def add_program_data(plan: DeployPlan, deployed: Specification | None) -> Deploy
             data.append(place)
         elif not is_code:
             moves_in = _is_new(place, deployed) and not _is_declined(place, plan)
-            (uploaded if _may_be_code(place, plan) and not moves_in else data).append(place)
+            # Leaving out files that an earlier upload has put into the volume would delete them there.
+            is_late = target in inner and not _is_new(place, deployed)
+            (uploaded if is_late or (_may_be_code(place, plan) and not moves_in) else data).append(place)
     warnings = [
         f"{one.name} is uploaded with the program, and every member can read it. If it is private, move it "
         "out of the project."
@@ -243,8 +247,17 @@ def prepare_import(
                 "Apart from SQLite databases, the files in `.` are uploaded, and every member can read them. "
                 "To move a directory in privately, name it with a further --volume."
             )
-        if sources:
-            volume = replace(plan.specification.volume or before, imports=dict.fromkeys(sources, 0))
+        volume = plan.specification.volume or before
+        # `paths` omits a directory inside another, so only `imports` keeps it out of later uploads.
+        empty = [
+            one.target
+            for one in plan.data
+            if plan.specification.environment == PROCESS
+            and one.target not in volume.paths
+            and _is_new(one, deployed)
+        ]
+        if imports := dict.fromkeys(empty, time.time_ns() // 10**6) | dict.fromkeys(sources, 0):
+            volume = replace(volume, imports=imports)
             plan = replace(plan, specification=replace(plan.specification, volume=volume))
         remarks = {"notes": (*staged.notes, *found.notes), "warnings": (*staged.warnings, *found.warnings)}
         yield replace(plan, import_sources=tuple(sources.values())), replace(staged, **remarks)

@@ -224,3 +224,23 @@ async def test_a_read_only_part_of_a_data_directory_is_not_uploaded(group: Recor
     part, whole, _ = group.deployed.containers[0].mounts
     assert (part.kind, part.source, part.read_only) == ("volume", f"{whole.source}/uploads", True)
     assert "data/motd.txt is in a data directory" in group.remarks
+
+
+@pytest.mark.parametrize("files", [{}, {"uploads/a": PRIVATE}])
+async def test_an_inner_directory_that_starts_empty_stays_out_of_the_upload(
+    group: RecordingDestination, files: dict[str, str]
+) -> None:
+    paths = (".", "uploads")
+    assert not await group.deploy(
+        {"run.sh": ""} | files, volume_paths=paths, no_copy=("uploads",) * len(files)
+    )
+    assert not await group.deploy({"uploads/b": PRIVATE}, volume_paths=paths)
+    assert not await group.deploy({}, volume_paths=(".",))
+
+
+async def test_an_inner_directory_that_is_named_too_late_stays_in_the_upload(
+    group: RecordingDestination,
+) -> None:
+    await group.deploy({"run.sh": "", "pages/a": "Peru"}, volume_paths=(".",))
+    assert not await group.deploy({}, volume_paths=(".", "pages"))
+    assert b"Peru" in group.uploaded and "./pages is uploaded with the program" in group.remarks
