@@ -175,6 +175,12 @@ def scan_directory(directory: Path) -> DirectoryContent:
     )
 
 
+def list_databases(directory: Path) -> list[str]:
+    """Return all SQLite databases of a project, whatever their names. Raises `CollaError` (`unreadable`)."""
+    found = walk(directory, enter=_is_own_code)
+    return [one.path for one in found if read_head(one.location, len(DATABASE_MAGIC)) == DATABASE_MAGIC]
+
+
 def _is_own_code(directory: Path) -> bool:
     return directory.name != "node_modules" and not os.path.lexists(directory / "pyvenv.cfg")
 

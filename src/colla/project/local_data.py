@@ -25,10 +25,10 @@ from colla.api.volumes import DirectoryImportProgress, InitialImportSource
 from colla.files.source_files import walk
 from colla.model.errors import CollaError
 from colla.model.findings import Finding, warn_about_service
-from colla.model.service import CONTAINER_ID_MAX, VOLUMES, Specification, VolumeSpec
+from colla.model.service import CONTAINER_ID_MAX, IMPORTS_MAX, VOLUMES, Specification, VolumeSpec
 from colla.platforms import IS_LINUX, get_user_id
 from colla.project.compose.bind_directories import has_entries, is_source_code
-from colla.project.deploy_plan import PROCESS, DeployPlan, StagedDirectory, scan_directory
+from colla.project.deploy_plan import PROCESS, DeployPlan, StagedDirectory, list_databases
 from colla.project.engine_volumes import LocalEngine, open_engines
 from colla.project.grants import GrantRequest, require_grants
 from colla.project.images import read_user_ids
@@ -59,7 +59,7 @@ def add_program_data(plan: DeployPlan, deployed: Specification | None) -> Deploy
     targets = [*(path for one in volumes for path in one.paths), *imports]
     inner = [one for one in named if one not in targets]
     targets += inner
-    databases = scan_directory(root).databases if APP_DIRECTORY in targets else ()
+    databases = list_databases(root) if APP_DIRECTORY in targets else []
     data: list[LocalData] = []
     uploaded: list[LocalData] = []
     for target in sorted({*targets, *(f"{APP_DIRECTORY}/{one}" for one in databases)} - {APP_DIRECTORY}):
@@ -219,7 +219,7 @@ def prepare_import(
     What only an engine can read is exported to a temporary directory under `TMPDIR` until the exit.
 
     Raises:
-        CollaError: `data_missing`, `unreadable`, or any error of `find_new_data`.
+        CollaError: `bad_volume`, `data_missing`, `unreadable`, or any error of `find_new_data`.
     """
     found = find_new_data(plan, deployed, in_node=in_node)
     before = (deployed.volume if deployed else None) or VolumeSpec()
@@ -257,6 +257,10 @@ def prepare_import(
             and _is_new(one, deployed)
         ]
         if imports := dict.fromkeys(empty, time.time_ns() // 10**6) | dict.fromkeys(sources, 0):
+            if len(before.imports | imports) > IMPORTS_MAX:
+                text = f"More than {IMPORTS_MAX} databases and directories would move into the volume."
+                hint = "Put the databases into one directory, and name it with a further --volume."
+                raise CollaError("bad_volume", text, hint)
             volume = replace(volume, imports=imports)
             plan = replace(plan, specification=replace(plan.specification, volume=volume))
         remarks = {"notes": (*staged.notes, *found.notes), "warnings": (*staged.warnings, *found.warnings)}

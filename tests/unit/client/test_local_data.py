@@ -14,7 +14,7 @@ import pytest
 from msgspec.structs import replace
 
 from colla.model.errors import CollaError
-from colla.model.service import Specification
+from colla.model.service import IMPORTS_MAX, Specification
 from colla.platforms import get_user_id
 from colla.project import engine, local_data
 from colla.project.compose.context import ComposeInputs
@@ -244,3 +244,11 @@ async def test_an_inner_directory_that_is_named_too_late_stays_in_the_upload(
     await group.deploy({"run.sh": "", "pages/a": "Peru"}, volume_paths=(".",))
     assert not await group.deploy({}, volume_paths=(".", "pages"))
     assert b"Peru" in group.uploaded and "./pages is uploaded with the program" in group.remarks
+
+
+async def test_every_database_moves_in_or_the_deploy_is_refused(group: RecordingDestination) -> None:
+    files = {f"user-{number}.store": f"SQLite format 3\0{PRIVATE}" for number in range(IMPORTS_MAX + 1)}
+    with pytest.raises(CollaError, match="databases and directories"):
+        await group.deploy({"run.sh": ""} | files, volume_paths=(".",))
+    (group.project / "user-0.store").unlink()
+    assert len(await group.deploy({}, volume_paths=(".",))) == IMPORTS_MAX
