@@ -28,6 +28,8 @@ from colla.model.findings import Finding, warn_about_service
 from colla.model.service import CONTAINER_ID_MAX, IMPORTS_MAX, VOLUMES, Specification, VolumeSpec
 from colla.platforms import IS_LINUX, get_user_id
 from colla.project.compose.bind_directories import has_entries, is_source_code
+from colla.project.compose.containers import ImageSource
+from colla.project.compose.project import request_data_in_image
 from colla.project.deploy_plan import PROCESS, DeployPlan, StagedDirectory, list_databases
 from colla.project.engine_volumes import LocalEngine, open_engines
 from colla.project.grants import GrantRequest, require_grants
@@ -222,6 +224,8 @@ def prepare_import(
         CollaError: `bad_volume`, `data_missing`, `unreadable`, or any error of `find_new_data`.
     """
     found = find_new_data(plan, deployed, in_node=in_node)
+    if plan.from_dockerfile:
+        found.warnings.extend(_check_build_context(plan, deployed))
     before = (deployed.volume if deployed else None) or VolumeSpec()
     sources = {path: InitialImportSource(path) for path, at_ms in before.imports.items() if not at_ms}
     for one in plan.data:
@@ -265,6 +269,35 @@ def prepare_import(
             plan = replace(plan, specification=replace(plan.specification, volume=volume))
         remarks = {"notes": (*staged.notes, *found.notes), "warnings": (*staged.warnings, *found.warnings)}
         yield replace(plan, import_sources=tuple(sources.values())), replace(staged, **remarks)
+
+
+def _check_build_context(plan: DeployPlan, deployed: Specification | None) -> list[str]:
+    """Return warnings about the directories of a Dockerfile's project that are named like a volume path.
+
+    They do not move in, because only a Compose file says which directory the container has used.
+
+    Raises:
+        GrantRequiredError: The image has a copy of one.
+    """
+    root, data = plan.path.resolve(), list[LocalData]()
+    volumes = [one.volume for one in (plan.specification, deployed) if one and one.volume]
+    for target in sorted({path for one in volumes for path in one.paths} - {APP_DIRECTORY}):
+        parts = target.split("/")
+        for name in ("/".join(parts[start:]) for start in range(1, len(parts))):
+            found = walk(path := root / name, skip_unreadable=True)
+            has_files = any(
+                one.kind == "file" and one.location.name not in PLACEHOLDER_NAMES for one in found
+            )
+            if has_files and not is_source_code(path, []):
+                data.append(LocalData(f"./{name}", target, path))
+    requests = request_data_in_image(ImageSource("", context=root), data)
+    require_grants(plan.specification.name, requests, plan.options.grants)
+    return [
+        f"{one.name} does not move into the volume at {one.target}, and every member can read what the "
+        "Dockerfile copies. To move it in privately, mount it in a Compose file or use `colla volume import`."
+        for one in data
+        if _is_new(one, deployed)
+    ]
 
 
 def _warn_about_changes(data: LocalData, imported_ms: int) -> Iterator[str]:

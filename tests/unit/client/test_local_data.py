@@ -65,6 +65,8 @@ class RecordingDestination:
         options, file = DeployOptions(**more), self.project / "compose.yaml"
         if file.exists():
             project = read_compose(file, ComposeInputs(options, previous=self.deployed))
+        elif (self.project / "Dockerfile").exists():
+            project = plan_deploy(self.project, options)
         else:
             project = plan_deploy(self.project, replace(options, command="sh run.sh"))
 
@@ -87,8 +89,8 @@ def group(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> RecordingDestinati
     users = {"etc/passwd": b"root:x:0:0::/:\nweb:x:33:34::/:\n"}
     archive = oci.write_archive(tmp_path / "image.tar", oci.image(["sh"], users))
 
-    def fetch(name: object, directory: Path, *more: object) -> None:
-        directory.mkdir(parents=True)
+    def fetch(name: object, directory: Path, *more: object, **options: object) -> None:
+        directory.mkdir(parents=True, exist_ok=True)
         unpack_image(archive, directory)
 
     monkeypatch.setattr(engine, "pull_image", fetch)
@@ -252,3 +254,16 @@ async def test_every_database_moves_in_or_the_deploy_is_refused(group: Recording
         await group.deploy({"run.sh": ""} | files, volume_paths=(".",))
     (group.project / "user-0.store").unlink()
     assert len(await group.deploy({}, volume_paths=(".",))) == IMPORTS_MAX
+
+
+@pytest.mark.parametrize("target", ["/app/data", "/data"])
+async def test_a_dockerfile_alone_must_not_copy_the_data_unasked(
+    group: RecordingDestination, target: str
+) -> None:
+    files = {"Dockerfile": "FROM scratch\nCOPY . .\n", "data/rows": PRIVATE}
+    with pytest.raises(CollaError, match=r"add data to \.dockerignore"):
+        await group.deploy(files, volume_paths=(target,))
+    await group.deploy({".dockerignore": "data"}, volume_paths=(target,))
+    assert f"./data does not move into the volume at {target}" in group.remarks
+    with pytest.raises(CollaError, match=r"read:\./data"):
+        await group.deploy({".dockerignore": ""})

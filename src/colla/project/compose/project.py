@@ -408,7 +408,7 @@ class _ProjectReader:
         )
         requests = [*compose_context.requests, *request_privileges(plan)]
         for image in self.images:
-            requests += _request_data_in_image(image, plan.data)
+            requests += request_data_in_image(image, plan.data)
         require_grants(self.name, requests, requested.grants)
         compose_context.raise_errors()
         return ComposeProject(
@@ -580,7 +580,7 @@ class _ProjectReader:
                 )
 
 
-def _request_data_in_image(image: ImageSource, data: Sequence[LocalData]) -> Iterator[GrantRequest]:
+def request_data_in_image(image: ImageSource, data: Sequence[LocalData]) -> Iterator[GrantRequest]:
     """Yield a request for each data directory that a `COPY . …` would put into an image."""
     if image.context is None or image.repository is not None:
         return
@@ -607,7 +607,7 @@ def _request_data_in_image(image: ImageSource, data: Sequence[LocalData]) -> Ite
                     f"let the build copy {one.name} into an image that every member can read (to prevent "
                     f"that, add {inner.as_posix()} to .dockerignore)"
                 )
-                yield GrantRequest(f"read:{one.path}", text)
+                yield GrantRequest(f"read:{one.name}", text)
 
 
 @contextmanager
