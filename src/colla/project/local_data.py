@@ -105,12 +105,14 @@ class NewData(NamedTuple):
     Attributes:
         present: Those that exist on this computer and that the user wants.
         engines: The engines that respond. Those that know the project come first.
+        is_rootless: Whether the engine that has written the directories is known to be rootless.
     """
 
     present: list[LocalData]
     engines: list[LocalEngine]
     notes: list[str]
     warnings: list[str]
+    is_rootless: bool
 
 
 def _format_option(data: LocalData) -> str:
@@ -161,10 +163,12 @@ def find_new_data(plan: DeployPlan, deployed: Specification | None, *, in_node: 
         for one in wanted
         if one not in present
     ]
+    project = plan.compose_directory
+    known = [one for one in engines if one.list_project_mounts(project)] or ([] if errors else engines)
+    is_rootless = bool(present and known) and all(one.is_rootless() for one in known)
     # A daemon that is not running has no running containers, but it may have a missing volume.
     errors = [one for one in errors if notes or (present and "permission denied" in one.lower())]
     warnings = [f"colla cannot see the volumes and containers of an engine: {one}" for one in errors]
-    project = plan.compose_directory
     for engine in engines if deployed is None else ():
         warnings += [
             f"The volume {mount.name} at {mount.destination} of the container {name} is not copied, "
@@ -204,7 +208,7 @@ def find_new_data(plan: DeployPlan, deployed: Specification | None, *, in_node: 
         if _may_be_code(one, plan) and one.target not in _get_imports(deployed)
     ]
     require_grants(plan.specification.name, requests, plan.options.grants)
-    return NewData(present, engines, notes, warnings)
+    return NewData(present, engines, notes, warnings, is_rootless)
 
 
 @contextmanager
@@ -239,7 +243,7 @@ def prepare_import(
         for number, one in enumerate(found.present):
             report(f"reading {one.name}")
             sources[one.target] = _prepare_source(
-                plan, staged, one, found.engines, Path(temporary, f"{number}.tar")
+                plan, staged, one, found, Path(temporary, f"{number}.tar"), in_node=in_node
             )
         if found.present:
             names = format_names(one.name for one in found.present)
@@ -321,7 +325,13 @@ def _warn_about_changes(data: LocalData, imported_ms: int) -> Iterator[str]:
 
 
 def _prepare_source(
-    plan: DeployPlan, staged: StagedDirectory, data: LocalData, engines: list[LocalEngine], archive: Path
+    plan: DeployPlan,
+    staged: StagedDirectory,
+    data: LocalData,
+    found: NewData,
+    archive: Path,
+    *,
+    in_node: bool,
 ) -> InitialImportSource:
     if data.path and not plan.specification.containers:
         return InitialImportSource(data.target, str(data.path))
@@ -332,11 +342,17 @@ def _prepare_source(
     if is_readable and (is_mine or not IS_LINUX):
         container = next((one for one in plan.specification.containers if one.name == data.container), None)
         owner = read_user_ids(staged.directory / container.image_dir, container.user) if container else (0, 0)
-        keeps_ids = IS_LINUX and not owner[0] and not is_mapped and engines and not engines[0].is_rootless()
-        return InitialImportSource(data.target, str(data.path), owner=None if keeps_ids else owner)
+        # Under a rootful engine, a container that starts as root may run its program with the user's ID.
+        if IS_LINUX and not (owner[0] or is_mapped or found.is_rootless or in_node):
+            return InitialImportSource(data.target, str(data.path))
+        if owners != {owner}:
+            found.notes.append(
+                f"The files of {data.name} get the container's user, {owner[0]}:{owner[1]}, as owner."
+            )
+        return InitialImportSource(data.target, str(data.path), owner=owner)
     if is_readable and not is_mapped:
         return InitialImportSource(data.target, str(data.path))
-    reasons = []
+    reasons, engines = [], found.engines
     if data.path and is_mapped:  # A rootful Docker would report the host's IDs.
         engines = sorted(engines, key=lambda one: not one.is_rootless())
     for engine in (one for one in engines if data.path or data.volume in one.volumes):

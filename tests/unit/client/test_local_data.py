@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 from contextlib import closing
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import oci
 import pytest
@@ -15,7 +16,7 @@ from msgspec.structs import replace
 
 from colla.model.errors import CollaError
 from colla.model.service import IMPORTS_MAX, Specification
-from colla.platforms import get_user_id
+from colla.platforms import IS_LINUX, get_user_id
 from colla.project import engine, local_data
 from colla.project.compose.context import ComposeInputs
 from colla.project.compose.project import read_compose
@@ -119,6 +120,30 @@ async def test_a_data_directory_moves_in_once_and_is_never_uploaded(group: Recor
 async def test_files_of_the_user_go_to_the_user_of_the_container(group: RecordingDestination) -> None:
     files = compose("./data:/data", keys="image: web, user: web") | {"data/rows": PRIVATE}
     assert (await group.deploy(files))["./data"].owner == (33, 34)
+    assert "./data get the container's user, 33:34" in group.remarks
+
+
+@pytest.mark.skipif(not IS_LINUX, reason="elsewhere the host's IDs mean nothing in a container")
+@pytest.mark.parametrize(
+    ("rootless", "errors", "owner"),
+    [
+        ([], ["permission denied"], None),
+        ([True], ["permission denied"], None),
+        ([True, False], [], None),
+        ([True], [], (0, 0)),
+    ],
+)
+async def test_owners_stay_unless_the_engine_is_known_to_be_rootless(
+    group: RecordingDestination,
+    monkeypatch: pytest.MonkeyPatch,
+    rootless: list[bool],
+    errors: list[str],
+    owner: tuple[int, int] | None,
+) -> None:
+    answers = {"list_project_mounts.return_value": [], "list_writers.return_value": []}
+    engines = [Mock(volumes=[], is_rootless=Mock(return_value=one), **answers) for one in rootless]
+    monkeypatch.setattr(local_data, "open_engines", lambda: (engines, errors))
+    assert (await group.deploy(compose("./data:/data") | {"data/rows": PRIVATE}))["./data"].owner == owner
 
 
 @pytest.mark.skipif(get_user_id() != 0, reason="only root can give files away")
