@@ -137,7 +137,7 @@ def test_choice_has_best_spread_and_a_top_three_score(
     def spread(one: PlacementCandidate) -> tuple[int, int]:
         site = one.contribution.label("site")
         members = sum(other.member == one.member for other in placed)
-        return members, sum(bool(site) and other.contribution.label("site") == site for other in placed)
+        return sum(bool(site) and other.contribution.site == site for other in placed), members
 
     best = min(spread(one) for one in fit)
     assert spread(by_node[chosen.node]) == best

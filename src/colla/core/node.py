@@ -56,6 +56,7 @@ from colla.core.contract.events import (
     RequestReceived,
     RuntimesChanged,
     SessionEnded,
+    SiteChosen,
     StopRequested,
     TimerDue,
     WriteRequest,
@@ -632,6 +633,11 @@ class Core:
     @handles(RuntimesChanged)
     def _on_runtimes_changed(self, runtimes: InstalledRuntimes, now: Instant) -> list[InternalEvent]:
         self.own.runtimes = runtimes
+        return [ContributionChanged()]
+
+    @handles(SiteChosen)
+    def _on_site_chosen(self, site: str, now: Instant) -> list[InternalEvent]:
+        self.own.chosen_site = site
         return [ContributionChanged()]
 
     @handles(EnvironmentsChanged)

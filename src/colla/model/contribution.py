@@ -18,7 +18,10 @@ from colla.model.ids import KEY_BYTES, MemberId
 from colla.model.kubernetes import KUBERNETES
 from colla.model.runtimes import InstalledRuntimes
 from colla.model.service import BYTES_MAX, CPUS_MAX, SignedSpecification
+from colla.model.text import escape_controls
 
+SITE_LABEL = "site"
+"""The label that names a node's failure domain: the nodes that share its power and its uplink."""
 PORT_25_LABEL, PORT_25_VALUE = "colla.port-25", "yes"
 """A node announces this label while its port 25 is open, so that a service can require that."""
 UNTRUSTED_PROCESSES_MAX = 1024
@@ -221,6 +224,11 @@ class Contribution(msgspec.Struct, frozen=True):
     def label(self, name: str) -> str:
         """Return the value of a label such as `site`, or "" if it is not set."""
         return dict(self.labels).get(name, "")
+
+    @property
+    def site(self) -> str:
+        """The node's site. An announcement has the one that the node chose, unless its owner set a label."""
+        return escape_controls(self.label(SITE_LABEL))
 
 
 NO_CONTRIBUTION = Contribution()

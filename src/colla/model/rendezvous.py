@@ -35,20 +35,17 @@ def rank_nodes_by_hash(subject: bytes, nodes: Iterable[NodeId]) -> list[NodeId]:
     return list(_ranked(subject, tuple(nodes)))
 
 
-def rank_nodes_across_members(
-    subject: bytes, nodes: Iterable[NodeId], owner_of: Callable[[NodeId], bytes | None]
-) -> list[NodeId]:
-    """Rank the nodes for `subject` (such as an object's id) so that the first ones have different owners.
+def spread_nodes(nodes: Iterable[NodeId], domain_of: Callable[[NodeId], object]) -> list[NodeId]:
+    """Reorder ranked nodes so that the first ones are in different failure domains, such as sites or members.
 
-    Each member's node with the highest rendezvous hashing score comes first, then each member's second, and
-    so on. That spreads copies over different people. `owner_of` returns the member who owns a node.
+    Each domain's best node comes first, then each domain's second, and so on. The order is otherwise kept.
     """
-    rounds: dict[bytes | None, int] = {}
+    rounds: dict[object, int] = {}
     ranked: list[tuple[int, int, NodeId]] = []
-    for place, node in enumerate(rank_nodes_by_hash(subject, nodes)):
-        owner = owner_of(node)
-        turn = rounds.get(owner, 0)
-        rounds[owner] = turn + 1
+    for place, node in enumerate(nodes):
+        domain = domain_of(node)
+        turn = rounds.get(domain, 0)
+        rounds[domain] = turn + 1
         ranked.append((turn, place, node))
     return [node for _, _, node in sorted(ranked)]
 

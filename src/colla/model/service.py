@@ -142,6 +142,10 @@ class VolumeSpec(msgspec.Struct, frozen=True):
     """The paths that start with local data, each with the time at which that initial import was complete
     (Unix time in milliseconds). While a time is 0, no replica starts.
     """
+    spread: Literal["sites", "nodes"] = "sites"
+    """With `sites`, the copies are at different sites, so writes cross an uplink. With `nodes`, they stay at
+    one site as long as it has enough nodes.
+    """
 
 
 NAMED_MAX = 64
@@ -604,6 +608,11 @@ class Service(msgspec.Struct, frozen=True):
         volume.
         """
         return self.specification.volume.replicas if self.specification.volume else 0
+
+    @property
+    def spreads_over_sites(self) -> bool:
+        """Whether the service should survive the loss of a site, as it should without `spread = "nodes"`."""
+        return self.specification.volume is None or self.specification.volume.spread == "sites"
 
     @property
     def desired_min_replicas(self) -> Literal[1, 2]:

@@ -41,6 +41,7 @@ class VolumeSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         reads: `relaxed` or `strict`: whether reads skip the wait for replication during a bulk write.
         background: Patterns of files that are replicated without any response waiting for them.
         min_replicas: How many disks must hold an acknowledged write (1 or 2), or None for the default.
+        spread: `sites` or `nodes`: whether the copies are at different sites, or stay on one LAN.
     """
 
     paths: str | tuple[str, ...] = "/data"
@@ -51,6 +52,7 @@ class VolumeSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     reads: str = DEFAULT_VOLUME.reads
     background: tuple[str, ...] = ()
     min_replicas: int | None = None
+    spread: str = DEFAULT_VOLUME.spread
 
     @property
     def directories(self) -> tuple[str, ...]:
@@ -163,6 +165,9 @@ def build_volume_spec(settings: VolumeSettings, environment: str, deployed: Path
     if settings.reads not in ("relaxed", "strict"):
         hint = "Use `relaxed` (reads go on during bulk writes) or `strict` (every response waits)."
         raise CollaError("bad_volume", f"{settings.reads!r} is not a valid value for `reads`.", hint)
+    if settings.spread not in ("sites", "nodes"):
+        hint = "Use `sites` (survives the loss of a site) or `nodes` (writes stay on the LAN)."
+        raise CollaError("bad_volume", f"{settings.spread!r} is not a valid value for `spread`.", hint)
     if settings.min_replicas not in (None, 1, 2):
         hint = "Use 2 (every acknowledged write is on two disks) or 1 (the service can continue on one node)."
         raise CollaError(
@@ -199,6 +204,7 @@ def build_volume_spec(settings: VolumeSettings, environment: str, deployed: Path
         "reads": settings.reads,
         "background": [posixpath.normpath(path) for path in settings.background],
         "min_replicas": settings.min_replicas,
+        "spread": settings.spread,
     }
     try:
         return msgspec.convert(fields, VolumeSpec)

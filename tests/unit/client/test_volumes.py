@@ -73,3 +73,10 @@ def test_the_volume_size_may_have_a_unit(tmp_path: Path, size: str, expected: in
 def test_an_invalid_volume_size_is_rejected(tmp_path: Path, size: str) -> None:
     with pytest.raises(CollaError, match='size = "10G"'):
         planned(tmp_path, f"volume.size = {size}", DeployOptions())
+
+
+def test_spread_is_sites_or_nodes(tmp_path: Path) -> None:
+    plan = planned(tmp_path, 'volume.spread = "nodes"', DeployOptions())
+    assert plan.specification.volume == VolumeSpec(spread="nodes")
+    with pytest.raises(CollaError, match="not a valid value for `spread`"):
+        planned(tmp_path, 'volume.spread = "lan"', DeployOptions())

@@ -851,6 +851,15 @@ class VolumeConfig(msgspec.Struct, frozen=True):
     """
     replace_after_s: float = 600.0
     """An offline volume replica larger than `quick_copy_bytes` is replaced after this many seconds."""
+    site_wait_s: float = 3600.0
+    """For this many seconds, an offline volume replica is not replaced at a site that already has a copy."""
+    move_after_s: float = 60.0
+    """How long, in seconds, a node must be online before a copy moves to it for the sake of its site.
+
+    Each of its outages in the last `outage_window_s` multiplies this by four.
+    """
+    outage_window_s: float = 86400.0
+    """For this many seconds, an outage delays moves to the node."""
     lag_max_s: float = 2.0
     """A volume replica that lags by more than this many seconds is not promoted to voter, and writes wait for
     it only if the quorum needs it.

@@ -20,13 +20,14 @@ from colla.model.contribution import (
     HOST_ROOT_ISOLATION,
     PORT_25_LABEL,
     PORT_25_VALUE,
+    SITE_LABEL,
     AgentKind,
     Contribution,
 )
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId, ObjectId, ServiceId, short_id
 from colla.model.node_platform import UNKNOWN_PLATFORM, NodePlatform
-from colla.model.rendezvous import rank_nodes_across_members
+from colla.model.rendezvous import rank_nodes_by_hash, spread_nodes
 from colla.model.runtimes import InstalledRuntimes
 
 
@@ -57,6 +58,8 @@ class LocalNodeState:
         """Whether the node claims or holds the upgrade lock (see `presence/upgrade_lock.py`)."""
         self.stable = True
         """Whether this node is online nearly all the time (see `presence/last_seen.py`)."""
+        self.chosen_site = ""
+        """The site that this node chose when it joined. A `site` label takes precedence."""
         self.configured = contribution
         """The contribution as the owner configured it, before the owner's role restricts it."""
         self.role: Role | None = None
@@ -81,6 +84,10 @@ class LocalNodeState:
         nor to run services, because both need disk writes.
         """
         contribution = replace(self.contribution, runtimes=self.runtimes)
+        if self.chosen_site and not contribution.site:
+            contribution = replace(
+                contribution, labels=(*contribution.labels, (SITE_LABEL, self.chosen_site))
+            )
         if contribution.port_25 is True:
             contribution = replace(
                 contribution, labels=(*contribution.labels, (PORT_25_LABEL, PORT_25_VALUE))
@@ -253,14 +260,19 @@ class Context:
         entry = self.presence.entry(node)
         return entry is not None and entry.announcement.disk_full
 
+    def site_of(self, node: NodeId) -> str:
+        """Return the site that the node last announced, or "" if it has announced none."""
+        entry = self.presence.entry(node)
+        return entry.announcement.contribution.site if entry is not None else ""
+
     def repositories_for(self, object_id: ObjectId) -> list[NodeId]:
         """Return the online nodes that offer storage, best first, for this object (a file or directory).
 
-        The ranking is by rendezvous hash, so all nodes agree on it. Nodes of distinct members come first, so
-        that the copies do not all depend on one person.
+        The ranking is by rendezvous hash, so all nodes agree on it. Nodes of distinct sites and members come
+        first, so that the copies do not all depend on one place or one person.
         """
-        present = self.presence.nodes_with_agent(AgentKind.REPOSITORY)
-        return rank_nodes_across_members(object_id, present, self.membership.owner_of)
+        ranked = rank_nodes_by_hash(object_id, self.presence.nodes_with_agent(AgentKind.REPOSITORY))
+        return spread_nodes(spread_nodes(ranked, self.membership.owner_of), self.site_of)
 
     def quota_member(self, member: MemberId) -> MemberId | None:
         """Return the member against whose quota on this node the resources that `member` uses are counted.

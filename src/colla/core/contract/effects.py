@@ -249,11 +249,12 @@ class ReplicateToStandbys(VolumeEffect, frozen=True):
     The runtime brings each of the `standbys` up to date and keeps it so, retrying for as long as it is
     listed. It reports `SegmentStored` for every acknowledgment, and also after each connection with nothing
     to send. The effect has no outcome event, and is ignored unless this node is primary for `ballot`, which
-    identifies its term of office.
+    identifies its term of office. The transfer to `low_priority` gives way to new writes.
     """
 
     ballot: VolumeBallot
     standbys: tuple[NodeId, ...]
+    low_priority: NodeId | None = None
 
 
 class SetOutputGate(VolumeEffect, frozen=True):

@@ -331,6 +331,12 @@ class StandbysChanged(CoreEvent, frozen=True):
     versions: dict[ServiceId, int]
 
 
+class SiteChosen(CoreEvent, frozen=True):
+    """This node has joined, and has chosen the site that it announces unless a label names another."""
+
+    site: str
+
+
 class ObjectFetched(EffectOutcome, frozen=True):
     """The object (an immutable file or directory) that `FetchObject` asked for is verified and on disk."""
 

@@ -102,6 +102,7 @@ GROUP_EVENT_KINDS = {
     "volume_branched": "volume_branched",
     "unsent_writes": "unsent_writes",
     "volume_consistent": "volume_consistent",
+    "volume_moving": "volume_moving",
     "release_failed": "release_failed",
 }
 """Maps the kinds of node events that concern the whole group to the kinds of the resulting group events."""

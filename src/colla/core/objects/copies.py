@@ -1,7 +1,7 @@
 """Replication of objects: the local inventory, and placing, counting, repairing and deleting copies.
 
 A few repository agents store each object. They are chosen by rendezvous hashing, preferring nodes of distinct
-members.
+sites and members.
 """
 
 from __future__ import annotations
@@ -748,6 +748,7 @@ class CopyRepair:
     - Too few copies: the highest-ranked node with a copy makes more, or any node with a copy if no ranked
       node has one. Below `urgent_copies` it acts at once. Otherwise it waits for `repair_after_s` and is
       limited to `repair_bytes_per_s`.
+    - All copies at one site: one more is made at another site. A service's files do not wait for that.
     - A copy on a node that is not preferred: it is deleted after all preferred nodes have stored the object
       for `surplus_kept_s` without interruption.
     - A copy beyond the offered disk space or a member's quota: it is deleted at once if `urgent_copies`
@@ -869,6 +870,9 @@ class CopyRepair:
     def _replicate(self, one: ObjectCopyCount, now: Instant) -> None:
         holders = [node for node in one.ranked if node in one.holders]
         wanted = min(self._config.copies, len(one.ranked))
+        candidates = [node for node in one.ranked if node not in holders]
+        if is_spreading := len(holders) >= wanted and bool(one.at_other_sites):
+            wanted, candidates = len(holders) + 1, list(one.at_other_sites)
         if len(holders) >= wanted or (holders and holders[0] != self._me):
             self._under_replicated_since_s.pop(one.object, None)
             return
@@ -877,10 +881,9 @@ class CopyRepair:
             return
         missing = wanted - len(holders)
         if len(holders) >= min(self._config.urgent_copies, len(one.ranked)):
-            late = now.boot_s - since_s >= self._config.repair_after_s
+            late = now.boot_s - since_s >= self._config.repair_after_s or (is_spreading and one.in_use)
             if not late or not self._take_budget(missing * one.size_bytes, now):
                 return
-        candidates = [node for node in one.ranked if node not in holders]
         sources = tuple(holders) or (self._me,)
         self._place(one, wanted, candidates, holders, sources, now)
         self._outbox.notify(
@@ -927,6 +930,7 @@ class ObjectCopyCount(msgspec.Struct, frozen=True):
 
     `ranked` are the online storage nodes in order of preference, and `holders` are those with a copy.
     `exceeds_share` means that the local copy exceeds its member's share of this node's disk.
+    If all `holders` are at one site, `at_other_sites` are the `ranked` nodes elsewhere.
     """
 
     object: ObjectId
@@ -935,6 +939,7 @@ class ObjectCopyCount(msgspec.Struct, frozen=True):
     holders: tuple[NodeId, ...]
     in_use: bool
     exceeds_share: bool = False
+    at_other_sites: tuple[NodeId, ...] = ()
 
 
 class ObjectGarbageCollector:

@@ -228,6 +228,12 @@ class RepositoryAgent:
                 self._lost[object_id] = None
                 context.outbox.notify("object_lost", str(self.loss_error(object_id)))
 
+    def _list_other_sites(self, ranked: Sequence[NodeId], holders: Sequence[NodeId]) -> tuple[NodeId, ...]:
+        """If all `holders` are at one site, return the `ranked` nodes at other sites."""
+        site_of = self._context.site_of
+        sites = dict.fromkeys(site_of(node) for node in holders if node in ranked)
+        return tuple(node for node in ranked if site_of(node) not in ("", *sites)) if len(sites) == 1 else ()
+
     def _excess_bytes(self) -> int:
         return self._local_objects.bytes_given() - self._capacity_bytes()
 
@@ -260,9 +266,16 @@ class RepositoryAgent:
         beyond = self._shares.over_share()
         copy_counts = [
             ObjectCopyCount(
-                one, sizes[one], tuple(self._counter.ranked(one)), nodes, one in services, one in beyond
+                one,
+                sizes[one],
+                ranked,
+                nodes,
+                one in services,
+                one in beyond,
+                self._list_other_sites(ranked, nodes),
             )
             for one, nodes in holders.items()
+            for ranked in (tuple(self._counter.ranked(one)),)
             if one in sizes
         ]
         for object_id in self._repair.reconcile(copy_counts, now):

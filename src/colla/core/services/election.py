@@ -14,7 +14,7 @@ have had a master.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from math import inf
 from typing import Protocol, assert_never
@@ -48,7 +48,7 @@ from colla.core.services.messages import (
 from colla.model.ids import NodeId, ServiceId
 from colla.model.location import Ballot
 from colla.model.record import TOPIC_CATALOG, RecordKey
-from colla.model.rendezvous import proximity, rank_nodes_by_hash
+from colla.model.rendezvous import proximity, rank_nodes_by_hash, spread_nodes
 
 CLAIMED_PREFIX = "claimed-ballot/"
 MARGIN_S = 0.02
@@ -99,6 +99,10 @@ def select_election_rule(context: Context) -> Callable[[], ElectionRule]:
         ElectionKind.CONTENTION: ContentionElection(context),
     }
     return lambda: rules[context.membership.election]
+
+
+def _prefer_other_sites(context: Context, ranked: Iterable[NodeId]) -> list[NodeId]:
+    return spread_nodes((context.me, *ranked), context.site_of)[1:]
 
 
 def is_settled(entry: PresenceEntry | None, config: ElectionConfig, now_s: float) -> bool:
@@ -182,7 +186,10 @@ class HashingElection:
         self, service: ServiceId, current: tuple[NodeId, ...], now_s: float
     ) -> tuple[NodeId, ...]:
         ranking = self.rank_dispatchers(service, now_s, without=self._context.me)
-        return tuple(filter(self._context.can_reach, ranking))[: self._config.secondaries]
+        reachable = list(filter(self._context.can_reach, ranking))
+        # The first in the ranking succeeds this node unless the whole site fails, so it stays a secondary.
+        spread = (*reachable[:1], *_prefer_other_sites(self._context, reachable))
+        return tuple(dict.fromkeys(spread))[: self._config.secondaries]
 
     def preferred_master(self, service: ServiceId, now_s: float) -> NodeId | None:
         me = self._context.me
@@ -253,7 +260,8 @@ class ContentionElection:
         chosen = [node for node in current if node in present][: self._config.secondaries]
         others = [node for node in present if node not in chosen]
         missing = min(self._config.secondaries - len(chosen), len(others))
-        return tuple(chosen + self._context.rng.sample(others, missing))
+        ranked = dict.fromkeys((*chosen, *self._context.rng.sample(others, missing), *others))
+        return tuple(_prefer_other_sites(self._context, ranked))[: self._config.secondaries]
 
     def preferred_master(self, service: ServiceId, now_s: float) -> NodeId | None:
         return None

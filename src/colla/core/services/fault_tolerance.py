@@ -1,4 +1,4 @@
-"""Computes what would happen to each service if one node failed now. Every claim about that comes from here.
+"""Computes what would happen to each service if one node or site failed. All such claims come from here.
 
 `forecast_failure` is a pure function of what the online nodes have reported. It evaluates each service twice:
 once from confirmed facts only, and once with every doubt resolved in the service's favor. A service
@@ -6,7 +6,7 @@ once from confirmed facts only, and once with every doubt resolved in the servic
 is `unknown`, for example because a node did not report or several services compete for the same capacity.
 
 Invariant: missing information never leads to `survives` or `stops`. tests/scenarios/test_fault_tolerance.py
-checks both outcomes by killing each node of generated groups.
+checks both outcomes by killing each node and site of generated groups.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from colla.core.services.placement import PlacementCandidate, unfit_reason
 from colla.core.services.readiness import ReadinessReport, ServiceReadiness
 from colla.core.volumes import quorum
 from colla.core.volumes.messages import VoterSet
+from colla.core.volumes.placement import describe_candidate
 from colla.model.contribution import LAN_ADDRESS, PORT_25_LABEL, PORT_25_VALUE, AgentKind, Contribution
 from colla.model.ids import NodeId, ServiceId
 from colla.model.node_platform import UNKNOWN_PLATFORM, NodePlatform
@@ -124,12 +125,12 @@ class _Recovery(msgspec.Struct, frozen=True):
     outage: Blocker = ""
 
 
-def forecast_failure(context: Context, observed: GroupObservation, failed: NodeId) -> list[ServiceForecast]:
-    """Return what would happen to each service that is running now if the node `failed` failed.
+def forecast_failure(context: Context, observed: GroupObservation, *failed: NodeId) -> list[ServiceForecast]:
+    """Return what would happen to each service that is running now if the nodes `failed` failed together.
 
     Services that have no ready replica are left out. No service fares better than those that it uses.
     """
-    forecasts = {one.service: one for one in forecast_ignoring_uses(context, observed, failed)}
+    forecasts = {one.service: one for one in forecast_ignoring_uses(context, observed, *failed)}
     uses = [
         (one.id, name, context.catalog.by_name(name))
         for one in context.catalog.services()
@@ -150,10 +151,10 @@ def forecast_failure(context: Context, observed: GroupObservation, failed: NodeI
 
 
 def forecast_ignoring_uses(
-    context: Context, observed: GroupObservation, failed: NodeId
+    context: Context, observed: GroupObservation, *failed: NodeId
 ) -> list[ServiceForecast]:
     """Like `forecast_failure`, but judge each service as if it used no other."""
-    certain, possible = (_SurvivingGroup(context, observed, (failed,), strict) for strict in (True, False))
+    certain, possible = (_SurvivingGroup(context, observed, failed, strict) for strict in (True, False))
     running = [one for one in context.catalog.services() if one.active and observed.locations.get(one.id)]
     best = {one.id: possible.evaluate(one) for one in running}
     moving = [(one, best[one.id].candidates) for one in running if best[one.id].candidates]
@@ -177,6 +178,21 @@ def forecast_ignoring_uses(
             )
         forecasts.append(forecast)
     return forecasts
+
+
+def group_by_site(context: Context) -> dict[str, tuple[NodeId, ...]]:
+    """Return the online nodes of each site, sorted by the site's name."""
+    sites: dict[str, tuple[NodeId, ...]] = {}
+    for node in context.presence.present():
+        if site := context.site_of(node):
+            sites[site] = (*sites.get(site, ()), node)
+    return dict(sorted(sites.items()))
+
+
+def list_eligible_sites(context: Context, service: Service) -> list[str]:
+    """Return the sites that have a stable node, online or not, that may store the service."""
+    candidates = (describe_candidate(context, service, one.id) for one in context.membership.nodes())
+    return sorted({one.site for one in candidates if one and one.site and one.stable and one.stores_as_voter})
 
 
 def list_unstable_nodes(context: Context) -> tuple[NodeId, ...]:
@@ -259,13 +275,17 @@ def is_current_replica(volume: VolumeStatus, replica: VolumeReplicaStatus) -> bo
     return replica.is_storing and (has_confirmed or replica.behind_s <= NEGLIGIBLE_LAG_S)
 
 
-def _predict_data_loss(volume: VolumeStatus | None, failed: NodeId, keeps_primary: bool) -> DataLoss:
+def _predict_data_loss(
+    volume: VolumeStatus | None, failed: Sequence[NodeId], keeps_primary: bool
+) -> DataLoss:
     if volume is None:
         return ""
     if keeps_primary or (volume.consistency == "consistent" and not volume.single_disk_warning):
         return "none"
     lags = [
-        one.behind_s for one in volume.replicas if one.node != failed and one.role in ("voter", "non_voter")
+        one.behind_s
+        for one in volume.replicas
+        if one.node not in failed and one.role in ("voter", "non_voter")
     ]
     return "replication_lag" if min(lags, default=0.0) > NEGLIGIBLE_LAG_S else "last_writes"
 
@@ -433,12 +453,18 @@ class _SurvivingGroup:
         installed, required = self._contribution(node).runtimes, service.specification.runtimes or {}
         return not describe_missing_runtimes((installed or ()) if self._strict else installed, required)
 
+    def _frees_capacity(self, node: NodeId) -> bool:
+        """Return whether a program on the surviving `node` would stop, because its volume would."""
+        return any(
+            one.primary == node and self._find_volume_blocker(one, node) for one in self._volumes.values()
+        )
+
     def _accepts(self, service: Service, node: NodeId) -> bool:
         report = self._report(node, service)
         if report is None:
             return not self._strict
         if not self._strict:
-            return report.accepts or report.is_doubtful
+            return report.accepts or report.is_doubtful or self._frees_capacity(node)
         needed, volume = self._count_disk_bytes(service, node), self._volumes.get(service.id)
         needs_copy = volume and not any(one.node == node and one.role == "voter" for one in volume.replicas)
         if needs_copy and (not report.accepts_volume or self._contribution(node).share is not None):

@@ -42,7 +42,7 @@ from colla.model.job_ledger import (
     record_run,
 )
 from colla.model.location import Replica, ReplicaPhase
-from colla.model.rendezvous import rank_nodes_by_hash
+from colla.model.rendezvous import rank_nodes_by_hash, spread_nodes
 from colla.model.volume import COUNT_MAX, NO_VOLUME_BALLOT, Count, VolumeBallot
 
 LEDGER_ENTRY_PREFIX: Final = "jobs/"
@@ -411,7 +411,10 @@ class JobLedgerReplica:
             *current,
             *chosen,
         )
-        return tuple(sorted(chosen, key=preferred.index)[:JOB_VOTERS_MAX]) or current
+        return (
+            tuple(spread_nodes(sorted(chosen, key=preferred.index), context.site_of)[:JOB_VOTERS_MAX])
+            or current
+        )
 
     # Requests.
 

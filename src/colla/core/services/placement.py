@@ -19,7 +19,7 @@ resolves the case in which two run.
 
 Placement filters and then scores, like the Kubernetes scheduler. An executor is unfit if its announced
 contribution violates a hard constraint; the executor itself makes the final check (`replicas`). Fit executors
-with fewer missing links come first. Among those, replicas spread first over members and then over sites.
+with fewer missing links come first. Among those, replicas spread first over sites and then over members.
 After that, an executor scores higher if it has the service's object, a lower load and a longer uptime.
 `choose_executor` picks randomly among the best three with equal spread, so that masters that decide at the
 same time do not all pick the same executor.
@@ -46,9 +46,8 @@ from colla.model.node_platform import UNKNOWN_PLATFORM, NodePlatform
 from colla.model.runtimes import describe_missing_runtimes
 from colla.model.service import SignedSpecification
 
-SITE_LABEL = "site"
-SPREAD_MEMBER = 4.0
-SPREAD_SITE = 2.0
+SPREAD_SITE = 4.0
+SPREAD_MEMBER = 2.0
 HOLDS_OBJECT = 1.0
 FREE = 1.0
 PRESENCE = 0.5
@@ -304,7 +303,7 @@ class PlacementVerdict(msgspec.Struct, frozen=True):
         fit: Whether the node meets all hard constraints.
         score: How good a choice it is; higher is better.
         reason: An explanation for users.
-        spread: How many replicas of the service are already on nodes of the same owner, and at the same site.
+        spread: How many replicas of the service are already at the same site, and on nodes of the same owner.
         missing_links: To how many other nodes it has no link.
         code: If it is not fit, the code of the refusal. `needed` is also as in `PolicyRefusal`.
     """
@@ -381,8 +380,8 @@ def rank_candidates(
 ) -> list[PlacementVerdict]:
     """Assess each candidate node for a new replica of a service, and return the assessments, best first.
 
-    Nodes that violate a hard constraint come last. The others are ordered so that replicas spread over owners
-    and sites, and then by a score for having the files, low load and long uptime.
+    Nodes that violate a hard constraint come last. The others are ordered so that replicas spread over sites
+    and owners, and then by a score for having the files, low load and long uptime.
 
     Args:
         owner_name: The name of the service's owner, which is checked against each node's deny list.
@@ -400,9 +399,9 @@ def rank_candidates(
 
 
 def _score_candidate(candidate: PlacementCandidate, placed: Sequence[PlacementCandidate]) -> PlacementVerdict:
-    site = candidate.contribution.label(SITE_LABEL)
+    site = candidate.contribution.site
     same_member = sum(1 for other in placed if other.member == candidate.member)
-    same_site = sum(1 for other in placed if site and other.contribution.label(SITE_LABEL) == site)
+    same_site = sum(1 for other in placed if site and other.contribution.site == site)
     load = _load(candidate.capacity)
     uptime_score = min(1.0, candidate.present_s / LONG_PRESENCE_S)
     score = HOLDS_OBJECT * candidate.has_object + FREE * (1.0 - load) + PRESENCE * uptime_score
@@ -418,7 +417,7 @@ def _score_candidate(candidate: PlacementCandidate, placed: Sequence[PlacementCa
     ]
     reason = ", ".join(part for part in parts if part)
     return PlacementVerdict(
-        candidate.node, True, round(score, 3), reason, (same_member, same_site), candidate.missing_links
+        candidate.node, True, round(score, 3), reason, (same_site, same_member), candidate.missing_links
     )
 
 
@@ -435,7 +434,7 @@ def choose_executor(
     verdicts: Sequence[PlacementVerdict], rng: Random, best_choices: int
 ) -> PlacementVerdict | None:
     """Pick the node for a new replica at random among the `best_choices` best, or return None if none is
-    eligible. Only those whose owner and site have the fewest replicas of the service are considered.
+    eligible. Only those whose site and owner have the fewest replicas of the service are considered.
 
     `verdicts` must be sorted best first.
     """
@@ -446,7 +445,7 @@ def choose_executor(
 def best_spread(verdicts: Sequence[PlacementVerdict]) -> list[PlacementVerdict]:
     """Return the assessments of the eligible nodes that would spread a service's replicas most widely.
 
-    These are the nodes whose owner, and then whose site, has the fewest replicas of the service. `verdicts`
+    These are the nodes whose site, and then whose owner, has the fewest replicas of the service. `verdicts`
     holds one assessment per node, and must be sorted best first.
     """
     fit = [verdict for verdict in verdicts if verdict.fit]

@@ -1,20 +1,28 @@
 """Pure functions that choose which nodes store a volume and which of them vote. The primary applies the plan.
 
-Stable nodes are preferred, then nodes that can run the program, nodes that already have a volume replica, and
-nodes of other members and at other sites. A new node starts as a non-voter and gets a vote when it has caught
-up. With `min_replicas` 2, a voter keeps its vote until then, even if it is offline or wants to leave. With 1,
-it loses its vote at once, but keeps its data.
+Stable nodes are preferred, then nodes at other sites, nodes that can run the program, nodes that already have
+a volume replica, and nodes of other members. A new node starts as a non-voter and gets a vote when it has
+caught up. With `min_replicas` 2, a voter keeps its vote until then, even if it is offline or wants to leave.
+With 1, it loses its vote at once, but keeps its data.
+
+Invariants: once placement has settled on three or more sites, no site has half of the votes. A healthy copy
+moves only for the sake of its site, only while no other copy does, and only to a node that has stayed online.
+Sites affect placement alone, and no rule in `quorum` knows them.
+
+Source: zone-aware placement as in Garage and CockroachDB, with route flap damping (RFC 2439).
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
+from math import ceil
 
 import msgspec
 from msgspec.structs import replace
 
 from colla.core.contract.context import Context
-from colla.core.services.placement import SITE_LABEL, PlacementCandidate, unfit_reason
+from colla.core.services.placement import PlacementCandidate, unfit_reason
 from colla.core.volumes.messages import FULL_REPLICAS_MAX, NON_VOTERS_MAX, VolumeConfiguration, VoterSet
 from colla.model.contribution import AgentKind, check_policy
 from colla.model.ids import MemberId, NodeId, digest
@@ -30,7 +38,7 @@ class VolumeCandidate(msgspec.Struct, frozen=True):
 
     Attributes:
         member: The node's owner.
-        site: The label of its location, for spreading copies.
+        site: Its failure domain.
         stable: Whether it is online nearly all the time.
         willing: Whether it accepts the volume's data.
         can_run: Whether it can run the service's program.
@@ -40,6 +48,7 @@ class VolumeCandidate(msgspec.Struct, frozen=True):
         tie_break_hash: A value that orders otherwise equal candidates.
         stores_as_voter: Whether it keeps storing new writes until it is replaced, as a draining node does.
         can_track: Whether it would mount the tracking file system for the program.
+        may_receive_move: Whether it has been online for long enough, and has room, to take a healthy copy.
     """
 
     node: NodeId
@@ -54,6 +63,7 @@ class VolumeCandidate(msgspec.Struct, frozen=True):
     tie_break_hash: bytes = b""
     stores_as_voter: bool = True
     can_track: bool = True
+    may_receive_move: bool = True
 
 
 class VolumePlacementPlan(msgspec.Struct, frozen=True):
@@ -65,12 +75,14 @@ class VolumePlacementPlan(msgspec.Struct, frozen=True):
         invited: A node that will become the witness (a voter without data) once it has received the list of
             replicas, or None.
         complete: Whether this is the final placement, with no node still catching up or invited.
+        moving_to: The node that is catching up to replace a healthy copy at another site, or None.
     """
 
     voter_set: VoterSet
     non_voters: tuple[NodeId, ...]
     invited: NodeId | None
     complete: bool
+    moving_to: NodeId | None = None
 
 
 def describe_candidate(context: Context, service: Service, node: NodeId) -> VolumeCandidate | None:
@@ -98,7 +110,7 @@ def describe_candidate(context: Context, service: Service, node: NodeId) -> Volu
     return VolumeCandidate(
         node,
         member,
-        contribution.label(SITE_LABEL),
+        contribution.site,
         announcement.stable,
         staying and stores,
         able,
@@ -113,6 +125,29 @@ def can_track(context: Context, service: Service, node: NodeId) -> bool:
     """Return whether a node is known, and has not announced that it would capture with the slow fallback."""
     entry = context.presence.entry(node)
     return entry is not None and service.specification.environment not in entry.announcement.untracked
+
+
+def may_receive_move(context: Context, node: NodeId, size_bytes: int, now_s: float) -> bool:
+    """Return whether a node contributes `size_bytes`, and has stayed online long enough to take a copy."""
+    entry, config = context.presence.entry(node), context.config.volumes
+    if entry is None or entry.announcement.contribution.disk_bytes < size_bytes:
+        return False
+    outages = sum(now_s - at_s < config.outage_window_s for at_s in entry.absences)
+    return context.presence.is_present(node) and now_s - entry.since_s >= config.move_after_s * 4.0**outages
+
+
+def describe_move(context: Context, node: NodeId, size_bytes: int) -> str:
+    """Return the announcement that this node begins to copy a volume of `size_bytes` to `node`."""
+    usual_rate = context.config.volumes.quick_copy_bytes / 60
+    rate = min(context.own.contribution.upload_bytes_per_s or usual_rate, usual_rate)
+    member = context.membership.owner_of(node)
+    owner = context.membership.member(member) if member else None
+    reader = owner.name if owner else "its owner"
+    return (
+        f"a copy of the volume ({ceil(size_bytes / 2**20):,} MiB) is moving to {context.node_name(node)} at "
+        f"the site {context.site_of(node)}. That takes about {max(1, round(size_bytes / rate / 60))} min at "
+        f"{rate / 2**20:.2g} MiB/s, and {reader} can then read the data and secrets"
+    )
 
 
 def online_candidates(context: Context, service: Service) -> list[VolumeCandidate]:
@@ -195,6 +230,8 @@ def plan_placement(
     *,
     primary_keeps_vote: bool = False,
     ineligible: Collection[NodeId] = (),
+    silent: Sequence[VolumeCandidate] = (),
+    spreads_over_sites: bool = True,
 ) -> VolumePlacementPlan:
     """Decide which nodes should store a volume and which should vote, without side effects.
 
@@ -208,10 +245,14 @@ def plan_placement(
         primary_keeps_vote: Whether a primary that votes now stays a voter even if it no longer wants the
             data. The node that will replace it then gets the data, but no vote yet.
         ineligible: The voters that were removed from the group or are no longer allowed to run the service.
+        silent: The copies that went offline so recently that only an equally good site may replace them.
+        spreads_over_sites: If false, the copies gather at the site that has the most voters.
     """
     primary, current = configuration.ballot.node, configuration.voter_set
     willing = [one for one in candidates if one.willing]
-    chosen = _choose(configuration, willing, replica_count, reserved_slots)
+    # Waiting for a site must not leave the volume on one disk.
+    silent = silent[: max(0, replica_count - 2)] if len({one.site for one in (*willing, *silent)}) > 1 else ()
+    chosen = _choose(configuration, willing, silent, replica_count, reserved_slots, spreads_over_sites)
     # A node that is being replaced keeps its vote until its successor has caught up.
     ready = [
         one
@@ -227,17 +268,16 @@ def plan_placement(
         ranked += (node for node in staying if node in current.voters and node not in ineligible)
     voters = list(dict.fromkeys(ranked))[:replica_count]
     voters = voters or [one.node for one in candidates if one.node in current.voters] or [primary]
+    if consistency == "consistent" and spreads_over_sites:
+        voters = _limit_votes_per_site(voters, (*willing, *silent))
     # An odd number of voters needs no tie-breaker, so a new primary is no reason to reconfigure them.
     order = (*([] if keeps_voters and len(voters) % 2 else [primary]), *current.voters, *voters)
     voters.sort(key=order.index)
     catching_up = [one for one in chosen if not one.caught_up]
-    witness = (
-        _choose_witness(current, candidates, voters)
+    witness, invited = (
+        _choose_witness(current, candidates, voters, spreads_over_sites)
         if consistency == "consistent" and len(voters) == 2
-        else None
-    )
-    voter_set = VoterSet(
-        tuple(voters), consistency, witness.node if witness and witness.has_configuration else None
+        else (None, None)
     )
     spare = [one.node for one in candidates] if len(chosen) >= replica_count and not catching_up else []
     retained = (
@@ -246,51 +286,105 @@ def plan_placement(
         *(node for node in configuration.data_nodes if node not in spare),
     )
     non_voters = [node for node in dict.fromkeys(retained) if node not in voters][:NON_VOTERS_MAX]
-    invited = witness.node if witness and not witness.has_configuration else None
-    return VolumePlacementPlan(voter_set, tuple(non_voters), invited, not catching_up and invited is None)
+    stored = [one for one in willing if one.stable and (one.caught_up or one.node in current.voters)]
+    gaining = Counter(one.site for one in chosen) - Counter(one.site for one in stored)
+    moving = (one.node for one in chosen if one not in stored and one.site in gaining)
+    return VolumePlacementPlan(
+        VoterSet(tuple(voters), consistency, witness),
+        tuple(non_voters),
+        invited,
+        not catching_up and invited is None,
+        next(moving, None) if len(stored) >= replica_count else None,
+    )
 
 
 def _choose(
     configuration: VolumeConfiguration,
     willing: Sequence[VolumeCandidate],
+    silent: Sequence[VolumeCandidate],
     replica_count: int,
     reserved_slots: int,
+    spreads_over_sites: bool,
 ) -> list[VolumeCandidate]:
-    data_nodes, chosen = configuration.data_nodes, list[VolumeCandidate]()
+    """Return the online nodes that should store the volume, best first."""
+    data_nodes, voters = configuration.data_nodes, configuration.voter_set.voters
+    primary, chosen = configuration.ballot.node, list[VolumeCandidate]()
+    voting = sorted(
+        (one for one in (*willing, *silent) if one.node in (primary, *voters)),
+        key=lambda one: one.node != primary,
+    )
+    main_site = max(sites := [one.site for one in voting], key=sites.count, default="")
 
     def rank(one: VolumeCandidate) -> tuple[tuple[int, ...], bytes]:
-        incumbency = (
-            one.node != configuration.ballot.node,
-            one.node not in configuration.voter_set.voters,
-            one.node not in data_nodes,
-        )
-        same_member = sum(other.member == one.member for other in chosen)
-        same_site = sum(bool(one.site) and other.site == one.site for other in chosen)
+        same_site = sum(other.site == one.site for other in chosen)
+        is_remote = one.site != main_site and one.node != primary
         return (
             not one.stable,
+            same_site if spreads_over_sites else is_remote,
+            one in silent,
             not one.can_run,
-            *incumbency,
+            one.node != primary,
+            one.node not in voters,
+            one.node not in data_nodes,
             not one.caught_up,
-            same_member,
-            same_site,
+            sum(other.member == one.member for other in chosen),
             not one.can_track,
         ), one.tie_break_hash
 
     left = list(willing)
     if reserved_slots and sum(one.node in data_nodes for one in willing) + reserved_slots >= replica_count:
         left = [one for one in willing if one.node in data_nodes]
-    while left and len(chosen) < replica_count:
-        chosen.append(min(left, key=rank))
-        left.remove(chosen[-1])
-    return chosen
+    placed = [one for one in left if one in voting or (one.node in data_nodes and one.may_receive_move)]
+    # When a site returns, its other nodes may appear a moment before the one that has the copy.
+    awaited = {one.site for one in silent} - {one.site for one in placed}
+    left = [one for one in left if one.may_receive_move or one.node in data_nodes or one.site not in awaited]
+    # New nodes may take the places of missing and inferior copies at once, but healthy ones only one by one.
+    executor_sites = {one.site for one in left if one.can_run and one not in placed}
+    healthy = [one for one in placed if one.stable and (one.can_run or one.site not in executor_sites)]
+    openings = replica_count - len(healthy)
+    if not openings and all(one.caught_up for one in healthy):
+        left, openings = [one for one in left if one in placed or one.may_receive_move], 1
+    left += silent
+    for _ in range(replica_count):
+        left = [one for one in left if openings > 0 or one in placed or one in silent]
+        if left:
+            chosen.append(best := min(left, key=rank))
+            left.remove(best)
+            openings -= best not in placed and best not in silent
+    return [one for one in chosen if one not in silent]
+
+
+def _limit_votes_per_site(voters: list[NodeId], candidates: Sequence[VolumeCandidate]) -> list[NodeId]:
+    """If `voters` span three sites, drop the last ones of any site that has half of the votes."""
+    sites = {one.node: one.site for one in candidates if one.stable and one.node in voters}
+    while len(counts := Counter(sites.values())) >= CONSISTENT_VOTERS_MIN:
+        ((largest, count),) = counts.most_common(1)
+        if 2 * count < len(voters):
+            break
+        last = next(node for node in reversed(voters) if sites.get(node) == largest)
+        del sites[last]
+        voters = [node for node in voters if node != last]
+    return voters
 
 
 def _choose_witness(
-    current: VoterSet, candidates: Sequence[VolumeCandidate], voters: Sequence[NodeId]
-) -> VolumeCandidate | None:
-    eligible = [one for one in candidates if one.stable and one.staying and one.node not in voters]
-    return min(
-        eligible,
-        key=lambda one: (one.node != current.witness, not one.has_configuration, one.tie_break_hash),
-        default=None,
+    current: VoterSet,
+    candidates: Sequence[VolumeCandidate],
+    voters: Sequence[NodeId],
+    spreads_over_sites: bool,
+) -> tuple[NodeId | None, NodeId | None]:
+    """Return the witness, and a better one that first needs the list of replicas. Either may be None."""
+    sites = [one.site for one in candidates if one.node in voters]
+
+    def rank(one: VolumeCandidate) -> tuple[tuple[bool, ...], bytes]:
+        is_current = one.node == current.witness
+        is_well_placed = (one.site not in sites) == spreads_over_sites and (
+            is_current or one.may_receive_move
+        )
+        return (not is_well_placed, not is_current, not one.has_configuration), one.tie_break_hash
+
+    eligible = sorted(
+        (one for one in candidates if one.stable and one.staying and one.node not in voters), key=rank
     )
+    witness = next((one.node for one in eligible if one.has_configuration), None)
+    return witness, eligible[0].node if eligible and eligible[0].node != witness else None

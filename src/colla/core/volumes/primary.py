@@ -105,6 +105,12 @@ class PrimaryState:
         because of that.
         """
         self._invited: NodeId | None = None
+        self._moving_to: NodeId | None = None
+        """The node that is receiving a copy for the sake of its site."""
+        self._low_priority: NodeId | None = None
+        """The same, from when that node accepts the copy until it has stored it."""
+        self._refused_s: dict[NodeId, float] = {}
+        """When each node last refused a move, as for lack of room. It is asked again after `site_wait_s`."""
         self.successor: NodeId | None = None
         """The node that will become primary next, and therefore needs a volume replica."""
         self.settled = False
@@ -300,13 +306,19 @@ class PrimaryState:
             for node, peer in self._peers.items()
             if peer.replicating and node in data_nodes and self._is_online(node)
         )
-        if standbys == self._standbys:
+        copying = [node for node in standbys if self._peers[node].stored_segment < 0]
+        moving_to = self._moving_to if self._moving_to in copying else None
+        if (standbys, moving_to) == (self._standbys, self._low_priority):
             return
+        service = self._voter.service
+        if moving_to is not None and moving_to != self._low_priority:
+            text = placement.describe_move(self._context, moving_to, self._voter.contents.size_bytes)
+            self._context.outbox.notify("volume_moving", text, service=service, node=moving_to)
         for node in standbys:
             if node not in self._standbys:
                 self.on_transfer_progressed(node, now)
-        self._standbys = standbys
-        self._context.outbox.put(ReplicateToStandbys(self._voter.service, self.ballot, standbys))
+        self._standbys, self._low_priority = standbys, moving_to
+        self._context.outbox.put(ReplicateToStandbys(service, self.ballot, standbys, moving_to))
         for node, peer in self._peers.items():
             if node not in standbys:
                 # The node may return with a different disk.
@@ -455,6 +467,8 @@ class PrimaryState:
             0 if quick else awaited,
             primary_keeps_vote=moving and not leaving,
             ineligible=self._list_ineligible(),
+            silent=self._list_silent(service, online, leaving, now),
+            spreads_over_sites=service.spreads_over_sites,
         )
         non_voters = tuple(
             node for node in plan.non_voters if quorum.is_eligible_voter(self._context, service.id, node)
@@ -465,7 +479,7 @@ class PrimaryState:
             non_voters = (self.successor, *non_voters)[:NON_VOTERS_MAX]
         if plan.invited is not None:
             self.add_peer(plan.invited, now)
-        self.settled = plan.complete
+        self.settled, self._moving_to = plan.complete, plan.moving_to
         # Without a second disk no change of voters could finish, so the volume first needs a non-voter.
         if plan.voter_set == configuration.voter_set or self._lacks_second_disk:
             self._proposed_s = inf
@@ -477,6 +491,32 @@ class PrimaryState:
         non_voters = non_voters[:NON_VOTERS_MAX]
         if sorted(non_voters) != sorted(configuration.non_voters):
             self._issue_configuration(replace(configuration, non_voters=non_voters), now)
+
+    def _list_silent(
+        self, service: Service, online: list[placement.VolumeCandidate], leaving: bool, now: Instant
+    ) -> list[placement.VolumeCandidate]:
+        """Return the stable copies that are shutting down, or have been away for less than `site_wait_s`."""
+        context, configuration, found = self._context, self.configuration, []
+        # With `min_replicas` 1, a silent voter soon becomes a non-voter.
+        for node in (
+            configuration.voter_set.voters if configuration.required_disks > 1 else configuration.data_nodes
+        ):
+            peer, entry = self._peers.get(node), context.presence.entry(node)
+            present = next((one for one in online if one.node == node), None)
+            if present is not None:
+                # An announcement does not tell a shutdown from a drain, but the next acknowledgment does.
+                is_silent = not present.willing and (peer.leaving or not peer.trouble if peer else leaving)
+            elif peer is not None and entry is not None:
+                # The failure detector's time matters because a new primary counts from its election.
+                offline_s = inf if context.presence.is_present(node) else entry.since_s
+                since_s = min(self._last_useful_s(node, now), offline_s)
+                is_silent = now.boot_s - since_s < self._config.site_wait_s
+            else:
+                continue
+            one = placement.describe_candidate(context, service, node) if is_silent else None
+            if one is not None and one.stable and not context.disk_full(node):
+                found.append(one)
+        return found
 
     def _last_useful_s(self, node: NodeId, now: Instant) -> float:
         """Return when a node last responded or, if it responds but is stalled, last made progress."""
@@ -556,11 +596,16 @@ class PrimaryState:
     def _candidates(
         self, service: Service, storage_refusal: Callable[[], str], leaving: bool, now: Instant
     ) -> list[placement.VolumeCandidate]:
-        found = []
+        found, size_bytes = [], self._voter.contents.size_bytes
         for node in dict.fromkeys((*self.configuration.voting, *self._context.presence.present())):
             one, peer = placement.describe_candidate(self._context, service, node), self._peers.get(node)
             if one is None or (self._is_gone(node, peer, now) if peer else self._lacks_link(node)):
                 continue
+            if node == self._moving_to and peer is not None and peer.trouble and not peer.leaving:
+                self._refused_s[node] = now.boot_s
+            has_refused = now.boot_s - self._refused_s.get(node, NEVER) < self._config.site_wait_s
+            if has_refused or not placement.may_receive_move(self._context, node, size_bytes, now.boot_s):
+                one = replace(one, may_receive_move=False)
             if node == self._context.me:
                 willing, staying = one.willing and not storage_refusal(), one.staying and not leaving
                 one = replace(one, willing=willing, staying=staying, has_configuration=True, caught_up=True)

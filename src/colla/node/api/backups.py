@@ -27,7 +27,6 @@ from colla.api.backups import (
 from colla.api.protocol import EmptyResponse
 from colla.capture.protocol import FileEntry
 from colla.core.contract.roles import Permission
-from colla.core.services.placement import SITE_LABEL
 from colla.core.services.requests import CreateService, RemoveService, ServiceWritten, SetActive, SetSecrets
 from colla.core.volumes.requests import DescribeVolume
 from colla.model.errors import CollaError
@@ -105,10 +104,8 @@ async def list_missing_backup_warnings(call: ApiContext) -> list[Finding]:
         one.name for one in core.membership.members() if one.id != me and one.has_permission(Permission.OFFER)
     ]
     for service, status in zip(services, statuses, strict=True):
-        entries = [
-            core.presence.entry(one.node) for one in status.replicas if one.role in ("voter", "non_voter")
-        ]
-        if len({one.announcement.contribution.label(SITE_LABEL) if one else "" for one in entries}) == 1:
+        holders = [one.node for one in status.replicas if one.role in ("voter", "non_voter")]
+        if len(set(map(core.context.site_of, holders))) == 1:
             name = core.display_name(service)
             text = f"All copies of the volume of {name} are at one site, and it has no backup."
             fix = Fix(

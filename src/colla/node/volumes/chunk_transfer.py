@@ -405,6 +405,7 @@ class ChunkTransfer:
         """Send the requested chunks. A standby waits for those that it lacks while it is itself fetching."""
         volume_replica, names = self.volume_replica, list(request.chunks)
         may_wait, began_s, served_bytes = self.is_downstream(node), time.monotonic(), 0
+        channel.wait_for_turn = partial(volume_replica.give_way_to_writes, node)
         # A slow link must still deliver each response within the timeout for an upstream.
         bytes_max = BLOCK_BYTES * max(1, len(names) // 8)
         while names:

@@ -361,7 +361,7 @@ class VolumeManager:
         )
         if wanted is None or volume_replica.role != "writes" or volume_replica.ballot != wanted.ballot:
             return
-        volume_replica.authorized_peers = wanted.standbys
+        volume_replica.authorized_peers, volume_replica.low_priority = wanted.standbys, wanted.low_priority
         volume_replica.notify_waiters()
         for node in [
             node for node, sender in senders.items() if node not in wanted.standbys or sender.done()

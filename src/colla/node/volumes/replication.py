@@ -107,6 +107,7 @@ class ReplicationSender:
         base = self._volume_replica.find_by_digest(receiver.digest, *self._sent)
         self._unpin(len(self._sent))
         self._meter.begin_attempt()
+        channel.wait_for_turn = partial(self._volume_replica.give_way_to_writes, self._node)
         await send_first_segment(
             self._volume_replica,
             channel,

@@ -70,6 +70,8 @@ SCRUB_MARKER = "scrubbed"
 VERIFY_AFTER_S = 30.0
 VERIFY_SHARE = 0.1
 """The fraction of time that a background scrub may spend reading."""
+GIVE_WAY_S = 1.0
+"""How long a message of low priority waits for writes. The limit lets a move end under constant load."""
 REPAIR_TIMEOUT_S = 5.0
 WARN_AGAIN_BELOW = 0.7
 
@@ -127,6 +129,7 @@ class VolumeReplica:
         self.service, self.directory, self.context = service, directory, context
         self.role: Literal["fenced", "follows", "writes"] = "fenced"
         self.ballot = NO_VOLUME_BALLOT
+        self.low_priority: NodeId | None = None
         self.authorized_peers: tuple[NodeId, ...] = ()
         """The nodes that the core last authorized. No other node receives any data."""
         self.gate = GateState()
@@ -159,6 +162,11 @@ class VolumeReplica:
         self._corrupt = self._warned = False
 
     # -- waiting --------------------------------------------------------------------------------------------
+
+    async def give_way_to_writes(self, node: NodeId) -> None:
+        """If the transfer to `node` has low priority, wait briefly until all writes are replicated."""
+        if node == self.low_priority and self.role == "writes":
+            await self.wait_until(lambda: self.gate.confirmed >= self.head.position.number, GIVE_WAY_S)
 
     async def wait_until(self, predicate: Callable[[], object], timeout_s: float | None = None) -> bool:
         """Wait until `predicate` is true and return True, or return False after `timeout_s` seconds.

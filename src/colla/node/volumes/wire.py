@@ -19,7 +19,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Annotated, Generic, TypeVar
 
 import msgspec
@@ -370,6 +370,8 @@ class ReplicationChannel:
         self._reader = FrameReader(stream, IDLE_TIMEOUT_S, READ_AHEAD_BYTES)
         self.accept_timeout_s: float | None = IDLE_TIMEOUT_S
         """How long the peer may take to accept what is sent to it, or None for as long as the link lives."""
+        self.wait_for_turn: Callable[[], Awaitable[None]] | None = None
+        """What `send` awaits before each message."""
 
     async def aclose(self) -> None:
         """Abort the stream."""
@@ -377,6 +379,8 @@ class ReplicationChannel:
 
     async def send(self, message: ReplicationMessage) -> None:
         """Send one message, within the node's upload rate limit."""
+        if self.wait_for_turn is not None:
+            await self.wait_for_turn()
         await self._upload.send(self._stream, encode_frame(message), self.accept_timeout_s)
 
     async def receive(

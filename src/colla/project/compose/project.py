@@ -100,6 +100,7 @@ EXTENSION_KEYS: Final = (
     "domains", "labels", "runs_on", "volume.paths", "volume.consistency", "volume.replicas", "volume.exclude",
     "volume.size", "volume.reads", "volume.background", "volume.min_replicas", "code", "request_timeout_s",
     "user_header", "oidc_redirects", "oidc_email_verified", "public_ports", "jobs", "drain_timeout_s",
+    "volume.spread",
 )  # fmt: skip
 DEFAULT_CONTAINER_MEMORY_BYTES: Final = 256 << 20
 """The memory for each container without a limit, plus once for the pod.
@@ -375,6 +376,7 @@ class _ProjectReader:
             as_text(extension.get("volume.reads")) or "relaxed",
             as_texts(extension.get("volume.background")),
             parse_int(extension.get("volume.min_replicas")) if "volume.min_replicas" in extension else None,
+            as_text(extension.get("volume.spread")) or "sites",
         )
         specification = self._build_specification()
         if self.mounts.volumes:

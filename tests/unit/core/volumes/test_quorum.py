@@ -87,8 +87,8 @@ def test_state_older_than_known_ancestors_loses_and_is_kept_as_branch() -> None:
 def test_placement_prefers_other_members_sites_and_capable_nodes() -> None:
     here = [
         VolumeCandidate(A, MemberId(A), "home", caught_up=True),
-        VolumeCandidate(B, MemberId(B), can_run=False),
-        VolumeCandidate(C, MemberId(A)),
+        VolumeCandidate(B, MemberId(B), "home", can_run=False),
+        VolumeCandidate(C, MemberId(A), "home"),
         VolumeCandidate(D, MemberId(D), "home"),
         VolumeCandidate(E, MemberId(E), "office"),
     ]

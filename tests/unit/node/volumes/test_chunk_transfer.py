@@ -14,7 +14,7 @@ from volume_replicas import SERVICE, FakeSidecar, VolumeHost, file, three_hosts
 from waiting import eventually
 
 from colla.capture.protocol import BLOCK_BYTES, PathDeletion, hash_block
-from colla.core.contract.effects import DropVolumeReplica, FenceVolume, FetchVolumeState
+from colla.core.contract.effects import DropVolumeReplica, FenceVolume, FetchVolumeState, ReplicateToStandbys
 from colla.model.ids import ServiceId
 from colla.node.links import LinkError
 from colla.node.volumes import chunk_transfer, wire
@@ -270,3 +270,21 @@ async def test_staged_chunk_with_a_corrupt_row_is_fetched_again(group: Group) ->
     response = await program.answer(*file(b"film", FILM[:STEP_BYTES]))
     await eventually(response.done)
     assert await b.tree() == program.tree
+
+
+async def test_transfer_of_low_priority_gives_way_to_writes(
+    group: Group, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    a, b, c, program = group
+    monkeypatch.setattr("colla.node.volumes.volume_replica.GIVE_WAY_S", 600.0)
+    a.data.perform(ReplicateToStandbys(SERVICE, a.volume_replica.ballot, (b.node, c.node), c.node))
+    is_committed: list[bool] = []
+
+    async def observe(to: VolumeHost, data: bytes) -> None:
+        if to is c and len(data) > 1000:
+            is_committed.append(a.acked[b.node] == a.volume_replica.head.position)
+
+    a.on_write = observe
+    await program.commit(*file(b"film", FILM))
+    await a.wait_replicated_to(b, c)
+    assert is_committed and all(is_committed)
