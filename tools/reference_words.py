@@ -27,6 +27,7 @@ SETTINGS = {
         "Whether to ask the router to forward this node's ports (PCP, NAT-PMP, UPnP). "
         "`COLLA_PORT_MAPPING=off` overrides it."
     ),
+    "site": "The site that the node chose when it joined. To change it, set the label `site`.",
     "entered_servers": (
         "The values of `--acme-directory` and `--dns-server` that `colla domain add` was given on this node. "
         "As a gateway, the node reaches only these servers at an address that is not on the public Internet."
@@ -273,6 +274,10 @@ VOLUME = {
         "With 1, the service continues on one node, and a write on that node's disk alone can be lost. "
         "Default: 2 once the volume has had three volume replicas, but 1 if `replicas` is below 3."
     ),
+    "spread": (
+        "`sites`: the copies are at different sites, so the service can survive the loss of one, and each "
+        "write crosses an uplink. `nodes`: they stay at one site as long as it has enough nodes."
+    ),
     "reads": (
         "`relaxed`: downloads and prompt responses to GET and HEAD do not wait for replication while the "
         "volume is lagging behind a bulk write. Long polls and event streams do. `strict`: every response "
@@ -339,6 +344,7 @@ NODE_EVENTS = {
     "disk_full": "This node's disk is full. The node is read-only until space is freed.",
     "unsent_writes": "This node stopped being a volume's primary before it had sent a program's last writes.",
     "volume_branched": "Two histories of a volume diverged. The losing one is kept as a branch.",
+    "volume_moving": "A copy of a volume has begun to move to another site.",
     "volume_consistent": "A volume has switched to `consistent` mode, and all its volume replicas know it.",
     "volume_corrupt": "A page of a volume is corrupt on this disk, and no online volume replica has it.",
     "volume_file_corrupt": "A scrub found a corrupt file in the warm cache or among a program's files.",

@@ -72,6 +72,7 @@ class LocalNodeInfo(msgspec.Struct, frozen=True):
             instead. None in all other cases.
         forwarded_bytes: How much the node has forwarded between other nodes since it started.
         replicated_bytes: How much volume data the node has sent to other nodes since it started.
+        site: The node's failure domain. Empty until the node has chosen it, a few seconds after joining.
     """
 
     node: str
@@ -102,6 +103,7 @@ class LocalNodeInfo(msgspec.Struct, frozen=True):
     join_error_code: str = ""
     replicated_bytes: int = 0
     volumes: tuple[LocalVolumeInfo, ...] = ()
+    site: str = ""
 
 
 class ContributeRequest(msgspec.Struct, frozen=True):

@@ -54,6 +54,7 @@ class NodeSummary(msgspec.Struct, frozen=True):
         incompatibility: Why its version cannot work with that of the local node, or empty.
         allows_exec: Whether its owner allows commands and terminals in its replicas.
         recovered_by: The administrator who added it while its member had no node to confirm that, or empty.
+        site: Its failure domain, or empty if it is unknown.
     """
 
     node: str
@@ -80,6 +81,7 @@ class NodeSummary(msgspec.Struct, frozen=True):
     incompatibility: str = ""
     allows_exec: bool = False
     recovered_by: str = ""
+    site: str = ""
 
 
 class GroupStatusResponse(msgspec.Struct, frozen=True):

@@ -263,6 +263,8 @@ class FaultToleranceInfo(msgspec.Struct, frozen=True):
     standbys: tuple[StandbyInfo, ...] = ()
     standby_summary: str = ""
     """A sentence that says when each standby last ran this version, or "" if there is no standby."""
+    site_forecasts: dict[str, FailureForecastInfo] = {}
+    """The forecast for the failure of each whole site, by its name. `outcome` covers only single nodes."""
 
 
 class LogsQuery(msgspec.Struct, frozen=True):

@@ -226,7 +226,7 @@ class ContributionOptions:
     label: Annotated[
         list[str] | None,
         _declare_option(
-            "--label", "Label this node, such as site=home. `site=` removes the label.", "KEY=VALUE"
+            "--label", "Label this node, such as site=home. `KEY=` removes a label.", "KEY=VALUE"
         ),
     ] = None
     gateway: Annotated[

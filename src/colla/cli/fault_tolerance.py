@@ -1,4 +1,4 @@
-"""Fetches the services' fault tolerance for `colla status` and `colla deploy`."""
+"""Fetches the services' fault tolerance for `colla deploy`, and shows it for `colla why`."""
 
 from __future__ import annotations
 
@@ -29,6 +29,18 @@ async def note_fault_tolerance(context: CommandContext, client: Client, service:
     if report is not None:
         later = f"Other nodes may still be preparing. Check again with `colla why {service}`." * may_improve
         context.out.note(" ".join(filter(None, (report.summary, *map(str, report.findings), later))))
+
+
+def note_site_forecasts(context: CommandContext, report: FaultToleranceInfo) -> None:
+    """Print what the loss of each site would do to a service, if the group has several."""
+    for site, one in report.site_forecasts.items() if len(report.site_forecasts) > 1 else ():
+        if one.outcome != "survives":
+            effect = f"{'stops' if one.outcome == 'stops' else 'may stop'}: {one.reason}"
+        elif one.remaining_nodes:
+            effect = f"keeps running on {', '.join(one.remaining_nodes)}"
+        else:
+            effect = f"moves to {' or '.join(one.candidate_nodes)}"
+        context.out.note(f"If the site {site} fails, {report.service} {effect}.")
 
 
 async def _may_improve(client: Client, report: FaultToleranceInfo) -> bool:

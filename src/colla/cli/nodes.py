@@ -32,6 +32,7 @@ NODE_COLUMNS = (
     "DISK",
     "PATH",
     "VERSION",
+    "SITE",
 )
 
 
@@ -97,6 +98,7 @@ def _format_node_row(node: NodeSummary) -> tuple[str, ...]:
         format_size(node.disk_bytes),
         connection or "–",
         node.version or "–",
+        node.site or "–",
     )
 
 

@@ -34,6 +34,7 @@ from colla.cli.deploy import (
     warn_about_unpersisted_files,
     warn_if_no_dispatcher,
 )
+from colla.cli.fault_tolerance import note_site_forecasts
 from colla.cli.output import (
     format_count,
     format_duration,
@@ -607,6 +608,8 @@ async def explain_service(
         shown = {one.code for one in report.findings}
         others = [str(one) for one in tolerance.findings if one.code not in shown]
         context.out.note(" ".join(filter(None, (tolerance.summary, tolerance.standby_summary, *others))))
+        if not context.out.hides_details(verbose):
+            note_site_forecasts(context, tolerance)
     if not context.out.json:
         _show_missing_links(context, report)
         _show_failures(context, report)

@@ -377,7 +377,7 @@ async def _wait_until_joined(
             context.out.warn(shown := report.join_error)
         if report.join_error:
             on_error(report.join_error)
-        return report.joined or bool(report.join_error and not report.join_retrying)
+        return bool(report.joined and report.site) or bool(report.join_error and not report.join_retrying)
 
     async with Client(directory) as client:
         node = await poll_until(client.get_node, is_settled, timeout_s)
@@ -480,6 +480,11 @@ def _print_node_ready(
     out.print_text(
         f"The node {node.name} is running in the group {node.group_name} (member: {node.member_name})."
     )
+    if node.site:
+        out.note(
+            f"It is at the site {node.site}. Nodes that share power and an uplink belong to one site, which "
+            "you can set with `colla node contribute --label site=NAME`."
+        )
     settings = dict(describe_contribution(contribution))
     if contribution == NO_CONTRIBUTION:
         out.note("It contributes nothing. You can change this with `colla node contribute`.")

@@ -34,6 +34,7 @@ from colla.core.contract.events import (
     ObjectCorrupted,
     PeerFound,
     RuntimesChanged,
+    SiteChosen,
     StopRequested,
 )
 from colla.core.contract.views import NodeIdentity
@@ -89,6 +90,7 @@ from colla.node.links.relays import RelayManager
 from colla.node.logs import NodeEventLog
 from colla.node.memory import trim_periodically
 from colla.node.monitoring.service import MonitoringService
+from colla.node.monitoring.sites import choose_site
 from colla.node.objects import ChunkCorruption, ObjectStore, serve_objects
 from colla.node.objects.service import ObjectService
 from colla.node.objects.store import ChunkScrubber
@@ -434,6 +436,7 @@ class NodeDaemon:
             previous_start_number=start_before,
             platform=get_node_platform(),
         )
+        core.own.chosen_site = self.settings.current.site
         if founding:
             core.outbox.persist(*founding)
         return core
@@ -500,6 +503,8 @@ class NodeDaemon:
             spawn(self._watch_runtimes)
             spawn(self._dial_bootstrap_peers)
             spawn(self._discover)
+            if not settings.site:
+                spawn(self._choose_site)
             spawn(self.snapshot_service.run)
             spawn(self.backups.run)
             spawn(self.backup_host.run)
@@ -795,6 +800,11 @@ class NodeDaemon:
                 await asyncio.sleep(DISCOVERY_CHECK_S)
         finally:
             await discovery.close()
+
+    async def _choose_site(self) -> None:
+        site = await choose_site(lambda: self.core, self.links, self.runner.post)
+        self.settings.update(site=site)
+        self.runner.post(SiteChosen(site))
 
     def _on_peer_found(self, node: NodeId, addresses: tuple[str, ...]) -> None:
         self.runner.post(PeerFound(node, addresses))

@@ -46,6 +46,7 @@ from colla.node.api.nat_traversal import (
     list_member_relays,
 )
 from colla.node.api.routes import ApiCall, NodeComponents, RouteTable
+from colla.node.monitoring.sites import check_site
 from colla.node.runner import now
 from colla.version import build_version
 
@@ -95,6 +96,7 @@ async def get_local_node(call: ApiCall[None]) -> LocalNodeInfo:
         forwarded_bytes=node.forwarding.forwarded_bytes,
         replicated_bytes=node.volumes.sent_bytes,
         volumes=tuple(_describe_volumes(core)),
+        site=core.own.announced.site,
     )
 
 
@@ -267,6 +269,7 @@ def _collect_doctor_checks(node: NodeComponents) -> list[Finding]:
     checks = (
         _check_connections(node)
         + _check_reachability(node)
+        + check_site(core, node.links)
         + diagnose_core(core)
         + diagnose_engines(node.replicas)
         + node.corruption.doctor_checks(core, node.objects)

@@ -236,6 +236,7 @@ def _describe_node(node: NodeComponents, info: NodeInfo) -> NodeSummary:
         memory_bytes=contribution.memory_bytes,
         disk_bytes=contribution.disk_bytes,
         labels={key: value for key, value in contribution.labels if not key.startswith("colla.")},
+        site=contribution.site,
         path=""
         if path is None
         else "direct"

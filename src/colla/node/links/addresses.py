@@ -174,6 +174,25 @@ def local_ips() -> tuple[tuple[str, ...], tuple[str, ...]]:
     return tuple(by_family), tuple(virtual)
 
 
+def is_on_lan(address: str) -> bool:
+    """Return whether `ip:port` is on this computer or on one of its LANs. Tunnels, as of a VPN, do not count.
+
+    A public IPv4 subnet does not count either, because a provider shares it among unrelated customers.
+    """
+    parts = _split(address)
+    if parts is None or (text := _usable_ip(parts[0])) is None:
+        return False
+    ip, states = ipaddress.ip_address(text), read_interface_states()
+    for name, entries in psutil.net_if_addrs().items():
+        is_lan = name in states and not states[name].is_point_to_point and (ip.is_private or ip.version == 6)
+        for entry in entries:
+            if (own := _usable_ip(entry.address)) is not None and entry.netmask:
+                prefix = int(ipaddress.ip_address(entry.netmask)).bit_count()
+                if own == text or (is_lan and ip in ipaddress.ip_interface((own, prefix)).network):
+                    return True
+    return False
+
+
 def _split(address: str) -> tuple[str, int] | None:
     host, colon, port_text = address.strip().rpartition(":")
     if not colon or not port_text.isascii() or not port_text.isdigit() or not 0 < int(port_text) < 65536:

@@ -22,7 +22,9 @@ from colla.core.services.fault_tolerance import (
     ServiceForecast,
     forecast_failure,
     forecast_without_unstable_nodes,
+    group_by_site,
     is_current_replica,
+    list_eligible_sites,
     list_missing_runtimes,
     list_nodes_without_egress,
     list_unstable_nodes,
@@ -102,14 +104,88 @@ async def describe_fault_tolerance(
             by_service.setdefault(forecast.service, {})[node] = forecast
         await asyncio.sleep(0)  # A large group must not stall the node.
     fragile = forecast_without_unstable_nodes(core.context, observed)
+    services = [one for one in core.catalog.services() if one.id in by_service]
     reports = await asyncio.gather(
         *(
             _describe_tolerance(local, observed, service, by_service[service.id], fragile.get(service.id, ""))
-            for service in core.catalog.services()
-            if service.id in by_service
+            for service in services
         )
     )
-    return tuple(sorted(reports, key=lambda report: report.service))
+    sites, by_site = group_by_site(core.context), dict[bytes, dict[str, ServiceForecast]]()
+    for site, nodes in sites.items():
+        for forecast in forecast_failure(core.context, observed, *nodes):
+            by_site.setdefault(forecast.service, {})[site] = forecast
+        await asyncio.sleep(0)
+    shared = [site for site, nodes in sites.items() if len(nodes) > 1]
+    completed = (
+        _add_sites(core, service, report, by_site.get(service.id, {}), shared)
+        for service, report in zip(services, reports, strict=True)
+    )
+    return tuple(sorted(completed, key=lambda report: report.service))
+
+
+def _add_sites(
+    core: Core,
+    service: Service,
+    report: FaultToleranceInfo,
+    forecasts: dict[str, ServiceForecast],
+    shared: list[str],
+) -> FaultToleranceInfo:
+    """Return `report` with what the loss of each site would do. `shared` are the sites with several nodes.
+
+    The text is silent about sites if it would only repeat what it says about nodes, or if the service can
+    be at only one site.
+    """
+    name = report.service
+    infos = {site: _describe_forecast(core, name, one) for site, one in forecasts.items()}
+    report = replace(report, site_forecasts=infos)
+    eligible = list_eligible_sites(core.context, service)
+    if len(eligible) < 2 or not shared:
+        return report
+    failing = [site for site, one in infos.items() if one.outcome != "survives"]
+    if not failing:
+        lossy = any(one.data_loss not in ("", "none") for one in infos.values())
+        text = f"It also survives the loss of any one site{', but may lose its latest writes' * lossy}."
+        return replace(report, summary=f"{report.summary} {text}") if report.outcome == "survives" else report
+    at_risk = [site for site in failing if site in shared]
+    stopping = [site for site in at_risk if infos[site].outcome == "stops"]
+    if not at_risk:
+        return report
+    first = infos[(at_risk := stopping or at_risk)[0]]
+    text = (
+        f"{name} {'would' if stopping else 'may'} stop if the site {' or '.join(at_risk[:NODES_NAMED_MAX])} "
+        f"failed: {first.reason}."
+    )
+    text += " A forced failover may lose its latest writes." * (first.blocked_by == "quorum")
+    if not service.spreads_over_sites:
+        fire = ", so only a backup would survive a fire there" * (first.blocked_by == "data")
+        text += f' `spread = "nodes"` keeps its volume at one site{fire}.'
+    if not stopping or not service.spreads_over_sites:
+        return replace(report, summary=f"{report.summary} {text}")
+    hint, fixes = "", list[Fix]()
+    if first.blocked_by in ("data", "quorum", "disks") and service.volume_replicas:
+        if service.volume_replicas == 1:
+            fixes = [Fix("scale_volume", value="3")]
+        elif len(eligible) < 3 and first.blocked_by != "data":
+            hint, fixes = "Automatic failover needs a third site.", [Fix("invite")]
+        else:
+            hint = "Its copies spread by themselves over the sites that stay online and have room."
+    return replace(
+        report, findings=(*report.findings, warn_about_service(name, "site_needed", text, *fixes, hint=hint))
+    )
+
+
+def _describe_forecast(core: Core, name: str, forecast: ServiceForecast) -> FailureForecastInfo:
+    return FailureForecastInfo(
+        name,
+        tuple(sorted(map(core.node_name, forecast.remaining))),
+        tuple(sorted(map(core.node_name, forecast.candidates))),
+        forecast.blocked_by,
+        forecast.is_contended,
+        forecast.data_loss,
+        forecast.outcome,
+        _explain(forecast),
+    )
 
 
 def describe_absence(
@@ -202,16 +278,7 @@ async def _describe_tolerance(
     involved = [*observed.locations[service.id]]
     involved += [one.node for one in volume.replicas if one.role != "former"] if volume else []
     infos = {
-        node_name(node): FailureForecastInfo(
-            name,
-            tuple(sorted(map(node_name, one.remaining))),
-            tuple(sorted(map(node_name, one.candidates))),
-            one.blocked_by,
-            one.is_contended,
-            one.data_loss,
-            one.outcome,
-            _explain(one),
-        )
+        node_name(node): _describe_forecast(local.core, name, one)
         for node, one in forecasts.items()
         if node in involved or one.outcome != "survives"
     }

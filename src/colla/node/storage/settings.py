@@ -69,6 +69,7 @@ class NodeSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         port_mapping: Whether to ask the router to forward ports.
         external_relay: The URL of a relay outside the group, or empty.
         entered_servers: The ACME directories and DNS servers that the owner has entered on this node.
+        site: The site that the node chose when it joined. A `site` label takes precedence.
         join_token: The credential for joining the group. It is cleared once the node has joined.
         peers: The nodes to dial for the first contact.
         contribution: The resources and roles that this node offers to the group.
@@ -88,6 +89,7 @@ class NodeSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     port_mapping: bool = True
     external_relay: str = ""
     entered_servers: tuple[str, ...] = ()
+    site: str = ""
     join_token: str = ""
     peers: tuple[BootstrapPeer, ...] = ()
     contribution: Contribution = NO_CONTRIBUTION

@@ -138,6 +138,36 @@ def test_own_addresses_exclude_unreachable_interfaces(monkeypatch) -> None:
     assert addresses.local_ips() == (("192.0.2.5", "2001:db8::5"), ("172.17.0.1", "172.18.0.1"))
 
 
+def test_lan_excludes_tunnels_and_public_ipv4_subnets(monkeypatch: pytest.MonkeyPatch) -> None:
+    interfaces = {
+        "lo": {"127.0.0.1": "255.0.0.0"},
+        "eth0": {
+            "192.168.1.5": "255.255.255.0",
+            "3ffe:1::5": "ffff:ffff:ffff:ffff::",
+            "02:00:00:00:00:01": None,
+        },
+        "eth1": {"192.88.99.5": "255.255.255.0"},
+        "wg0": {"10.8.0.2": "255.255.255.0"},
+    }
+    listed = {
+        name: [SimpleNamespace(address=ip, netmask=mask) for ip, mask in ips.items()]
+        for name, ips in interfaces.items()
+    }
+    states = {name: SimpleNamespace(is_point_to_point=name == "wg0") for name in interfaces}
+    monkeypatch.setattr(psutil, "net_if_addrs", lambda: listed)
+    monkeypatch.setattr(addresses, "read_interface_states", lambda: states)
+    near = ["127.0.0.2:1", "192.168.1.9:1", "[::ffff:192.168.1.9]:1", "[3ffe:1::9]:1", "192.88.99.5:1"]
+    far = [
+        "192.168.2.9:1",
+        "10.8.0.3:1",
+        "192.88.99.6:1",
+        "[3ffe:2::9]:1",
+        "relay:http://192.168.1.9:3340/",
+        "",
+    ]
+    assert list(filter(addresses.is_on_lan, near + far)) == near
+
+
 def test_own_addresses_do_not_depend_on_link_speeds(monkeypatch: pytest.MonkeyPatch) -> None:
     def fail() -> None:
         raise OSError("Function not implemented (originated from ioctl(SIOCETHTOOL))")

@@ -121,18 +121,22 @@ export function Overview({ status, activity, trash, refresh }) {
     .sort((a, b) => (b.status === 'problem') - (a.status === 'problem'))
   const nodes = status.nodes.filter(node => node.status !== 'left' || node.me)
   // If the selected node really fails, the diagram drops the forecast and shows the actual state.
-  const selected = nodes.some(node => node.name === clicked && node.status === 'online') ? clicked : ''
+  const online = nodes.filter(node => node.status === 'online')
+  const siteOf = node => texts.forecast.site(node.site)
+  const failed = online.filter(node => [node.name, siteOf(node)].includes(clicked))
+  const selected = failed.length ? clicked : ''
+  const sites = [...new Set(online.filter(node => node.site).map(siteOf))].sort()
   useEffect(() => { if (clicked && !selected) select('') }, [clicked, selected])
+  const [table, key] = sites.includes(selected) ? ['site_forecasts', failed[0].site] : ['forecasts', selected]
   const forecasts = selected && tolerance
-    ? tolerance.filter(one => Object.hasOwn(one.forecasts, selected))
-      .map(one => one.forecasts[selected]) : null
+    ? tolerance.filter(one => Object.hasOwn(one[table], key)).map(one => one[table][key]) : null
   useChipAnimation(diagram, JSON.stringify([forecasts, active.map(runningNodes)]))
   const renderNode = node => {
-    const isSelected = selected === node.name
+    const isSelected = failed.includes(node)
     const running = active.filter(service => runningNodes(service).includes(node.name))
     const standbys = active.filter(service => standbyNodes(service, volumes).includes(node.name))
     return html`<${NodeTile} key=${node.node} ...${{ node, isSelected, select }}
-      unavailable=${listUnavailable(tolerance)}
+      unavailable=${listUnavailable(tolerance)} site=${sites.length > 1 && node.site}
       running=${forecasts && isSelected ? [] : running}
       standbys=${isSelected || !isUp(node) ? [] : standbys}
       incoming=${(forecasts || []).filter(forecast => forecast.candidate_nodes.includes(node.name))} />`
@@ -143,6 +147,10 @@ export function Overview({ status, activity, trash, refresh }) {
     <${UpgradeNotice} ...${{ status, refresh }} />
     <section class="nodes" ref=${diagram} aria-label=${labels.diagram}
       onKeyDown=${event => event.key === 'Escape' && select('')}>${nodes.map(renderNode)}</section>
+    ${sites.length > 1 && html`<div class="buttons sites">${sites.map(site => html`
+      <button type="button" key=${site} aria-pressed=${site === selected}
+        onClick=${() => select(site === selected ? '' : site)}>${texts.forecast.openSite(site)}</button>`)}
+    </div>`}
     <div role="status">
       ${forecasts && html`<${Forecast} nodeName=${selected} forecasts=${forecasts} />`}
       <${ErrorNotice} error=${selected && error} />
@@ -196,7 +204,7 @@ function Forecast({ nodeName, forecasts }) {
  * One node of the diagram. `incoming` holds the forecasts that name it as a candidate, and `unavailable` the
  * names of the services whose volume is not writable.
  */
-function NodeTile({ node, running, unavailable, standbys, incoming, isSelected, select }) {
+function NodeTile({ node, site, running, unavailable, standbys, incoming, isSelected, select }) {
   const isEmpty = !running.length && !standbys.length && !incoming.length
   const emptyLabel = acceptsReplicas(node) ? labels.idle : labels.notContributing
   const caption = isSelected ? texts.forecast.assumedDown : describeNodeStatus(node) || isEmpty && emptyLabel
@@ -220,6 +228,7 @@ function NodeTile({ node, running, unavailable, standbys, incoming, isSelected, 
       </div>
       <h2><i class=${`dot ${severity}`}></i>${node.name}</h2>
       <small>${node.member}${node.me && !session.member ? ` · ${texts.thisNode}` : ''}</small>
+      ${site && html`<small>${texts.forecast.atSite(site)}</small>`}
       <button type="button" class="what-if" disabled=${node.status !== 'online'}
         aria-label=${`${node.name}: ${action}`}
         onClick=${() => select(isSelected ? '' : node.name)}>${action}</button>

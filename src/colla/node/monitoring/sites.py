@@ -1,0 +1,74 @@
+"""Chooses this node's site when it joins, and finds nodes on its LAN that have another one.
+
+A node is on the LAN if the authenticated link to it uses an address there. That also works without multicast,
+and two homes that use the same private addresses are not mistaken for one.
+
+Invariant: the choice is made once and stored before it is announced, so a laptop keeps it when it travels.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import shlex
+from collections.abc import Callable
+from typing import Final
+
+from colla.core.contract.events import CoreEvent, PeerFound
+from colla.core.node import Core
+from colla.model.findings import Finding
+from colla.model.ids import NodeId, short_id
+from colla.node.links import Links
+from colla.node.links.addresses import is_on_lan
+
+POLL_S, SEARCH_POLLS = 0.25, 16
+"""A node looks for a neighbor for this many polls, because links need a moment to find their direct path."""
+DIALED_MAX: Final = 64
+"""In a larger group, a neighbor is found only by multicast DNS, or if it has sent the invite."""
+
+
+def list_lan_neighbors(core: Core, links: Links) -> list[NodeId]:
+    """Return the stable nodes that are connected through this node's LAN, sorted by id."""
+    return [
+        node
+        for node in core.context.online_peers()
+        if (entry := core.presence.entry(node)) is not None and entry.announcement.stable
+        if (path := links.path(node)) is not None and is_on_lan(path.address)
+    ]
+
+
+async def choose_site(get_core: Callable[[], Core], links: Links, post: Callable[[CoreEvent], None]) -> str:
+    """Wait until this node has joined, and return the site of a stable node on its LAN, or else a new one."""
+    polls, site = 0, ""
+    while not site:
+        core = get_core()
+        context, me = core.context, core.membership.node(core.identity.node)
+        if me is not None:
+            polls += 1
+            for node in context.online_peers()[:DIALED_MAX] if polls % 4 == 1 else ():
+                post(PeerFound(node, ()))
+            neighbors = list_lan_neighbors(core, links)
+            site = next(filter(None, map(context.site_of, neighbors)), "")
+            # Of the nodes that join a new site together, the one with the lowest id names it.
+            polls_max = SEARCH_POLLS * (2 if any(node < me.id for node in neighbors) else 1)
+            if not site and (polls > polls_max or len(core.membership.nodes()) == 1):
+                taken = [context.site_of(one.id) for one in core.membership.nodes()]
+                names = (core.member_name(me.member), me.name)
+                site = next((name for name in names if name not in taken), f"{me.name}-{short_id(me.id)}")
+        if not site:
+            await asyncio.sleep(POLL_S)
+    return site
+
+
+def check_site(core: Core, links: Links) -> list[Finding]:
+    """Return a warning for `colla doctor` if a stable node of another site is on this node's LAN."""
+    own, site_of = core.own.announced.site, core.context.site_of
+    other = next((node for node in list_lan_neighbors(core, links) if site_of(node) not in ("", own)), None)
+    if other is None or not own:
+        return [Finding("ok", "site", f"This node is at the site {own}.")] if own else []
+    name, site = core.node_name(other), site_of(other)
+    text = (
+        f"This node is at the site {own}, but appears to share a LAN with {name} at the site {site}. colla "
+        "assumes that two sites do not fail together."
+    )
+    hint = f"If both stay in one place, run `colla node contribute --label site={shlex.quote(site)}`."
+    return [Finding("warning", "site", text, hint, node=name)]
