@@ -1,6 +1,7 @@
 """Experiments on stateful services: random faults aimed at primary election, and failover time.
 
 make chaos-volumes ARGS="--count 20000 --budget 1h"
+make chaos-volumes ARGS="--seed 1000000 --count 1000"  # Only groups with sites.
 python -m lab failover
 """
 
@@ -68,6 +69,10 @@ When nodes declare each other offline before a lease expires, primaries and vote
 SHORT_TIMEOUT_GAP_WEIGHTS = {(0.0, 0.1): 2, (0.1, 2.5): 4, (2.5, 5.0): 4}
 SEEDS_PER_GROUP = 10
 """This many consecutive seeds share one initial group, so that a campaign forms it only once."""
+FIRST_SITE_SEED = 1_000_000
+"""In every other million of seeds, beginning here, the nodes are at several sites, which fail as a whole."""
+SITE_LAYOUTS = ("aab", "abc", "aabc", "aabc", "aaabc", "aaabc", "aabbc", "aaab", "aabcd", "abbbc")
+"""One letter for the site of each node."""
 LAST_FAULT_S = 13.0
 MISSING_LINKS_PROBABILITY = 0.35
 """The fraction of scenarios in which some links stay missing during the liveness check."""
@@ -100,6 +105,10 @@ def make_base_scenario(number: int) -> Scenario:
     if service.consistency == "available" and count >= 3 and number % 4 < 2:
         # The scenario adds the third volume replica, so that the automatic switch happens among the faults.
         service = replace(service, volume_replicas=2, default_consistency=True)
+    layout = rng.choice(SITE_LAYOUTS) if number * SEEDS_PER_GROUP // FIRST_SITE_SEED % 2 else ""
+    if layout:
+        count = len(layout)
+        service = replace(service, volume_replicas=rng.choice((service.volume_replicas, 3, 3, 4)))
     idle = count == 3 and rng.random() < 0.2
     # Later additions draw from their own generator, so that a group keeps its other properties.
     extra = Random(f"data/group/min_replicas/{number}")
@@ -108,13 +117,24 @@ def make_base_scenario(number: int) -> Scenario:
     elif share < 0.4 and service.volume_replicas >= 2:
         service = replace(service, min_replicas=2)
     laptops = extra.sample(range(count), extra.randint(1, count - 1)) if extra.random() < 0.2 else ()
+    # Copies move, and the wait for a silent site ends, while the faults last.
+    site_config = (
+        {
+            "volumes.move_after_s": 0.5,
+            "volumes.outage_window_s": 10.0,
+            "volumes.site_wait_s": extra.choice((12.0, 60.0)),
+        }
+        if layout
+        else {}
+    )
     return Scenario(
         seed=number,
         laptops=tuple(f"n{one}" for one in sorted(laptops)),
         nodes=count,
         election=list(ElectionKind)[number % 2],
         network_profile=rng.choice(NETWORK_PROFILES),
-        config=SHORT_TIMEOUTS if rng.random() < 0.6 else {},
+        config=(SHORT_TIMEOUTS if rng.random() < 0.6 else {}) | site_config,
+        site_labels={f"n{at}": site for at, site in enumerate(layout)},
         contributions=(
             InitialContribution(node="n2", contribution=actions.ContributionOverrides(environments=())),
         )
@@ -145,7 +165,8 @@ class VolumeScenarioGenerator:
         self._topology_rng = Random(f"data/topology/{seed}")
         self._base_scenario = make_base_scenario(seed // SEEDS_PER_GROUP)
         self._nodes = [f"n{number}" for number in range(self._base_scenario.nodes)]
-        self._gap_weights = SHORT_TIMEOUT_GAP_WEIGHTS if self._base_scenario.config else GAP_WEIGHTS
+        is_short = SHORT_TIMEOUTS.items() <= self._base_scenario.config.items()
+        self._gap_weights = SHORT_TIMEOUT_GAP_WEIGHTS if is_short else GAP_WEIGHTS
         self._disk_lost = False
 
     def generate(self) -> Scenario:
@@ -166,6 +187,9 @@ class VolumeScenarioGenerator:
         active = self._base_scenario.services[0].active
         drawn: list[AnyAction] = [] if active else [actions.Activate(at_s=0.0, service=SERVICE)]
         at_s = round(rng.uniform(0.03, 1.0), 3)
+        if self._base_scenario.site_labels:
+            generators += [self._site_failure, self._site_failure, self._site_change]
+            drawn += self._site_failure(round(rng.uniform(0.0, 5.0), 3))
         for _ in range(rng.randint(3, 9)):
             if at_s <= LAST_FAULT_S:
                 drawn.append(actions.WriteNote(at_s=round(at_s - rng.uniform(0.0, 0.03), 3)))
@@ -218,6 +242,20 @@ class VolumeScenarioGenerator:
 
     def _blackout(self, at_s: float) -> list[AnyAction]:
         return [actions.PowerOff(at_s=at_s, node=node, lasts_s=self._draw_gap_s()) for node in self._nodes]
+
+    def _site_failure(self, at_s: float) -> list[AnyAction]:
+        """Cut the power or the uplink of a whole site."""
+        labels, lasts_s = self._base_scenario.site_labels, self._draw_duration_s()
+        site = labels[self._rng.choice(self._nodes)]
+        nodes = tuple(node for node in self._nodes if labels[node] == site)
+        if self._rng.random() < 0.5:
+            return [actions.Partition(at_s=at_s, side=nodes, lasts_s=lasts_s)]
+        return [actions.PowerOff(at_s=at_s, node=node, lasts_s=lasts_s) for node in nodes]
+
+    def _site_change(self, at_s: float) -> list[AnyAction]:
+        """Give a node another site, so that a copy moves among the other faults."""
+        label = actions.ContributionOverrides(labels=(("site", self._rng.choice("abce")),))
+        return [actions.ChangeContribution(at_s=at_s, node=self._pick_target(), contribution=label)]
 
     def _lag(self, at_s: float) -> list[AnyAction]:
         """Let a volume replica fall behind, and then fail the primary."""
@@ -485,7 +523,7 @@ async def volumes(
 
     Each seed generates up to half a minute of faults for two to five nodes. No confirmed write may be lost.
     Within a minute after the faults end, there must be one primary and the volume replicas must be in sync.
-    Running the command again resumes where it stopped.
+    In the odd millions of seeds, whole sites fail too. Running the command again resumes where it stopped.
     """
     await run_campaign(
         context,

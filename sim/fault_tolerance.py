@@ -1,4 +1,4 @@
-"""Checks the fault tolerance that colla reports, by generating a group and killing one of its nodes.
+"""Checks the fault tolerance that colla reports, by generating a group and killing one of its nodes or sites.
 
 A service that is said to survive must serve again within `RECOVERY_S`, without losing a confirmed write if
 none is said to be lost. A service that is said to stop must not serve.
@@ -21,11 +21,12 @@ from colla.model.ids import ServiceId
 from colla.model.service import AllowedNodes, ResourceLimits, SecretText, VolumeSpec
 from colla.model.volume import VolumeStatus
 from sim.consistency import watch_active_services
-from sim.group import DEFAULT_CONTRIBUTION, SimGroup
+from sim.group import DEFAULT_CONTRIBUTION, SimGroup, place_at_site
 from sim.host import SimHost
 from sim.volume_clients import VolumeClients
 
 MIB = 2**20
+SITE_LAYOUTS = ("aab", "aabc", "aaabc", "aabbc", "aabb")
 SETTLE_S = 12.0
 RECOVERY_S = 45.0
 OUTAGE_S = 25.0
@@ -49,15 +50,19 @@ def observe_group(group: SimGroup, viewer: SimHost) -> GroupObservation:
 
 
 class GeneratedGroup:
-    """A settled group of two to five unequal nodes with up to three services, determined by a seed."""
+    """A settled group of two to five unequal nodes with up to three services, determined by a seed.
 
-    def __init__(self, seed: int) -> None:
+    `layout` has one letter for the site of each node. Without it, the nodes have no sites.
+    """
+
+    def __init__(self, seed: int, layout: str = "") -> None:
         self._rng = rng = Random(f"fault-tolerance/{seed}")
         self.group = group = SimGroup(seed, list(ElectionKind)[seed % 2])
         self._clients: dict[ServiceId, VolumeClients] = {}
-        group.grow(rng.choice((2, 3, 3, 3, 4, 5)))
+        group.grow(len(layout) or rng.choice((2, 3, 3, 3, 4, 5)))
+        self._sites = dict(zip(group.hosts, layout, strict=False))
         for host in group.hosts:
-            host.contribute(self._draw_contribution())
+            self._change_contribution(host)
         group.run(2.0)
         for number in range(rng.randint(1, 3)):
             self._deploy(f"service-{number}", rng.choice(group.hosts))
@@ -67,9 +72,13 @@ class GeneratedGroup:
             group.partition([one], [other])
             group.run(SETTLE_S)
         if rng.random() < 0.3:
-            rng.choice(group.hosts).contribute(self._draw_contribution())
+            self._change_contribution(rng.choice(group.hosts))
         watch_active_services(group, renew=True)
         group.run(SETTLE_S)
+
+    def _change_contribution(self, host: SimHost) -> None:
+        drawn, site = self._draw_contribution(), self._sites.get(host)
+        host.contribute(place_at_site(drawn, site) if site else drawn)
 
     def _draw_contribution(self) -> Contribution:
         rng = self._rng
@@ -125,20 +134,21 @@ class GeneratedGroup:
             for at in master.core.dispatcher.locations(service, master.clock.now()) or ()
         )
 
-    def check_failure(self, victim: SimHost) -> list[ServiceForecast]:
-        """Ask a random node what would happen without `victim`, power it off, and return the forecasts.
+    def check_failure(self, *victims: SimHost) -> list[ServiceForecast]:
+        """Ask a random node what would happen without `victims`, power them off, and return the forecasts.
 
         Raises:
             SimulationFailedError: A forecast was wrong.
         """
         group, viewer = self.group, self._rng.choice(self.group.hosts)
-        forecasts = forecast_failure(viewer.core.context, observe_group(group, viewer), victim.node)
-        victim.power_off()
+        observed, names = observe_group(group, viewer), ", ".join(one.name for one in victims)
+        forecasts = forecast_failure(viewer.core.context, observed, *(one.node for one in victims))
+        group.crash(*victims)
         group.run(6.0)  # The old lease and the cached locations prove nothing.
         since_s = group.world.now_s
         watch_active_services(group, renew=True)
         for forecast in (one for one in forecasts if one.outcome == "survives"):
-            what = f"{group.services[forecast.service]} survives without {victim.name}: {forecast}"
+            what = f"{group.services[forecast.service]} survives without {names}: {forecast}"
             group.run_until(partial(self._is_available, forecast.service, since_s), RECOVERY_S, what)
             if forecast.data_loss == "none":
                 clients = self._clients[forecast.service]
@@ -151,8 +161,19 @@ class GeneratedGroup:
             group.run(max(0.0, since_s + OUTAGE_S - group.world.now_s))
         for forecast in stopping:
             if self._is_available(forecast.service, since_s):
-                group.fail(f"{group.services[forecast.service]} runs without {victim.name}: {forecast}")
+                group.fail(f"{group.services[forecast.service]} runs without {names}: {forecast}")
         return forecasts
+
+
+def check_each_site_failure(seed: int) -> list[ServiceForecast]:
+    """Like `check_each_failure`, but kill each site that has several nodes."""
+    layout, forecasts = SITE_LAYOUTS[seed % len(SITE_LAYOUTS)], []
+    for site in dict.fromkeys(site for site in layout if layout.count(site) > 1):
+        generated = GeneratedGroup(seed, layout)
+        forecasts += generated.check_failure(
+            *(one for one in generated.group.hosts if one.contribution.site == site)
+        )
+    return forecasts
 
 
 def check_each_failure(seed: int) -> list[ServiceForecast]:

@@ -36,7 +36,7 @@ from colla.core.members.requests import CreateJoinToken, JoinGroup, JoinTokenIss
 from colla.core.objects.requests import ObjectPlaced, PlaceObject
 from colla.core.records.record_set import OwnLogState, storage_key
 from colla.core.services.requests import CreateService, RemoveService, ServiceWritten, SetActive, SetReplicas
-from colla.model.contribution import AgentKind, Contribution, full_contribution
+from colla.model.contribution import SITE_LABEL, AgentKind, Contribution, full_contribution
 from colla.model.ids import GroupId, LogId, MemberId, NodeId, ObjectId, ServiceId, digest
 from colla.model.keys import SecretKey
 from colla.model.location import NO_BALLOT
@@ -67,6 +67,11 @@ INITIAL_PEERS = 4
 DEFAULT_CONTRIBUTION = full_contribution(
     cpus=4.0, memory_bytes=8 << 30, disk_bytes=10 << 30, environments=(ENVIRONMENT_KIND,)
 )
+
+
+def place_at_site(contribution: Contribution, site: str) -> Contribution:
+    """Return `contribution` with a `site` label. Simulated nodes choose no site by themselves."""
+    return msgspec.structs.replace(contribution, labels=(*contribution.labels, (SITE_LABEL, site)))
 
 
 class SimulationFailedError(AssertionError):

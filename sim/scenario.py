@@ -33,7 +33,7 @@ from colla.model.service import VolumeSpec
 from colla.model.volume import Consistency
 from sim.checkers import SafetyChecker, SafetyViolationError
 from sim.consistency import get_live_members, run_until_consistent
-from sim.group import DEFAULT_CONTRIBUTION, SimGroup, SimulationFailedError, populate_group
+from sim.group import SimGroup, SimulationFailedError, place_at_site, populate_group
 from sim.missing_links import MissingLinksCheck
 from sim.network import BROADBAND, NatType, NetworkProfile
 from sim.scenario_actions import (
@@ -55,6 +55,7 @@ from sim.scenario_actions import (
     Suspend,
     VolumeReplicaCount,
 )
+from sim.sites import wait_until_spread
 from sim.volume_clients import RECOVERY_TIMEOUT_S, VolumeClients
 from sim.volumes import VolumeWorkload
 
@@ -178,7 +179,8 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     nodes (`n0`, `n1`, ...), each with its own member. All faults end at `ends_s`. The group must then become
     consistent within `consistent_within_s` and remain so for `stable_for_s`. `config` overrides values of
     `core/contract/config.py` by dotted name, such as `presence.silence_s`. If `seed` is set, it replaces the
-    run's seed. The nodes in `laptops` have been offline too often to count as stable.
+    run's seed. The nodes in `laptops` have been offline too often to count as stable. `site_labels`
+    names the failure domain of each node, whereas `sites` only shapes the network.
 
     Stateful services behave as `workload` says and receive a write about every `write_interval_s`. Actions
     may then name a node by role: `writer` is the latest primary, and `second` and `third` are the others with
@@ -191,6 +193,7 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     network_profile: NetworkProfile = BROADBAND
     config: dict[str, float | int] = {}
     sites: tuple[SiteSpec, ...] = ()
+    site_labels: dict[NodeName, str] = {}
     laptops: tuple[NodeName, ...] = ()
     contributions: tuple[InitialContribution, ...] = ()
     services: tuple[InitialService, ...] = ()
@@ -294,6 +297,7 @@ def find_scenario_errors(scenario: Scenario) -> Iterator[str]:
     services |= {action.service: None for action in scenario.actions if isinstance(action, Create)}
     named: list[tuple[str, tuple[str, ...], tuple[str, ...]]] = [
         ("$.laptops", scenario.laptops, ()),
+        ("$.site_labels", tuple(scenario.site_labels), ()),
         *((f"$.sites[{n}]", one.nodes, ()) for n, one in enumerate(scenario.sites)),
         *((f"$.contributions[{n}]", (one.node,), ()) for n, one in enumerate(scenario.contributions)),
         *((f"$.services[{n}]", (one.node,), ()) for n, one in enumerate(scenario.services)),
@@ -457,6 +461,8 @@ class ScenarioRun:
             # A host that has only just resumed may since have applied a pending deactivation.
             self._activate_if_inactive(name, clients)
         clients.settle()
+        if self.scenario.site_labels:
+            wait_until_spread(self.group, clients)
 
     def _activate_if_inactive(self, name: str, clients: VolumeClients) -> bool:
         """Activate the service if any node considers it inactive, and return whether one did."""
@@ -483,6 +489,8 @@ class ScenarioRun:
             self._add_founder_as_peer()
         for host in group.hosts:
             host.volumes.workload = scenario.workload
+            if site := scenario.site_labels.get(host.name):
+                host.settings.contribution = place_at_site(host.settings.contribution, site)
             if host.name in scenario.laptops:
                 durable = host.disk.snapshot()
                 durable.local_entries[UPTIME_ENTRY] = LAPTOP_UPTIME
@@ -507,7 +515,7 @@ class ScenarioRun:
             context.register_service(service.name, deployed, host, volume)
         for one in scenario.contributions:
             host = group[int(one.node[1:])]
-            host.contribute(one.contribution.apply_to(DEFAULT_CONTRIBUTION))
+            host.contribute(one.contribution.apply_to(host.settings.contribution))
         for host in group.hosts:
             context.save_initial_state(host)
         group.run(WARM_UP_S)

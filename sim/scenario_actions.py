@@ -173,6 +173,7 @@ class ContributionOverrides(
     own_only: bool | None = None
     draining: bool | None = None
     paused: bool | None = None
+    labels: tuple[tuple[str, str], ...] | None = None
 
     def apply_to(self, contribution: Contribution) -> Contribution:
         """Return `contribution` with every field replaced that is set here."""

@@ -286,6 +286,22 @@ async def test_contribution_is_editable_by_keyboard(club: DashboardGroup, tab: P
     await attic.ask(lambda client: client.contribute(everything()))
 
 
+@pytest.mark.nightly
+async def test_forecast_covers_a_whole_site(club: DashboardGroup, tab: Page) -> None:
+    cellar = club.nodes["cellar"]
+    await cellar.ask(lambda client: client.contribute(replace(everything(), labels=(("site", "barn"),))))
+    await club.visit("")
+    await button(tab, "What if the site barn fails?").click()
+    await wait_for_text(tab, "If the site barn failed now")
+    await tab.locator(".forecast li", has_text="books").wait_for()
+    await tab.get_by_role("button", name="What if the site", pressed=False).click()
+    await wait_for_text(tab, "If the site anna failed now")
+    await tab.locator(".forecast li", has_text="on cellar").first.wait_for()
+    assert await tab.locator(".node.down").count() == 2
+    await cellar.ask(lambda client: client.contribute(everything()))
+    await tab.locator(".sites").wait_for(state="detached")
+
+
 @pytest.mark.extended
 async def test_failover_matches_the_forecast(club: DashboardGroup, tab: Page) -> None:
     attic, victim = club.nodes["attic"], "kitchen-pi"

@@ -68,6 +68,7 @@ PARTS = {
     "app-upgrades": ("tests/cluster/test_app_upgrade.py",),
     "dashboard": ("tests/cluster/test_dashboard_actions.py", "tests/cluster/test_dashboard_one_node.py"),
     "backups": ("tests/cluster/test_backups.py", "tests/unit/node/backups/"),
+    "sites": ("tests/cluster/test_sites.py", "tests/scenarios/test_sites.py"),
     "kubernetes": ("tests/cluster/test_kubernetes.py",),
     "cluster": ("tests/cluster/",),
     "rest": ("",),

@@ -81,18 +81,18 @@ class WikiCluster:
         """Connect a new node to the network, and return the prefix of its commands."""
         return self.network.add(name) + self._track_unsynced
 
-    async def add(self, contribution: Contribution = DEFAULT_CONTRIBUTION) -> RealNode:
-        """Add another node of the founding member, without starting it."""
+    async def add(self, contribution: Contribution = DEFAULT_CONTRIBUTION, member: str = "anna") -> RealNode:
+        """Add another node of the founding member, or the node of a new one, without starting it."""
         name, join_token = f"home{len(self.nodes) + 1}", ""
         node = RealNode(self.base, name, self.connect(name))
         self.stack.callback(node.cut_power)
         if self.nodes:
             invited = await self.running_nodes[0].ask(
-                lambda client: client.create_invite(InviteRequest(own_node=True))
+                lambda client: client.create_invite(InviteRequest(own_node=member == "anna"))
             )
             join_token = invited.join_token
         if join_token:
-            node.prepare_to_join(join_token, contribution, "anna")
+            node.prepare_to_join(join_token, contribution, member)
         else:
             node.create_group("circle", "hashing", contribution)
         self.nodes.append(node)
