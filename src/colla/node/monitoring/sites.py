@@ -51,8 +51,12 @@ async def choose_site(get_core: Callable[[], Core], links: Links, post: Callable
             # Of the nodes that join a new site together, the one with the lowest id names it.
             polls_max = SEARCH_POLLS * (2 if any(node < me.id for node in neighbors) else 1)
             if not site and (polls > polls_max or len(core.membership.nodes()) == 1):
-                taken = [context.site_of(one.id) for one in core.membership.nodes()]
-                names = (core.member_name(me.member), me.name)
+                nodes = core.membership.nodes()
+                taken = [context.site_of(one.id) for one in nodes]
+                names = [core.member_name(me.member), me.name]
+                own = [one.id for one in nodes if one.member == me.member]
+                if any(node < me.id and not context.site_of(node) for node in own):
+                    names = [me.name]  # That node may be taking the member's name now, in another place.
                 site = next((name for name in names if name not in taken), f"{me.name}-{short_id(me.id)}")
         if not site:
             await asyncio.sleep(POLL_S)
