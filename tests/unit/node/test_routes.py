@@ -33,6 +33,7 @@ WRITES_NO_RECORD = (
     "/volume/initial-import",
     "subscribers/",
     "transfers/",
+    "hosted-repositories/",
     "/exec",
     "{job}/runs",
     "{name}/run",
