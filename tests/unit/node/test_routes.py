@@ -20,6 +20,7 @@ WRITES_NO_RECORD = (
     "forwards",
     "leave",
     "metrics-endpoint",
+    "/move",
     "objects/check",
     "objects/get",
     "shutdown",
