@@ -25,7 +25,7 @@ from aiohttp import web
 
 from colla.core.contract.views import PresenceEntry
 from colla.core.node import Core
-from colla.http.server import RedactingServer
+from colla.http.server import RedactingAppRunner
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId
 from colla.model.text import escape_controls
@@ -126,8 +126,9 @@ class HostedRepository:
     @contextlib.asynccontextmanager
     async def serve(self) -> AsyncIterator[ResticRestServer]:
         """Serve the repository to one restic process. A refusal cancels the block, and is raised."""
-        server = ResticRestServer(self)
-        runner = web.ServerRunner(RedactingServer(server.handle, access_log=None), shutdown_timeout=0.1)
+        server, application = ResticRestServer(self), web.Application()
+        application.router.add_route("*", "/{path:.*}", server.handle)
+        runner = RedactingAppRunner(application, access_log=None, shutdown_timeout=0.1)
         await runner.setup()
         try:
             await web.TCPSite(runner, "127.0.0.1", 0).start()
