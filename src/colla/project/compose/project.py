@@ -359,15 +359,13 @@ class _ProjectReader:
                 if value is not None:
                     container.env[key] = value
 
-    def build_project(self) -> ComposeProject:
-        compose_context, requested, extension = self.compose_context, self.inputs.options, self.extension
-        if not compose_context.requests:  # Otherwise the user first gets all requests in one list.
-            compose_context.raise_errors()
+    def _read_volume_settings(self) -> VolumeSettings:
+        requested, extension = self.inputs.options, self.extension
         volume_replicas, bytes_max = (
             requested.replicas or parse_int(extension.get("volume.replicas")),
             parse_size_bytes(extension.get("volume.size")),
         )
-        volume_settings = VolumeSettings(
+        return VolumeSettings(
             VOLUMES,
             requested.consistency or as_text(extension.get("volume.consistency")),
             volume_replicas or None,
@@ -378,6 +376,12 @@ class _ProjectReader:
             parse_int(extension.get("volume.min_replicas")) if "volume.min_replicas" in extension else None,
             as_text(extension.get("volume.spread")) or "sites",
         )
+
+    def build_project(self) -> ComposeProject:
+        compose_context, requested, extension = self.compose_context, self.inputs.options, self.extension
+        if not compose_context.requests:  # Otherwise the user first gets all requests in one list.
+            compose_context.raise_errors()
+        volume_settings = self._read_volume_settings()
         specification = self._build_specification()
         if self.mounts.volumes:
             specification = replace(
