@@ -471,7 +471,10 @@ WITHOUT_CASE = {
     "The problem needs systemd. `test_machine.py` runs this command.": ("node autostart",),
     "The problem needs restic and a schedule. `test_backups.py` runs these commands.": (
         "backup disable", "backup enable --to", "backup run", "backup hosted", "backup hosted --remove",
-        "backup hosted --rollback", "backup hosted --transfer-to",
+        "backup hosted --rollback", "backup hosted --transfer-to", "node contribute --deny-member",
+    ),
+    "The problem needs a service with standbys. `test_standbys.py` runs these commands.": (
+        "service drill", "service move", "service prefer",
     ),
     "The problem needs a scheduled job. `test_jobs.py` runs these commands.": (
         "job add", "job failover --force",
