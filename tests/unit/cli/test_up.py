@@ -55,7 +55,7 @@ def spawned(
             )
         processes.append(process)
         if request.param == RUNS:
-            report = msgspec.structs.replace(samples.node, pid=process.pid)
+            report = msgspec.structs.replace(samples.node, pid=process.pid, site="ben")
             fake = make_node(directory).respond("GET node", report).respond("POST shutdown", {})
             fakes.append(fake.start())
         return process
@@ -183,6 +183,7 @@ def test_join_contributes_nothing_by_default(colla: RunColla, home: Path, spawne
     pasted = f"# Install it\necho {text[:20]}\n{text[20:]} | colla join\nSee you!"
     result = colla("join", "--member", "ben", "--node-name", "laptop", input=pasted)
     assert result.exit_code == 0 and "It contributes nothing" in result.stderr
+    assert "It is at the site ben." in result.stderr
     settings = tomllib.loads((home / "choir" / "settings.toml").read_text())
     assert settings["join_token"] == text and settings["contribution"]["agents"] == ["user"]
     assert settings["peers"][0]["addresses"] == ["192.0.2.1:4242"]
