@@ -81,7 +81,12 @@ async def test_group_that_began_in_one_home_spreads_and_survives_the_loss_of_eac
         assert "wiki would stop if the site anna failed" in await run_colla(first, "status")
         async with cluster.background_writes([first], 0.2):
             await wait_until_any_home_may_fail(first)
-        assert "It also survives the loss of any one site." in await run_colla(first, "why", "wiki", "-v")
+
+        async def is_explained() -> bool:
+            return "It also survives the loss of any one site." in await run_colla(first, "why", "wiki", "-v")
+
+        # Each report asks the nodes anew, and says "may stop" if one is too busy to respond in time.
+        await eventually(is_explained, "`why` says that the wiki survives")
         assert "ben can then read the data" in await run_colla(first, "events")
 
         for home in ("anna", "ben", "carla"):
