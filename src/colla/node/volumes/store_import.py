@@ -116,6 +116,8 @@ class StoreImporter:
         if not self._scope.includes(path):
             return EXCLUDED
         if not self._is_writable(path):
+            if known == entry:  # An attempt may have ended after its last commit, but before its record.
+                return SAME
             if entry.kind != DIRECTORY or _is_within(path, self._kept):
                 return DIFFERENT
             return SAME if known or path == METADATA_DIR else ADDED  # It is a parent of a target.

@@ -124,6 +124,13 @@ async def test_an_interrupted_import_cannot_start_and_resumes(group: ImportGroup
     assert (done.same_files, done.copied_files) == (1, 3), "b was complete, and c was not"
 
 
+async def test_a_complete_import_that_was_not_recorded_omits_nothing(group: ImportGroup) -> None:
+    group.fill()
+    await group.run()
+    done = await group.run()
+    assert (done.same_files, done.copied_files, done.omitted) == (5, 0, ())
+
+
 async def test_an_import_from_nothing_removes_an_earlier_attempt(group: ImportGroup) -> None:
     group.fill()
     await group.interrupt()
@@ -139,7 +146,7 @@ async def test_existing_data_is_never_replaced(group: ImportGroup, tmp_path: Pat
         (tmp_path / name).write_text(name)
     database = InitialImportSource("/app/notes.db", str(tmp_path / "notes.db"))
     done = await group.run(InitialImportSource("/data", str(group.source)), database)
-    assert [(one.reason, one.example) for one in done.omitted] == [("different", "data")]
+    assert [(one.reason, one.example) for one in done.omitted] == [("different", "data/a")]
     expected = {"data/a": b"first", "app/notes.db": b"notes.db", "app/notes.db-wal": b"notes.db-wal"}
     assert await group.read_files() == expected
 
