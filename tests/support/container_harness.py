@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import secrets
+import subprocess
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -15,7 +16,9 @@ import pytest
 from waiting import eventually
 
 from colla.environments.conformance.subject import make_replica_spec
+from colla.environments.container.docker import build_helper_request
 from colla.environments.container.engine import EngineCapabilities
+from colla.environments.container.image import read_image
 from colla.environments.container.plan import read_report
 from colla.environments.process import read_shim_status
 from colla.environments.protocol import ReplicaExecRequest, ReplicaSpec
@@ -101,6 +104,30 @@ class ContainerHarness:
         replica = await self.driver.launch(spec, place)
         self.replicas.append(replica)
         return replica, place
+
+    async def tamper(self, script: str, directory: Path | None = None) -> None:
+        """Run a shell script on the host's files in `directory`, by default the engine's storage.
+
+        The files of Docker and its containers belong to other users, so there the script runs in a container.
+        """
+        if self.engine.is_podman:
+            await asyncio.to_thread(
+                subprocess.run, shell(script), cwd=directory or self.directory, check=True
+            )
+            return
+        engine, name = self.driver._engine, f"tamper-{secrets.token_hex(4)}"
+        artifact = Path(self.make_spec(["sh"]).artifact)
+        await self.driver._load(image := read_image(artifact), artifact)
+        source = directory or engine.call("GET", "/info")["DockerRootDir"]
+        host = {"Binds": [f"{source}:/host"], "UsernsMode": "host", "CapAdd": ["DAC_OVERRIDE"]}
+        engine.create(name, build_helper_request(image.id, [*shell(f"cd /host; {script}")], name, **host))
+        try:
+            engine.call("POST", f"/containers/{name}/start")
+            assert (await asyncio.to_thread(engine.call, "POST", f"/containers/{name}/wait"))[
+                "StatusCode"
+            ] == 0
+        finally:
+            engine.remove(name)
 
     async def wait_for_log(self, place: ReplicaPaths, text: str) -> None:
         async with asyncio.timeout(30.0):

@@ -205,8 +205,9 @@ async def test_probe_container_runs_once_and_leaves_nothing(
 async def test_damaged_image_is_loaded_again(bench: ContainerHarness) -> None:
     spec = bench.make_spec(SITE, {"www/fragile.html": b"intact"})
     assert [line async for line in bench.driver.prepare(spec.artifact)][-1].cached_bytes
-    (stored,) = bench.directory.rglob("fragile.html")
-    stored.write_bytes(b"broken")
+    await bench.tamper(
+        'stored=$(busybox find . -name fragile.html); [ -f "$stored" ] && printf broken >"$stored"'
+    )
     await bench.driver.repair(spec.artifact)
     replica, place = await bench.start_until_ready(spec)
     assert await http_get(place, "/fragile.html") == (200, "intact")

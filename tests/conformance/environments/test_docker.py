@@ -144,8 +144,8 @@ async def test_owner_can_measure_keep_and_delete_what_containers_wrote(host: Con
 @pytest.mark.parametrize("suite", SUITES)
 async def test_container_tests_pass(host: ContainerNode, suite: str) -> None:
     options = ["-q", "-rs", "--tier=all", "-pno:cacheprovider", f"--basetemp={host.user_directory}/{suite}"]
-    # These stop Podman's API service, or read and change its storage.
-    options += ["-k", "not engine_outage and not stores_secrets and not damaged_image"]
+    # These two stop Podman's API service and search its storage.
+    options += ["-k", "not engine_outage and not stores_secrets"]
     code, _ = await run_python(host, "-m", "pytest", *options, *SUITES[suite])
     assert code == 0 and list_containers(host) == []
 

@@ -315,17 +315,15 @@ async def test_full_volume_fails_a_write_and_a_kill_for_disk_use_drops_excluded_
     for name in "rows", "cache.tmp":
         assert "No space left" in await run_in(replica, "db", f"dd if=/dev/zero of=/seeded/{name} bs=64k")
     assert await asyncio.to_thread(node.flush) == "" and node.status.code == "no_room"
-    if not bench.engine.is_podman:
-        await replica.stop("SIGTERM", 0)
-        node.close()
-        place.clear_scratch()
-        pytest.skip("on Docker, this user cannot write to a pod's files behind the mount")
-    (cache := live / "volumes/shared/cache.tmp").write_bytes(bytes(20 << 20))  # This stands for a mapping.
+    # This write bypasses the mount. It stands for one through a mapping.
+    await bench.tamper("busybox dd if=/dev/zero of=volumes/shared/cache.tmp bs=1M count=20", live)
     assert "its volumes exceed" in (await replica.wait_for_exit()).message
     node.close()
     place.clear_scratch()
     replica, place = await start()
-    assert not cache.exists() and cache.with_name("rows").exists()
+    assert (await run_in(replica, "db", "ls /seeded/rows /seeded/*.tmp 2>/dev/null")).split() == [
+        "/seeded/rows"
+    ]
     await replica.stop("SIGTERM", 0)
     node.close()
     place.clear_scratch()
