@@ -69,7 +69,6 @@ spec:
             - --contribute=all
             - --environments=static,kubernetes
             - --disk=8GB
-            - --exec
             # A namespace cannot limit the processes of a pod; the kubelet's podPidsLimit does. Without this
             # option, the node therefore runs only the services of its own member.
             - --unsandboxed

@@ -187,6 +187,7 @@ async def test_a_terminal_opens_only_while_the_nodes_owner_allows_it(club: Dashb
         const query = `service=${service}&node=cellar&rows=24&columns=80`
         new WebSocket(`ws://${location.host}/api/terminal?${query}`).onmessage = ({data}) => resolve(data)
     })"""
+    await cellar.ask(lambda client: client.contribute(replace(RUNS_PROGRAMS, exec=False)))
     await club.visit(f"service/{GUESTBOOK}/terminal")
     await club.confirm("Ask ben")
     await club.wait_for_text("The message was sent to ben.")
@@ -197,7 +198,7 @@ async def test_a_terminal_opens_only_while_the_nodes_owner_allows_it(club: Dashb
     await club.visit("settings", "cellar")
     await tab.get_by_label("Allow commands and terminals").click()
     await wait_for_api(
-        club, lambda client: client.get_node(), lambda node: node.contribution.exec is True, "cellar"
+        club, lambda client: client.get_node(), lambda node: node.contribution.exec is not False, "cellar"
     )
     for stranger in ("cellar", "kitchen-pi"):
         await club.visit("", stranger)

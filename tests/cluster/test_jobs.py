@@ -96,7 +96,8 @@ async def test_workers_and_jobs_continue_after_their_node_is_killed(tmp_path: Pa
             logs.count("flaky | broken") > 1 and "job.tick | [colla] The command exited with code 0" in logs
         )
 
-        # A one-off command needs the consent of the node's owner, but a job of the specification does not.
+        # The node's owner can refuse a one-off command, but not a job of the specification.
+        await colla(primary, "node", "contribute", "--no-exec")
         assert "colla node contribute --exec" in await colla(other, "run", "shop", "true", code=1)
         await colla(primary, "node", "contribute", "--exec")
         assert await colla(other, "run", "shop", "echo $KEY; exit 3", code=3) == "hush\n"
@@ -185,6 +186,7 @@ async def test_a_one_off_command_takes_input_and_a_terminal(tmp_path: Path) -> N
 
         # The owner of the replica's node needs no consent, and input waits for a command that is busy.
         big = "x" * (4 << 20)
+        await colla(primary, "node", "contribute", "--no-exec")
         assert await colla(primary, "run", "bot", "wc -c", stdin="abc") == "3\n"
         assert "colla node contribute --exec" in await colla(
             other, "run", "bot", "wc -c", code=1, stdin="abc"

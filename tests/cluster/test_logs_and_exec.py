@@ -88,20 +88,20 @@ async def test_logs_and_stats_of_all_replicas(group: list[RealNode], tmp_path: P
     assert {report.node for report in used} == set(runs)
     assert all(report.memory_bytes and report.processes for report in used)
 
-    # Exec only works on nodes whose owners allow it.
+    # Exec works for the service's owner, unless the node's owner refuses it.
     async def run_exec(node: str, *words: str) -> ServiceExecOutput:
         async with group[0].client() as client:
             outputs = [output async for output in client.exec("app", words, node=node)]
         return msgspec.structs.replace(outputs[-1], text="".join(output.text for output in outputs))
 
     others = [host for host in group[1:] if host.name in runs]
-    for host in others:
-        assert "does not allow" in (await run_exec(host.name, "ls")).error
-        given = (await host.ask(lambda client: client.get_node())).contribution
-        allowed = msgspec.structs.replace(given, exec=True)
-        await host.ask(lambda client, allowed=allowed: client.contribute(allowed))
     for node in runs:
         assert await run_exec(node, "ls") == ServiceExecOutput(node, "app.py\n", 0)
+    for host in others:
+        given = (await host.ask(lambda client: client.get_node())).contribution
+        refusing = msgspec.structs.replace(given, exec=False)
+        await host.ask(lambda client, refusing=refusing: client.contribute(refusing))
+        assert "does not allow" in (await run_exec(host.name, "ls")).error
     assert others and "No replica" in (await get_exec_error(group[0], "nowhere"))
 
     # Following the logs shows new lines from any node.

@@ -52,7 +52,8 @@ class NodeSummary(msgspec.Struct, frozen=True):
         python: The version of its Python, such as `3.11`, or empty if it is unknown.
         https: Whether its owner lets it be a gateway for the group's domains.
         incompatibility: Why its version cannot work with that of the local node, or empty.
-        allows_exec: Whether its owner allows commands and terminals in its replicas.
+        allows_exec: Whether a service's owner may run commands and terminals in its replicas there.
+        allows_administrator_exec: Whether administrators may do that in the services of others.
         recovered_by: The administrator who added it while its member had no node to confirm that, or empty.
         site: Its failure domain, or empty if it is unknown.
     """
@@ -80,6 +81,7 @@ class NodeSummary(msgspec.Struct, frozen=True):
     https: bool = False
     incompatibility: str = ""
     allows_exec: bool = False
+    allows_administrator_exec: bool = False
     recovered_by: str = ""
     site: str = ""
 

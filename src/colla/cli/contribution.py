@@ -216,7 +216,8 @@ class ContributionOptions:
     exec: Annotated[
         bool | None,
         _declare_option(
-            "--exec/--no-exec", "Let service owners and administrators use `colla exec` on this node."
+            "--exec/--no-exec",
+            "Let administrators use `colla exec` here too, or nobody. Default: service owners.",
         ),
     ] = None
     replicas_max: Annotated[
@@ -697,7 +698,12 @@ def describe_contribution(contribution: Contribution) -> list[tuple[str, str]]:
         ("denied labels", format_list([f"{key}={value}" for key, value in contribution.denied_labels])),
         ("minimum isolation", contribution.min_isolation or "none"),
         ("egress", _describe_egress(contribution)),
-        ("exec", "yes" if contribution.allows_exec else "no"),
+        (
+            "exec",
+            {True: "service owners and administrators", False: "no", msgspec.UNSET: "service owners"}[
+                contribution.exec
+            ],
+        ),
         ("maximum replicas", str(contribution.replicas_max)),
         ("labels", format_list([f"{key}={value}" for key, value in contribution.labels])),
         ("gateway", gateway or "this computer only"),

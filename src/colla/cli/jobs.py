@@ -271,8 +271,7 @@ async def run_once(
 
     The command runs in a replica. It gets a terminal if this command has one, and otherwise its standard
     input, in which case the output is also written to the logs. colla exits with its exit code, once its
-    writes to the volume are replicated. If the replica is on another node, that node's owner must allow this
-    with `colla node contribute --exec`.
+    writes to the volume are replicated. The owner of the replica's node can refuse this.
 
     Examples:
         colla run shop python3 manage.py createsuperuser

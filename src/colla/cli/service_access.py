@@ -200,8 +200,8 @@ async def execute(
 ) -> None:
     """Run a command in the sandbox of a replica.
 
-    The node's owner must allow this with `colla node contribute --exec`. The command sees the program's files
-    and environment variables, and gets no input. Ctrl-C stops it. colla exits with the command's exit code.
+    The command sees the program's files and environment variables, and gets no input. Ctrl-C stops it. colla
+    exits with the command's exit code. The owner of the replica's node can refuse this.
 
     Examples:
         colla exec shop ls -l

@@ -80,8 +80,8 @@ class Contribution(msgspec.Struct, frozen=True):
     service must request one of those. `min_isolation` (one of `ISOLATIONS`; empty means any) applies to the
     services of everyone but the owner and `allowed_members`.
 
-    Permissions: `egress` lets services that request it reach the Internet. `exec` lets members who may change
-    a service run commands in its replicas. For both, unset means no.
+    Permissions: `egress` lets services that request it reach the Internet. Unset means no. `exec` lets a
+    service's owner and administrators run commands in its replicas. Unset means only the service's owner.
 
     Networking: `relay` is the URL of the relay that this node runs. `address` is the node's public address,
     such as `example.org` or `203.0.113.7:4242`, for a node behind a router with a forwarded port.
@@ -192,10 +192,9 @@ class Contribution(msgspec.Struct, frozen=True):
         """Whether services on this node may reach the Internet."""
         return self.egress is True
 
-    @property
-    def allows_exec(self) -> bool:
-        """Whether members who may change a service may run commands in its replicas on this node."""
-        return self.exec is True
+    def allows_exec(self, *, is_service_owner: bool) -> bool:
+        """Return whether a service's owner, or else an administrator, may run commands in its replicas."""
+        return is_service_owner if self.exec is msgspec.UNSET else self.exec
 
     @property
     def allows_https(self) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import aclosing
+from contextlib import aclosing, nullcontext
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import AsyncMock
@@ -220,12 +220,33 @@ async def test_exec_runs_on_requested_node(group: FakeCluster) -> None:
 
 async def test_exec_needs_permission_of_service_and_node_owner(group: FakeCluster) -> None:
     group.add_node("a", ANNA)
-    group.add_node("b", BEN, FakeEnvironment(), Contribution())
+    group.add_node("b", BEN, FakeEnvironment(), Contribution(exec=False))
     (refused,) = await run(group, "a")
-    assert "does not allow others to run commands" in refused.error
+    assert "does not allow commands" in refused.error
     group.add_node("c", MemberId(b"cem"))
     (refused,) = await run(group, "c")
     assert "owner and administrators may run commands" in refused.error
+
+
+@pytest.mark.parametrize(
+    ("gives", "allowed"), [(Contribution(), "a"), (LETS_EXEC, "ac"), (Contribution(exec=False), "")]
+)
+async def test_only_the_services_owner_may_run_commands_by_default(
+    group: FakeCluster, gives: Contribution, allowed: str
+) -> None:
+    """Anna owns the service, Dora is its delegate, and Cem is an administrator."""
+    for name, owner in zip("acd", (ANNA, cem := MemberId(b"cem"), DORA), strict=True):
+        group.add_node(name, owner)
+    group.add_node("b", BEN, FakeEnvironment(), gives)
+    group.components["b"].core.membership.member = lambda member: MemberInfo(
+        member, "", Role.ADMINISTRATOR if member == cem else Role.MEMBER, 1
+    )
+    for name in "acd":
+        assert ((await run(group, name))[-1].exit_code == 3) == (name in allowed), name
+        for command in ((), ("ls",)):
+            opening = TerminalOpening(SERVICE, 0, 0, command=command)
+            with nullcontext() if name in allowed else pytest.raises(CollaError):
+                await terminals._check_permission(group.components["b"], NodeId(name.encode()), opening)
 
 
 async def test_exec_is_refused_if_audit_record_fails(group: FakeCluster) -> None:
@@ -292,7 +313,7 @@ async def test_a_terminal_ends_when_the_consent_is_withdrawn(
     group.add_node("a", ANNA)
     group.add_node("b", BEN, program := FakeEnvironment())
     frames = await start_waiting(group)
-    group.components["b"].core.contribution = Contribution()
+    group.components["b"].core.contribution = Contribution(exec=False)
     await program.left.wait()
     assert ["does not allow commands" in one.error async for one in frames] == [True]
 

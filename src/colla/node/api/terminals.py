@@ -3,8 +3,8 @@
 A terminal is one RPC that streams in both directions. `colla run` uses it with a command instead of a shell.
 
 Invariants:
-- A terminal opens only for the service's owner or an administrator, and only if the owner of the replica's
-  node allows `exec`, even when that is the same person. It closes within `RECHECK_S` when either stops being
+- A terminal opens only for the service's owner or an administrator, and only if `exec` on the replica's node
+  allows that member, even on their own node. It closes within `RECHECK_S` when either stops being
   true. Only `colla run` in a replica on the caller's own node needs neither, like `colla exec`.
 - The exit code of `colla run` is sent only when the command's writes to the volume are replicated.
 - No shell starts before its audit entry is on the disk of the replica's node.
@@ -24,7 +24,6 @@ import msgspec
 from msgspec import Meta
 
 from colla.core.messaging.group_events import AuditExec
-from colla.core.services.catalog import may_change
 from colla.environments.client import EnvironmentClient
 from colla.environments.protocol import (
     EnvironmentCallError,
@@ -39,10 +38,9 @@ from colla.model.ids import NodeId, ReplicaId, ServiceId
 from colla.model.location import ReplicaPhase
 from colla.model.processes import RUN_LOG_LABEL
 from colla.model.service import SECONDS_MAX
-from colla.model.text import ELSEWHERE
 from colla.node.api.routes import NodeComponents
 from colla.node.links.peer_rpc import RpcMethod
-from colla.node.replicas.rpc import EXEC_COMMAND
+from colla.node.replicas.rpc import EXEC_COMMAND, check_exec_permission
 from colla.tasks import spawn_awaited
 
 SHELL: Final = ("sh", "-c", "export HISTFILE=/dev/null; command -v bash >/dev/null && exec bash; exec sh")
@@ -121,19 +119,8 @@ async def open_terminal(
 
 
 async def _check_permission(node: NodeComponents, caller: NodeId, opening: TerminalOpening) -> None:
-    core = node.core
-    if opening.command and caller == core.identity.node:
-        return
-    service, member = core.catalog.service(opening.service), core.membership.owner_of(caller)
-    if service is None or member is None or not may_change(core.membership, member, service.owner):
-        what = "run commands in its replicas" if opening.command else "open a terminal"
-        raise CollaError("not_allowed", f"Only the service's owner and administrators may {what}.")
-    if not core.contribution.allows_exec:
-        name = core.node_name(core.identity.node)
-        hint = (
-            f"To allow it, run `colla node contribute --exec`{ELSEWHERE}on {name}." if opening.command else ""
-        )
-        raise CollaError("not_allowed", f"The owner of {name} does not allow commands in its replicas.", hint)
+    if not (opening.command and caller == node.core.identity.node):
+        check_exec_permission(node.core, caller, opening.service)
 
 
 def _find_replica(node: NodeComponents, opening: TerminalOpening) -> tuple[ReplicaId, EnvironmentClient]:

@@ -2,7 +2,8 @@
 
 This module declares and serves the methods, and merges the responses of several nodes. Any member may query
 capacity and readiness. The other calls are limited to the service's owner and administrators, except that a
-node's owner may query everything on that node. Exec also needs the consent of the node's owner.
+node's owner may query everything on that node. A node's owner can refuse exec, and must consent to it for
+administrators.
 
 Backpressure is end to end: a slow reader slows the streams, while the replica's log stays bounded on its node
 by dropping the oldest lines. A disconnect ends the response and any running command. No command runs before
@@ -136,6 +137,22 @@ def check_command(command: tuple[str, ...]) -> None:
     if not command or len(msgspec.msgpack.encode(command)) > COMMAND_BYTES_MAX or "\0" in "".join(command):
         text = "The command is empty, is too long or contains NUL."
         raise CollaError("bad_command", text, "Put a long command into a script file.")
+
+
+def check_exec_permission(core: Core, caller: NodeId, service_id: ServiceId) -> None:
+    """Raise `CollaError` (`not_allowed`) unless `caller` may run commands in a service on this node."""
+    service, member = core.catalog.service(service_id), core.membership.owner_of(caller)
+    if service is None or member is None or not may_change(core.membership, member, service.owner):
+        text = "Only the service's owner and administrators may run commands in its replicas."
+        raise CollaError("not_allowed", text)
+    if not core.contribution.allows_exec(is_service_owner=member == service.owner):
+        name = core.node_name(core.identity.node)
+        whose = "its replicas" if core.contribution.exec is False else "the services of other members"
+        raise CollaError(
+            "not_allowed",
+            f"The owner of {name} does not allow commands in {whose}.",
+            f"To allow it, run `colla node contribute --exec`{ELSEWHERE}on {name}.",
+        )
 
 
 class ReplicaRpc:
@@ -337,14 +354,19 @@ class ReplicaRpc:
         node = self.choose_node(service, "")
         return node, await self._rpc.call(node, START_JOB, JobStartRequest(service, job), JOB_START_TIMEOUT_S)
 
-    def _allows_exec(self, node: NodeId) -> bool:
-        entry = self._core().presence.entry(node)
-        is_local = node == self._core().identity.node
-        return is_local or (entry is not None and entry.announcement.contribution.allows_exec)
+    def _allows_exec(self, node: NodeId, service_id: ServiceId) -> bool:
+        core = self._core()
+        entry, service = core.presence.entry(node), core.catalog.service(service_id)
+        is_owner = service is not None and service.owner == core.membership.owner_of(core.identity.node)
+        is_allowed = entry is not None and entry.announcement.contribution.allows_exec(
+            is_service_owner=is_owner
+        )
+        return is_allowed or node == core.identity.node
 
     def choose_node(self, service: ServiceId, node_name: str) -> NodeId:
         """Return the named node, or any node with a replica, preferring one that would run a command."""
-        for node in sorted(self._list_replica_nodes(service), key=lambda one: not self._allows_exec(one)):
+        nodes = self._list_replica_nodes(service)
+        for node in sorted(nodes, key=lambda one: not self._allows_exec(one, service)):
             if node_name in ("", self._core().node_name(node)):
                 return node
         what = f"on {node_name}" if node_name else "anywhere"
@@ -422,16 +444,8 @@ class ReplicaRpc:
             raise CollaError("not_allowed", "Only those who may change the service may start its jobs.")
 
     async def _authorize_command(self, caller: NodeId, request: CommandRequest) -> None:
-        core = self._core()
-        if not self._may_manage(caller, request.service):
-            text = "Only the service's owner and administrators may run commands in its replicas."
-            raise CollaError("not_allowed", text)
-        if caller != core.identity.node and not core.contribution.allows_exec:
-            raise CollaError(
-                "not_allowed",
-                "The owner of this node does not allow others to run commands in replicas.",
-                f"To allow it, run `colla node contribute --exec`{ELSEWHERE}on {self._get_own_name()}.",
-            )
+        if caller != self._core().identity.node:
+            check_exec_permission(self._core(), caller, request.service)
 
     async def _read_capacity(self, caller: NodeId, request: ReplicaRequest) -> ExecutorCapacity:
         return self._core().executor.capacity_for_update(request.service)

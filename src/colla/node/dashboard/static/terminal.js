@@ -36,7 +36,8 @@ const INPUT_CHARACTERS_MAX = 4096
 export default function TerminalPanel({ service, status, refresh }) {
   const [target, setTarget] = useState(null)
   const hosts = status.nodes.filter(node => runningNodes(service).includes(node.name))
-  const allowed = hosts.filter(node => node.allows_exec)
+  const isOwner = service.owner === status.node.member_name
+  const allowed = hosts.filter(node => isOwner ? node.allows_exec : node.allows_administrator_exec)
   const containers = (service.specification.containers || []).map(({ name }) => [name, name])
   const open = form => setTarget({ service: service.name, ...Object.fromEntries(new FormData(form)) })
   return html`<${Card} title=${labels.title}>

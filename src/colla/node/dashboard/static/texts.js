@@ -387,7 +387,7 @@ export const texts = {
       static: 'Static sites', process: 'Processes', wasm: 'WebAssembly', container: 'Containers',
     },
     unavailable: 'not working on this node',
-    exec: 'Allow commands and terminals in replicas',
+    exec: 'Allow commands and terminals for the owners of services',
     ownOnly: 'Run only my own services',
     running: 'Running on this node',
     nothingRunning: 'No services are running here.',

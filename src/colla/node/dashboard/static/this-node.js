@@ -117,8 +117,8 @@ function AllowedWorkloads({ contribution, environments, update }) {
       ${labels.ownOnly}
     </label>
     <label class="choice">
-      <input type="checkbox" checked=${contribution.exec === true}
-        onChange=${event => update({ exec: event.target.checked })} />
+      <input type="checkbox" checked=${contribution.exec !== false}
+        onChange=${event => update({ exec: event.target.checked ? undefined : false })} />
       ${labels.exec}
     </label>
   <//>`
