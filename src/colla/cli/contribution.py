@@ -723,9 +723,13 @@ def report_contribution_changes(out: CommandOutput, before: Contribution, after:
 
     The members of both contributions must be names and not IDs.
     """
-    for (label, old), (_, new) in zip(*map(describe_contribution, (before, after)), strict=True):
-        if old != new:
-            out.note(f"Changed {label}: {old.removesuffix(FORWARDING_HINT)} -> {new}")
+    changes = [
+        f"Changed {label}: {old.removesuffix(FORWARDING_HINT)} -> {new}"
+        for (label, old), (_, new) in zip(*map(describe_contribution, (before, after)), strict=True)
+        if old != new
+    ]
+    for line in () if out.json else changes or ["No setting in effect has changed."]:
+        out.print_text(line)
     old_lists, new_lists = _list_entries(before), _list_entries(after)
     for field, entries in old_lists.items():
         removed = [one for one in entries if one not in new_lists[field]]

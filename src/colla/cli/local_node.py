@@ -336,7 +336,6 @@ async def contribute(context: CommandContext, options: ContributionOptions) -> N
     if context.out.json:
         context.out.print_json(response)
         return
-    context.out.print_pairs(describe_contribution(shown))
     if response.replicas_left:
         context.out.note(f"{format_replicas(response.replicas_left)} on this node will move or stop.")
 

@@ -262,4 +262,6 @@ def test_signs_edit_lists_and_raise_limits() -> None:
 def test_turning_forwarding_on_does_not_advise_turning_it_on(capsys: pytest.CaptureFixture[str]) -> None:
     after = msgspec.structs.replace(NO_CONTRIBUTION, forwarding=True)
     report_contribution_changes(CommandOutput(json=False), NO_CONTRIBUTION, after)
-    assert capsys.readouterr().err == "Changed forwarding: no -> yes\n"
+    assert capsys.readouterr().out == "Changed forwarding: no -> yes\n"
+    report_contribution_changes(CommandOutput(json=False), after, after)
+    assert capsys.readouterr().out == "No setting in effect has changed.\n"

@@ -254,7 +254,7 @@ def test_contribute_shows_and_changes(colla: RunColla, node: Any, samples: Any) 
         "site=home",
     )
     assert result.exit_code == 0 and "2 replicas on this node will move or stop" in result.stderr
-    assert "allowed members\tana" in result.stdout
+    assert result.stdout == "Changed allowed members: any -> ana\n"
     (body,) = node.bodies("POST contribute")
     sent = body["contribution"]
     assert (sent["cpus"], sent["allowed_members"], sent["labels"]) == (
