@@ -57,6 +57,7 @@ class SiteGroup(HostObserver):
         self.clients = VolumeClients(group, self.service, consistent=False, write_interval_s=2.0)
         self.clients.settle(400.0)
         group.run(3.0)
+        self.moves.clear()
 
     def on_effect(self, host: SimHost, effect: Effect) -> None:
         if type(effect) is Notify and effect.notice.kind == "volume_moving":
@@ -137,6 +138,18 @@ def test_copies_move_one_at_a_time_and_are_announced() -> None:
     assert wiki.copies_max == 4 and len(wiki.moves) == 2
     assert wiki.moves[0].startswith("a copy of the volume (9 MiB) is moving to n3 at the site b. That takes")
     assert wiki.moves[0].endswith("about 1 min at 1.1 MiB/s, and m3 can then read the data and secrets")
+
+
+def test_first_copy_at_a_site_is_announced_once_although_copies_are_missing() -> None:
+    wiki = SiteGroup("a", size_bytes=8 << 20)
+    for site in "ab":
+        wiki.join(site)
+        wiki.group.run(20.0)
+    wiki.group.crash(*wiki.at("b"))
+    wiki.group.restart(*wiki.at("b"))
+    wiki.group.run(20.0)
+    (move,) = wiki.moves
+    assert "(9 MiB) is moving to n2 at the site b" in move and "m2 can then read the data" in move
 
 
 def test_no_copy_moves_to_a_node_that_is_not_allowed_or_has_no_room() -> None:

@@ -107,6 +107,8 @@ class PrimaryState:
         self._invited: NodeId | None = None
         self._moving_to: NodeId | None = None
         """The node that is receiving a copy for the sake of its site."""
+        self._unannounced: list[NodeId] = []
+        """The nodes that this primary has added at a site without a copy, until they begin to receive one."""
         self._low_priority: NodeId | None = None
         """The same, from when that node accepts the copy until it has stored it."""
         self._refused_s: dict[NodeId, float] = {}
@@ -311,13 +313,14 @@ class PrimaryState:
         if (standbys, moving_to) == (self._standbys, self._low_priority):
             return
         service = self._voter.service
-        if moving_to is not None and moving_to != self._low_priority:
-            text = placement.describe_move(self._context, moving_to, self._voter.contents.size_bytes)
-            self._context.outbox.notify("volume_moving", text, service=service, node=moving_to)
         for node in standbys:
+            if node in self._unannounced or node == moving_to != self._low_priority:
+                text = placement.describe_move(self._context, node, self._voter.contents.size_bytes)
+                self._context.outbox.notify("volume_moving", text, service=service, node=node)
             if node not in self._standbys:
                 self.on_transfer_progressed(node, now)
         self._standbys, self._low_priority = standbys, moving_to
+        self._unannounced = [node for node in self._unannounced if node not in standbys]
         self._context.outbox.put(ReplicateToStandbys(service, self.ballot, standbys, moving_to))
         for node, peer in self._peers.items():
             if node not in standbys:
@@ -480,6 +483,12 @@ class PrimaryState:
         if plan.invited is not None:
             self.add_peer(plan.invited, now)
         self.settled, self._moving_to = plan.complete, plan.moving_to
+        sites = [self._context.site_of(node) for node in configuration.data_nodes]
+        self._unannounced = [
+            node
+            for node in non_voters
+            if node in self._unannounced or self._context.site_of(node) not in sites
+        ]
         # Without a second disk no change of voters could finish, so the volume first needs a non-voter.
         if plan.voter_set == configuration.voter_set or self._lacks_second_disk:
             self._proposed_s = inf
