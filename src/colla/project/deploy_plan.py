@@ -522,6 +522,8 @@ class DeployPlan(msgspec.Struct, frozen=True):
     """The paths of the settings that were detected or estimated, because the user specified none."""
     guarded: bool = False
     """See `DeployRequest.guarded`."""
+    private_in_volume: tuple[str, ...] = ()
+    """The paths in a program's volume that look private. They are uploaded unless they are part of `data`."""
     data: tuple[LocalData, ...] = ()
     """The local places that correspond to parts of the volume."""
     compose_directory: Path | None = None
@@ -835,6 +837,7 @@ def _complete_plan(
         packages=packages,
         defaults=(*plan.defaults, *(f"limits.{key}" for key in limits)),
         warnings=tuple(warnings),
+        private_in_volume=_list_private_in_volume(content, specification),
         build=recipe.build,
         from_dockerfile=recipe is IMAGE_RECIPE,
         extra_files=recipe.extra_files,
@@ -1170,9 +1173,21 @@ def _not_recognized_error(path: Path, content: DirectoryContent, environment: st
 def _find_warnings(content: DirectoryContent, specification: Specification) -> Iterator[str]:
     if specification.environment == STATIC and content.databases:
         yield f"SQLite: {_format_names(content.databases)}. Anyone who can access the site can download it."
-    paths = specification.volume.paths if specification.volume else ()
+    in_volume = _list_private_in_volume(content, specification)
+    yield from warn_about_private(tuple(one for one in content.private if one not in in_volume))
+
+
+def _list_private_in_volume(content: DirectoryContent, specification: Specification) -> tuple[str, ...]:
+    paths = (
+        specification.volume.paths if specification.volume and specification.environment == PROCESS else ()
+    )
     data = tuple(f"{one.removeprefix(f'{APP_DIRECTORY}/').lstrip('/')}/" for one in paths)
-    if private := tuple(one for one in content.private if not one.startswith(data)):
+    return tuple(one for one in content.private if one.startswith(data))
+
+
+def warn_about_private(private: tuple[str, ...]) -> Iterator[str]:
+    """Yield a warning that these paths, which look private, are uploaded, if there are any."""
+    if private:
         yield (
             f"{_format_names(private)} will be uploaded too, and every member can read it. Remove "
             "it if that is not intended."

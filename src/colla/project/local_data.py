@@ -30,7 +30,7 @@ from colla.platforms import IS_LINUX, get_user_id
 from colla.project.compose.bind_directories import has_entries, is_source_code
 from colla.project.compose.containers import ImageSource
 from colla.project.compose.project import request_data_in_image
-from colla.project.deploy_plan import PROCESS, DeployPlan, StagedDirectory, list_databases
+from colla.project.deploy_plan import PROCESS, DeployPlan, StagedDirectory, list_databases, warn_about_private
 from colla.project.engine_volumes import LocalEngine, open_engines
 from colla.project.grants import GrantRequest, require_grants
 from colla.project.images import read_user_ids
@@ -88,6 +88,8 @@ def add_program_data(plan: DeployPlan, deployed: Specification | None) -> Deploy
         for one in uploaded
         if one.path and has_entries(one.path)
     ]
+    moved = tuple(f"{one.name.removeprefix('./')}/" for one in data)
+    warnings += warn_about_private(tuple(one for one in plan.private_in_volume if not one.startswith(moved)))
     answered = {os.path.normpath(one.name) for one in uploaded}
     no_copy = tuple(one for one in plan.options.no_copy if os.path.normpath(one) not in answered)
     options = replace(plan.options, no_copy=no_copy)

@@ -10,6 +10,7 @@ import pytest
 
 from colla.model.errors import CollaError
 from colla.project.deploy_plan import DEFAULT_OPTIONS, DeployOptions, plan_deploy, stage_plan
+from colla.project.local_data import add_program_data
 
 
 def write_files(directory: Path, *names: str, **texts: str) -> Path:
@@ -364,3 +365,15 @@ def test_request_timeout_comes_from_the_flag_or_the_file(tmp_path: Path) -> None
     assert plan_deploy(site).specification.request_timeout_s == 90
     assert plan_deploy(site, DeployOptions(request_timeout_s=0)).specification.request_timeout_s == 0
     assert error_code(site, DeployOptions(request_timeout_s=1e6)) == "bad_option"
+
+
+@pytest.mark.parametrize(("other", "is_uploaded"), [("views.py", True), ("photo.jpg", False)])
+def test_private_file_in_a_volume_is_reported_if_it_is_uploaded(
+    tmp_path: Path, other: str, is_uploaded: bool
+) -> None:
+    (tmp_path / "colla.toml").write_text('command = ["python3", "app.py"]\n[volume]\npaths = "site"\n')
+    (tmp_path / "site").mkdir()
+    for name in ("app.py", "site/.env", f"site/{other}"):
+        (tmp_path / name).write_text("x = 1")
+    plan = add_program_data(plan_deploy(tmp_path, DeployOptions(name="x")), None)
+    assert any("site/.env will be uploaded" in text for text in plan.warnings) == is_uploaded
