@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 
 DELIVERY_STEP_S = (0.2, 4.0)
 """The range of the time until a server has a message, and again until the sender knows that."""
+PRIVATE_REFUSAL = "the address is not on the public Internet"
 SURVEY_S = 2.0
 """How long a survey waits for other nodes, as in the daemon."""
 
@@ -63,9 +64,11 @@ class SimAlertService:
         host = self._host
         if host.process is process:
             error = self.error if host.is_awake else "the computer fell asleep"
-            if not error:
+            restriction = PRIVATE_REFUSAL if "://192.168." in effect.url.text else ""
+            error = error if effect.is_own else restriction or error
+            if not error and not effect.is_probe:
                 self.delivered.append(SimDelivery(host.world.now_s, host.name, effect))
-            outcome = AlertDeliveryEnded(effect.id, error)
+            outcome = AlertDeliveryEnded(effect.id, error, restriction)
             host.world.after(self._rng.uniform(*DELIVERY_STEP_S), process.post, outcome)
 
     def _finish_survey(self, effect: SurveyServices, process: SimProcess, requests: list[SimRequest]) -> None:

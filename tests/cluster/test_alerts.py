@@ -150,13 +150,14 @@ async def test_five_node_kills_miss_no_alert(cluster: AlertCluster) -> None:
 @pytest.mark.skipif(not shutil.which("restic"), reason="restic is not installed")
 async def test_jobs_backups_disks_and_upgrades_are_reported(cluster: AlertCluster) -> None:
     servers, inboxes = cluster.servers, [cluster.servers.hooks]
-    attic = await cluster.add("attic", replace(everything(("static", "process")), exec=True))
+    attic = await cluster.add("attic", everything(("static", "process")))
     cellar = await cluster.add("cellar", NO_CONTRIBUTION, "ben")
     (project := cluster.base / "wiki").mkdir()
     (project / "colla.toml").write_text(JOB_PROJECT)
     await colla(attic, "deploy", project, "--timeout", 300)
     added = await colla(attic, "alert", "add", servers.make_http_url(), "--via", "ben")
-    assert "cellar does not send to webhook: its owner does not allow egress" in added
+    assert "cellar does not send to webhook: the address is not on the public Internet" in added
+    assert "--egress" not in added and "a second node of your own" in " ".join(added.split())
     assert "if attic fails or sleeps, you get no alerts" in " ".join(added.split())
     await cellar.ask(lambda client: client.contribute(replace(NO_CONTRIBUTION, egress=True)))
     refused = await colla(attic, "alert", "test", "webhook", "--via", "cellar", code=1)

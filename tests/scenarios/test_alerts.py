@@ -23,6 +23,7 @@ from colla.core.alerts.subscriptions import (
 from colla.core.contract.config import RecordConfig
 from colla.core.contract.effects import DeliverAlert, SurveyServices
 from colla.core.contract.events import (
+    AlertDeliveryEnded,
     BackupOutcomeReported,
     BackupScheduled,
     JobOutcomeReported,
@@ -501,9 +502,9 @@ def test_causes_that_end_while_deliveries_fail_are_reported_later(count: int) ->
     group.restart(*group.hosts)
     expect_silence(group, 60.0)
     fail_deliveries(group, "")
-    backup = ("Alert: The backup of web failed", "Resolved: The backup of web no longer fails")
-    expect(group, DOWN.format("pinned"), UP.format("pinned"), *backup)
-    assert [one.partition(":")[0] for one in list_titles(group)] == ["Alert"] * 2 + ["Resolved"] * 2
+    expect(group, UP.format("pinned"), "Resolved: The backup of web no longer fails")
+    (message,) = [one.effect.text for host in group.hosts for one in host.alerts.delivered]
+    assert 'The alert "pinned is down" was due' in message and "`colla service incidents pinned`" in message
     expect_silence(group)
 
 
@@ -593,6 +594,48 @@ def test_subscriber_with_one_sender_is_told_what_to_do() -> None:
     assert warn() == ""
 
 
+@pytest.mark.parametrize("has_egress", [True, False])
+def test_private_address_needs_a_second_node_of_the_subscriber(has_egress: bool) -> None:
+    group = start_group(2)
+    group[1].contribute(replace(WITH_EGRESS, egress=has_egress))
+    subscription = subscribe(group, group[0], "json://192.168.1.5/hook")
+
+    def describe() -> tuple[list[str], str]:
+        group.run(15.0)
+        info = describe_subscription(group[0].core, group[0].core.subscriptions.get(subscription))
+        return [one.state for one in info.senders], join_findings(info.findings)
+
+    states, advice = describe()
+    assert states == ["ready", "refusing"]
+    assert "egress" not in advice and "`colla invite --my-node`" in advice
+    group.join_own_host(group[0])
+    assert describe() == (["ready", "refusing", "ready"], "")
+    group.crash(group[0])
+    group[2].post(FILLING)
+    expect(group, DISK_FULL)
+
+
+def test_sender_is_ready_only_while_it_can_reach_the_server() -> None:
+    group = start_group(2)
+    group[1].alerts.error = "the server did not respond in time"
+    subscription = subscribe(group, group[0])
+
+    def list_states(after_s: float) -> list[str]:
+        group.run(after_s)
+        info = describe_subscription(group[0].core, group[0].core.subscriptions.get(subscription))
+        return [one.state for one in info.senders]
+
+    assert list_states(10.0) == ["ready", "failing"]
+    group[1].alerts.error = ""
+    assert list_states(40.0) == ["ready", "ready"]
+    group[1].suspend()
+    group.run(60.0)
+    group[1].alerts.error = "the server did not respond in time"  # It wakes in another network.
+    group[1].resume()
+    assert list_states(40.0) == ["ready", "failing"]
+    assert not list_items(group)
+
+
 def test_alert_that_is_sent_after_its_cause_has_ended_says_so() -> None:
     group = start_group(2)
     deploy_on(group, "web", group[0], group[1])
@@ -604,8 +647,85 @@ def test_alert_that_is_sent_after_its_cause_has_ended_says_so() -> None:
     group.restart(group[1])
     group.run(30.0)
     group[0].alerts.error = ""
-    expect(group, AT_RISK.format("web"), SAFE.format("web"))
-    assert "has ended in the meantime. Run `colla why web`" in group[0].alerts.delivered[0].effect.text
+    expect(group, SAFE.format("web"))
+    assert 'The alert "web no longer tolerates a node failure"' in group[0].alerts.delivered[0].effect.text
+    group[1].kill()
+    expect(group, AT_RISK.format("web"))
+
+
+def run_until_next_item(group: SimGroup) -> SimHost:
+    """Run until the server has another item, which its sender does not know yet, and return that sender."""
+    count = len(list_items(group))
+    for _ in range(int(BOUND_S * 10)):
+        group.run(0.1)
+        if items := list_items(group)[count:]:
+            return next(one for one in group.hosts if one.name == items[0].sender)
+    raise AssertionError("No message has arrived.")
+
+
+DISK_FULL, DISK_FINE = (
+    "Alert: The disk of n2 is filling up",
+    "Resolved: The disk of n2 has enough space again",
+)
+FILLING = NodeInspected((("disk", "", "It is 95% full."),))
+
+
+@pytest.mark.extended
+def test_failure_that_begins_right_after_a_delayed_message_is_reported() -> None:
+    group = start_group(2)
+    deploy_on(group, "pinned", group[1])
+    subscribe(group, group[0], allows_any_node=False)
+    group.run(20.0)
+    fail_deliveries(group)
+    group.crash(group[1])
+    group.run(60.0)
+    group.restart(group[1])
+    group.run(30.0)
+    fail_deliveries(group, "")
+    run_until_next_item(group)
+    group.crash(group[1])
+    expect(group, DOWN.format("pinned"))
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("fault", ["death", "restart", "lost_response"])
+def test_failure_that_follows_an_unrecorded_resolution_is_reported(fault: str, monkeypatch) -> None:
+    group = start_group(3)
+    deploy_on(group, "pinned", group[2])
+    subscribe(group, group[0], allows_any_node=fault == "death")
+    group.run(20.0)
+    group.crash(group[2])
+    expect(group, DOWN.format("pinned"))
+    group.run(10.0)
+    group.restart(group[2])
+    with monkeypatch.context() as patch:
+        if fault == "lost_response":
+            patch.setattr("sim.alerts.AlertDeliveryEnded", lambda id, *_: AlertDeliveryEnded(id, "timeout"))
+        sender = run_until_next_item(group)
+    assert list_titles(group)[-1] == UP.format("pinned")
+    group.crash(group[2], *([] if fault == "lost_response" else [sender]))
+    if fault == "restart":
+        group.restart(sender)
+    group.run(BOUND_S)
+    assert list_titles(group)[-1] == DOWN.format("pinned")
+    expect_silence(group, 60.0)
+
+
+@pytest.mark.extended
+def test_alert_of_a_sender_that_is_no_longer_allowed_is_resolved() -> None:
+    group = start_group(3)
+    subscribe(group, group[0])
+    group.run(20.0)
+    group.crash(group[0])
+    group[2].post(FILLING)
+    expect(group, DISK_FULL)
+    group.restart(group[0])
+    group.run(30.0)
+    group[2].post(NodeInspected(()))
+    group.run(3.0)
+    subscribe(group, group[0], allows_any_node=False)
+    group.run(BOUND_S)
+    assert list_titles(group) == [DISK_FULL, DISK_FINE]
 
 
 def start_slowly(group: SimGroup, step: str, release: str = "true") -> ServiceId:

@@ -39,8 +39,9 @@ class AlertSenderInfo(msgspec.Struct, frozen=True):
     """A node that a subscription allows.
 
     Attributes:
-        state: `ready` means that it has the URL and is willing to use it. `failing` means that its latest
-            delivery failed. An `unconfirmed` node has not said that it can send.
+        state: `ready` means that it is willing, and has connected to the server under the rules of a
+            delivery. `failing` means that this or its latest delivery failed. An `unconfirmed` node has not
+            tried yet.
         reason: Why it is `failing` or `refusing`, as a clause.
         lacks_egress: Whether it is `refusing` only because its owner does not allow egress.
     """

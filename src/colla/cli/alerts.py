@@ -63,7 +63,7 @@ def _print_warnings(context: CommandContext, subscription: AlertSubscriptionInfo
         return
     for one in subscription.senders:
         if one.reason:
-            verb = "failed to send" if one.state == "failing" else "does not send"
+            verb = "cannot send" if one.state == "failing" else "does not send"
             context.out.warn(f"{one.node} {verb} to {subscription.name}: {one.reason}.")
     context.out.warn(*subscription.findings)
 

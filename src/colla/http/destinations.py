@@ -80,17 +80,17 @@ class DestinationGuard:
 
     def check(self, destination: object, kind: int = socket.SOCK_STREAM) -> None:
         """Raise `DestinationRefusedError` unless a socket of type `kind` may use this socket address."""
-        if self.is_exempt:
-            return
+        if not self.is_exempt and (refusal := self.find_refusal(destination, kind)):
+            self.refusal = refusal
+            raise DestinationRefusedError(refusal)
+
+    def find_refusal(self, destination: object, kind: int) -> str:
+        """Return why `check` refuses this socket address unless the guard is exempt, as a clause, or ""."""
         if not isinstance(destination, tuple) or not self.is_external(str(destination[0])):
-            self.refusal = "the address is not on the public Internet"
-        elif destination[1] in self._closed_ports:
-            self.refusal = f"the egress rules block port {destination[1]}"
-        elif kind != socket.SOCK_STREAM:
-            self.refusal = "the egress rules allow only TCP"
-        else:
-            return
-        raise DestinationRefusedError(self.refusal)
+            return "the address is not on the public Internet"
+        if destination[1] in self._closed_ports:
+            return f"the egress rules block port {destination[1]}"
+        return "" if kind == socket.SOCK_STREAM else "the egress rules allow only TCP"
 
     def audit(self, event: str, arguments: tuple[Any, ...]) -> None:
         """Check each socket of a child process, whichever library opens it. This is an audit hook."""

@@ -3,7 +3,7 @@
 The log is a last-writer-wins map, as in Prometheus Alertmanager. Each sender writes the whole map in one
 record, and concurrent records are merged entry by entry. After a partition, the log therefore holds the
 latest message that the subscriber received, and a sender corrects it if it is no longer true. The log
-is also the queue: an entry can say that an alert is due, which then outlasts its cause and any sender.
+is also the queue: an entry can say that a message is due, which then outlasts its cause and any sender.
 """
 
 from __future__ import annotations
@@ -59,7 +59,8 @@ class NotificationEntry(msgspec.Struct, frozen=True, array_like=True):
             marks a service that has never tolerated a failure, and so cannot cease to.
         at_ms: When the message was sent, as Unix time in milliseconds, and later than the previous entry.
         node: The sender.
-        queued_ms: Since when (Unix time) an alert has been waiting to follow this entry, or 0.
+        queued_ms: Since when (Unix time) a message has been due to follow this entry, or 0. That message
+            may have arrived without being logged, so the present state is sent even if it equals `state`.
     """
 
     key: AlertKey
@@ -77,7 +78,7 @@ class NotificationEntry(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def is_queued(self) -> bool:
-        return bool(self.queued_ms) and not self.is_firing and self.cause in TITLES
+        return bool(self.queued_ms) and self.cause in TITLES
 
     @property
     def title(self) -> str:

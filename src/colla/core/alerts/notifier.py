@@ -7,8 +7,9 @@ they are sending themselves. The node then delivers what is still missing, and l
 
 Invariants:
 - A message is logged only after it was delivered, so the death of a sender can repeat one but not lose it.
-- An alert that is due is queued in the log, so it is sent even if its cause ends first. A node that may be
-  cut off from the group queues no outage, because it would report its own loss of the network afterward.
+- The last message about an alert matches the present state. A message is queued in the log before it is
+  delivered, and whoever then finds it queued sends the state of that moment. A node that may be cut off from
+  the group queues no outage, because it would report its own loss of the network afterward.
 - Two senders that exchange messages never deliver to one subscriber at once, and the later one knows what the
   earlier one sent. A sender that does not reply in time counts as dead or partitioned.
 - While the sender of an alert keeps watching, no other node resolves it, so two nodes that see the group
@@ -20,6 +21,7 @@ permission (Ricart and Agrawala, 1981).
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -74,11 +76,15 @@ ENDED_TEXT = "It was stopped or removed, or this subscription no longer covers i
 
 
 class AlertClaim(PeerMessage, frozen=True):
-    """Asks another sender for permission to send a message about the alerts with these keys."""
+    """Asks another sender for permission to send a message about the alerts with these keys.
+
+    `queued` holds their queued entries, because the claimant may die before its log reaches another node.
+    """
 
     subscription: bytes
     nonce: int
     keys: Annotated[tuple[logs.AlertKey, ...], Meta(max_length=CHANGES_PER_MESSAGE_MAX)]
+    queued: Annotated[tuple[NotificationEntry, ...], Meta(max_length=CHANGES_PER_MESSAGE_MAX)] = ()
 
 
 class AlertClaimReply(PeerMessage, frozen=True):
@@ -150,19 +156,36 @@ class _SenderState:
     """What this node keeps in memory as a sender of one subscription.
 
     Attributes:
-        error: Why its latest delivery failed, or "".
+        status: The results of its latest delivery and its latest probe.
         next_s: No delivery starts before this time (boot clock).
+        probe_s: The same for probes. It is infinite while one runs.
         unwritten: The log entries that it knows but has not found in a record.
+        seen: The log at its previous check.
     """
 
-    error: str
+    status: SenderStatusBody
     failures: int = 0
     next_s: float = NEVER
+    probe_s: float = NEVER
+    probe_pause_s: float = RETRY_DELAYS_S[0]
     claim: _OpenClaim | None = None
     is_delivering: bool = False
     is_testing: bool = False
     unwritten: dict[bytes, NotificationEntry] = field(default_factory=dict)
+    seen: dict[bytes, NotificationEntry] = field(default_factory=dict)
     progress: dict[bytes, _HoldProgress] = field(default_factory=dict)
+
+
+def _mark_queued(entry: NotificationEntry, now: Instant) -> NotificationEntry:
+    return replace(entry, queued_ms=entry.queued_ms or min(max(now.wall_ms, 1), WALL_MS_MAX))
+
+
+def _suggest_details(entry: NotificationEntry) -> str:
+    """Return where to find the cause of an alert that is sent without its explanation."""
+    return {
+        "down": f"Run `colla service incidents {entry.label}` to see the cause.",
+        "tolerance": f"Run `colla why {entry.label}` to see its current state.",
+    }.get(entry.cause, "")
 
 
 class AlertNotifier:
@@ -193,7 +216,7 @@ class AlertNotifier:
 
         def rank(node: NodeId) -> tuple[bool, bool, bool, NodeId]:
             entry = context.presence.entry(node)
-            is_impaired = bool(self.get_statuses(subscription)[node].error) or context.disk_full(node)
+            is_impaired = bool(self.get_statuses(subscription)[node].failure) or context.disk_full(node)
             is_foreign = context.membership.owner_of(node) != subscription.member
             return is_impaired, is_foreign, entry is not None and not entry.announcement.stable, node
 
@@ -205,10 +228,10 @@ class AlertNotifier:
         if (state := self._states.get(subscription.id)) is None:
             return subscription.statuses
         refusal = self._find_refusal(subscription)
-        own = SenderStatusBody(
-            refusal.reason if refusal else "",
-            state.error,
-            refusal is not None and refusal.code == "no_egress",
+        own = replace(
+            state.status,
+            refusal=refusal.reason if refusal else "",
+            lacks_egress=refusal is not None and refusal.code == "no_egress",
         )
         return {**subscription.statuses, self._context.me: own}
 
@@ -251,7 +274,7 @@ class AlertNotifier:
         if gap_s >= self._config.settle_s:
             self._settled_s = now.boot_s + self._config.settle_s
             for state in self._states.values():
-                state.claim, state.progress = None, {}
+                state.claim, state.progress, state.probe_s = None, {}, NEVER
 
     @handles(RecordsChanged)
     def on_records_changed(self, changes: Sequence[RecordChange], now: Instant) -> None:
@@ -273,17 +296,18 @@ class AlertNotifier:
         passed_s, self._checked_s = min(now.boot_s - self._checked_s, 2 * config.check_interval_s), now.boot_s
         allowing = [one for one in self._subscriptions.list_all() if me in one.allowed]
         self._states = {
-            one.id: self._states.get(one.id) or _SenderState(one.statuses.get(me, SenderStatusBody()).error)
+            one.id: self._states.get(one.id) or _SenderState(one.statuses.get(me, SenderStatusBody()))
             for one in allowing
         }
         conditions: list[AlertCondition] | None = None
         for subscription in allowing:
             state, watchers = self._states[subscription.id], self.rank_senders(subscription)
             watchers = watchers[: config.watchers]
+            self._probe_if_due(subscription, now)
             if me not in watchers:
                 state.claim, state.progress = None, {}
             elif subscription.options.is_heartbeat:
-                if (watchers[0] == me or state.error) and self._is_idle(state, now):
+                if (watchers[0] == me or state.status.error) and self._is_idle(state, now):
                     self._deliver(subscription, [], now)
             else:
                 conditions = self._conditions.evaluate(now) if conditions is None else conditions
@@ -313,10 +337,11 @@ class AlertNotifier:
         others = {one.key: one for one in conditions if not (is_own_only or one.cause == "upgrade")}
         relevant, existing = own | others, {one.key for one in conditions}
         self._note_tolerance(subscription, list(relevant.values()), now)
+        self._queue_forgotten(subscription, now)
         log, before, state.progress = self.read_log(subscription), state.progress, {}
         stagger_s = watchers.index(context.me) * self._config.stagger_s
         statuses, due = self.get_statuses(subscription), []
-        working = [node for node in watchers if node != context.me and not statuses[node].error]
+        working = [node for node in watchers if node != context.me and not statuses[node].failure]
         taken = sum(one.is_firing or one.is_queued for one in log.values())
         for key in dict.fromkeys((*relevant, *log)):
             entry, condition = log.get(key), relevant.get(key)
@@ -325,21 +350,31 @@ class AlertNotifier:
             state.progress[key] = progress
             if (complete_s := progress.complete_s) is None:
                 continue
-            if entry is not None and entry.is_firing:
-                if now.boot_s >= complete_s + stagger_s and entry.node not in working:
-                    due.append(self._make_resolution(entry, condition, key in existing, now))
-                continue
-            if entry is None or not entry.is_queued:
+            if entry is None or not (entry.is_firing or entry.is_queued):
                 assert condition is not None
                 if taken >= logs.FIRING_MAX * (1 if key in own else logs.OTHERS_SHARE):
                     continue
                 taken, entry = taken + 1, self._queue(entry, condition, now)
                 if not condition.is_doubtful and now.boot_s >= self._settled_s:
                     state.unwritten[key] = entry
-            if now.boot_s >= complete_s + stagger_s:
+            if now.boot_s < complete_s + stagger_s or (entry.is_firing and entry.node in working):
+                continue
+            if has_ended := self._differs(replace(entry, state="firing"), condition):
+                due.append(self._make_resolution(entry, condition, key in existing, now))
+            elif has_ended is False or not entry.is_firing:
                 due.append(self._make_alert(entry, condition, now))
         if due and self._is_idle(state, now):
             self._claim(subscription, due[:CHANGES_PER_MESSAGE_MAX], log, now)
+
+    def _queue_forgotten(self, subscription: AlertSubscription, now: Instant) -> None:
+        """Queue a message where the log has reverted, because a sender is no longer allowed."""
+        state, log = self._states[subscription.id], self.read_log(subscription)
+        for key, told in state.seen.items():
+            entry = log.get(key) or replace(told, state="ok", at_ms=0, node=NodeId(b""))
+            is_lost = told.node not in subscription.allowed and told.at_ms > entry.at_ms
+            if is_lost and told.is_firing != entry.is_firing:
+                state.unwritten[key] = _mark_queued(entry, now)
+        state.seen = log
 
     def _advance(
         self,
@@ -408,7 +443,7 @@ class AlertNotifier:
         """Return the entry with an alert queued behind it. It keeps its time, so any delivery replaces it."""
         key, cause, label = condition.key, condition.cause, logs.clip_label(condition.label)
         entry = entry or NotificationEntry(key, cause, condition.service, label, "ok", 0, NodeId(b""))
-        return replace(entry, label=label, queued_ms=min(max(now.wall_ms, 1), WALL_MS_MAX))
+        return _mark_queued(replace(entry, label=label), now)
 
     def _follow(self, entry: NotificationEntry, now: Instant) -> NotificationEntry:
         at_ms = min(max(now.wall_ms, entry.at_ms + 1, logs.TOLERANT_MS + 1), WALL_MS_MAX)
@@ -417,16 +452,10 @@ class AlertNotifier:
     def _make_alert(
         self, entry: NotificationEntry, condition: AlertCondition | None, now: Instant
     ) -> AlertChange:
-        sentences = [condition.text] if condition is not None and condition.is_failing else []
-        if condition is not None and condition.is_failing is False:
-            sentences.append("This has ended in the meantime.")
+        sentences = [condition.text if condition and condition.is_failing else _suggest_details(entry)]
         if (minutes := (now.wall_ms - entry.queued_ms) // 60_000) > 1:
             sentences.append(f"This message was due {minutes} minutes ago, but could not be delivered.")
-        if entry.cause == "down" and not (condition and condition.is_failing):
-            sentences.append(f"Run `colla service incidents {entry.label}` to see the cause.")
-        if entry.cause == "tolerance" and not (condition and condition.is_failing):
-            sentences.append(f"Run `colla why {entry.label}` to see its current state.")
-        return AlertChange(replace(self._follow(entry, now), state="firing"), " ".join(sentences))
+        return AlertChange(replace(self._follow(entry, now), state="firing"), " ".join(sentences).strip())
 
     def _make_resolution(
         self, entry: NotificationEntry, condition: AlertCondition | None, exists: bool, now: Instant
@@ -442,9 +471,16 @@ class AlertNotifier:
             "upgrade": True,
             "unsent": service is not None,
         }.get(entry.cause, False)
+        text = ""
+        if not entry.is_firing:
+            title, minutes = replace(entry, state="firing").title, (now.wall_ms - entry.queued_ms) // 60_000
+            when = f"{minutes} minutes ago" if minutes > 1 else "a moment ago"
+            text = (
+                f'The alert "{title}" was due {when}, and may not have reached you. {_suggest_details(entry)}'
+            )
         if condition is not None or (is_repaired and not exists):
-            return AlertChange(replace(self._follow(entry, now), state="ok"), "")
-        return AlertChange(replace(self._follow(entry, now), state="ended"), ENDED_TEXT)
+            return AlertChange(replace(self._follow(entry, now), state="ok"), text)
+        return AlertChange(replace(self._follow(entry, now), state="ended"), f"{ENDED_TEXT} {text}")
 
     def _publish(self, subscription: AlertSubscription, now: Instant) -> None:
         """Write this node's status, its new log entries and missing keys. The next check retries."""
@@ -475,13 +511,15 @@ class AlertNotifier:
         log: dict[bytes, NotificationEntry],
         now: Instant,
     ) -> None:
-        context = self._context
+        context, state = self._context, self._states[subscription.id]
         others = [node for node in subscription.statuses if node != context.me and context.can_reach(node)]
         keys = tuple(one.entry.key for one in changes)
         known_ms = {key: log[key].at_ms if key in log else 0 for key in keys}
         until_s = now.boot_s + self._config.claim_timeout_s
-        claim = _OpenClaim(context.outbox.new_id(), changes, others, until_s, known_ms)
-        self._states[subscription.id].claim = claim
+        state.claim = _OpenClaim(context.outbox.new_id(), changes, others, until_s, known_ms)
+        state.unwritten |= {
+            key: _mark_queued(log[key], now) for key in keys if key in log and log[key].is_firing
+        }
         self._finish_claim_if_ready(subscription, now)
 
     def _finish_claim_if_ready(self, subscription: AlertSubscription, now: Instant, ask: bool = True) -> None:
@@ -489,12 +527,14 @@ class AlertNotifier:
         claim = state.claim
         assert claim is not None
         claim.waiting = list(filter(self._context.can_reach, claim.waiting))
+        log = self.read_log(subscription)
         if claim.waiting and now.boot_s < claim.until_s:
-            message = AlertClaim(subscription.id, claim.nonce, tuple(claim.known_ms))
+            queued = tuple(log[key] for key in claim.known_ms if key in log and log[key].is_queued)
+            message = AlertClaim(subscription.id, claim.nonce, tuple(claim.known_ms), queued)
             for node in claim.waiting if ask else ():
                 self._context.outbox.send(node, message, unbarriered=True)
             return
-        state.claim, log = None, self.read_log(subscription)
+        state.claim = None
         changes = [
             one
             for one in claim.changes
@@ -514,6 +554,7 @@ class AlertNotifier:
         if (subscription := self._find_shared(claim.subscription, peer)) is None:
             return
         state, log = self._states[subscription.id], self.read_log(subscription)
+        state.unwritten = logs.merge_entries([*state.unwritten.values(), *claim.queued])
         if peer < self._context.me:
             state.claim = None
         entries = tuple(log[key] for key in claim.keys if key in log)
@@ -546,13 +587,35 @@ class AlertNotifier:
         text: str,
         kind: AlertSeverity,
         then: OutcomeCallback,
+        is_probe: bool = False,
     ) -> None:
         context, url = self._context, self._subscriptions.decrypt_url(subscription)
         assert url is not None
         is_own = context.membership.owner_of(context.me) == subscription.member
         severity = "heartbeat" if subscription.options.is_heartbeat else kind
-        effect_id = context.outbox.new_id(then)
-        context.outbox.put(DeliverAlert(effect_id, url, is_own, severity, title, text, subscription.member))
+        effect_id, member = context.outbox.new_id(then), subscription.member
+        context.outbox.put(DeliverAlert(effect_id, url, is_own, severity, title, text, member, is_probe))
+
+    def _probe_if_due(self, subscription: AlertSubscription, now: Instant) -> None:
+        """Check that a delivery would reach the server. Until then, this node does not count as ready."""
+        state, interval_s = self._states[subscription.id], self._config.probe_interval_s
+
+        def on_probed(outcome: EffectOutcome, now: Instant) -> None:
+            assert isinstance(outcome, AlertDeliveryEnded)
+            error, restriction = outcome.error[:REASON_CHARS_MAX], outcome.restriction
+            state.status = replace(state.status, probe_error=error, restriction=restriction)
+            state.probe_s = now.boot_s + (state.probe_pause_s if error else interval_s)
+            state.probe_pause_s = min(2 * state.probe_pause_s, interval_s) if error else RETRY_DELAYS_S[0]
+            self._check_soon(now)
+
+        if self._find_refusal(subscription):
+            state.status, state.probe_s = replace(state.status, probe_error=None), NEVER
+        # After a start or a sleep, the earlier result holds until the network has had time to come up.
+        elif now.boot_s >= state.probe_s and (
+            state.status.probe_error is None or now.boot_s >= self._settled_s
+        ):
+            state.probe_s = math.inf
+            self._emit(subscription, "Probe", "Probe", "info", on_probed, is_probe=True)
 
     def _deliver(self, subscription: AlertSubscription, changes: list[AlertChange], now: Instant) -> None:
         """Deliver a message about `changes`, or a heartbeat if there are none."""
@@ -589,10 +652,11 @@ class AlertNotifier:
         self._set_error(subscription_id, state, outcome.error, now)
 
     def _set_error(self, subscription_id: bytes, state: _SenderState, error: str, now: Instant) -> None:
-        before, state.error = state.error, error[:REASON_CHARS_MAX]
+        before, probe_error = state.status.error, state.status.probe_error if error else ""
+        state.status = replace(state.status, error=error[:REASON_CHARS_MAX], probe_error=probe_error)
         subscription = self._subscriptions.get(subscription_id)
         if subscription is not None and self._states.get(subscription_id) is state:
-            if state.error and state.error != before:
+            if error and state.status.error != before:
                 text = f"A delivery to the alert subscription {subscription.options.name} failed: {error}."
                 self._context.outbox.notify("alert_failed", text)
             self._publish(subscription, now)
@@ -622,7 +686,7 @@ class AlertNotifier:
             assert isinstance(outcome, AlertDeliveryEnded)
             state.is_testing = False
             self._set_error(subscription.id, state, outcome.error, now)
-            context.outbox.send(peer, AlertTestReply(order.nonce, state.error))
+            context.outbox.send(peer, AlertTestReply(order.nonce, state.status.error))
 
         state.is_testing = True
         text = f"This is a test. Alerts will arrive here.\n\nSent by {context.node_name(context.me)}."

@@ -95,11 +95,20 @@ class SenderStatusBody(msgspec.Struct, frozen=True):
         refusal: Why the node does not use the URL, as a clause, or "".
         error: Why its latest delivery failed, as a clause that quotes no part of the URL, or "".
         lacks_egress: Whether the only reason for its refusal is that its owner does not allow egress.
+        probe_error: Like `error` for its latest probe (see `DeliverAlert`), or None before the first.
+        restriction: As in `AlertDeliveryEnded`, from that probe.
     """
 
     refusal: AlertReason = ""
     error: AlertReason = ""
     lacks_egress: bool = False
+    probe_error: AlertReason | None = None
+    restriction: AlertReason = ""
+
+    @property
+    def failure(self) -> str:
+        """Why a message from this node would probably not arrive, as a clause, or ""."""
+        return self.probe_error or self.error
 
 
 class AlertSubscription(msgspec.Struct, frozen=True):

@@ -781,6 +781,8 @@ class AlertConfig(msgspec.Struct, frozen=True):
     """The shortest time, in seconds, between two messages from one node to one URL."""
     heartbeat_interval_s: float = 55.0
     """The pause, in seconds, after a heartbeat. With the wait for the next check, it is a minute."""
+    probe_interval_s: float = 1800.0
+    """How often, in seconds, a sender checks that it can reach the server. It retries a failure sooner."""
     test_timeout_s: float = 60.0
     """How long, in seconds, a test waits for the sender's reply."""
 

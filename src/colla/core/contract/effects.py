@@ -365,7 +365,8 @@ AlertSeverity = Literal["failure", "warning", "success", "info", "heartbeat"]
 class DeliverAlert(Effect, frozen=True):
     """Asks the runtime to send a message to a subscriber's URL. It ends in `AlertDeliveryEnded`.
 
-    Unless `is_own` says that the subscriber owns this node, the node's egress rules apply.
+    Unless `is_own` says that the subscriber owns this node, the node's egress rules apply. With `is_probe`,
+    the delivery passes the same checks and connects to the server, but sends nothing.
     """
 
     id: int
@@ -375,6 +376,7 @@ class DeliverAlert(Effect, frozen=True):
     title: str
     text: str
     subscriber: MemberId
+    is_probe: bool = False
 
 
 class SurveyServices(Effect, frozen=True):

@@ -469,9 +469,13 @@ class WriteAcknowledged(CoreEvent, frozen=True):
 
 
 class AlertDeliveryEnded(EffectOutcome, frozen=True):
-    """The server has accepted the message, unless `error` says why not, without quoting the URL."""
+    """The server has accepted the message, unless `error` says why not, without quoting the URL.
+
+    After a probe, `restriction` says why the nodes of other members would refuse the server's address.
+    """
 
     error: str = ""
+    restriction: str = ""
 
 
 class ServiceRisk(msgspec.Struct, frozen=True):

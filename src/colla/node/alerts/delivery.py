@@ -26,6 +26,7 @@ class DeliveryJob(msgspec.Struct, frozen=True):
     Attributes:
         severity: As in `DeliverAlert`.
         is_dry_run: Whether to only check the URL, without any connection.
+        is_probe: As in `DeliverAlert`.
         is_own: Whether the URL is that of the node's owner, and so may lead to any address.
         own_hosts: This node's public addresses and names, which the URLs of other members must not reach.
         closed_ports: The ports that they must not reach.
@@ -36,6 +37,7 @@ class DeliveryJob(msgspec.Struct, frozen=True):
     title: str = ""
     text: str = ""
     is_dry_run: bool = False
+    is_probe: bool = False
     is_own: bool = False
     own_hosts: tuple[str, ...] = ()
     closed_ports: tuple[int, ...] = ()
@@ -47,10 +49,12 @@ class DeliveryResult(msgspec.Struct, frozen=True):
     Attributes:
         error: Why the job failed, as a clause, or "".
         kind: The kind of destination, such as `ntfy`.
+        restriction: As in `AlertDeliveryEnded`.
     """
 
     error: str = ""
     kind: str = ""
+    restriction: str = ""
 
 
 async def run_delivery(job: DeliveryJob) -> DeliveryResult:

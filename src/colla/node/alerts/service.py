@@ -91,13 +91,16 @@ class AlertService:
             effect.severity,
             effect.title,
             effect.text,
+            is_probe=effect.is_probe,
             is_own=effect.is_own,
-            own_hosts=self._node.links.list_own_hosts(),
+            # The owner's probe asks what other nodes could reach, which includes this node's public address.
+            own_hosts=() if effect.is_own and effect.is_probe else self._node.links.list_own_hosts(),
             closed_ports=() if self._node.core.contribution.port_25 is True else tuple(PORTS_REFUSED),
         )
         turn = contextlib.nullcontext() if effect.is_own else self._member_locks[effect.subscriber]
         async with turn, self._slots[effect.is_own]:
-            return AlertDeliveryEnded(effect.id, (await run_delivery(job)).error)
+            result = await run_delivery(job)
+        return AlertDeliveryEnded(effect.id, result.error, result.restriction)
 
     async def _survey(self) -> tuple[ServiceRisk, ...]:
         core = self._node.core

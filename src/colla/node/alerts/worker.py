@@ -7,6 +7,7 @@ confines trusted code that has untrusted input. It is not a sandbox for untruste
 Invariants:
 - For another member, the process makes only the TCP connections that the egress rules allow a service.
 - A server on the public Internet cannot redirect it to any other address, even for the node's owner.
+- A probe runs the same code as a delivery, but never lets it connect, so it sends nothing.
 - It starts no program, writes no file, and reads only Python's own files and public system tables.
 - The result quotes no part of the URL and nothing that the server sent, because all members can read it.
 """
@@ -25,7 +26,7 @@ import sys
 import zoneinfo
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NoReturn
 from urllib.parse import parse_qsl
 
 import msgspec
@@ -72,7 +73,9 @@ class DeliveryGuard(logging.Handler):
 
     def __init__(self, job: DeliveryJob, destinations: DestinationGuard) -> None:
         super().__init__()
-        self.refusal = ""
+        self.refusal = self.restriction = ""
+        self.has_reached_server = False
+        self._probe: socket.socket | None = None
         self._job = job
         self._destinations = destinations
         self._errors: list[BaseException] = []
@@ -129,6 +132,8 @@ class DeliveryGuard(logging.Handler):
         refusal = ""
         if event in SEND_EVENTS and arguments[1] is not None:
             refusal = self._check_address(arguments[1], arguments[0].type)
+            if self._job.is_probe and not refusal and arguments[0] is not self._probe:
+                self._probe_instead(arguments[0], arguments[1])
         elif event == "open" and not isinstance(arguments[0], int):
             path = Path(os.fsdecode(arguments[0])).resolve()
             if arguments[2] & WRITE_FLAGS or not any(map(path.is_relative_to, self._readable)):
@@ -138,6 +143,16 @@ class DeliveryGuard(logging.Handler):
         if refusal:
             self.refusal = refusal
             raise PermissionError(refusal)
+
+    def _probe_instead(self, original: socket.socket, address: tuple[Any, ...]) -> NoReturn:
+        """Try the connection with another socket, and raise `OSError` so that `original` stays unused."""
+        if not self.has_reached_server:
+            self.restriction = self._destinations.find_refusal(address, original.type)
+            with socket.socket(original.family, original.type) as self._probe:
+                self._probe.settimeout(original.gettimeout() or HTTP_TIMEOUT_S)
+                self._probe.connect(address)
+            self.has_reached_server = True
+        raise ConnectionAbortedError
 
     def _check_address(self, address: object, kind: int) -> str:
         if not isinstance(address, tuple):
@@ -226,6 +241,12 @@ def run(job: DeliveryJob) -> DeliveryResult:
     destinations.is_exempt = job.is_own
     guard = DeliveryGuard(job, destinations)
     guard.install()
+    result = _attempt(job, guard)
+    error = "" if guard.has_reached_server else result.error
+    return DeliveryResult(error, result.kind, guard.restriction)
+
+
+def _attempt(job: DeliveryJob, guard: DeliveryGuard) -> DeliveryResult:
     try:
         kind, send = _prepare(job, guard)
         if guard.refusal:

@@ -22,6 +22,7 @@ from colla.core.alerts.subscriptions import (
     AddSubscription,
     AlertSubscription,
     RemoveSubscription,
+    SenderStatusBody,
     SubscriptionOptions,
 )
 from colla.core.node import Core
@@ -32,7 +33,7 @@ from colla.model.service import AllowedNodes, SecretText
 from colla.model.text import escape_controls
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, RouteTable
 
-CONFIRM_WAIT_S: Final = 5.0
+CONFIRM_WAIT_S: Final = 20.0
 CONFIRM_POLL_S: Final = 0.1
 TEST_ATTEMPTS_MAX: Final = 3
 RESOLVED_LISTED_MAX: Final = 10
@@ -135,15 +136,24 @@ def _describe_id(call: ApiCall[Any], subscription_id: bytes) -> AlertSubscriptio
     return describe_subscription(call.core, subscription)
 
 
+def _find_restriction(core: Core, subscription: AlertSubscription) -> str:
+    """Return why the nodes of other members refuse the URL, as this node's probe has found, or ""."""
+    return core.alerts.get_statuses(subscription).get(core.context.me, SenderStatusBody()).restriction
+
+
 def _describe_sender(core: Core, subscription: AlertSubscription, node: NodeId) -> AlertSenderInfo:
-    name, status = core.node_name(node), core.alerts.get_statuses(subscription).get(node)
-    if status is not None and status.refusal:
+    name, status = core.node_name(node), core.alerts.get_statuses(subscription).get(node, SenderStatusBody())
+    is_foreign = core.membership.owner_of(node) != subscription.member
+    restriction = _find_restriction(core, subscription)
+    if is_foreign and restriction and (status.refusal or status.failure):
+        return AlertSenderInfo(name, "refusing", restriction)
+    if status.refusal:
         return AlertSenderInfo(name, "refusing", escape_controls(status.refusal), status.lacks_egress)
-    if status is not None and status.error:
-        return AlertSenderInfo(name, "failing", escape_controls(status.error))
+    if status.failure:
+        return AlertSenderInfo(name, "failing", escape_controls(status.failure))
     if not core.presence.is_present(node):
         return AlertSenderInfo(name, "offline")
-    return AlertSenderInfo(name, "unconfirmed" if status is None else "ready")
+    return AlertSenderInfo(name, "unconfirmed" if status.probe_error is None else "ready")
 
 
 def describe_subscription(core: Core, subscription: AlertSubscription) -> AlertSubscriptionInfo:
@@ -205,12 +215,21 @@ def _describe_single_sender(
         fixes.append(Fix("allow_egress", node=closed[0]))
     elif failing := [one.node for one in senders if one.state == "failing"]:
         fixes.append(Fix("test_alert_sender", node=failing[0], value=options.name))
+    elif restriction := _find_restriction(core, subscription):
+        hint = (
+            f"The nodes of other members cannot send to it, because {restriction}. Subscribe a public "
+            "address instead, or add a second node of your own that can reach it: run "
+            "`colla invite --my-node`."
+        )
     elif not options.allows_any_node:
         entries = filter(None, map(core.presence.entry, core.presence.present()))
+        member = subscription.member.hex(), core.member_name(subscription.member)
         others = [
             core.node_name(one.node)
             for one in entries
             if one.node not in subscription.allowed and one.announcement.contribution.allows_egress
+            if one.announcement.contribution.allows_member(*member)
+            and not one.announcement.contribution.paused
         ]
         arguments = "--heartbeat URL" if options.is_heartbeat else "URL"
         fixes.append(Fix("add_alert_sender", node=min(others, default="NODE"), value=arguments))

@@ -62,6 +62,21 @@ async def test_another_member_reaches_neither_the_local_network_nor_a_proxy(serv
     assert not servers.mails + servers.requests
 
 
+@pytest.mark.extended
+async def test_probe_has_the_outcome_of_a_delivery_but_sends_nothing(servers: AlertServers) -> None:
+    by_name = servers.make_http_url(scheme="json").replace("127.0.0.1", "localhost")
+    for url, severity in (
+        (servers.mail_url, "info"),
+        (by_name, "info"),
+        (servers.make_http_url(), "heartbeat"),
+    ):
+        own = await deliver(url, severity, is_probe=True)
+        assert (own.error, own.restriction) == ("", "the address is not on the public Internet")
+        assert (await deliver(url, severity, is_probe=True, is_own=False)).error == NOT_PUBLIC
+    assert (await deliver("json://127.0.0.1:1", is_probe=True)).error == "the server refused the connection"
+    assert not servers.mails + servers.requests
+
+
 @pytest.mark.parametrize(
     ("address", "is_allowed"),
     [

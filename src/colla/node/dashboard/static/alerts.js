@@ -33,7 +33,7 @@ const labels = {
   added: ({ name }) => `Subscribed ${name}. Send a test to check that messages arrive.`,
   summary: one => one.heartbeat ? 'A heartbeat every minute'
     : `${one.kind}, about ${one.mine ? 'your services and nodes' : 'the whole group'}`,
-  states: { ready: 'Ready to send', failing: 'Failed to send', refusing: 'Does not send', offline: 'Offline',
+  states: { ready: 'Ready to send', failing: 'Cannot send', refusing: 'Does not send', offline: 'Offline',
     unconfirmed: 'Has not confirmed that it can send' },
   senderList: 'Senders',
   alertList: 'Latest alerts',
