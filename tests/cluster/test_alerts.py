@@ -230,6 +230,27 @@ async def test_overdue_backup_is_reported_and_a_slow_first_start_is_not(cluster:
     await cluster.expect(inboxes, "Resolved: The backup of wiki is no longer overdue")
 
 
+async def test_advice_for_a_private_address_gives_a_second_sender(cluster: AlertCluster) -> None:
+    attic = await cluster.add("attic", everything())
+    cellar = await cluster.add("cellar", NO_CONTRIBUTION, "ben")
+    url = cluster.servers.make_http_url(scheme="json")
+    added = " ".join((await colla(attic, "alert", "add", url, "--any-node")).split())
+    assert "Senders: attic." in added and "invite --my-node" in added and "egress" not in added
+    assert (await colla(cellar, "node", "contribute", "--egress")).startswith("Changed egress: no -> yes")
+    await cluster.add("loft", NO_CONTRIBUTION)
+
+    async def has_second_sender() -> bool:
+        (subscription,) = await attic.ask(lambda client: client.list_alerts())
+        states = [one.state for one in subscription.senders]
+        return states == ["ready", "refusing", "ready"] and not subscription.findings
+
+    await eventually(has_second_sender)
+    assert "attic, cellar (refusing), loft" in await colla(attic, "alert", "ls")
+    assert not cluster.servers.requests
+    await colla(attic, "alert", "test", "json", "--via", "loft")
+    assert [title for title, _ in cluster.servers.hooks] == ["[circle] Test"]
+
+
 @needs_browser
 async def test_dashboard_adds_tests_and_removes_a_subscription(cluster: AlertCluster) -> None:
     attic, servers = await cluster.add("attic", everything()), cluster.servers

@@ -598,7 +598,7 @@ def test_subscriber_with_one_sender_is_told_what_to_do() -> None:
 def test_private_address_needs_a_second_node_of_the_subscriber(has_egress: bool) -> None:
     group = start_group(2)
     group[1].contribute(replace(WITH_EGRESS, egress=has_egress))
-    subscription = subscribe(group, group[0], "json://192.168.1.5/hook")
+    subscription = subscribe(group, group[0], url := "json://192.168.1.5/hook")
 
     def describe() -> tuple[list[str], str]:
         group.run(15.0)
@@ -612,7 +612,8 @@ def test_private_address_needs_a_second_node_of_the_subscriber(has_egress: bool)
     assert describe() == (["ready", "refusing", "ready"], "")
     group.crash(group[0])
     group[2].post(FILLING)
-    expect(group, DISK_FULL)
+    group.run(30.0)
+    assert list_titles(group, url) == [DISK_FULL]
 
 
 def test_sender_is_ready_only_while_it_can_reach_the_server() -> None:
